@@ -5,14 +5,18 @@
 //!   left behind by a process that dies.
 //! * A claim orders processes of one host. It says nothing about other hosts.
 //! * A loop device and the file below it are one disk: who claims the device claims its part of the file as well.
+//! * While a block device is claimed, one claim (or the kernel, for its mount) has it open with `O_EXCL`, which is how
+//!   wipefs, mkfs and fsck detect use. Shared claims recognise each other by their locks, and succeed each other.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::fs::OFlags;
+use rustix::fs::{FileType, FlockOperation, OFlags};
 use rustix::io::Errno;
 
 use crate::ofd::{Lock, Range, try_lock};
@@ -21,6 +25,12 @@ use crate::ofd::{Lock, Range, try_lock};
 /// Two that look at the same moment see each other, so one look is not enough.
 const LOOKS: u32 = 20;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
+/// How often a claim without `O_EXCL` tries to acquire it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often [`await_successor`] probes the device at most, and how many probes in a row must find it busy. The
+/// kernel releases the device of an unmounted filesystem asynchronously, so one probe is not enough.
+const PROBES_MAX: u32 = 20;
+const BUSY_PROBES: u32 = 3;
 
 /// With whom a disk may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,12 +70,14 @@ pub enum ClaimError {
 /// A disk that is claimed. Dropping it ends the claim.
 #[derive(Debug)]
 pub struct Claim {
+    /// Declared first: it uses `fd`, and must stop before that is closed.
+    standby: Option<Standby>,
     /// Carries the lock that other processes of ours respect.
-    _fd: OwnedFd,
+    fd: OwnedFd,
     /// The file below, if the disk is a loop device.
     _backing: Option<OwnedFd>,
     /// Keeps everybody else from a device.
-    exclusive: Option<OwnedFd>,
+    exclusive: Arc<OnceLock<OwnedFd>>,
     path: PathBuf,
 }
 
@@ -83,12 +95,25 @@ impl Claim {
             }
             Sharing::Shared => {
                 let failed = |source| claim_failed(path, source);
-                if is_device(path).map_err(failed)? {
-                    look(path).map_err(failed)?;
-                }
-                Self::locked(path, sharing)
+                let is_device = is_device(path).map_err(failed)?;
+                let exclusive = if is_device { open_unless_shared(path).map_err(failed)? } else { None };
+                let mut claim = Self::locked(path, sharing)?;
+                claim.exclusive = Arc::new(exclusive.map_or_else(OnceLock::new, OnceLock::from));
+                claim.keep_exclusive();
+                Ok(claim)
             }
         }
+    }
+
+    /// Takes a shared claim on a device whose exclusive holder the caller knows to be harmless, such as the superblock
+    /// of a dead lunfs mount. The claim acquires `O_EXCL` when that holder is gone.
+    ///
+    /// # Errors
+    /// `InUse`, `NotFound`, `Io`.
+    pub fn beside_holder(path: &Path) -> Result<Self, ClaimError> {
+        let mut claim = Self::locked(path, Sharing::Shared)?;
+        claim.keep_exclusive();
+        Ok(claim)
     }
 
     /// Claims a disk against other processes of ours only. Whoever has this claim knows that none of them uses the disk,
@@ -119,7 +144,7 @@ impl Claim {
             },
             None => None,
         };
-        Ok(Self { _fd: fd, _backing: backing, exclusive: None, path: path.to_owned() })
+        Ok(Self { standby: None, fd, _backing: backing, exclusive: Arc::default(), path: path.to_owned() })
     }
 
     /// Makes the kernel refuse mounts and other exclusive users of a device, for as long as this claim lives or until
@@ -129,22 +154,111 @@ impl Claim {
     /// `InUse`, `Io`.
     pub fn exclude_others(&mut self) -> Result<(), ClaimError> {
         let failed = |source| claim_failed(&self.path, source);
-        if self.exclusive.is_none() && is_device(&self.path).map_err(failed)? {
-            self.exclusive = Some(open(&self.path, true, true).map_err(failed)?);
+        self.standby = None;
+        if !self.excludes_others() && is_device(&self.path).map_err(failed)? {
+            self.exclusive = Arc::new(open(&self.path, true, true).map_err(failed)?.into());
         }
         Ok(())
+    }
+
+    /// Acquires `O_EXCL` as soon as the current holder of the device releases it. Does not wait. Does nothing for an
+    /// image file, or if this claim is the holder.
+    pub fn keep_exclusive(&mut self) {
+        let is_device = rustix::fs::fstat(&self.fd)
+            .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::BlockDevice);
+        if is_device && self.standby.is_none() && !self.excludes_others() {
+            let started = Standby::start(self.fd.as_fd(), Arc::clone(&self.exclusive));
+            self.standby = started.inspect_err(|error| {
+                tracing::warn!(device = %self.path.display(), %error, "cannot start a thread; other programs may not see that the device is in use");
+            }).ok();
+        }
     }
 
     /// Lets somebody else have a device exclusively, on behalf of whoever holds this claim: the kernel, for a filesystem
     /// that is being mounted. Other processes of ours stay locked out.
     pub fn lend(&mut self) {
-        self.exclusive = None;
+        self.standby = None;
+        self.exclusive = Arc::default();
+    }
+
+    /// Lends the device to the kernel for `mount`. No other claim can have mounted it since this one acquired `O_EXCL`,
+    /// so mount(2) creates a new superblock or fails. Returns `None`, without calling `mount`, if this claim is not the
+    /// holder or another program keeps the device locked with flock(2).
+    pub fn lend_for<T>(&mut self, mount: impl FnOnce() -> T) -> Option<T> {
+        // Another claim may acquire O_EXCL before the kernel does. This lock keeps it from mounting first.
+        let lock = || rustix::fs::flock(&self.fd, FlockOperation::NonBlockingLockExclusive).is_ok();
+        let lock_or_pause = |_| {
+            let is_locked = lock();
+            if !is_locked {
+                std::thread::sleep(BETWEEN_LOOKS);
+            }
+            is_locked
+        };
+        if !self.excludes_others() || !(0..LOOKS).any(lock_or_pause) {
+            return None;
+        }
+        self.lend();
+        let mounted = mount();
+        rustix::fs::flock(&self.fd, FlockOperation::Unlock).ok();
+        Some(mounted)
     }
 
     /// Whether everybody else is kept from a block device by this claim itself.
     #[must_use]
     pub fn excludes_others(&self) -> bool {
-        self.exclusive.is_some()
+        self.exclusive.get().is_some()
+    }
+}
+
+/// A thread that opens a device with `O_EXCL` once that is possible. The kernel has no notification for it.
+#[derive(Debug)]
+struct Standby {
+    stop: mpsc::Sender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Standby {
+    fn start(device: BorrowedFd<'_>, exclusive: Arc<OnceLock<OwnedFd>>) -> io::Result<Self> {
+        // The device's name may come to mean another disk.
+        let path = PathBuf::from(format!("/proc/self/fd/{}", device.as_raw_fd()));
+        let (stop, stopped) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("lunfs-claim".to_owned()).spawn(move || {
+            loop {
+                if let Ok(fd) = open(&path, false, true) {
+                    exclusive.set(fd).ok();
+                    return;
+                }
+                if stopped.recv_timeout(RETRY_INTERVAL) != Err(mpsc::RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        })?;
+        Ok(Self { stop, thread: Some(thread) })
+    }
+}
+
+impl Drop for Standby {
+    fn drop(&mut self) {
+        self.stop.send(()).ok();
+        if let Some(thread) = self.thread.take() {
+            thread.join().ok();
+        }
+    }
+}
+
+/// To be called after a shared claim was dropped. If other shared claims of the block device remain, waits until one
+/// of them holds `O_EXCL`, for at most a second.
+pub fn await_successor(path: &Path) {
+    let mut busy = 0;
+    for _ in 0..PROBES_MAX {
+        if !is_device(path).unwrap_or(false) || !has_shared_claim(path) {
+            return;
+        }
+        busy = if open(path, false, true).is_err() { busy + 1 } else { 0 };
+        if busy == BUSY_PROBES {
+            return;
+        }
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -170,18 +284,31 @@ fn open(path: &Path, write: bool, exclusive: bool) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Sees whether a device is used exclusively, without keeping it so.
-fn look(path: &Path) -> io::Result<()> {
-    let mut looked = open(path, false, true);
+/// Opens a device with `O_EXCL`. Returns `None` if it is busy and has a shared claim, which then accounts for the holder.
+fn open_unless_shared(path: &Path) -> io::Result<Option<OwnedFd>> {
     for _ in 1..LOOKS {
-        match &looked {
+        match open(path, false, true) {
             Err(error) if error.raw_os_error() == Some(Errno::BUSY.raw_os_error()) => {}
-            _ => break,
+            opened => return opened.map(Some),
+        }
+        if has_shared_claim(path) {
+            return Ok(None);
         }
         std::thread::sleep(BETWEEN_LOOKS);
-        looked = open(path, false, true);
     }
-    looked.map(drop)
+    open(path, false, true).map(Some)
+}
+
+// `rustix::process::fcntl_getlk` panics on the process ID -1 that the kernel reports for an OFD lock.
+#[allow(unsafe_code)]
+fn has_shared_claim(path: &Path) -> bool {
+    let Ok(fd) = open(path, false, false) else { return false };
+    // SAFETY: all fields are integers. Zeroes mean the whole file.
+    let mut lock: libc::flock = unsafe { std::mem::zeroed() };
+    lock.l_type = libc::c_short::try_from(libc::F_WRLCK).unwrap_or(0);
+    // SAFETY: the command reads and writes one `flock`, which outlives the call.
+    let result = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_OFD_GETLK, &raw mut lock) };
+    result == 0 && i32::from(lock.l_type) == libc::F_RDLCK
 }
 
 /// What a loop device, or a partition of one, stands on.

@@ -187,7 +187,7 @@ impl Places {
         let open = |read_only| block::open(&self.device, block::OpenOptions { read_only, io_uring: options.io_uring });
         if !options.single {
             // Other nodes of this machine may have it as well.
-            let (claim, device) = (Claim::take(&self.device, Sharing::Shared)?, open(false)?);
+            let (claim, device) = (claim_shared(&self.device)?, open(false)?);
             return if device.grows() {
                 Err(MountError::Grows { device: self.device.clone() })
             } else {
@@ -211,7 +211,7 @@ impl Places {
             // It cannot be opened for writing. Opening it once more says best why not.
             Err(MountError::Claim(error)) => match open(false) {
                 Err(error) if options.fs.read_only && error.is_read_only_medium() => {
-                    let claim = Claim::take(&self.device, Sharing::Shared)?;
+                    let claim = claim_shared(&self.device)?;
                     leftover::clear_device(&self.device)?;
                     Ok((claim, open(true)?))
                 }
@@ -231,10 +231,21 @@ impl Places {
             Err(ClaimError::InUse { .. }) if leftover::is_held(&self.device) => {
                 // It keeps everybody else from the device, too.
                 tracing::warn!("files of an earlier mount, whose daemon is dead, are still open");
+                claim.keep_exclusive();
             }
             result => result?,
         }
         Ok(claim)
+    }
+}
+
+/// Takes a shared claim, even if the superblock of a dead mount still holds the device.
+fn claim_shared(device: &Path) -> Result<Claim, ClaimError> {
+    match Claim::take(device, Sharing::Shared) {
+        Err(ClaimError::InUse { .. }) if leftover::is_held(device) => Claim::beside_holder(device),
+        // That superblock may have been destroyed just now.
+        Err(ClaimError::InUse { .. }) => Claim::take(device, Sharing::Shared),
+        claim => claim,
     }
 }
 
@@ -365,6 +376,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         registration.take_away();
     }
     drop(served.ended);
+    block::claim::await_successor(&places.device);
     if outdated.is_some_and(|outdated| *outdated.borrow()) {
         return Err(MountError::Outdated { device: places.device });
     }
@@ -434,7 +446,7 @@ fn leave(runtime: &Runtime, sharing: Option<share::Sharing>, clean: bool) {
 /// # Errors
 /// Somebody has it mounted, or may have; the journals cannot be replayed.
 pub fn bury(device: &Path, nodes: &[String]) -> Result<(), MountError> {
-    let _claim = Claim::take(device, Sharing::Shared)?;
+    let _claim = claim_shared(device)?;
     let opened = block::open(device, block::OpenOptions::default())?;
     runtime()?.block_on(share::Sharing::recover(opened, &share::Identity::at(device), nodes))
 }

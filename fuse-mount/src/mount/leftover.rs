@@ -66,7 +66,9 @@ pub fn is_held(device: &Path) -> bool {
     let Ok(metadata) = std::fs::metadata(device) else { return false };
     let number = metadata.rdev();
     let fs = FsId { major: rustix::fs::major(number), minor: rustix::fs::minor(number) };
-    metadata.file_type().is_block_device() && connection::is_alive(fs) == Some(true)
+    // Without the control filesystem, only mounting it can tell.
+    metadata.file_type().is_block_device()
+        && connection::is_alive(fs).unwrap_or_else(|| connection::make_visible(fs).is_ok())
 }
 
 fn read() -> Result<Vec<Mount>, MountError> {
