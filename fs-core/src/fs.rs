@@ -34,6 +34,7 @@ mod freeze;
 pub mod journals;
 mod quotas;
 mod space;
+mod sync;
 mod xattrs;
 
 /// How a volume is mounted.
@@ -611,12 +612,16 @@ impl Fs {
         })
     }
 
-    /// The same for the whole volume.
+    /// The same for all changes of this node. Afterwards [`Fs::statfs`] on any node counts the space they have freed.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub fn sync(&self) -> OpFuture<'_, ()> {
-        Box::pin(async move { self.checked(self.volume.journal.sync().await).await })
+        Box::pin(async move {
+            // A failure to update the free space must not prevent the commit.
+            self.goes_on(self.publish_free_space().await);
+            self.checked(self.volume.journal.sync().await).await
+        })
     }
 
     /// Names after the cookie `after` (0: from the start), in cookie order, `.` and `..` among them, until `emit`
@@ -667,6 +672,7 @@ impl Fs {
     pub fn statfs(&self) -> OpFuture<'_, Statfs> {
         Box::pin(async move {
             self.volume.disk.health.check()?;
+            self.goes_on(self.free_queued_orphans().await);
             self.checked(mount::counts::glance(&self.volume).await).await?;
             let counts = self.volume.counts();
             let number = |count: i64| u64::try_from(count).unwrap_or(0);

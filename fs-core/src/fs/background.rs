@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, join3, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line};
@@ -28,7 +28,7 @@ impl Fs {
             }
             let _works = self.works.lock().await;
             // What is committed in time must not wait for what needs other nodes.
-            let work = join(self.commit_in_time(), self.tidy_up());
+            let work = join3(self.commit_in_time(), self.commit_when_idle(), self.tidy_up());
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 // Nobody commits any more, so nothing may look as if it had been.
                 self.volume.disk.health.withdraw(&FsError::Bug("the background work has panicked"));
@@ -119,7 +119,7 @@ impl Fs {
         self.if_open(take_over).await
     }
 
-    fn until_stopped(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+    pub(super) fn until_stopped(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         let mut stopped = self.stopped.subscribe();
         Box::pin(async move { _ = stopped.wait_for(|stopped| *stopped).await })
     }
@@ -130,7 +130,7 @@ impl Fs {
     }
 
     /// The same for what changes the volume: not while changes are held back or refused.
-    async fn if_open(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
+    pub(super) async fn if_open(&self, work: impl Future<Output = Result<(), FsError>>) -> Result<(), FsError> {
         match self.volume.gate.try_pass() {
             Some(_passage) if !self.volume.is_read_only() => self.patiently(work).await,
             _ => Ok(()),
@@ -151,7 +151,7 @@ impl Fs {
     }
 
     /// Only a withdrawal ends the background work; another error is nobody's answer, so it goes to the log.
-    fn goes_on(&self, done: Result<(), FsError>) -> bool {
+    pub(super) fn goes_on(&self, done: Result<(), FsError>) -> bool {
         self.note(&done);
         if self.volume.disk.health.cause().is_some() {
             return false;

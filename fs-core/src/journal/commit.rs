@@ -52,6 +52,7 @@ impl Journal {
         if self.has_work(&state) {
             self.pressure.notify_one();
         }
+        self.activity.record();
         Ok(Some(number))
     }
 

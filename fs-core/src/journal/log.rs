@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use super::activity::Activity;
 use super::change::Running;
 use super::extents::JournalMap;
 use super::flush::Header;
@@ -132,6 +133,8 @@ pub struct Journal {
     pub(super) discarding: tokio::sync::Mutex<()>,
     /// Rung when [`Journal::work_ahead`] has something to do.
     pub pressure: tokio::sync::Notify,
+    /// Reports changes to the idle commit.
+    pub(crate) activity: Activity,
 }
 
 /// System files of this node that the log speaks of.
@@ -197,6 +200,7 @@ impl Journal {
             leaves_orphans: AtomicBool::new(false),
             discarding: tokio::sync::Mutex::new(()),
             pressure: tokio::sync::Notify::new(),
+            activity: Activity::default(),
         }
     }
 

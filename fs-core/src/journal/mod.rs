@@ -1,5 +1,6 @@
 //! The journal of one node: what changes together reaches the disk together.
 
+mod activity;
 pub mod chain;
 pub mod change;
 mod checkpoint;

@@ -1,0 +1,57 @@
+//! What sync(2) and statfs(2) need besides a journal commit, and the idle commit for hosts that never see sync(2).
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+
+use super::Fs;
+use crate::error::FsError;
+use crate::mount;
+
+/// A node is idle after one such period without a change, so its commit starts at most two periods after the last one.
+const IDLE_PERIOD: Duration = Duration::from_millis(40);
+
+impl Fs {
+    /// From now on [`Fs::background`] starts a commit within 100 ms of the node going idle.
+    pub fn enable_idle_commit(&self) {
+        self.volume.journal.activity.watch();
+    }
+
+    /// Commits whenever changes pause, until the volume is unmounted.
+    pub(super) async fn commit_when_idle(&self) {
+        let journal = &self.volume.journal;
+        loop {
+            let idle = pin!(journal.activity.until_idle(&*self.volume.env, IDLE_PERIOD));
+            if matches!(select(self.until_stopped(), idle).await, Either::Left(_)) {
+                return;
+            }
+            if !self.goes_on(journal.sync().await) {
+                return;
+            }
+        }
+    }
+
+    /// Frees the orphans that are queued for the background work, so that the free space includes them.
+    pub(super) async fn free_queued_orphans(&self) -> Result<(), FsError> {
+        let is_pending = self.volume.refs.orphans() > 0 || self.volume.deleting.try_lock().is_err();
+        if !is_pending || !self.has_background_work() {
+            return Ok(());
+        }
+        self.if_open(async { self.volume.delete_orphans().await.map(drop) }).await
+    }
+
+    /// Brings the free space up to date for this node and its peers. Each lock wait has a timeout.
+    pub(super) async fn publish_free_space(&self) -> Result<(), FsError> {
+        self.free_queued_orphans().await?;
+        if self.is_shared() && self.has_background_work() {
+            self.if_open(mount::counts::fold(&self.volume)).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether [`Fs::background`] is running and can make progress. Callers only do its work earlier than it would.
+    fn has_background_work(&self) -> bool {
+        !*self.stopped.borrow() && self.works.try_lock().is_err() && self.volume.glocks.is_in_force()
+    }
+}
