@@ -84,7 +84,8 @@ impl Drop for Writer {
 fn connection(mount: &Mount) -> PathBuf {
     use std::os::unix::fs::MetadataExt;
     let device = fs::metadata(mount.dir()).unwrap().dev();
-    Path::new("/sys/fs/fuse/connections").join(rustix::fs::minor(device).to_string())
+    let number = rustix::fs::major(device) << 20 | rustix::fs::minor(device);
+    Path::new("/sys/fs/fuse/connections").join(number.to_string())
 }
 
 fn socket(mount: &Mount) -> PathBuf {

@@ -152,6 +152,7 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
     let (started, is_in_front) = (Instant::now(), request.options.foreground);
     crate::log::start(is_in_front);
     super::memory::stay();
+    super::superblock::pin_namespace();
     let (ending, daemon) = match Watch::begin(is_in_front) {
         Ok(watch) => watch.until_it_ends(),
         Err(error) => {

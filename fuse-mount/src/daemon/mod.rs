@@ -12,7 +12,7 @@ use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, DeviceError};
 use fs_core::addr::BlockAddr;
 use fs_core::error::{CorruptKind, FsError};
-use fs_core::format::superblock;
+use fs_core::format::superblock::OFFSET_BYTES;
 use fs_core::fs::{Fs, MountOptions, Replay};
 use fs_core::glock::service::{LocalLocks, LockService};
 use fs_core::mount::read_superblock;
@@ -35,12 +35,13 @@ mod memory;
 pub mod registry;
 mod serve;
 mod session;
+mod superblock;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
 
 /// Where errors place a superblock that does not say how large its blocks are: by the usual size of 4096 bytes.
-const SUPERBLOCK: BlockAddr = BlockAddr(superblock::OFFSET_BYTES / 4096);
+const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);
 
 /// One mount that was asked for.
 #[derive(Debug, Clone)]
@@ -263,6 +264,7 @@ fn mounted_already(record: Record) -> MountError {
 fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
     memory::keep_large_buffers();
     memory::stay();
+    superblock::pin_namespace();
     let options = &request.options;
     let places = Places::find(request)?;
     for option in &options.ignored {
@@ -361,8 +363,8 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     let guarded = sharing.as_ref().filter(|_| !options.single);
     let guarded =
         guarded.map(|sharing| serve::Guarded { pages: sharing.pages(), well: Box::new(sharing.well()), folder });
-    let volume = serve::Volume { runtime: &runtime, fs, handlers, fuse, claim: &mut claim, nodes, alone, guarded };
-    let served = serve::serve(volume, &mut stops, &places, options, reporter);
+    let volume = serve::Volume { runtime: &runtime, fs, handlers, fuse, nodes, alone, guarded };
+    let served = serve::serve(volume, &mut claim, &mut stops, &places, options, reporter);
     let is_expelled = is_expelled.is_some_and(|expelled| *expelled.borrow());
     if let Some(guardian) = served.guardian {
         guardian.dismiss(&runtime, is_expelled);

@@ -20,14 +20,15 @@ use super::detach::Reporter;
 use super::follow::{Following, Own, follow};
 use super::guardian::{Guardian, Well};
 use super::registry::{Record, Registration, State};
+use super::superblock::{self, DestroyReply};
 use super::{Places, again};
 use crate::control::server::{Served, Socket};
 use crate::error::{MountError, one_line, status};
 use crate::handlers::Handlers;
-use crate::kernel::{Ended, NodeId, Notifier, Session, Transport, TransportOptions};
+use crate::kernel::{Ended, NodeId, Notifier, Session, TransportOptions};
 use crate::mount::mountinfo::FsId;
 use crate::mount::options::{Options, flags_of};
-use crate::mount::syscall::{self, FsType, Source};
+use crate::mount::syscall::{self, FsType};
 use crate::mount::{connection, leftover, settings, utab};
 use crate::share::{Alone, Neighbourhood, Pages};
 
@@ -40,7 +41,6 @@ pub(super) struct Volume<'a> {
     pub(super) fs: Arc<Fs>,
     pub(super) handlers: Arc<Handlers>,
     pub(super) fuse: OwnedFd,
-    pub(super) claim: &'a mut Claim,
     /// Who else has it.
     pub(super) nodes: Option<Neighbourhood>,
     /// Where others may come to have it, although this node has it for itself.
@@ -67,13 +67,14 @@ pub(super) struct End {
     /// To be taken away when the device is free.
     pub(super) registration: Option<Registration>,
     /// On `fuseblk`, umount(2) returns when it is dropped: the last thing to be done.
-    pub(super) ended: Option<Ended>,
+    pub(super) ended: Option<DestroyReply>,
 }
 
 /// Attaches the volume to the mount point, serves until it is unmounted, and writes everything. Afterwards nothing uses
 /// the device any more.
 pub(super) fn serve(
     mut volume: Volume<'_>,
+    claim: &mut Claim,
     stops: &mut Stops,
     places: &Places,
     options: &Options,
@@ -85,7 +86,7 @@ pub(super) fn serve(
     let background = runtime.spawn(Arc::clone(&fs).background());
     let (mut registration, mut socket, mut ended, mut follower, mut guardian) = (None, None, None, None, None);
     let following = Arc::new(Following::default());
-    let served = attach(volume, places, options, reporter).and_then(|attached| {
+    let served = attach(volume, claim, places, options, reporter).and_then(|attached| {
         guardian = guarded.and_then(|guarded| guard(runtime, &attached, guarded, options));
         registration = register(&attached, places, !options.single, fs.uuid());
         if let Some(registration) = &registration {
@@ -108,9 +109,12 @@ pub(super) fn serve(
         let entered = registration.as_ref().map(|_| entered.as_slice());
         let own = Own { fs: attached.fs, mount_id: attached.mount_id };
         follower = Some(runtime.spawn(follow(Arc::clone(&fs), own, Arc::clone(&following))));
-        ended = Some(serve_attached(runtime, (&fs, alone), attached, stops, (places, entered), reporter)?);
+        let session_end = serve_attached(runtime, (&fs, alone), attached, stops, (places, entered), reporter)?;
+        ended = Some(DestroyReply::new(session_end, !options.single));
         Ok(())
     });
+    // The kernel may release the device before the last write.
+    claim.keep_exclusive();
     // Its name is free before that of the record.
     drop(socket);
     if let Some(registration) = &mut registration {
@@ -148,12 +152,18 @@ struct Attached {
     kind: FsType,
 }
 
-fn attach(volume: Volume<'_>, places: &Places, options: &Options, reporter: &Reporter) -> Result<Attached, MountError> {
+fn attach(
+    volume: Volume<'_>,
+    claim: &mut Claim,
+    places: &Places,
+    options: &Options,
+    reporter: &Reporter,
+) -> Result<Attached, MountError> {
     if !reporter.is_awaited() {
         return Err(MountError::Interrupted);
     }
     let target = &places.target;
-    let Volume { runtime, fs: filesystem, handlers, fuse, claim, .. } = volume;
+    let Volume { runtime, fs: filesystem, handlers, fuse, .. } = volume;
     let mut options = options.clone();
     // If it is not there, somebody has unmounted it.
     let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
@@ -162,7 +172,7 @@ fn attach(volume: Volume<'_>, places: &Places, options: &Options, reporter: &Rep
         // It may have been remounted since it was mounted first.
         options.flags = flags_of(dead);
     }
-    let kind = mount(&fuse, claim, filesystem.block_size_bytes(), places, &options)?;
+    let kind = superblock::create(&fuse, claim, &filesystem, places, &options)?;
     if let Some(dead) = dead {
         syscall::take_place(target).map_err(MountError::system("taking the place of the dead mount"))?;
         Record::forget(dead.fs);
@@ -183,31 +193,6 @@ fn attach(volume: Volume<'_>, places: &Places, options: &Options, reporter: &Rep
         syscall::unmount(target, UnmountFlags::DETACH).ok();
         MountError::System { doing: "connecting to the kernel", source }
     })
-}
-
-/// Mounts a device as `fuseblk` where that brings something: a transport that answers DESTROY, and a device that nobody
-/// else has. Everything else is mounted as plain `fuse`.
-fn mount(
-    fuse: &OwnedFd,
-    claim: &mut Claim,
-    block_bytes: u32,
-    places: &Places,
-    options: &Options,
-) -> Result<FsType, MountError> {
-    let target = &places.target;
-    let mount = |kind| {
-        syscall::mount(fuse, Source { kind, device: &places.device, block_bytes }, target, options).map(|()| kind)
-    };
-    if options.transport == Transport::Native && claim.excludes_others() {
-        // The kernel takes it over from here on. Who comes in between makes the mount fail.
-        claim.lend();
-        match mount(FsType::FuseBlk) {
-            Ok(kind) => return Ok(kind),
-            Err(error) => tracing::debug!(%error, "the kernel does not mount the device itself"),
-        }
-        claim.exclude_others()?;
-    }
-    mount(FsType::Fuse).map_err(|source| MountError::Refused { target: target.clone(), source })
 }
 
 /// Without a guardian everything works until the daemon dies.

@@ -1,5 +1,6 @@
 //! What mount(8) and umount(8) call, and what both need to know of the system.
 
+pub(crate) mod anchor;
 pub mod connection;
 pub mod leftover;
 pub mod mountinfo;

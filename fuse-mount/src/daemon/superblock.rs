@@ -1,0 +1,146 @@
+//! Creates the kernel's superblock for a mount, of the type that delivers sync(2) where the kernel can do that.
+//!
+//! | Mount | Before Linux 6.18 | From Linux 6.18 |
+//! | --- | --- | --- |
+//! | block device, not held by another mount | `fuse`; `fuseblk` with `-o single` | `fuseblk` |
+//! | held block device, image file | `fuse` | `fuseblk` on an anchor; `fuse` if that fails |
+//! | `-o transport=fuser` | `fuse` | `fuse` |
+
+use std::os::fd::OwnedFd;
+use std::sync::mpsc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use block::claim::Claim;
+use fs_core::fs::Fs;
+
+use super::Places;
+use crate::error::MountError;
+use crate::kernel::{Ended, Transport};
+use crate::mount::options::Options;
+use crate::mount::syscall::{self, FsType, Source};
+use crate::mount::{anchor, leftover};
+
+/// The first kernel that sends SYNCFS to `fuseblk` mounts. INIT does not announce it.
+const SYNCFS_FROM: (u32, u32) = (6, 18);
+/// How long umount(2) waits for a node to leave the cluster.
+const UMOUNT_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Mounts `fuse` on the target with a new superblock. Enables the idle commit if sync(2) will not reach the daemon.
+pub(super) fn create(
+    fuse: &OwnedFd,
+    claim: &mut Claim,
+    fs: &Fs,
+    places: &Places,
+    options: &Options,
+) -> Result<FsType, MountError> {
+    let (device, target) = (&places.device, &places.target);
+    let source = |kind| Source { kind, device, block_bytes: fs.block_size_bytes() };
+    let is_native = options.transport == Transport::Native;
+    let wants_syncfs = is_native && sends_syncfs(&rustix::system::uname().release().to_string_lossy());
+    let mut kind = FsType::Fuse;
+    // mount(2) would silently reuse a superblock that has this device number.
+    if (wants_syncfs || is_native && options.single) && !leftover::is_held(device) {
+        match claim.lend_for(|| syscall::mount(fuse, source(FsType::FuseBlk), target, options)) {
+            Some(Ok(())) => kind = FsType::FuseBlk,
+            Some(Err(error)) => {
+                tracing::debug!(%error, "cannot mount the device as fuseblk");
+                claim.keep_exclusive();
+            }
+            None => {}
+        }
+    }
+    let mut problem = None;
+    if wants_syncfs && kind == FsType::Fuse {
+        match anchor::mount(fuse, source(FsType::FuseBlk), target, options) {
+            Ok(()) => kind = FsType::FuseBlk,
+            Err(error) => problem = Some(error),
+        }
+    }
+    if kind == FsType::Fuse {
+        syscall::mount(fuse, source(kind), target, options)
+            .map_err(|source| MountError::Refused { target: target.clone(), source })?;
+    }
+    if !options.fs.read_only && (!wants_syncfs || kind == FsType::Fuse) {
+        fs.enable_idle_commit();
+        report_missing_sync(places, problem);
+    }
+    Ok(kind)
+}
+
+fn report_missing_sync(places: &Places, problem: Option<std::io::Error>) {
+    const REMEDY: &str = "the node commits when idle; use fsync(2) or 'lunfs sync' to wait for the disk";
+    let mount_point = places.target.display();
+    match problem {
+        Some(error) => {
+            tracing::warn!(%mount_point, %error, "sync(2) does not reach this mount: cannot mount fuseblk on a loop device; {REMEDY}");
+        }
+        None => {
+            tracing::info!(%mount_point, "sync(2) does not reach this mount: that needs Linux 6.18 and transport=native; {REMEDY}");
+        }
+    }
+}
+
+fn sends_syncfs(release: &str) -> bool {
+    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= SYNCFS_FROM
+}
+
+/// Keeps this process's mount namespace alive until its descriptors have been closed.
+///
+/// If the last process of a namespace is killed, the kernel may unmount before it releases that process's files. On
+/// `fuseblk` it would wait forever for a reply to DESTROY on the process's own `/dev/fuse`. A descriptor of the
+/// namespace defers the unmount until all files are released.
+pub(super) fn pin_namespace() {
+    std::mem::forget(std::fs::File::open("/proc/self/ns/mnt"));
+}
+
+/// The reply to DESTROY, for which umount(2) waits on `fuseblk`. It is sent when this is dropped.
+pub(super) enum DestroyReply {
+    /// Not before that.
+    Held { _ended: Ended },
+    /// Or after a timeout, by a thread.
+    Timed { now: mpsc::Sender<()>, thread: Option<JoinHandle<()>> },
+}
+
+impl DestroyReply {
+    /// The reply of a shared mount has a timeout. Leaving can wait for the lease or for a thaw, and umount(2) cannot be
+    /// interrupted, even with `MNT_DETACH`, and blocks sync(2) for the whole host meanwhile.
+    pub(super) fn new(ended: Ended, is_shared: bool) -> Self {
+        if !is_shared {
+            return Self::Held { _ended: ended };
+        }
+        let (now, due) = mpsc::channel();
+        let reply = move || {
+            due.recv_timeout(UMOUNT_WAIT_MAX).ok();
+            drop(ended);
+        };
+        Self::Timed { now, thread: std::thread::Builder::new().name("lunfs-destroy".to_owned()).spawn(reply).ok() }
+    }
+}
+
+impl Drop for DestroyReply {
+    fn drop(&mut self) {
+        if let Self::Timed { now, thread } = self {
+            now.send(()).ok();
+            if let Some(thread) = thread.take() {
+                thread.join().ok();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn syncfs_is_expected_from_linux_6_18() {
+        for release in ["6.18.0", "6.18-rc1", "6.19.4-arch1", "7.0"] {
+            assert!(sends_syncfs(release), "{release}");
+        }
+        for release in ["5.14.0-503.el9.x86_64", "6.2.18", "6.12.48+deb13", "6.17.9", "6", ""] {
+            assert!(!sends_syncfs(release), "{release}");
+        }
+    }
+}
