@@ -25,6 +25,7 @@ mod quota;
 mod release;
 mod size;
 mod status;
+mod sync;
 mod thaw;
 mod time;
 mod trim;
@@ -56,6 +57,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     release::COMMAND,
     trim::COMMAND,
     df::COMMAND,
+    sync::COMMAND,
     freeze::COMMAND,
     thaw::COMMAND,
     demo::COMMAND,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use serde_json::Value;
 
-use super::{Command, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, VERSION, Volume};
+use super::{Command, LINE_MAX_BYTES, Locks, NOT_UNDERSTOOD, Nodes, Outcome, Request, Response, VERSION, Volume};
 use crate::daemon::registry::{Registered, State};
 use crate::error::MountError;
 use crate::mount::{spec, umount};
@@ -49,6 +49,15 @@ pub enum ControlError {
         /// What it says.
         message: String,
     },
+}
+
+impl ControlError {
+    /// Whether the daemon is of an older release that lacks the command.
+    #[must_use]
+    pub fn is_unknown_command(&self) -> bool {
+        matches!(self, Self::Refused { errno, message }
+            if *errno == Errno::INVAL.raw_os_error() && message.starts_with(NOT_UNDERSTOOD))
+    }
 }
 
 /// What a name that a user typed stands for.

@@ -29,11 +29,14 @@ use crate::mount::settings::Settings;
 
 pub mod client;
 pub(crate) mod server;
+pub mod sync;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
 pub const VERSION: u32 = 1;
 /// Longest line, in bytes.
 const LINE_MAX_BYTES: u64 = 64 << 10;
+/// How every release begins its refusal of a request that it cannot parse. Clients detect older daemons by it.
+const NOT_UNDERSTOOD: &str = "not understood";
 
 /// One line of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,13 +93,15 @@ pub enum Command {
         /// Whether they are refused.
         read_only: bool,
     },
+    /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
+    Sync,
 }
 
 impl Command {
     /// Whether only root may ask for it.
     const fn needs_root(&self) -> bool {
         match self {
-            Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
+            Self::Volume | Self::Nodes | Self::Locks | Self::Sync | Self::Journals { add: 0 } => false,
             Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
             Self::Grow | Self::Label { .. } | Self::Trim { .. } => true,
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fs_core::attr::Capabilities;
 use fs_core::error::{FsError, one_line};
@@ -27,7 +27,8 @@ use crate::mount::settings::Settings;
 use crate::share::Neighbourhood;
 
 use super::{
-    Command, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response, Trimmed, VERSION, Volume, Waiting,
+    Command, Grown, Journals, LINE_MAX_BYTES, NOT_UNDERSTOOD, Outcome, Refusal, Request, Response, Trimmed, VERSION,
+    Volume, Waiting,
 };
 
 /// Connections of users without privileges that are served at a time.
@@ -38,6 +39,9 @@ const REQUEST_MAX: Duration = Duration::from_secs(10);
 const WORTH_TELLING: Duration = Duration::from_secs(1);
 /// How long nobody is let in after a connection could not be taken: what is missing comes back with time only.
 const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
+
+/// How often `sync` checks whether page writeback has finished.
+const WRITEBACK_POLL: Duration = Duration::from_millis(5);
 
 /// A socket that can be connected to. It is taken away when this is dropped.
 #[derive(Debug)]
@@ -182,8 +186,8 @@ impl Served {
     }
 
     async fn answer(&self, line: &[u8], is_root: bool, client: &Client) -> Result<Value, Refusal> {
-        let request: Request =
-            serde_json::from_slice(line).map_err(|error| refusal(Errno::INVAL, format!("not understood: {error}")))?;
+        let request: Request = serde_json::from_slice(line)
+            .map_err(|error| refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}")))?;
         if request.version != VERSION {
             let message = format!("version {} of the protocol: this daemon speaks {VERSION}", request.version);
             return Err(refusal(Errno::PROTONOSUPPORT, message));
@@ -260,6 +264,10 @@ impl Served {
                 let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &go_on).await?;
                 return value(Trimmed { trimmed_bytes: trimmed });
             }
+            Command::Sync => {
+                self.wait_for_writeback(client).await;
+                self.fs.sync().await?;
+            }
             Command::Freeze => {
                 self.fs.freeze().await?;
                 client.has_frozen.store(true, Ordering::Relaxed);
@@ -270,6 +278,21 @@ impl Served {
             }
         }
         Ok(Value::Null)
+    }
+
+    /// Waits for the page writeback requests that have arrived. Unless it sends SYNCFS, syncfs(2) may not wait for them.
+    async fn wait_for_writeback(&self, client: &Client) {
+        // Before Linux 6.16, a page that was dirtied again during writeback is sent after the first copy is answered.
+        for _ in 0..2 {
+            tokio::time::sleep(WRITEBACK_POLL).await;
+            let began = Instant::now();
+            let is_writeback = |(wish, _): &(Wish, Duration)| wish.call == "WRITE" && wish.pid == 0;
+            while !client.is_gone.load(Ordering::Relaxed)
+                && self.requests.waiting(began.elapsed()).iter().any(is_writeback)
+            {
+                tokio::time::sleep(WRITEBACK_POLL).await;
+            }
+        }
     }
 
     async fn volume(&self) -> Result<Volume, FsError> {

@@ -1,0 +1,36 @@
+//! `lunfs sync`: makes this host's changes to a volume durable.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::Args;
+
+use super::{Command, Run};
+use crate::output::{Format, Printer};
+
+/// The table's entry.
+pub(crate) const COMMAND: Command = Command::new::<SyncVolume>("sync");
+
+/// Make this host's changes to a mounted volume durable
+///
+/// Writes back pages changed through mmap, commits the journal and flushes the device. Works on every kernel, whereas
+/// sync(1) waits for a lunfs mount only from Linux 6.18. Other hosts are not synced: run it on each.
+///
+/// Exit status: 0 if all earlier changes are on disk, 1 if they may not be, 2 for a usage error.
+#[derive(Debug, Args)]
+pub(crate) struct SyncVolume {
+    /// Mount point or device; a device means all its mounts on this host
+    spec: PathBuf,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl Run for SyncVolume {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        fuse_mount::control::sync::sync(&self.spec).with_context(|| format!("cannot sync {}", self.spec.display()))?;
+        let mut out = Printer::new(self.format);
+        out.field("synced", self.spec.display().to_string())?;
+        out.finish()
+    }
+}
