@@ -46,6 +46,7 @@ pub mod counts;
 pub mod dead;
 pub(crate) mod groups;
 mod journals;
+pub mod peers;
 pub(crate) mod survey;
 
 use journals::LogEnd;

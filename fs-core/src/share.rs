@@ -13,6 +13,7 @@ use crate::error::FsError;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Demand, Kind, Mode, Name, Question};
 use crate::journal::owner::{Owner, OwnerKind};
+use crate::mount::peers;
 use crate::ops::glimpse;
 use crate::volume::Volume;
 
@@ -79,7 +80,11 @@ async fn let_go_of(volume: &Volume, ino: InodeNo) {
 }
 
 async fn answer(volume: &Volume, question: Question) {
-    let told = glimpse::tell(volume, question.name).await;
+    let told = if question.name == Name::node(volume.journal.jid()) {
+        Some(peers::report(volume))
+    } else {
+        glimpse::tell(volume, question.name).await
+    };
     question.answer(told);
 }
 

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::Args;
 use fs_core::quota;
-use fuse_mount::control::client::Place;
+use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::{Command as Request, Grown};
 use fuse_mount::offline::{Access, Offline};
 
@@ -16,14 +16,19 @@ use crate::output::{Explained, Format, Printer, human_bytes};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Grow>("grow");
 
-/// Make a volume as large as its device, mounted or not
+/// Grow a volume to the size of its device, mounted or not
 ///
-/// First make the device larger, or the image (truncate -s), and see to it that all machines know: lsblk shows the size that each of them
-/// believes in. Then run this on one of them.
+/// First enlarge the device or the image file (truncate -s), and rescan the device on every node; lsblk shows the size
+/// that a node sees. Then run this on one node. It asks all mounted nodes for their device size, and changes nothing
+/// unless each of them sees the new space.
 #[derive(Debug, Args)]
 pub(crate) struct Grow {
     /// Mount point or device
     spec: PathBuf,
+    /// Proceed although some nodes do not report their device size, as older lunfs releases cannot. Check those nodes
+    /// first: one that still sees the old size loses its mount
+    #[arg(long)]
+    assume_rescanned: bool,
     #[command(flatten)]
     format: Format,
 }
@@ -41,7 +46,7 @@ impl Run for Grow {
 impl Grow {
     fn grow(&self) -> anyhow::Result<Grown> {
         let device = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => return Ok(serde_json::from_value(daemon.call(Request::Grow)?)?),
+            Place::Mounted(daemon) => return self.grow_mounted(&daemon),
             Place::Device(device) => device,
         };
         // What is freed on the way counts.
@@ -49,5 +54,21 @@ impl Grow {
         let grown = volume.run(Grown::by)?;
         volume.close()?;
         Ok(grown)
+    }
+
+    fn grow_mounted(&self, daemon: &Daemon) -> anyhow::Result<Grown> {
+        let answer = match daemon.call(Request::GrowChecked { assume_rescanned: self.assume_rescanned }) {
+            Err(error) if error.is_unknown_command() => {
+                if !self.assume_rescanned && daemon.nodes()?.is_some_and(|cluster| cluster.nodes.len() > 1) {
+                    bail!(
+                        "volume not grown: this node's daemon is of an older lunfs release and cannot ask its peers for \
+                         their device size; check that lsblk shows the new size on every node, then use --assume-rescanned"
+                    );
+                }
+                daemon.call(Request::Grow)
+            }
+            answer => answer,
+        };
+        Ok(serde_json::from_value(answer?)?)
     }
 }

@@ -4,6 +4,7 @@ use super::{Fs, OpFuture};
 use crate::addr::InodeNo;
 use crate::attr::{Allocation, Caller, Capabilities};
 use crate::error::FsError;
+use crate::mount::peers::Unreported;
 use crate::ops;
 use crate::ops::allocate::GoOn;
 use crate::ops::copy::Spot;
@@ -49,8 +50,16 @@ impl Fs {
     /// # Errors
     /// As [`ops::grow::grow`].
     pub fn grow(&self) -> OpFuture<'_, u64> {
+        self.grow_with(Unreported::Refuse)
+    }
+
+    /// As [`Fs::grow`], with a choice for peers that do not report their device size.
+    ///
+    /// # Errors
+    /// As [`ops::grow::grow`].
+    pub fn grow_with(&self, unreported: Unreported) -> OpFuture<'_, u64> {
         Box::pin(async move {
-            let blocks = self.checked(ops::grow::grow(&self.volume).await).await?;
+            let blocks = self.checked(ops::grow::grow_with(&self.volume, unreported).await).await?;
             Ok(blocks.saturating_mul(self.volume.block_size().bytes_u64()))
         })
     }

@@ -62,6 +62,11 @@ impl Glocks {
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 
+    /// See [`LockService::holder_names`].
+    pub async fn holder_names(&self, name: Name) -> Vec<String> {
+        self.service.holder_names(name).await
+    }
+
     /// See [`LockService::is_in_force`].
     #[must_use]
     pub fn is_in_force(&self) -> bool {

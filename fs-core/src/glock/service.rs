@@ -159,6 +159,11 @@ pub trait LockService: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
+    /// The names of the other nodes that hold `name`, for messages. Empty if they cannot be determined promptly.
+    fn holder_names(&self, _name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     /// What this node has locked it has: nobody else can have been given it meanwhile.
     fn is_in_force(&self) -> bool {
         true

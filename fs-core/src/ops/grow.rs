@@ -16,6 +16,7 @@ use crate::format::rgrp::{RgrpHeader, RgrpPlace};
 use crate::geometry::{ALIGN_BYTES, RgrpShape, rgrp_bytes_default};
 use crate::glock::service::{Mode, Name};
 use crate::inode::content;
+use crate::mount::peers::{self, Unreported};
 use crate::mount::{counts, groups};
 use crate::ops::journals;
 use crate::stage::Stage;
@@ -31,8 +32,17 @@ const ROOM_BYTES_MIN: u64 = 1 << 20;
 /// Makes resource groups of the room behind the last one. Returns how many blocks they describe; none, where there is no more room.
 ///
 /// # Errors
-/// `ReadOnly`, `Frozen`, `Unmounting`; errors of reading and of the journal.
+/// `ReadOnly`, `Frozen`, `Unmounting`; `NotMountable` if a peer may not see the larger device; errors of reading and of
+/// the journal.
 pub async fn grow(volume: &Volume) -> Result<u64, FsError> {
+    grow_with(volume, Unreported::Refuse).await
+}
+
+/// As [`grow`], with a choice for peers that do not report their device size.
+///
+/// # Errors
+/// As [`grow`].
+pub async fn grow_with(volume: &Volume, unreported: Unreported) -> Result<u64, FsError> {
     volume.check_writable()?;
     // Who mounts reads the index from the disk, past all locks.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
@@ -42,7 +52,12 @@ pub async fn grow(volume: &Volume) -> Result<u64, FsError> {
     }
     let _passage = volume.gate.try_pass().ok_or(FsError::Frozen)?;
     groups::look(volume).await?;
-    let places = places(volume, journals::count(volume).await?)?;
+    let journals = journals::count(volume).await?;
+    let places = places(volume, journals)?;
+    if let Some(last) = places.last() {
+        let needed_bytes = last.end().0.saturating_mul(volume.block_size().bytes_u64());
+        peers::check_size(volume, journals, needed_bytes, unreported).await?;
+    }
     for some in places.chunks(GROUPS_MAX) {
         add(volume, some).await?;
     }

@@ -22,6 +22,7 @@ use std::path::PathBuf;
 
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use fs_core::mount::peers::Unreported;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -95,6 +96,11 @@ pub enum Command {
     },
     /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
     Sync,
+    /// As `Grow`. Only daemons that check the device size of their peers know this command.
+    GrowChecked {
+        /// Peers that do not report their device size do not prevent the grow.
+        assume_rescanned: bool,
+    },
 }
 
 impl Command {
@@ -103,7 +109,7 @@ impl Command {
         match self {
             Self::Volume | Self::Nodes | Self::Locks | Self::Sync | Self::Journals { add: 0 } => false,
             Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
-            Self::Grow | Self::Label { .. } | Self::Trim { .. } => true,
+            Self::Grow | Self::GrowChecked { .. } | Self::Label { .. } | Self::Trim { .. } => true,
         }
     }
 }
@@ -205,7 +211,11 @@ impl Grown {
     /// # Errors
     /// As [`Fs::grow`].
     pub async fn by(fs: &Fs) -> Result<Self, FsError> {
-        let added_bytes = fs.grow().await?;
+        Self::with(fs, Unreported::Refuse).await
+    }
+
+    async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
+        let added_bytes = fs.grow_with(unreported).await?;
         let space = fs.statfs().await?;
         Ok(Self { added_bytes, size_bytes: space.blocks_total.saturating_mul(space.block_size_bytes.into()) })
     }

@@ -12,6 +12,7 @@ use fs_core::attr::Capabilities;
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
 use fs_core::interrupt::{Interrupt, interruptible};
+use fs_core::mount::peers::Unreported;
 use futures_util::future::{Either, select};
 use rustix::io::Errno;
 use serde::Serialize;
@@ -257,6 +258,10 @@ impl Served {
             Command::Volume => return value(self.volume().await?),
             Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
             Command::Grow => return value(Grown::by(&self.fs).await?),
+            Command::GrowChecked { assume_rescanned } => {
+                let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
+                return value(Grown::with(&self.fs, unreported).await?);
+            }
             Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
             Command::Label { label } => self.fs.set_label(label.as_bytes(), Capabilities::ALL).await?,
             Command::Trim { start_bytes, len_bytes, min_bytes } => {

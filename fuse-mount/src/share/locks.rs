@@ -319,6 +319,10 @@ impl LockService for Locks {
         Box::pin(async move { self.questions.value(self.member.get()?, name).await })
     }
 
+    fn holder_names(&self, name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
+        Box::pin(self.names_of_holders(name))
+    }
+
     fn is_in_force(&self) -> bool {
         self.gate.is_open()
     }

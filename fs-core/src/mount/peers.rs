@@ -1,0 +1,101 @@
+//! Checks, before the volume grows, that every peer sees the larger device. A peer that does not would withdraw.
+//!
+//! Each node holds [`Name::node`] of its journal exclusively, and answers a glimpse of that lock with its device size.
+//! Releases without this feature answer such a glimpse with nothing, so the lock protocol is unchanged.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::error::FsError;
+use crate::glock::service::{Mode, Name};
+use crate::interrupt::patiently;
+use crate::volume::Volume;
+
+/// How long a peer may take to answer.
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// A glimpse also returns nothing while a lock changes hands or a node is being recovered.
+const ATTEMPTS_MAX: u32 = 5;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How to treat a peer that does not report its device size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unreported {
+    /// It prevents the grow.
+    Refuse,
+    /// The operator has verified its device size.
+    AssumeRescanned,
+}
+
+/// This node's answer: its device size in bytes, little-endian. Later releases may append fields.
+pub(crate) fn report(volume: &Volume) -> Vec<u8> {
+    volume.disk.device().geometry().size_bytes.to_le_bytes().to_vec()
+}
+
+/// Verifies that the device of every peer has `needed_bytes`. The caller holds [`Name::MOUNT`], so no node mounts
+/// meanwhile.
+///
+/// # Errors
+/// `NotMountable` names the peers that could not use the grown volume; errors of the lock service.
+pub(crate) async fn check_size(
+    volume: &Volume,
+    journals: u32,
+    needed_bytes: u64,
+    unreported: Unreported,
+) -> Result<(), FsError> {
+    if volume.glocks.neighbours().is_none_or(|neighbours| neighbours.others.is_empty()) {
+        return Ok(());
+    }
+    let others = (0..journals).filter(|jid| *jid != volume.journal.jid());
+    let answers = join_all(others.map(async |jid| (jid, ask(volume, jid).await))).await;
+    let mut problems = Vec::new();
+    for (jid, answer) in answers {
+        let problem = match answer? {
+            Answer::Size(size_bytes) if size_bytes < needed_bytes => format!(
+                "sees a device of {size_bytes} bytes, but {needed_bytes} are needed; rescan the device on that node"
+            ),
+            Answer::Missing if unreported == Unreported::Refuse => format!(
+                "did not report its device size (older lunfs release, or not responding); check that \
+                 'blockdev --getsize64' shows at least {needed_bytes} on that node, then use --assume-rescanned"
+            ),
+            Answer::Unused | Answer::Size(_) | Answer::Missing => continue,
+        };
+        let names = volume.glocks.holder_names(Name::journal(jid)).await;
+        let node = names.first().map_or_else(|| format!("the node using journal {jid}"), |name| format!("node {name}"));
+        problems.push(format!("{node} {problem}"));
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(FsError::NotMountable(format!("volume not grown: {}", problems.join("; "))))
+}
+
+enum Answer {
+    /// No node has the journal.
+    Unused,
+    Size(u64),
+    Missing,
+}
+
+async fn ask(volume: &Volume, jid: u32) -> Result<Answer, FsError> {
+    for attempt in 0..ATTEMPTS_MAX {
+        if attempt > 0 {
+            volume.env.sleep(RETRY_INTERVAL).await;
+        }
+        let ask_once = async {
+            if let Some(journal) = volume.glocks.lock_at_once(Name::journal(jid), Mode::Exclusive).await? {
+                journal.give_back(Mode::Unlocked);
+                return Ok(Answer::Unused);
+            }
+            let report = volume.glocks.glimpse(Name::node(jid)).await?;
+            let size = report.and_then(|report| report.first_chunk().copied());
+            Ok(size.map_or(Answer::Missing, |size| Answer::Size(u64::from_le_bytes(size))))
+        };
+        match patiently(&volume.env, ANSWER_MAX, ask_once).await? {
+            Some(Answer::Missing) => {}
+            Some(answer) => return Ok(answer),
+            None => break,
+        }
+    }
+    Ok(Answer::Missing)
+}
