@@ -84,7 +84,7 @@ pub(super) fn device_of(spec: &Path, target: &Path) -> Result<PathBuf, MountErro
     spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(was)))).or(given)
 }
 
-fn volume_on(device: &Path) -> Option<[u8; 16]> {
+pub(super) fn volume_on(device: &Path) -> Option<[u8; 16]> {
     let mut bytes = vec![0; superblock::SIZE_BYTES];
     File::open(device).and_then(|device| device.read_exact_at(&mut bytes, superblock::OFFSET_BYTES)).ok()?;
     Superblock::parse(&bytes).ok().map(|superblock| superblock.uuid)
@@ -95,7 +95,7 @@ fn volume_on(device: &Path) -> Option<[u8; 16]> {
 /// # Errors
 /// `AnotherVolume`; what reading it reports.
 pub(super) async fn check_volume(device: &dyn BlockDevice, places: &Places) -> Result<(), MountError> {
-    let Places { device: path, target } = places;
+    let Places { device: path, target, .. } = places;
     let was = leftover::dead_at(target).and_then(|dead| Record::left_by(dead.fs)?.volume);
     let superblock = fs_core::mount::read_superblock(device).await.map_err(|error| not_mounted(path, error))?;
     if was.is_some_and(|was| was != superblock.uuid) {

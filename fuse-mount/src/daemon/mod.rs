@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, DeviceError};
@@ -36,6 +37,7 @@ pub mod registry;
 mod serve;
 mod session;
 mod superblock;
+pub(crate) mod vhdx;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
@@ -63,6 +65,9 @@ pub struct MountRequest {
 /// Whatever stops the mount.
 pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), MountError> {
     let places = Places::find(request)?;
+    if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {
+        eprintln!("mount.lunfs: warning: {warning}");
+    }
     if request.fake {
         return Ok(());
     }
@@ -109,6 +114,8 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
 struct Places {
     device: PathBuf,
     target: PathBuf,
+    /// The request lets other nodes on this host mount the device.
+    is_shareable: bool,
 }
 
 impl Places {
@@ -125,9 +132,11 @@ impl Places {
         } else {
             spec::resolve(&request.spec)?
         };
+        vhdx::refuse_set(&device)?;
+        let is_shareable = !request.options.single;
         if again::is_asked_for() {
             // The dead mount goes when the new one can take its place.
-            return Ok(Self { device, target });
+            return Ok(Self { device, target, is_shareable });
         }
         if !request.fake {
             leftover::clear_target(&target)?;
@@ -140,7 +149,7 @@ impl Places {
             leftover::clear_target(&target)?;
             target::check(&target)?;
         }
-        let places = Self { device, target };
+        let places = Self { device, target, is_shareable };
         places.refuse_if_mounted_there()?;
         Ok(places)
     }
@@ -195,8 +204,13 @@ impl Places {
                 Ok((claim, device))
             };
         }
+        if self.is_shareable {
+            // A read-only mount of a VHDX file that has no live nodes.
+            return Ok((claim_shared(&self.device)?, open(true)?));
+        }
         // What only looks does not get the means to write.
-        let open_claimed = || match open(options.fs.replay == Replay::Never) {
+        let never_writes = options.fs.replay == Replay::Never || options.fs.read_only && vhdx::is_vhdx(&self.device);
+        let open_claimed = || match open(never_writes) {
             Err(error) if options.fs.read_only && error.is_read_only_medium() => open(true),
             opened => opened,
         };
@@ -265,8 +279,17 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     memory::keep_large_buffers();
     memory::stay();
     superblock::pin_namespace();
-    let options = &request.options;
     let places = Places::find(request)?;
+    if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {
+        tracing::warn!("{warning}");
+    }
+    // Joining the cluster would write heartbeats to the file.
+    let defers_joining = places.is_shareable
+        && request.options.fs.read_only
+        && !again::is_asked_for()
+        && vhdx::is_vhdx(&places.device)
+        && !vhdx::has_live_nodes(&places.device)?;
+    let options = &Options { single: request.options.single || defers_joining, ..request.options.clone() };
     for option in &options.ignored {
         tracing::debug!(option, "accepted, without a meaning here");
     }
@@ -361,8 +384,11 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     let is_expelled = expelled.clone();
     stops.expelled = expelled;
     let guarded = sharing.as_ref().filter(|_| !options.single);
-    let guarded =
-        guarded.map(|sharing| serve::Guarded { pages: sharing.pages(), well: Box::new(sharing.well()), folder });
+    let guarded = guarded.map(|sharing| serve::Guarded {
+        pages: sharing.pages(),
+        well: Box::new(sharing.well()),
+        folder: folder.clone(),
+    });
     let volume = serve::Volume { runtime: &runtime, fs, handlers, fuse, nodes, alone, guarded };
     let served = serve::serve(volume, &mut claim, &mut stops, &places, options, reporter);
     let is_expelled = is_expelled.is_some_and(|expelled| *expelled.borrow());
@@ -380,6 +406,11 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     drop(served.ended);
     block::claim::await_successor(&places.device);
     if outdated.is_some_and(|outdated| *outdated.borrow()) {
+        if defers_joining && !options.foreground {
+            tracing::warn!(device = %places.device.display(), "another node has mounted the volume; remounting as a cluster member");
+            again::start(&folder, std::env::args_os().skip(1).collect(), Duration::MAX);
+            return Ok(());
+        }
         return Err(MountError::Outdated { device: places.device });
     }
     if is_expelled {

@@ -88,7 +88,7 @@ pub(super) fn serve(
     let following = Arc::new(Following::default());
     let served = attach(volume, claim, places, options, reporter).and_then(|attached| {
         guardian = guarded.and_then(|guarded| guard(runtime, &attached, guarded, options));
-        registration = register(&attached, places, !options.single, fs.uuid());
+        registration = register(&attached, places, places.is_shareable, fs.uuid());
         if let Some(registration) = &registration {
             let served = Served {
                 fs: Arc::clone(&fs),
