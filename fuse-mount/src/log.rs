@@ -69,7 +69,7 @@ impl<'a> MakeWriter<'a> for KernelLog {
 impl Write for Line {
     /// The formatter hands over whole lines. A log that cannot be written must not disturb anybody.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        if let Ok(mut log) = File::options().write(true).open("/dev/kmsg") {
+        if let Ok(mut log) = File::options().append(true).open("/dev/kmsg") {
             let line = [format!("<{}>lunfs: ", self.priority).as_bytes(), text].concat();
             log.write_all(&line).ok();
         }

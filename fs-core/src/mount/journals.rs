@@ -272,11 +272,11 @@ async fn recover_journals(
         };
         let log = recovery.inspect(head).await?;
         let replayed = recovery.apply(&log).await?;
-        tracing::info!(
-            "journal {} replayed: {} blocks, {} images void",
-            journal.jid(),
-            replayed.blocks,
-            replayed.revoked
+        tracing::warn!(
+            journal = journal.jid(),
+            blocks = replayed.blocks,
+            revoked = replayed.revoked,
+            "journal replayed after an unclean shutdown"
         );
         recovered.orphans_likely = true;
         recovered.recount |= !replayed.stamped;

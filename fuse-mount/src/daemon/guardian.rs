@@ -160,6 +160,11 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
             return status::SYSTEM;
         }
     };
+    if ending == Ending::Died {
+        let next = if is_in_front { "unmount the volume and mount it again" } else { "remounting" };
+        let (device, mount_point) = (request.spec.display(), request.target.display());
+        tracing::error!(%device, %mount_point, "daemon died; open files on the mount fail and uncommitted changes are lost; {next}");
+    }
     if !is_in_front && ending != Ending::Unmounted {
         daemon.iter().for_each(wait_for_exit);
         let folder = std::env::var_os(FOLDER).unwrap_or_else(|| "/".into());

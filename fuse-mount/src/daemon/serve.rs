@@ -247,7 +247,12 @@ fn serve_attached(
         // That runs a program, which is looked for in the folders of PATH: this may be one of them by now.
         utab::enter(kind, &places.device, &places.target, options);
     }
-    tracing::info!(device = %places.device.display(), mount_point = %places.target.display(), %fs, "mounted");
+    let (device, mount_point) = (places.device.display(), places.target.display());
+    if again::is_asked_for() {
+        tracing::warn!(%device, %mount_point, %fs, "remounted automatically; programs must reopen their files");
+    } else {
+        tracing::info!(%device, %mount_point, %fs, "mounted");
+    }
     runtime.block_on(async {
         if !reporter.report(status::OK, "") {
             tracing::warn!("interrupted while mounting: unmounting again");

@@ -68,10 +68,13 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
 
 async fn replay(device: Arc<dyn BlockDevice>, victim: NodeId, drain: Duration) -> Result<(), FsError> {
     let journals = patiently(victim, drain, || Journals::find(Arc::clone(&device))).await?;
-    let Some(dead) = patiently(victim, drain, || journals.inspect(writer(victim))).await? else { return Ok(()) };
+    let Some(dead) = patiently(victim, drain, || journals.inspect(writer(victim))).await? else {
+        tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
+        return Ok(());
+    };
     // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.
     let replayed = patiently(victim, drain, || journals.replay(&dead, Clock.now())).await?;
-    tracing::info!("journal {} of node {victim} replayed: {} blocks", dead.jid(), replayed.blocks);
+    tracing::warn!(node = %victim, journal = dead.jid(), blocks = replayed.blocks, "failed node recovered; its journal was replayed");
     Ok(())
 }
 
