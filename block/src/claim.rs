@@ -45,7 +45,7 @@ pub enum Sharing {
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     /// Somebody on this host uses it.
-    #[error("{}: in use on this machine (mounted, or opened by another program); unmount or stop that first", path.display())]
+    #[error("{}: in use on this host (mounted, or opened exclusively by another program); unmount it or stop that program", path.display())]
     InUse {
         /// The disk.
         path: PathBuf,
@@ -57,7 +57,7 @@ pub enum ClaimError {
         path: PathBuf,
     },
     /// The operating system reported another error.
-    #[error("{}: cannot be claimed", path.display())]
+    #[error("{}: cannot open and lock the device", path.display())]
     Io {
         /// The disk.
         path: PathBuf,

@@ -47,21 +47,21 @@ pub(crate) async fn answer(volume: &Volume, jid: u32, lock: GlockGuard<'_>, keep
             Err(FsError::Unmounting | FsError::Frozen) => return Ok(()),
             Err(FsError::Unanswered) => {
                 tracing::warn!(
-                    "another node could not freeze the volume: a change here waits for a node that does not answer"
+                    "freeze requested by another node timed out: a local operation is waiting for an unresponsive node; see 'lunfs status'"
                 );
                 return Ok(());
             }
             Err(error) => return Err(error),
         }
         volume.frozen_elsewhere.send_replace(true);
-        tracing::info!("frozen by another node: changes wait until it is thawed there");
+        tracing::info!("volume frozen by another node; changes block until 'lunfs thaw' is run there");
     } else {
         match journals::add(volume, When::NoneIsFree).await {
             Ok(()) => {}
             // Another one may be able to.
             Err(FsError::Unmounting | FsError::ReadOnly) => return Ok(()),
             Err(error) => {
-                tracing::warn!("another node finds no free journal, and none can be added: {}", one_line(&error))
+                tracing::warn!(error = %one_line(&error), "cannot add a journal for a joining node")
             }
         }
     }
@@ -77,7 +77,7 @@ pub(crate) async fn resume(volume: &Volume) {
         let own = volume.glocks.lock(Name::node(volume.journal.jid()), Mode::Exclusive).await.map(drop);
         if volume.frozen_elsewhere.send_replace(false) {
             freeze::go_on(volume);
-            tracing::info!("thawed");
+            tracing::info!("volume thawed");
         }
         if own.is_err() {
             return;

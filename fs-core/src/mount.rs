@@ -63,7 +63,7 @@ const THAW_MAX: Duration = Duration::from_secs(10);
 /// How long who unmounts waits for each lock of what others can do as well.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
 /// Why nobody uses a volume that `fsck.gfs2` has.
-pub(crate) const REPAIR: &str = "a repair by fsck.gfs2 is running on it, or was interrupted: run it to its end first";
+pub(crate) const REPAIR: &str = "an fsck.gfs2 repair is running or was interrupted; run fsck.gfs2 to completion first";
 
 /// Reads and checks the superblock.
 ///
@@ -99,18 +99,18 @@ pub async fn mount(
     let geometry = device.geometry();
     if geometry.logical_sector_bytes > superblock.block_size.bytes_u32() {
         return Err(FsError::NotMountable(format!(
-            "its blocks of {} bytes are smaller than the device's sectors of {} bytes",
+            "its block size ({} bytes) is smaller than the device's sectors of {} bytes; use a device with smaller sectors",
             superblock.block_size.bytes(),
             geometry.logical_sector_bytes
         )));
     }
     if geometry.read_only && !options.read_only {
-        return Err(FsError::NotMountable("the device is read-only: mount with -o ro".into()));
+        return Err(FsError::NotMountable("the device is read-only; mount with -o ro".into()));
     }
 
     if locks.neighbours().is_some() && superblock.lock_proto != LOCK_PROTOCOL {
         return Err(FsError::NotMountable(format!(
-            "its lock protocol is {}, so the kernel's GFS2 may have it mounted at the same time (lunfs adopt changes that)",
+            "its lock protocol is {}, so kernel GFS2 could mount it concurrently; run 'lunfs adopt' first",
             superblock.lock_proto.escape_debug()
         )));
     }
@@ -132,7 +132,7 @@ pub async fn mount(
     let jid = u32::try_from(own).unwrap_or(u32::MAX);
     // While a dead node is recovered it may take a moment.
     let not_frozen = patiently(&env, THAW_MAX, glocks.lock(Name::node(jid), Mode::Exclusive)).await?;
-    let frozen = || FsError::NotMountable("another node has frozen it: thaw it there first (lunfs thaw)".into());
+    let frozen = || FsError::NotMountable("another node has frozen it; run 'lunfs thaw' on that node".into());
     let not_frozen = not_frozen.ok_or_else(frozen)?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
     let files = SystemFiles::find(&cache, &superblock, (own, count), options.quota).await?;
@@ -251,10 +251,12 @@ async fn lock_mounting<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks) -> Result<Glo
     if let Some(lock) = patiently(env, MOUNTING_SAY_AFTER, lock()).await? {
         return Ok(lock);
     }
-    tracing::warn!("waiting for another node, which mounts it as well or does not answer (lunfs status)");
+    tracing::warn!(
+        "waiting for the mount lock: another node is mounting or not responding; see 'lunfs status' on a mounted node"
+    );
     let lock = patiently(env, MOUNTING_MAX, lock()).await?;
     lock.ok_or_else(|| {
-        FsError::NotMountable("another node does not answer: see 'lunfs status' on a node that has it mounted".into())
+        FsError::NotMountable("timed out waiting for the mount lock: another node is not responding; see 'lunfs status' on a mounted node".into())
     })
 }
 
@@ -347,7 +349,8 @@ impl SystemFiles {
         }
         let own_quota = format!("quota_change{own}");
         let quota_change = named_system_file(cache, &per_node, own_quota.as_bytes(), "quota_change").await?.ino;
-        let statfs_change = *statfs_changes.get(own).ok_or(FsError::Bug("the node's journal is none of the volume"))?;
+        let statfs_change =
+            *statfs_changes.get(own).ok_or(FsError::Bug("this node's journal number is out of range"))?;
         // What is counted may not include the quota file: it would change its own records whenever it grows.
         let serves = |dinode: &Dinode| {
             dinode.kind == FileKind::Regular && (!quota.accounts() || dinode.flags & dinode::flags::SYSTEM != 0)
@@ -383,7 +386,7 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
         && !volume.is_read_only()
         && let Err(error) = patiently(&volume.env, SETTLE_MAX, counts::take_over(volume)).await
     {
-        tracing::warn!("what dead nodes have left is left to the next mount: {}", one_line(&error));
+        tracing::warn!("cannot clean up after failed nodes; the next mount will do it: {}", one_line(&error));
     }
     volume.refs.drop_all();
     patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await?;

@@ -120,7 +120,7 @@ async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsErro
 async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<'_>) -> Result<(), FsError> {
     match name.kind {
         Kind::Inode => {
-            let ino = InodeNo::new(name.number).ok_or(FsError::Bug("a lock of no inode is wanted"))?;
+            let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
             volume.journal.hand_over_inode(ino).await?;
             // From here on others may take its last name away: those who use it here have to be known.
             if keep == Mode::Unlocked && volume.refs.tell(ino) {

@@ -32,7 +32,7 @@ pub fn start(foreground: bool) {
             .with_target(false);
         tracing_subscriber::registry().with(filter("warn")).with(layer).try_init().ok();
     }
-    std::panic::set_hook(Box::new(|panic| tracing::error!("defect of lunfs: {panic}")));
+    std::panic::set_hook(Box::new(|panic| tracing::error!("internal error, please report this bug: {panic}")));
 }
 
 fn filter(default: &str) -> EnvFilter {

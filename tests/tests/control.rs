@@ -222,7 +222,7 @@ fn a_volume_follows_remounts_that_the_daemon_is_not_told_of() {
     until("the kernel shows it read-only again", PATIENCE, || {
         shows().lines().any(|line| line.contains(&dir) && line.contains(" ro,user_id"))
     });
-    assert!(mount.log().contains("read-only from the start"), "{}", mount.log());
+    assert!(mount.log().contains("cannot remount read-write"), "{}", mount.log());
     mount.umount();
 }
 
@@ -238,7 +238,7 @@ fn what_waits_for_a_thaw_does_not_outlive_the_mount() {
     writer.finish();
     let (status, log) = mount.wait_for_end();
     assert_eq!(status, Some(0), "{log}");
-    assert!(log.contains("unmounted while it was frozen"), "{log}");
+    assert!(log.contains("unmounted while frozen"), "{log}");
     volume.assert_clean();
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single");
     assert_eq!(fs::read_to_string(mount.path("during")).unwrap(), "line\n");
@@ -263,9 +263,9 @@ fn df_shows_what_is_mounted() {
     assert!(all.contains(mount.dir().to_str().unwrap()), "{all}");
     mount.umount();
     let gone = on("df", volume.image()).status_is(&[1]).text();
-    assert!(gone.contains("no volume of lunfs is mounted here"), "{gone}");
+    assert!(gone.contains("no lunfs volume is mounted there"), "{gone}");
     let other = on("freeze", Path::new("/proc")).status_is(&[1]).text();
-    assert!(other.contains("no volume of lunfs is mounted here"), "{other}");
+    assert!(other.contains("no lunfs volume is mounted there"), "{other}");
 }
 
 #[test]

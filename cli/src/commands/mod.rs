@@ -112,10 +112,10 @@ impl Command {
 /// The description of `lunfs` with all its commands.
 pub(crate) fn lunfs() -> clap::Command {
     clap::Command::new("lunfs")
-        .about("A filesystem on a disk that several machines share")
+        .about("A shared-disk cluster filesystem")
         .long_about(
-            "lunfs turns a disk that several Linux machines can see into a filesystem that they all share. Format it \
-             once, mount it on every node. The disk format is that of GFS2.",
+            "lunfs is a cluster filesystem for a disk that several Linux hosts can access. Format the disk once, then \
+             mount it on every node. The on-disk format is GFS2.",
         )
         .version(env!("CARGO_PKG_VERSION"))
         .subcommand_required(true)

@@ -18,29 +18,29 @@ pub(crate) const COMMAND: Command = Command {
 
 const NAME: &str = "umount.lunfs";
 
-/// Unmount a volume, and return when everything is on disk
+/// Unmount a volume and wait until all data is on disk
 ///
-/// umount comes here by itself.
+/// umount(8) calls this helper automatically.
 #[derive(Debug, Args)]
 pub(crate) struct Umount {
     /// Mount point or device
     target: PathBuf,
-    /// End requests that hang
+    /// Force: abort requests in flight
     #[arg(short)]
     f: bool,
-    /// Take it out of the tree now, end when nobody uses it any more
+    /// Lazy: detach the mount now and finish when it is no longer in use
     #[arg(short)]
     l: bool,
-    /// Do not write to /etc/mtab (which is never written to)
+    /// Ignored: /etc/mtab is never written
     #[arg(short)]
     n: bool,
-    /// Accepted for umount(8): a volume that is in use is not remounted read-only
+    /// Ignored: a busy volume is not remounted read-only
     #[arg(short)]
     r: bool,
-    /// Say what is done
+    /// Print a message on success
     #[arg(short)]
     v: bool,
-    /// Type, as umount(8) gives it
+    /// Filesystem type, as passed by umount(8)
     #[arg(short, value_name = "TYPE")]
     t: Option<String>,
 }
@@ -50,7 +50,9 @@ impl Run for Umount {
         match umount(&self.target, UmountOptions { lazy: self.l, force: self.f }) {
             Ok(Unmounted::Elsewhere) => {
                 let target = self.target.display();
-                eprintln!("{NAME}: {target} is unmounted; the volume is mounted elsewhere as well, and stays in use");
+                eprintln!(
+                    "{NAME}: {target} is unmounted, but the volume is still mounted elsewhere on this host (bind mount or other mount namespace)"
+                );
                 Ok(ExitCode::SUCCESS)
             }
             Ok(Unmounted::Ended | Unmounted::Detached) => {

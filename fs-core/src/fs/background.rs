@@ -31,7 +31,7 @@ impl Fs {
             let work = join3(self.commit_in_time(), self.commit_when_idle(), self.tidy_up());
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 // Nobody commits any more, so nothing may look as if it had been.
-                self.volume.disk.health.withdraw(&FsError::Bug("the background work has panicked"));
+                self.volume.disk.health.withdraw(&FsError::Bug("the background task panicked"));
             }
         })
     }
@@ -157,7 +157,7 @@ impl Fs {
             return false;
         }
         if let Err(error) = done {
-            tracing::error!("in the background: {}", one_line(&error));
+            tracing::error!(error = %one_line(&error), "background work failed");
         }
         true
     }

@@ -94,6 +94,20 @@ impl Name {
     }
 }
 
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kind = match self.kind {
+            Kind::NonDisk => "nondisk",
+            Kind::Inode => "inode",
+            Kind::Rgrp => "rgrp",
+            Kind::Iopen => "iopen",
+            Kind::Quota => "quota",
+            Kind::Journal => "journal",
+        };
+        write!(f, "{kind}/{}", self.number)
+    }
+}
+
 /// Modes of a glock. Each allows what those before it allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Mode {
@@ -110,6 +124,16 @@ impl Mode {
     #[must_use]
     pub const fn covers(self, other: Self) -> bool {
         self as u8 >= other as u8
+    }
+}
+
+impl std::fmt::Display for Mode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Unlocked => "UN",
+            Self::Shared => "SH",
+            Self::Exclusive => "EX",
+        })
     }
 }
 

@@ -37,7 +37,7 @@ impl Journal {
                 return Ok(number);
             }
         }
-        Err(FsError::Unsupported("one operation that needs more room than the journal has"))
+        Err(FsError::Unsupported("a transaction larger than the journal"))
     }
 
     /// Applies `change`, which is empty then, if there is room, and nobody in the queue whom that would overtake.

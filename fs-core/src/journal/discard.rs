@@ -61,7 +61,7 @@ impl Journal {
             match self.disk.discard(place.block_at(first.index), u64::from(end - first.index)).await {
                 Ok(()) => {}
                 Err(error @ FsError::DiscardFailed(_)) => {
-                    tracing::warn!("freed blocks are not discarded any more: {}", one_line(&error));
+                    tracing::warn!(error = %one_line(&error), "discard failed; online discard is disabled for this mount");
                     self.set_discards(false);
                 }
                 Err(error) => {

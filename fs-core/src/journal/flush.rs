@@ -65,7 +65,7 @@ impl Unfinished<'_> {
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
         if !self.done {
-            self.health.withdraw(&FsError::Bug("a transaction was left half written"));
+            self.health.withdraw(&FsError::Bug("a journal commit was abandoned midway"));
         }
     }
 }

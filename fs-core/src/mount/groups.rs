@@ -104,8 +104,8 @@ fn add_places(at: BlockAddr, entries: &[u8], disk: &Disk, places: &mut Vec<RgrpP
         if place.end().0 > disk.block_count() {
             let needed = place.end().0.saturating_mul(disk.block_size().bytes_u64());
             return Err(FsError::NotMountable(format!(
-                "the device has {} bytes, but the volume on it reaches to byte {needed}: it has been cut short, or another node has \
-                 grown the volume and this machine has not seen yet that the device is larger (rescan it, then mount again)",
+                "the device has {} bytes, but the volume needs {needed}: the device was truncated, or another node has \
+                 grown the volume; rescan the device on this host and mount again",
                 disk.device().geometry().size_bytes
             )));
         }

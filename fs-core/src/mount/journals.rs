@@ -233,7 +233,7 @@ async fn recover_journals(
     let checksums = marked && heads.iter().all(|head| head.header.stamped);
     let writable = !device.geometry().read_only;
     if marked && !checksums {
-        tracing::warn!("another implementation has written to the volume: its block checksums are not used any more");
+        tracing::warn!("another GFS2 implementation has written to the volume; block checksums are disabled");
         if writable && !options.read_only {
             remove_marker(device).await?;
         }
@@ -254,8 +254,8 @@ async fn recover_journals(
         }
         if !writable {
             return Err(FsError::NotMountable(format!(
-                "journal {} has to be replayed, which a read-only device does not allow (-o norecovery shows what is there \
-                 without it)",
+                "journal {} needs replay, but the device is open read-only; mount it read-write once, or use \
+                 -o norecovery with -o single to read it without replay",
                 journal.jid()
             )));
         }
@@ -304,7 +304,7 @@ async fn look_at_journals(
                 LogEnd::of(&head.header)
             }
             Err(error) => {
-                tracing::warn!("journal {} cannot be read: {}", journal.jid(), one_line(&error));
+                tracing::warn!(journal = journal.jid(), error = %one_line(&error), "cannot read the journal; ignoring it because of norecovery");
                 checksums = false;
                 LogEnd { position: 0, sequence: 0, leaves_orphans: false, in_use: false }
             }
@@ -313,9 +313,7 @@ async fn look_at_journals(
     }
     if !left.is_empty() {
         tracing::warn!(
-            "not replayed: journal {}. Files and directories may be older than they were, or look damaged, until the volume is \
-             mounted without norecovery",
-            left.join(", ")
+            journals = %left.join(", "), "journals not replayed; files and directories may be older than their last commit or appear corrupt until the volume is mounted without norecovery"
         );
     }
     Ok(Recovered { heads, checksums, orphans_likely: false, recount: false, foreign: false })
@@ -372,8 +370,8 @@ pub(super) async fn take(
         let journals = found.maps.len();
         if has_asked {
             return Err(FsError::NotMountable(format!(
-                "each of its {journals} journals is in use by another node, and none of these could add one: it has no space, it is frozen, or \
-                 the log there says why"
+                "all {journals} journals are in use and no mounted node could add one; check that the volume has free \
+                 space and is not frozen, and see the logs of the mounted nodes"
             )));
         }
         (has_asked, attempts) = (true, 0);

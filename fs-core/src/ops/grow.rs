@@ -83,7 +83,7 @@ fn places(volume: &Volume, journals: u32) -> Result<Vec<RgrpPlace>, FsError> {
     for left in (1..=room.div_ceil(blocks_max)).rev() {
         let span = (end - at) / left;
         let span = span - span % unit;
-        let shape = RgrpShape::in_span(span, size).ok_or(FsError::Bug("a resource group of no possible size"))?;
+        let shape = RgrpShape::in_span(span, size).ok_or(FsError::Bug("invalid resource group size"))?;
         let data0 = BlockAddr(at + u64::from(shape.length));
         places.push(RgrpPlace { addr: BlockAddr(at), length: shape.length, data0, data: shape.data });
         at += span;
@@ -122,7 +122,7 @@ async fn add(volume: &Volume, places: &[RgrpPlace]) -> Result<(), FsError> {
     // It came without its group's lock: under that, somebody else may change it first.
     volume.cache.forget(first.addr);
     volume.rgrps.add(places.to_vec());
-    tracing::info!("the volume has {added} blocks more");
+    tracing::info!(added_blocks = added, "volume grown");
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use crate::mount::{spec, umount};
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// Nothing of ours is mounted there.
-    #[error("{}: no volume of lunfs is mounted here (give its mount point or its device)", spec.display())]
+    #[error("{}: no lunfs volume is mounted there; give the mount point or the device of a mounted volume", spec.display())]
     NotMounted {
         /// What was asked for.
         spec: PathBuf,
@@ -25,7 +25,7 @@ pub enum ControlError {
     #[error(transparent)]
     Lookup(#[from] MountError),
     /// The daemon cannot be talked to.
-    #[error("the daemon of {} cannot be reached", device.display())]
+    #[error("cannot reach the daemon of {} through its control socket", device.display())]
     Unreachable {
         /// What it serves.
         device: PathBuf,
@@ -34,7 +34,7 @@ pub enum ControlError {
         source: io::Error,
     },
     /// The daemon has answered in a way that is not to be understood.
-    #[error("the daemon of {} is of another version of lunfs: {problem}", device.display())]
+    #[error("cannot parse the reply of the daemon of {}: {problem}; use the lunfs release that mounted the volume", device.display())]
     Foreign {
         /// What it serves.
         device: PathBuf,
@@ -190,7 +190,7 @@ impl Daemon {
         if answer.is_empty() {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "it hung up: it is ending, or has too many clients",
+                "connection closed: the daemon is exiting or has too many clients; try again",
             ));
         }
         Ok(answer)

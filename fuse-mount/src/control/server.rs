@@ -106,7 +106,7 @@ impl Socket {
                     Ok((stream, _)) => stream,
                     Err(error) => {
                         // No descriptor is left, for example. Whoever waits for a thaw must be able to come again.
-                        tracing::warn!(%error, "the control socket cannot take a connection");
+                        tracing::warn!(%error, "cannot accept a control connection; retrying");
                         tokio::time::sleep(AFTER_A_FAILURE).await;
                         continue;
                     }
@@ -121,7 +121,7 @@ impl Socket {
                 let served = Arc::clone(&served);
                 tokio::spawn(async move {
                     if let Err(error) = served.converse(stream, is_root).await {
-                        tracing::debug!(%error, "a client of the control socket went away");
+                        tracing::debug!(%error, "control client disconnected");
                     }
                     drop(place);
                 });
@@ -190,11 +190,14 @@ impl Served {
         let request: Request = serde_json::from_slice(line)
             .map_err(|error| refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}")))?;
         if request.version != VERSION {
-            let message = format!("version {} of the protocol: this daemon speaks {VERSION}", request.version);
+            let message = format!(
+                "control protocol version {} is not supported; this daemon uses version {VERSION}",
+                request.version
+            );
             return Err(refusal(Errno::PROTONOSUPPORT, message));
         }
         if request.command.needs_root() && !is_root {
-            return Err(refusal(Errno::PERM, "only root can do this (try it with sudo)".to_owned()));
+            return Err(refusal(Errno::PERM, "only root can run this command; use sudo".to_owned()));
         }
         match request.command {
             Command::Nodes => {
@@ -225,17 +228,17 @@ impl Served {
     }
 
     fn nodes(&self) -> Result<&Neighbourhood, Refusal> {
-        let none = "this volume has no place where nodes meet: only one can have it mounted";
+        let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
         self.nodes.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
     }
 
     async fn thaw(&self) -> Result<(), Refusal> {
         if !self.fs.thaw() {
             let message = match (self.freezer().await, self.fs.is_frozen()) {
-                (Some(node), _) => format!("node {node} has frozen the volume: thaw it there"),
-                (None, true) => "another node has frozen the volume: thaw it there".to_owned(),
+                (Some(node), _) => format!("node {node} has frozen the volume; run 'lunfs thaw' on that node"),
+                (None, true) => "another node has frozen the volume; run 'lunfs thaw' on that node".to_owned(),
                 (None, false) => {
-                    "the volume is not frozen; if it was, a copy made meanwhile may not be whole: a freeze ends with its node".to_owned()
+                    "the volume is not frozen. A freeze ends when the freezing node fails or unmounts, so a snapshot taken since may be inconsistent".to_owned()
                 }
             };
             return Err(refusal(Errno::INVAL, message));
@@ -253,7 +256,7 @@ impl Served {
     async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
         match command {
             Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
-                return Err(FsError::Bug("a question about nodes"));
+                return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
             }
             Command::Volume => return value(self.volume().await?),
             Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
@@ -320,7 +323,7 @@ impl Served {
 }
 
 fn value(answer: impl Serialize) -> Result<Value, FsError> {
-    serde_json::to_value(answer).map_err(|_| FsError::Bug("an answer that JSON cannot express"))
+    serde_json::to_value(answer).map_err(|_| FsError::Bug("a control reply cannot be serialised"))
 }
 
 fn refusal(errno: Errno, message: String) -> Refusal {

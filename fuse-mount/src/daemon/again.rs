@@ -66,7 +66,7 @@ fn start_process(folder: &Path, arguments: Vec<OsString>, (ended_soon, failed): 
     let folder = if folder.is_dir() { folder } else { Path::new("/") };
     daemon.args(arguments).env(AGAIN, format!("{ended_soon} {failed}")).current_dir(folder);
     if let Err(error) = daemon.stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
-        tracing::error!(%error, "the volume cannot be mounted again by itself: unmount it, and mount it again");
+        tracing::error!(%error, "automatic remount failed: cannot start a new daemon; unmount the volume and mount it again");
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) fn run_or_leave_it(
     reporter: &mut Reporter,
 ) -> Result<(), MountError> {
     if leftover::dead_at(&target::resolve(&request.target)?).is_none() {
-        tracing::info!("unmounted meanwhile: it is not mounted again");
+        tracing::info!(mount_point = %request.target.display(), "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
     }
     match run(request, reporter) {
@@ -120,7 +120,7 @@ pub(super) fn run_or_leave_it(
         Err(MountError::Interrupted) => Err(MountError::Interrupted),
         Err(error) if reporter.is_reporting() => {
             let (ended_soon, failed) = history();
-            tracing::warn!("not mounted again yet: {}", one_line(&error));
+            tracing::warn!(mount_point = %request.target.display(), "automatic remount failed, will retry: {}", one_line(&error));
             std::thread::sleep(pause_after(failed));
             start_process(folder, std::env::args_os().skip(1).collect(), (ended_soon, failed.saturating_add(1)));
             Ok(())

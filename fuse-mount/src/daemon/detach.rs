@@ -31,8 +31,8 @@ const REPORT_MAX_BYTES: u64 = 64 << 10;
 pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
     let mut all = std::env::args_os();
     let name = all.next().unwrap_or_else(|| "lunfs".into());
-    let program = std::env::current_exe().map_err(MountError::system("finding this program's file"))?;
-    let (report, sender) = io::pipe().map_err(MountError::system("making a pipe"))?;
+    let program = std::env::current_exe().map_err(MountError::system("locating the lunfs executable"))?;
+    let (report, sender) = io::pipe().map_err(MountError::system("creating a pipe"))?;
     let mut daemon = Command::new(program)
         .arg0(name)
         .args(arguments)

@@ -64,7 +64,7 @@ pub(super) async fn follow(volume: Arc<Fs>, own: Own, following: Arc<Following>)
     let events = match events() {
         Ok(events) => events,
         Err(error) => {
-            tracing::warn!(%error, "changes of mounts cannot be seen: only mount.lunfs can remount");
+            tracing::warn!(%error, "cannot watch the mount table; remounts take effect only through mount.lunfs");
             return;
         }
     };
@@ -82,7 +82,7 @@ pub(super) async fn follow(volume: Arc<Fs>, own: Own, following: Arc<Following>)
             changed = events.ready(Interest::PRIORITY) => match changed {
                 Ok(mut changed) => changed.clear_ready(),
                 Err(error) => {
-                    tracing::warn!(%error, "changes of mounts cannot be seen any more");
+                    tracing::warn!(%error, "watching the mount table failed; remounts now take effect only through mount.lunfs");
                     return;
                 }
             },
@@ -105,7 +105,7 @@ async fn apply(volume: &Fs, own: Own, was_seen: bool) -> bool {
     let mounts = match mountinfo::read() {
         Ok(mounts) => mounts,
         Err(error) => {
-            tracing::warn!(%error, "the list of mounts cannot be read");
+            tracing::warn!(%error, "cannot read /proc/self/mountinfo; a remount may have been missed");
             return was_seen;
         }
     };
@@ -113,7 +113,7 @@ async fn apply(volume: &Fs, own: Own, was_seen: bool) -> bool {
     let Some(any) = of_fs().next() else {
         // What waits for a thaw would keep it from ending.
         if was_seen && volume.thaw() {
-            tracing::warn!("unmounted while it was frozen: thawed, so that it can end");
+            tracing::warn!("volume was unmounted while frozen; thawed it to complete the unmount");
         }
         return false;
     };
@@ -131,19 +131,21 @@ async fn follow_read_only(volume: &Fs, mount: &Mount) {
         return;
     }
     match volume.set_read_only(read_only).await {
-        Ok(()) if read_only => tracing::info!("remounted read-only: everything is on disk"),
-        Ok(()) => tracing::info!("remounted for reading and writing"),
+        Ok(()) if read_only => tracing::info!("remounted read-only; all changes are on disk"),
+        Ok(()) => tracing::info!("remounted read-write"),
         Err(FsError::ReadOnly) => {
-            tracing::warn!("mounted read-only from the start: to write, unmount and mount it again with rw");
+            tracing::warn!(
+                "cannot remount read-write: the volume was mounted read-only; unmount it and mount it with -o rw"
+            );
             let mount = mount.clone();
             // The kernel asks the daemon to write what it has, and waits.
             let set = tokio::task::spawn_blocking(move || syscall::set_fs_read_only(&mount)).await;
             if !set.is_ok_and(|set| set.is_ok()) {
-                tracing::warn!("the kernel shows it as writable all the same");
+                tracing::warn!("cannot restore the read-only flag; the mount is listed as rw, but writes fail");
             }
         }
         // Nothing changes meanwhile, and a thaw looks again.
         Err(FsError::Frozen) => {}
-        Err(error) => tracing::warn!("the volume does not follow its mount: {}", one_line(&error)),
+        Err(error) => tracing::warn!("cannot apply the remount to the volume: {}", one_line(&error)),
     }
 }

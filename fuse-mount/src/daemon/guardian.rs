@@ -109,11 +109,11 @@ impl Post {
             });
             match filled.await {
                 Ok(Ok(next)) => {
-                    tracing::warn!("the guardian of this mount was gone, and has been replaced");
+                    tracing::warn!("guardian process exited or stopped responding; started a new one");
                     guardian = Some(next);
                 }
                 Ok(Err(error)) => {
-                    tracing::error!(%error, "this mount has no guardian");
+                    tracing::error!(%error, "cannot restart the guardian process, will retry; until then no automatic remount if the daemon dies");
                     tokio::time::sleep(PAUSE).await;
                 }
                 Err(_) => return,
@@ -156,7 +156,7 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
     let (ending, daemon) = match Watch::begin(is_in_front) {
         Ok(watch) => watch.until_it_ends(),
         Err(error) => {
-            tracing::error!(%error, "the guardian of a mount cannot work");
+            tracing::error!(%error, "guardian process failed to initialise; no automatic remount if the daemon dies");
             return status::SYSTEM;
         }
     };
@@ -302,7 +302,7 @@ impl Watch {
         match &self.step {
             Step::Nothing if rest.0 > 0 => return Duration::from_micros(rest.0),
             Step::Nothing => {
-                tracing::warn!("the daemon of the mount {} stands still, and its lease is over", self.fs);
+                tracing::warn!(fs = %self.fs, pid = self.pid, "daemon is not responding and its lease is over; invalidating the page cache");
                 self.step = Step::TakingBack(self.take_back());
                 // The others need longer than that to agree that this node is dead.
                 return self.lease() / 4;
@@ -314,8 +314,7 @@ impl Watch {
             // Pages that were changed are written first, which it does not do.
             Step::TakingBack(_) | Step::TakenBack if !self.is_in_front => {
                 tracing::error!(
-                    "the daemon of the mount {} still stands still: it is killed and started anew",
-                    self.fs
+                    fs = %self.fs, pid = self.pid, "daemon is still not responding; killing it and remounting"
                 );
                 self.daemon.iter().for_each(|daemon| _ = pidfd_send_signal(daemon, Signal::KILL));
                 // One of its threads may be telling the kernel something that waits for an answer of another one: it cannot exit.
@@ -325,8 +324,7 @@ impl Watch {
             // Somebody may be looking into it.
             Step::TakingBack(_) => {
                 tracing::error!(
-                    "programs have changed files through mmap that nobody writes now: the mount {} is ended",
-                    self.fs
+                    fs = %self.fs, pid = self.pid, "daemon is not responding and dirty mmap pages cannot be written back; aborting the mount. Unmount the volume and mount it again"
                 );
                 self.abort();
                 self.step = Step::Ended;
@@ -357,7 +355,7 @@ impl Watch {
         if !self.kernel.is_over()
             && let Err(error) = connection::abort(self.fs)
         {
-            tracing::debug!(%error, "no connection to abort");
+            tracing::debug!(%error, "no FUSE connection to abort");
         }
     }
 }

@@ -27,14 +27,14 @@ const PR_SET_IO_FLUSHER: libc::c_int = 57;
 /// not allowed, as in a container, everything works as long as there is enough.
 pub(super) fn stay() {
     if let Err(error) = lock() {
-        tracing::debug!(%error, "memory may be paged out");
+        tracing::debug!(%error, "cannot lock memory; the daemon may be paged out");
     }
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
-        tracing::debug!(%error, "the daemon may be killed when memory is short");
+        tracing::debug!(%error, "cannot set oom_score_adj; the OOM killer may choose the daemon");
     }
     // SAFETY: sets a flag of this thread, which those that it starts inherit.
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) } != 0 {
-        tracing::debug!("requests of the daemon may wait for memory");
+        tracing::debug!("cannot set PR_SET_IO_FLUSHER; the daemon may block in memory reclaim");
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) fn keep_large_buffers() {
     ] {
         // SAFETY: sets one number of the allocator, which it checks itself.
         if unsafe { libc::mallopt(option, value) } == 0 {
-            tracing::debug!(option, "the allocator does not take the setting");
+            tracing::debug!(option, "mallopt rejected an option");
         }
     }
 }

@@ -174,7 +174,7 @@ impl Places {
             if record.state == State::Serving {
                 return Err(mounted_already(record));
             }
-            daemon.wait().map_err(MountError::system("waiting for the daemon of an earlier mount"))?;
+            daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
             waited = true;
         }
         Ok(waited)
@@ -245,7 +245,7 @@ impl Places {
         match claim.exclude_others() {
             Err(ClaimError::InUse { .. }) if leftover::is_held(&self.device) => {
                 // It keeps everybody else from the device, too.
-                tracing::warn!("files of an earlier mount, whose daemon is dead, are still open");
+                tracing::warn!(device = %self.device.display(), "a dead mount still holds the device because its files are open; mounting anyway");
                 claim.keep_exclusive();
             }
             result => result?,
@@ -291,7 +291,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         && !vhdx::has_live_nodes(&places.device)?;
     let options = &Options { single: request.options.single || defers_joining, ..request.options.clone() };
     for option in &options.ignored {
-        tracing::debug!(option, "accepted, without a meaning here");
+        tracing::debug!(option, "mount option ignored");
     }
     let fuse = syscall::open_fuse().map_err(MountError::NoFuse)?;
     let (mut claim, device) = places.open(options)?;
@@ -365,7 +365,9 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
             let comes_back =
                 (is_gone || fs.withdrawn().is_some_and(|cause| may_pass(&cause))) && again::is_worth_trying();
             if comes_back {
-                tracing::info!("the volume is mounted again by itself when its disk works");
+                tracing::info!(
+                    "node withdrew after a device failure; the volume will be remounted when the device works again"
+                );
             }
             resign(comes_back);
         });
@@ -460,7 +462,7 @@ pub(crate) async fn keep_out(
     match share::Sharing::alone(device, identity).await {
         // Mostly a copy of a volume that is mounted. Its journals are not touched: whose they are may come back.
         Err(error @ MountError::NodesMayLive { .. }) if how.read_only => {
-            tracing::warn!("mounted read-only and without replaying journals: {}", one_line(&error));
+            tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));
             how.replay = Replay::Never;
             Ok(None)
         }
@@ -506,7 +508,7 @@ pub fn foreign(device: &Path, error: &FsError) -> Option<MountError> {
     let is_foreign =
         matches!(error, FsError::Corrupt { addr, kind: CorruptKind::BadMagic { .. } } if *addr == SUPERBLOCK);
     is_foreign.then(|| {
-        let found = spec::probe(device).unwrap_or_else(|| "nothing that blkid knows".to_owned());
+        let found = spec::probe(device).unwrap_or_else(|| "no signature known to blkid".to_owned());
         MountError::Foreign { device: device.to_owned(), found }
     })
 }

@@ -123,7 +123,7 @@ pub(super) fn serve(
     }
     following.end();
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
-        tracing::error!("following the mount ended by a defect of lunfs");
+        tracing::error!("internal error: the mount table watcher panicked; please report this bug");
     }
     if let Some(pages) = pages {
         // Who was thrown out of the volume may have something mapped, and the locks go now.
@@ -131,7 +131,7 @@ pub(super) fn serve(
     }
     let stopped = stop(runtime, &fs, places);
     if runtime.block_on(background).is_err() {
-        tracing::error!("the background work ended by a defect of lunfs");
+        tracing::error!("internal error: the background task panicked; please report this bug");
     }
     if let Some(registration) = &mut registration {
         let state = match served.as_ref().and(stopped.as_ref()) {
@@ -174,7 +174,7 @@ fn attach(
     }
     let kind = superblock::create(&fuse, claim, &filesystem, places, &options)?;
     if let Some(dead) = dead {
-        syscall::take_place(target).map_err(MountError::system("taking the place of the dead mount"))?;
+        syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
         Record::forget(dead.fs);
     }
     let opened = syscall::mounted_at(target).and_then(|mount| {
@@ -201,11 +201,11 @@ fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Opt
     let kernel = attached.session.notifier()?;
     if let Err(error) = connection::make_visible(attached.fs) {
         // It would keep the connection of a dead daemon alive, and could not end it.
-        tracing::error!(%error, "this mount has no guardian: /sys/fs/fuse/connections is missing");
+        tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; no automatic remount if the daemon dies. Mount fusectl there and mount the volume again");
         return None;
     }
     Guardian::start(runtime, (pages, well), (kernel, attached.fs), (&folder, options.foreground))
-        .inspect_err(|error| tracing::error!(%error, "this mount has no guardian"))
+        .inspect_err(|error| tracing::error!(%error, "cannot start the guardian process; no automatic remount if the daemon dies"))
         .ok()
 }
 
@@ -213,7 +213,7 @@ fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Opt
 fn register(attached: &Attached, places: &Places, shared: bool, volume: [u8; 16]) -> Option<Registration> {
     Registration::new(attached.fs, &Record::of_this(&places.device, &places.target, shared, volume))
         .inspect_err(
-            |error| tracing::warn!(%error, "/run/lunfs cannot be written to: umount will not wait for the end"),
+            |error| tracing::warn!(%error, "cannot write to /run/lunfs; lunfs commands will not find this mount, and umount may return before all data is on disk"),
         )
         .ok()
 }
@@ -222,7 +222,7 @@ fn register(attached: &Attached, places: &Places, shared: bool, volume: [u8; 16]
 fn listen(runtime: &Runtime, registration: &Registration, served: Served) -> Option<Socket> {
     let _entered = runtime.enter();
     let listening = Socket::bind(&registration.socket());
-    let mut socket = listening.inspect_err(|error| tracing::warn!(%error, "no control socket")).ok()?;
+    let mut socket = listening.inspect_err(|error| tracing::warn!(%error, "cannot create the control socket; lunfs commands will not reach this mount")).ok()?;
     runtime.spawn(socket.serve(served));
     Some(socket)
 }
@@ -255,11 +255,11 @@ fn serve_attached(
     }
     runtime.block_on(async {
         if !reporter.report(status::OK, "") {
-            tracing::warn!("interrupted while mounting: unmounting again");
+            tracing::warn!("mount command was interrupted; unmounting");
             tokio::spawn(unmount(fs, true));
         }
         let result = wait(session_end, stops, volume, (fs, kernel.zip(alone))).await;
-        tracing::info!(device = %places.device.display(), "unmounted, writing what is left");
+        tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
         result.map_err(MountError::system("serving the kernel's requests"))
     })
 }
@@ -282,7 +282,7 @@ async fn wait(
     let believed = believed.boxed().shared();
     loop {
         tokio::select! {
-            ended = &mut session_end => return ended.unwrap_or_else(|_| Err(io::Error::other("the session's thread died"))),
+            ended = &mut session_end => return ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked"))),
             () = believed.clone(), if believed.peek().is_none() => {}
             stop = stops.next() => {
                 // What waits for a thaw would keep the volume in use for ever.
@@ -297,7 +297,7 @@ async fn wait(
                         // Newer kernels (Linux 7.3, not 6.18) take no notification after the connection has ended.
                         believed.clone().await;
                         if let Err(error) = connection::make_visible(fs).and_then(|()| connection::abort(fs)) {
-                            tracing::error!(%error, "this mount cannot be ended: unmount it, and mount it again");
+                            tracing::error!(%error, "cannot abort the FUSE connection for a remount; unmount the volume and mount it again");
                         }
                     }
                 }
@@ -332,18 +332,18 @@ async fn forget(kernel: &Notifier, volume: &Fs) {
 async fn unmount(fs: FsId, answers: bool) {
     let unmounted = tokio::task::spawn_blocking(move || {
         if let Err(error) = syscall::unmount_all(fs, UnmountFlags::empty()) {
-            tracing::warn!(%error, "still in use: open files fail from now on");
+            tracing::warn!(%error, "mount is busy; forcing the unmount, after which open files fail");
             // Pages that were changed through mmap are only in the kernel yet.
             if !answers {
-                tracing::warn!("changes through mmap are lost");
+                tracing::warn!("dirty mmap pages are lost because the node has no lease");
             } else if let Err(error) = syscall::sync(fs) {
-                tracing::warn!(%error, "changes through mmap may be lost");
+                tracing::warn!(%error, "cannot write back dirty mmap pages; they may be lost");
             }
             detach_now(fs);
         }
     });
     if unmounted.await.is_err() {
-        tracing::error!("unmounting ended by a defect of lunfs");
+        tracing::error!("internal error: the unmount task panicked; please report this bug");
     }
 }
 
@@ -351,7 +351,7 @@ async fn unmount(fs: FsId, answers: bool) {
 fn detach_now(fs: FsId) {
     syscall::unmount_all(fs, UnmountFlags::DETACH | UnmountFlags::FORCE).ok();
     if let Err(error) = connection::abort(fs) {
-        tracing::debug!(%error, "no connection to abort");
+        tracing::debug!(%error, "no FUSE connection to abort");
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) fn leave() {
     let mut ask = Command::new("busctl");
     ask.args(["--quiet", "call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
     ask.args(["org.freedesktop.systemd1.Manager", "StartTransientUnit", "ssa(sv)a(sa(sv))", &unit, "fail", "4"]);
-    ask.args(["Description", "s", "lunfs, which serves a mounted volume", "Slice", "s", "system.slice"]);
+    ask.args(["Description", "s", "lunfs mount daemon", "Slice", "s", "system.slice"]);
     ask.args(["DefaultDependencies", "b", "false", "PIDs", "au", "1", &pid, "0"]);
     let asked = ask.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     let started = Instant::now();
@@ -33,8 +33,10 @@ pub(super) fn leave() {
         }
         std::thread::sleep(Duration::from_millis(5));
     }
+    let busctl = asked.map_or_else(|error| error.to_string(), |status| status.to_string());
     tracing::warn!(
-        "this mount belongs to a login session, and may end with it: systemd does not move it (busctl: {asked:?})"
+        busctl,
+        "cannot move the daemon out of the login session; logging out may stop it. Mount from fstab or with systemd-mount"
     );
 }
 

@@ -42,7 +42,7 @@ pub fn wait_for_dying(point: &Path) -> Result<bool, MountError> {
         return Ok(false);
     }
     if let Some(daemon) = Registered::of(mount.fs) {
-        daemon.wait().map_err(MountError::system("waiting for the daemon of an earlier mount"))?;
+        daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
     }
     Ok(true)
 }
@@ -87,10 +87,10 @@ fn is_without_daemon(point: &Path) -> bool {
 }
 
 fn clear(dead: &Mount) -> Result<(), MountError> {
-    tracing::warn!(mount_point = %dead.point.display(), "clearing away a mount whose daemon is dead");
+    tracing::warn!(mount_point = %dead.point.display(), "detaching a stale mount whose daemon has died");
     // The connection of a dead daemon has ended, unless somebody else still has it open.
     if let Err(error) = connection::abort(dead.fs) {
-        tracing::debug!(%error, "no connection to abort");
+        tracing::debug!(%error, "no FUSE connection to abort");
     }
     match syscall::unmount(&dead.point, UnmountFlags::DETACH) {
         // Gone already: a mount above it took it along.

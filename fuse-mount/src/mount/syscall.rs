@@ -178,7 +178,7 @@ pub fn set_readahead(fs: FsId, bytes: u32) {
     let suffix = if fs.major == 0 { "" } else { "-fuseblk" };
     let path = format!("/sys/class/bdi/{fs}{suffix}/read_ahead_kb");
     if let Err(error) = std::fs::write(&path, (bytes >> 10).to_string()) {
-        tracing::debug!(%error, path, "readahead keeps its default");
+        tracing::debug!(%error, path, "cannot set the readahead size; keeping the default");
     }
 }
 
@@ -190,6 +190,6 @@ pub fn mounted_at(point: &Path) -> io::Result<mountinfo::Mount> {
     let mounts = mountinfo::read()?;
     mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).cloned().ok_or_else(|| {
         let shown = point.as_os_str().as_bytes().escape_ascii();
-        io::Error::new(io::ErrorKind::NotFound, format!("nothing of ours is mounted on {shown}"))
+        io::Error::new(io::ErrorKind::NotFound, format!("no lunfs volume is mounted on {shown}"))
     })
 }

@@ -24,7 +24,7 @@ pub fn resolve(target: &Path) -> Result<PathBuf, MountError> {
             }
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(MountError::Target { path: target.to_owned(), problem: "does not exist; make it with mkdir -p" })
+            Err(MountError::Target { path: target.to_owned(), problem: "does not exist; create it with mkdir -p" })
         }
         Err(error) => Err(failed(error)),
     }

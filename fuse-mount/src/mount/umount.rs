@@ -99,7 +99,7 @@ fn finish(daemon: Registered) -> Result<(), MountError> {
         State::Clean => Ok(()),
         State::Failed(problem) => Err(MountError::NotClean { device: last.device, problem }),
         State::Serving | State::Stopping => {
-            let problem = "its daemon was killed; the next mount repairs the volume from its journal".to_owned();
+            let problem = "the daemon was killed; a peer or the next mount will replay its journal".to_owned();
             Err(MountError::NotClean { device: last.device, problem })
         }
     }

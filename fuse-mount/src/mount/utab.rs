@@ -46,8 +46,8 @@ fn run<'a>(program: &str, arguments: impl Iterator<Item = &'a OsStr>) {
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     match command.status() {
         Ok(status) if status.success() => {}
-        Ok(status) => tracing::debug!(%status, program, "the table of mount options could not be changed"),
-        Err(error) => tracing::debug!(%error, program, "the table of mount options could not be changed"),
+        Ok(status) => tracing::debug!(%status, program, "cannot update /run/mount/utab"),
+        Err(error) => tracing::debug!(%error, program, "cannot update /run/mount/utab"),
     }
 }
 

@@ -147,7 +147,7 @@ impl Sharing {
         let settings = member::Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
         let client: Arc<dyn Client> = Arc::<Host>::clone(&host);
         let member = Member::join_fenced(settings, identity.fencing.clone(), client)
-            .map_err(MountError::system("joining the other nodes"))?;
+            .map_err(MountError::system("joining the cluster"))?;
         let mut others_awaited = false;
         let joined = loop {
             let joined = tokio::select! {
@@ -166,7 +166,7 @@ impl Sharing {
                 (Some(Stage::Blocked(nodes)), Some(most)) if !is_sole && !others_awaited => {
                     let (nodes, seconds) = (nodes.join(", "), most.as_secs());
                     tracing::warn!(
-                        "{nodes} had the volume mounted when this machine went down: waiting for it, for {seconds} s at most"
+                        %nodes, timeout_s = seconds, "a peer had the volume mounted when this host went down; waiting for it to restart"
                     );
                     others_awaited = true;
                     let mut stage = host.stage.subscribe();
@@ -232,7 +232,7 @@ async fn give_up(member: &Member, host: &Host) {
 }
 
 fn noted(device: Arc<dyn BlockDevice>) -> Result<Arc<dyn BlockDevice>, MountError> {
-    let noted = NotedDevice::over(device).map_err(MountError::system("noting what is on its way to the disk"))?;
+    let noted = NotedDevice::over(device).map_err(MountError::system("setting up the record of in-flight writes"))?;
     Ok(noted)
 }
 
@@ -259,7 +259,7 @@ fn own_addresses() -> Vec<IpAddr> {
         return addresses;
     }
     tracing::warn!(
-        "this machine has no network: nodes of other machines cannot reach it, nor join it (in fstab, add _netdev)"
+        "this host has no network address, so nodes on other hosts cannot join; mount after the network is up (_netdev in fstab)"
     );
     loopback.iter().map(if_addrs::Interface::ip).collect()
 }

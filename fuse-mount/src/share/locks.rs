@@ -158,7 +158,7 @@ impl Locks {
                 let name = self.table.lock().names.get(&lock).copied();
                 if let (Some(name), Some(demands)) = (name, self.demands.get()) {
                     let keep = if wanted.compatible(dlm::Mode::ProtectedRead) { Mode::Shared } else { Mode::Unlocked };
-                    tracing::trace!("{name:?} is wanted: {wanted:?}");
+                    tracing::trace!(lock = %name, %keep, "demote request");
                     demands.add(name, keep);
                 }
             }
@@ -169,7 +169,7 @@ impl Locks {
                 let Some(member) = self.member.get().cloned() else { return };
                 let tell = move |value| {
                     if let Err(error) = member.lock(dlm::Input::Show { asker, glimpse, value }) {
-                        tracing::debug!("telling another node of an inode: {error}");
+                        tracing::debug!(%error, "cannot reply to a glimpse");
                     }
                 };
                 match (name, self.demands.get()) {
@@ -185,7 +185,7 @@ impl Locks {
     fn answer(&self, lock: LockId, answer: Result<(), Refusal>) {
         let mut table = self.table.lock();
         let name = table.names.get(&lock).copied();
-        tracing::trace!("{name:?}: {answer:?}");
+        tracing::trace!(lock = name.map(tracing::field::display), granted = answer.is_ok(), "lock reply");
         let asked = name.and_then(|name| table.held.get_mut(&name)).and_then(|held| held.asked.take());
         if let Some(asked) = asked {
             // Who asked may be gone, with the whole volume.
@@ -256,13 +256,9 @@ impl Locks {
                     waited += SAY_AFTER;
                     let holders = self.names_of_holders(name).await;
                     // Who could tell may be the one that everybody waits for.
-                    let unknown = || "another node (see 'lunfs status')".to_owned();
+                    let unknown = || "unknown".to_owned();
                     let whose = if holders.is_empty() { unknown() } else { holders.join(", ") };
-                    tracing::warn!(
-                        "waiting for {:?} {} ({mode:?}) since {waited:?}: {whose} has it",
-                        name.kind,
-                        name.number
-                    );
+                    tracing::warn!(lock = %name, exclusive = mode == dlm::Mode::Exclusive, waited_s = waited.as_secs(), node = %whose, "lock request is blocked by another node; see 'lunfs status' and 'lunfs locks'");
                 }
             }
         }
@@ -280,13 +276,13 @@ impl Locks {
 
     fn tell(&self, input: dlm::Input) {
         if let Some(Err(error)) = self.member.get().map(|member| member.lock(input)) {
-            tracing::debug!("giving a lock back: {error}");
+            tracing::debug!(%error, "cannot release a lock");
         }
     }
 }
 
 fn outside(error: Misuse) -> FsError {
-    tracing::debug!("asking for a lock: {error}");
+    tracing::debug!(%error, "cannot request a lock");
     FsError::Withdrawn
 }
 
@@ -301,8 +297,8 @@ impl LockService for Locks {
 
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> Answer<'_> {
         Box::pin(async move {
+            tracing::trace!(lock = %name, %mode, waits, "lock request");
             let Some(mode) = bridge::mode(mode) else { return Ok(Grant::Still) };
-            tracing::trace!("{name:?} is asked for: {mode:?}, waits: {waits}");
             let manner = Manner { try_only: !waits, alternate: None };
             let is_held = self.table.lock().held.contains_key(&name);
             if is_held {
@@ -361,7 +357,7 @@ impl LockService for Locks {
     }
 
     fn release(&self, name: Name, keep: Mode) {
-        tracing::trace!("{name:?} is given back, but for {keep:?}");
+        tracing::trace!(lock = %name, %keep, "lock demoted");
         let Some(mode) = bridge::mode(keep) else { return self.unlock(name) };
         let lock = self.table.lock().held.get(&name).map(|held| held.lock);
         if let Some(lock) = lock {

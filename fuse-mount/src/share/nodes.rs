@@ -135,19 +135,22 @@ impl Neighbourhood {
             [dead] => *dead,
             [] => {
                 let names: Vec<&str> = standings.iter().map(|standing| standing.person.name.as_str()).collect();
-                return Err(refusal(Errno::NOENT, format!("{name}: no such node; there are {}", names.join(", "))));
+                return Err(refusal(Errno::NOENT, format!("{name}: no such node; the nodes are {}", names.join(", "))));
             }
             several => {
                 let ids: Vec<String> = several.iter().map(|standing| standing.node.to_string()).collect();
                 let ids = ids.join(", ");
-                return Err(refusal(Errno::NOTUNIQ, format!("{name}: so are several nodes called; say which: {ids}")));
+                return Err(refusal(
+                    Errno::NOTUNIQ,
+                    format!("{name}: several nodes have this name; give one of their IDs: {ids}"),
+                ));
             }
         };
         let silent_max = lease.times().disk_silent();
         if dead.silent < silent_max {
             let (silent, rest) = (dead.silent.as_ms(), (silent_max.as_ms() - dead.silent.as_ms()).div_ceil(1000));
             let message = format!(
-                "{name} is alive, or was {silent} ms ago, when it wrote to the disk: unmount the volume there, or try again in {rest} s"
+                "cannot evict {name}: it is alive or has only just failed (last disk heartbeat {silent} ms ago); unmount the volume on that node, or try again in {rest} s"
             );
             return Err(refusal(Errno::BUSY, message));
         }
@@ -165,7 +168,12 @@ impl Neighbourhood {
                 tokio::time::sleep(LOOK_AGAIN).await;
             }
         };
-        let late = || refusal(Errno::TIMEDOUT, format!("the journal of {name} is not recovered yet; that goes on"));
+        let late = || {
+            refusal(
+                Errno::TIMEDOUT,
+                format!("timed out waiting for the recovery of {name}; recovery continues, see 'lunfs status'"),
+            )
+        };
         tokio::time::timeout(RECOVERY_MAX, is_gone).await.map_err(|_| late())
     }
 }

@@ -38,9 +38,7 @@ async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
             Err(error @ FsError::Device(_)) if !is_over(&error) => {
                 if !std::mem::replace(&mut has_failed, true) {
                     tracing::error!(
-                        "the journal of node {victim} cannot be recovered as long as the disk fails: {}. What it has changed stays locked \
-                         until then",
-                        one_line(&error)
+                        node = %victim, error = %one_line(&error), "journal recovery is blocked as long as the disk fails, and will be retried; the failed node's locks stay held. Check the device"
                     );
                 }
                 // It may work again: a path comes back, or there is room again below it.
@@ -109,8 +107,6 @@ fn not_recovered(victim: NodeId, error: &FsError) {
         return;
     }
     tracing::error!(
-        "the journal of node {victim} cannot be recovered: {}. What it has changed stays locked: unmount the volume on all nodes, and \
-         check it",
-        one_line(error)
+        node = %victim, error = %one_line(error), "journal recovery failed; the failed node's locks stay held. Unmount the volume on all nodes and run fsck.gfs2"
     );
 }
