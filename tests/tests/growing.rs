@@ -74,6 +74,37 @@ fn a_volume_becomes_as_large_as_its_image() {
     volume.assert_clean();
 }
 
+#[test]
+fn grow_is_refused_until_every_node_has_rescanned() {
+    need::root_and_fuse();
+    need::tools(&["fsck.gfs2", "losetup"]);
+    let _watchdog = Watchdog::minutes("grow_is_refused_until_every_node_has_rescanned", 10);
+    let scratch = Scratch::new("rescan");
+    let image = scratch.path("volume.img");
+    let volume = Volume::make(image.clone(), "200M", &["-j", "3", "-J", "8M"]);
+    let devices = [(); 2].map(|()| LoopDevice::attach(&image, &["--direct-io=on"]));
+    let rescan = |node: usize| run("losetup", ["-c".as_ref(), devices[node].path()]).ok();
+    let [first, second] = [(0, "first"), (1, "second")].map(|(node, name)| {
+        let device = Volume::existing(devices[node].path().to_owned());
+        Mount::foreground(&device, &scratch.path(name), &format!("node={name}"))
+    });
+    enlarge(&image, 400 * MIB);
+    rescan(0);
+    // The flag covers only nodes that do not answer.
+    for flags in [&[][..], &["--assume-rescanned"]] {
+        let refusal = lunfs("grow", first.dir(), flags).status_is(&[1]).stderr;
+        assert!(refusal.contains(&format!("node second sees a device of {} bytes", 200 * MIB)), "{refusal}");
+    }
+    std::fs::write(second.path("file"), "still mounted").unwrap();
+    rescan(1);
+    assert!(number("grow", first.dir(), &[], "added_bytes") > 190 * MIB);
+    run("fallocate", ["-l".as_ref(), "250M".as_ref(), second.path("big").as_os_str()]).ok();
+    first.umount();
+    second.umount();
+    drop(devices);
+    volume.assert_clean();
+}
+
 /// Two ways to one disk, as two machines have them: the other one's mount is seen on the disk only.
 #[test]
 fn what_another_machine_has_mounted_is_left_alone() {

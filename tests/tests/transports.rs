@@ -41,6 +41,11 @@ fn fstype(dir: &Path) -> String {
     mountinfo().into_iter().rfind(|line| line.dir == dir).expect("it is mounted").fstype
 }
 
+/// The type of a mount that cannot use the volume's own block device.
+fn fstype_without_device() -> &'static str {
+    if need::linux() >= (6, 18) { "fuseblk.lunfs" } else { "fuse.lunfs" }
+}
+
 #[test]
 fn every_operation_over_both() {
     let Some((_watchdog, scratch)) = needs("transports") else { return };
@@ -142,10 +147,9 @@ fn a_device_is_mounted_as_one_where_the_transport_can() {
         mount.umount();
         volume.assert_clean();
     }
-    // An image has no device that the kernel could hold.
     drop(device);
     let mount = Mount::new(&image, &dir, "single,transport=native");
-    assert_eq!(fstype(&dir), "fuse.lunfs");
+    assert_eq!(fstype(&dir), fstype_without_device());
     mount.umount();
     image.assert_clean();
 }
@@ -241,7 +245,7 @@ fn a_dead_mount_that_is_still_in_use_does_not_stop_the_next_one() {
     mount.kill();
     // The kernel keeps the old filesystem, and the device with it, as long as something is open.
     let mount = Mount::new(&volume, &dir, "single,transport=native");
-    assert_eq!(fstype(&dir), "fuse.lunfs");
+    assert_eq!(fstype(&dir), fstype_without_device());
     assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "content");
     mount.umount();
     drop(open);

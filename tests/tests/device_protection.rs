@@ -1,0 +1,116 @@
+//! A mounted device is busy for other programs, and a read-only mount leaves a VHDX file unchanged.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use lunfs_tests::command::{bash, run, until};
+use lunfs_tests::mount::{Mount, mount_lunfs};
+use lunfs_tests::need;
+use lunfs_tests::scratch::{Guard, Leftover, Scratch};
+use lunfs_tests::volume::{LoopDevice, Volume, called};
+use lunfs_tests::watchdog::Watchdog;
+
+const SOON: Duration = Duration::from_secs(120);
+
+fn begin(name: &'static str) -> (Watchdog, Scratch) {
+    need::root_and_fuse();
+    need::tools(&["fsck.gfs2", "losetup", "wipefs"]);
+    (Watchdog::minutes(name, 10), Scratch::new(name))
+}
+
+fn open_exclusively(device: &Path) -> std::io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_EXCL).open(device)
+}
+
+#[test]
+fn a_device_is_busy_until_its_last_local_node_unmounts() {
+    let (_watchdog, scratch) = begin("device-busy");
+    let image = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8M"]);
+    let device = LoopDevice::attach(image.image(), &[]);
+    let volume = Volume::existing(device.path().to_owned());
+    let assert_busy = || assert_ne!(run("wipefs", ["-a".as_ref(), device.path()]).status, 0, "wipefs erased it");
+
+    let first = Mount::foreground(&volume, &scratch.path("a"), "node=a");
+    assert_busy();
+    let second = Mount::foreground(&volume, &scratch.path("b"), "node=b");
+    first.umount();
+    assert_busy();
+    let third = Mount::foreground(&volume, &scratch.path("c"), "node=c");
+    second.umount();
+    assert_busy();
+    third.umount();
+
+    // Conversely, a device that another program holds is not mounted.
+    let mut holder = None;
+    until("the device is free", SOON, || {
+        holder = open_exclusively(device.path()).ok();
+        holder.is_some()
+    });
+    let refused = mount_lunfs(device.path(), &scratch.path("a"), "node=a").status_is(&[32]);
+    assert!(refused.stderr.contains("in use"), "{}", refused.stderr);
+    drop(holder);
+    volume.assert_clean();
+}
+
+/// A fixed VHDX file whose volume has the file `hello`.
+fn vhdx(scratch: &Scratch) -> Volume {
+    let path = scratch.path("disk.vhdx");
+    block::vhdx::create(&path, 128 << 20, block::vhdx::Kind::Fixed, 512).unwrap();
+    bash("\"$1\" -q -j 2 -J 8M \"$2\"", [&called("mkfs.lunfs"), &path]).ok();
+    let volume = Volume::existing(path);
+    let mount = Mount::new(&volume, &scratch.path("a"), "single");
+    fs::write(mount.path("hello"), "text").unwrap();
+    mount.umount();
+    volume
+}
+
+#[test]
+fn read_only_access_leaves_a_vhdx_file_unchanged() {
+    let (_watchdog, scratch) = begin("vhdx-read-only");
+    let volume = vhdx(&scratch);
+    let checksum = || run("cksum", [volume.image()]).ok().stdout;
+    let before = checksum();
+    for options in ["ro", "single,ro"] {
+        let mount = Mount::new(&volume, &scratch.path("a"), options);
+        assert_eq!(fs::read(mount.path("hello")).unwrap(), b"text");
+        mount.umount();
+        assert_eq!(checksum(), before, "{options}");
+    }
+    run(called("lunfs"), ["journals".as_ref(), volume.image()]).ok();
+    assert_eq!(checksum(), before, "lunfs journals");
+}
+
+#[test]
+fn a_read_only_vhdx_mount_joins_the_cluster_when_a_writer_mounts() {
+    let (_watchdog, scratch) = begin("vhdx-joins");
+    let (volume, dir) = (vhdx(&scratch), scratch.path("a"));
+    let _mounted = Guard::new(Leftover::Mount(dir.clone()));
+    mount_lunfs(volume.image(), &dir, "ro,node=reader").ok();
+    let writer = Mount::foreground(&volume, &scratch.path("b"), "node=writer");
+    fs::write(writer.path("new"), "more").unwrap();
+    until("the reader sees the new file", SOON, || fs::read(dir.join("new")).is_ok_and(|text| text == b"more"));
+    let late = Mount::foreground(&volume, &scratch.path("c"), "ro,node=late");
+    assert_eq!(fs::read(late.path("new")).unwrap(), b"more");
+    late.umount();
+    run(called("umount.lunfs"), [&dir]).ok();
+    writer.umount();
+}
+
+#[test]
+fn checkpoints_are_reported_and_vhd_sets_refused() {
+    let (_watchdog, scratch) = begin("vhdx-checkpoint");
+    let (volume, dir) = (vhdx(&scratch), scratch.path("a"));
+    let dry_run = |image: &Path| run(called("mount.lunfs"), ["-f".as_ref(), image, &dir]);
+    fs::write(scratch.path("disk2_0A1B.avhdx"), "").unwrap();
+    assert_eq!(dry_run(volume.image()).ok().stderr, "", "the checkpoint of another disk");
+    fs::write(scratch.path("disk_0A1B.avhdx"), "").unwrap();
+    let warning = dry_run(volume.image()).ok().stderr;
+    assert!(warning.contains("disk_0A1B.avhdx") && warning.contains("invalidates the checkpoint"), "{warning}");
+
+    fs::write(scratch.path("set.vhds"), vec![0; 1 << 20]).unwrap();
+    let refusal = dry_run(&scratch.path("set.vhds")).status_is(&[32]).stderr;
+    assert!(refusal.contains("VHD Set"), "{refusal}");
+}

@@ -1,0 +1,231 @@
+//! sync(2), syncfs(2), `lunfs sync` and the idle commit make changes survive the death of the daemon.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use lunfs_tests::command::bash;
+use lunfs_tests::need;
+use lunfs_tests::scratch::Scratch;
+use lunfs_tests::volume::{LoopDevice, Volume, called};
+use lunfs_tests::watchdog::Watchdog;
+
+/// Shell functions for the scenarios. The periodic commit is off, so only the call under test can save the data.
+const PRELUDE: &str = r#"
+cd "$1"; image=$2 device=$3 PATH=$4:$PATH:/usr/sbin:/sbin
+mount -t tmpfs -o mode=755 run /run
+: > log; mount --bind log /dev/kmsg
+trap 'echo "failed at line $LINENO: $BASH_COMMAND"; cat log' ERR; set -E
+node() { mkdir -p "$1"; ${launcher:-} mount.lunfs "$2" "$PWD/$1" -o "node=$1,addr=127.0.0.1,commit=3600"; }
+# The daemon takes the kernel for Linux 2.6.
+old_kernel_node() { launcher="setarch --uname-2.6" node "$@"; }
+daemon() { grep -o '"pid":[0-9]*' "/run/lunfs/$(mountpoint -d "$1").json" | cut -d: -f2; }
+eventually() { local end=$((SECONDS + 120)); until "$@" > /dev/null 2>&1; do test $SECONDS -lt $end; sleep 0.05; done; }
+replaced() { stat -f "$1" && test "$(daemon "$1")" != "$2" && test -S "/run/lunfs/$(mountpoint -d "$1").sock"; }
+crash() { local pid; pid=$(daemon "$1"); kill -KILL "$pid"; eventually replaced "$1" "$pid"; }
+fill() { mkdir "$1"; for n in $(seq 20); do echo "$n" > "$1/$n"; done; }
+intact() { for n in $(seq 20); do test "$(cat "$1/$n")" = "$n"; done; }
+listed_as() { test "$(findmnt -n -r -o FSTYPE,SOURCE "$PWD/$1")" = "$2 $3"; }
+free() { stat -f -c %a "$1"; }
+"#;
+
+/// Runs `script` in mount and PID namespaces of its own, then checks the volume.
+fn scenario(name: &'static str, script: &str) {
+    need::root_and_fuse();
+    need::tools(&["fsck.gfs2", "losetup", "unshare", "setarch", "findmnt", "python3"]);
+    let _watchdog = Watchdog::minutes(name, 10);
+    let scratch = Scratch::new(name);
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8M"]);
+    let device = LoopDevice::attach(volume.image(), &["--direct-io=on"]);
+    let (script, lunfs) = (format!("{PRELUDE}{script}"), called("lunfs"));
+    let arguments = [script.as_ref(), scratch.dir(), volume.image(), device.path(), lunfs.parent().unwrap()];
+    bash(r#"unshare -m -p -f --mount-proc --kill-child bash -euo pipefail -c "$1" bash "${@:2}""#, arguments).ok();
+    drop(device);
+    volume.assert_clean();
+}
+
+/// The same for a scenario that needs a kernel which sends SYNCFS.
+fn syncfs_scenario(name: &'static str, script: &str) {
+    if need::linux() < (6, 18) {
+        println!("not run: SYNCFS needs Linux 6.18");
+        return;
+    }
+    scenario(name, script);
+}
+
+#[test]
+fn syncfs_is_durable_on_a_device_also_after_a_remount_beside_the_dead_superblock() {
+    syncfs_scenario(
+        "syncfs-device",
+        r#"
+        node a "$device"
+        listed_as a fuseblk.lunfs "$device"
+        test "$(mountpoint -d a)" = "$(mountpoint -x "$device")"
+        fill a/first; sync -f a
+        exec 7< a/first/1
+        crash a
+        intact a/first
+        listed_as a fuseblk.lunfs "$device"
+        fill a/second; sync -f a
+        crash a
+        intact a/second
+        exec 7<&-
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
+fn syncfs_is_durable_for_a_second_node_on_the_same_device() {
+    syncfs_scenario(
+        "syncfs-peer",
+        r#"
+        node a "$device"; node b "$device"
+        test "$(mountpoint -d a)" != "$(mountpoint -d b)"
+        fill b/files; sync -f b
+        crash b
+        intact a/files
+        umount.lunfs a; umount.lunfs b
+        "#,
+    );
+}
+
+#[test]
+fn syncfs_is_durable_on_an_image_file_and_no_loop_device_stays() {
+    syncfs_scenario(
+        "syncfs-image",
+        r#"
+        node a "$image"
+        listed_as a fuseblk.lunfs "$image"
+        fill a/files; sync -f a
+        crash a
+        intact a/files
+        loop=/sys/dev/block/$(mountpoint -d a); generation=$(cat "$loop/diskseq")
+        umount.lunfs a
+        detached() { test "$(cat "$loop/diskseq")" != "$generation"; }
+        eventually detached
+        "#,
+    );
+}
+
+#[test]
+fn lunfs_sync_is_durable_and_includes_dirty_mmap_pages() {
+    if need::linux() < (6, 12) {
+        println!("not run: shared mappings need Linux 6.12");
+        return;
+    }
+    scenario(
+        "lunfs-sync",
+        r#"
+        mkfifo ready
+        for start in node old_kernel_node; do
+            $start a "$device"
+            head -c 8M /dev/zero > a/mapped
+            python3 -c 'import mmap, os, signal
+pages = mmap.mmap(os.open("a/mapped", os.O_RDWR), 0); pages[:] = b"x" * len(pages)
+open("ready", "w").close(); signal.pause()' &
+            cat ready
+            fill a/$start
+            lunfs sync "$device"
+            crash a
+            kill $!
+            intact a/$start
+            test "$(tr -cd x < a/mapped | wc -c)" = $((8 << 20))
+            umount.lunfs a
+        done
+        "#,
+    );
+}
+
+#[test]
+fn lunfs_sync_fails_without_a_live_mount() {
+    scenario(
+        "lunfs-sync-status",
+        r#"
+        refused() { local status=0; lunfs sync "$1" 2> said || status=$?; test $status = 1; grep -q "$2" said; }
+        mkdir a
+        refused a "no lunfs volume is mounted"
+        refused "$device" "no lunfs volume is mounted"
+        refused missing missing
+        mount.lunfs "$image" "$PWD/a" -o single
+        lunfs sync a --json | grep -q '"synced"'
+        pid=$(daemon a); kill -KILL "$pid"
+        eventually test ! -e "/proc/$pid/fd/0"
+        eventually refused a "is not running"
+        mount.lunfs "$image" "$PWD/a" -o single
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
+fn an_idle_node_commits_where_syncfs_cannot_arrive() {
+    scenario(
+        "idle-commit",
+        r#"
+        old_kernel_node a "$image"
+        listed_as a fuse.lunfs "$image"
+        fill a/files
+        mkdir a/last-change-of-this-test
+        # The name reaches the disk only with the commit that contains it.
+        eventually grep -q last-change-of-this-test "$image"
+        # A second commit starts only when the first is complete.
+        mkdir a/one-more-change-of-this-test
+        eventually grep -q one-more-change-of-this-test "$image"
+        crash a
+        intact a/files
+        umount.lunfs a
+        "#,
+    );
+}
+
+#[test]
+fn removed_files_count_as_free_after_a_sync_on_every_node() {
+    scenario(
+        "free-space",
+        r#"
+        node a "$image"; node b "$image"
+        before=$(free a)
+        for round in 1 2 3; do
+            head -c 100M /dev/zero > a/big; lunfs sync a
+            test "$(free b)" -lt $((before - 25000))
+            now=$(python3 -c 'import ctypes, os
+root = os.open("a", 0); os.unlink("a/big"); os.fsync(root); ctypes.CDLL(None).syncfs(root)
+print(os.statvfs("a").f_bavail)')
+            test "$now" -ge $((before - 10))
+            lunfs sync a
+            test "$(free b)" -ge $((before - 10))
+        done
+        umount.lunfs a; umount.lunfs b
+        "#,
+    );
+}
+
+#[test]
+fn death_recovery_and_remount_are_logged_at_the_default_level() {
+    scenario(
+        "death-log",
+        r#"
+        unset LUNFS_LOG
+        node a "$image"
+        fill a/files; lunfs sync a
+        crash a
+        for line in "daemon died" "replayed" "remounted automatically"; do eventually grep -q "$line" log; done
+        umount.lunfs a
+        "#,
+    );
+}
+
+/// The kernel unmounts when the namespace's last process exits, and on `fuseblk` waits for that process to reply.
+#[test]
+fn a_killed_daemon_exits_although_it_is_the_last_process_of_its_mount_namespace() {
+    scenario(
+        "last-in-namespace",
+        r#"
+        mkdir a
+        pid=$(unshare -m bash -c "mount.lunfs $device $PWD/a -o single; $(declare -f daemon); daemon a")
+        kill -KILL "$pid"
+        exited() { ! grep -qs '^State:.[^Z]' "/proc/$pid"/task/*/status; }
+        eventually exited
+        mount.lunfs "$device" "$PWD/a" -o single
+        umount.lunfs a
+        "#,
+    );
+}
