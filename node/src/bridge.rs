@@ -1,4 +1,5 @@
-//! The lock bridge: what the filesystem calls a lock, and what the lock manager calls it. The only place that knows both.
+//! Maps the filesystem's glocks and journal owners to lock manager resources and subjects. The shared-mount code in
+//! `fuse-mount` also converts between the two.
 
 use dlm::{Class, ResourceName, Subject, Subjects};
 use fs_core::glock::service::{self, Name};
