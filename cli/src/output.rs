@@ -20,13 +20,16 @@ const LABEL_WIDTH: usize = 18;
 /// In which form to print.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Format {
-    /// Print one JSON object
+    /// Print the output as one JSON object
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 /// A value with a reading for people beside it.
 pub(crate) struct Explained<V>(pub(crate) V, pub(crate) String);
+
+/// A value whose wording in JSON is fixed, with the wording for text output.
+pub(crate) struct Worded<'a>(pub(crate) &'a str, pub(crate) &'a str);
 
 /// What can be printed.
 pub(crate) trait Show {
@@ -58,6 +61,15 @@ impl<V: Show> Show for Explained<V> {
     }
     fn text(&self) -> String {
         format!("{} ({})", self.0.text(), self.1)
+    }
+}
+
+impl Show for Worded<'_> {
+    fn value(&self) -> Value {
+        self.0.into()
+    }
+    fn text(&self) -> String {
+        self.1.to_owned()
     }
 }
 
@@ -105,6 +117,26 @@ impl<W: Write> Printer<W> {
     /// Fields that belong together, until [`Self::end`].
     pub(crate) fn section(&mut self, key: &str) -> io::Result<()> {
         self.start(key, '{', '}')
+    }
+
+    /// A section that is called `key` in JSON and starts with the line `headline` in text.
+    pub(crate) fn headed_section(&mut self, key: &str, headline: &str) -> io::Result<()> {
+        if self.json {
+            return self.section(key);
+        }
+        writeln!(self.out, "{:indent$}{headline}", "", indent = 2 * self.open.len())?;
+        self.open.push(('}', false));
+        Ok(())
+    }
+
+    /// Whether the output is JSON.
+    pub(crate) const fn is_json(&self) -> bool {
+        self.json
+    }
+
+    /// The name of a field or column: `key` in JSON, `label` in text.
+    pub(crate) const fn name(&self, key: &'static str, label: &'static str) -> &'static str {
+        if self.json { key } else { label }
     }
 
     /// Rows with these columns (key and least width), until [`Self::end`].

@@ -92,7 +92,7 @@ fn an_area_that_is_not_there_any_more_is_not_mistaken() {
     {
         let extent = Extent { offset_bytes, len_bytes };
         put(&device, POINTER_BYTES, &pointer::encode(extent, &SEAL));
-        assert_eq!(header(open(&device)), Flaw::Field("place of the area"));
+        assert_eq!(header(open(&device)), Flaw::Field("location of the area"));
         let made = now(Area::create_in(device.clone(), extent, SEAL, Lease::DEFAULT, b"one"));
         assert!(matches!(made, Err(AreaError::NoRoom)));
     }

@@ -101,13 +101,13 @@ impl Acl {
     /// # Errors
     /// `Unsupported` for another version, `Invalid` for anything else that is wrong.
     pub fn parse(bytes: &[u8]) -> Result<Option<Self>, FsError> {
-        const WRONG: FsError = FsError::Invalid("an access control list that makes no sense");
+        const WRONG: FsError = FsError::Invalid("malformed ACL");
         if bytes.is_empty() {
             return Ok(None);
         }
         let (version, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(WRONG)?;
         if u32::from_le_bytes(*version) != VERSION {
-            return Err(FsError::Unsupported("this version of access control lists"));
+            return Err(FsError::Unsupported("this ACL version"));
         }
         let (chunks, []) = rest.as_chunks::<8>() else { return Err(WRONG) };
         let entries: Option<Vec<Entry>> = chunks.iter().map(Self::entry).collect();

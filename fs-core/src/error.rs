@@ -16,10 +16,10 @@ pub enum FsError {
     #[error("no such file or directory")]
     NotFound,
     /// The inode is gone, or its number belongs to another inode now.
-    #[error("the inode does not exist any more")]
+    #[error("the inode no longer exists")]
     Stale,
     /// The name exists.
-    #[error("the name exists already")]
+    #[error("file exists")]
     Exists,
     /// A directory was needed.
     #[error("not a directory")]
@@ -34,26 +34,26 @@ pub enum FsError {
     #[error("invalid argument: {0}")]
     Invalid(&'static str),
     /// The name is longer than 255 bytes, or a symbolic link does not fit its inode.
-    #[error("the name is too long")]
+    #[error("file name too long")]
     NameTooLong,
     /// No free block left.
     #[error("no space left on the volume")]
     NoSpace,
     /// A user or group would have more than it may have.
-    #[error("the quota of {id} is exceeded")]
+    #[error("disk quota exceeded for {id}")]
     QuotaExceeded {
         /// Who.
         id: QuotaId,
     },
     /// Another node has a lock that is needed beside a resource group: whoever has none may wait for it, and begin again. No user
     /// gets to see this.
-    #[error("another node has the lock {lock:?}")]
+    #[error("glock {}/{} is held by another node", lock.kind as u8, lock.number)]
     Contended {
         /// Which one.
         lock: Name,
     },
     /// Past the largest file size.
-    #[error("the file would be too large")]
+    #[error("file too large")]
     TooLarge,
     /// No more names can be given to the inode, or no more entries to the directory.
     #[error("too many links")]
@@ -65,7 +65,7 @@ pub enum FsError {
     #[error("operation not permitted: the file belongs to user {} and group {}", .0.uid, .0.gid)]
     NotOwner(Ownership),
     /// No data or hole after the offset.
-    #[error("nothing to be found after the offset")]
+    #[error("no data or hole beyond the offset")]
     NoSuchRange,
     /// The volume is mounted read-only.
     #[error("the volume is mounted read-only")]
@@ -74,7 +74,7 @@ pub enum FsError {
     #[error("no such attribute")]
     NoAttribute,
     /// A value or a list is longer than the limit.
-    #[error("the list is too long: {0}")]
+    #[error("too large: {0}")]
     ListTooLong(&'static str),
     /// A name or value that the format has no room for.
     #[error("out of range: {0}")]
@@ -97,19 +97,19 @@ pub enum FsError {
     #[error("device error: {0}")]
     Device(#[source] std::sync::Arc<DeviceError>),
     /// The device did not discard free blocks, which does no harm.
-    #[error("the device does not discard free blocks: {0}")]
+    #[error("the device does not support discard: {0}")]
     DiscardFailed(#[source] std::sync::Arc<DeviceError>),
     /// The volume cannot be mounted, and why.
     #[error("{0}")]
     NotMountable(String),
     /// What cannot be, if lunfs is right.
-    #[error("an error in lunfs itself: {0}")]
+    #[error("internal error in lunfs (please report it): {0}")]
     Bug(&'static str),
     /// The volume is frozen, so it cannot be frozen once more or mounted differently.
-    #[error("the volume is frozen: thaw it first")]
+    #[error("the volume is frozen: thaw it first (lunfs thaw)")]
     Frozen,
     /// Another node was asked for something, and has not done it.
-    #[error("another node does not answer: 'lunfs status' says which")]
+    #[error("another node is not responding; see lunfs status")]
     Unanswered,
     /// The volume is being unmounted.
     #[error("the volume is being unmounted")]
@@ -198,7 +198,7 @@ pub enum CorruptKind {
         wanted: u32,
     },
     /// The block is too short for the structure in it.
-    #[error("the block is too short for its structure")]
+    #[error("the block is too short for its metadata type")]
     ShortBlock,
     /// The filesystem format is not known.
     #[error("filesystem format {found} is not supported (1801 and 1802 are)")]
@@ -213,37 +213,37 @@ pub enum CorruptKind {
         found: u32,
     },
     /// The block size is not possible, or its two fields disagree.
-    #[error("impossible block size {found}")]
+    #[error("invalid block size {found}")]
     BlockSize {
         /// What stands there.
         found: u32,
     },
     /// A pointer to an inode is zero.
-    #[error("the superblock points to no master or root directory")]
+    #[error("the superblock has no master or root directory")]
     NullInode,
     /// A pointer leads outside the volume, or onto the superblock.
-    #[error("pointer to block {target}, which is outside the volume's data")]
+    #[error("pointer to block {target}, which is outside the data area")]
     PointerRange {
         /// Where it leads.
         target: BlockAddr,
     },
     /// Pointers lead in a circle, or a structure is deeper than the format allows.
-    #[error("pointers lead in a circle")]
+    #[error("block pointers form a cycle")]
     PointerCircle,
     /// An rindex entry contradicts itself.
-    #[error("impossible geometry of the resource group at block {rgrp} in the resource index")]
+    #[error("invalid rindex entry for the resource group at block {rgrp}")]
     RindexGeometry {
         /// The group's address, as the entry has it.
         rgrp: u64,
     },
     /// Entries of the rindex are not in order, or overlap, or leave the device.
-    #[error("the resource index is not in order at the resource group at block {rgrp}")]
+    #[error("the rindex is out of order at the resource group at block {rgrp}")]
     RindexOrder {
         /// The group that breaks the order.
         rgrp: BlockAddr,
     },
     /// The resource index has no entries, half a one, or more than the device has room for.
-    #[error("the resource index has {size} bytes, which is not a number of entries that the device has room for")]
+    #[error("invalid rindex size of {size} bytes: not a whole number of entries, or too many for the device")]
     RindexSize {
         /// Size of the file.
         size: u64,
@@ -257,7 +257,7 @@ pub enum CorruptKind {
         wanted: u32,
     },
     /// A resource group counts more blocks than it has.
-    #[error("the resource group counts {free} free blocks and {dinodes} dinodes, but has {data} blocks")]
+    #[error("the resource group records {free} free blocks and {dinodes} dinodes, but has only {data} blocks")]
     RgrpCounts {
         /// Free blocks.
         free: u32,
@@ -267,7 +267,7 @@ pub enum CorruptKind {
         data: u32,
     },
     /// A resource group's count of free blocks differs from its bitmap.
-    #[error("the resource group counts {counted} free blocks, its bitmap {found}")]
+    #[error("resource group free count is {counted}, but its bitmap has {found}")]
     RgrpFreeCount {
         /// What the header says.
         counted: u32,
@@ -275,7 +275,7 @@ pub enum CorruptKind {
         found: u32,
     },
     /// A block changes to a state that cannot follow the one it has.
-    #[error("block {block} is {from:?} in the bitmap and was to become {to:?}")]
+    #[error("invalid bitmap transition for block {block}: {from} to {to}")]
     BitmapTransition {
         /// Which block.
         block: BlockAddr,
@@ -285,37 +285,37 @@ pub enum CorruptKind {
         to: BlockState,
     },
     /// A dinode says that it stands elsewhere.
-    #[error("the dinode says that it stands at block {found}")]
+    #[error("the dinode records the wrong block address {found}")]
     DinodeAddress {
         /// What it says.
         found: u64,
     },
     /// A dinode's mode has no valid file type.
-    #[error("the dinode has mode {mode:#o}, which is no file type")]
+    #[error("dinode mode {mode:#o} has an invalid file type")]
     DinodeMode {
         /// Its mode.
         mode: u32,
     },
     /// A pointer tree is higher than the format allows, or there must be none.
-    #[error("the dinode has height {height}, which is not possible for it")]
+    #[error("invalid dinode height {height}")]
     DinodeHeight {
         /// Its height.
         height: u16,
     },
     /// A size beyond what files can have.
-    #[error("the dinode has size {size}")]
+    #[error("invalid dinode size {size}")]
     DinodeSize {
         /// Its size.
         size: u64,
     },
     /// More content than fits into the dinode, but no pointer tree.
-    #[error("the dinode holds its content itself, but says that it is {size} bytes long")]
+    #[error("size {size} is too large for a stuffed dinode")]
     StuffedSize {
         /// Its size.
         size: u64,
     },
     /// A symbolic link must be in its dinode.
-    #[error("the symbolic link has {size} bytes and height {height}")]
+    #[error("invalid symbolic link: size {size}, height {height}")]
     SymlinkShape {
         /// Its size.
         size: u64,
@@ -323,25 +323,25 @@ pub enum CorruptKind {
         height: u16,
     },
     /// The count of an inode's blocks cannot be right.
-    #[error("the dinode counts {blocks} blocks, which cannot be right")]
+    #[error("invalid dinode block count {blocks}")]
     DinodeBlocks {
         /// What it counts.
         blocks: u64,
     },
     /// The count of an inode's names cannot be right.
-    #[error("the dinode counts {nlink} names, which cannot be right")]
+    #[error("invalid link count {nlink}")]
     DinodeLinks {
         /// What it counts.
         nlink: u32,
     },
     /// A hash table has an impossible depth.
-    #[error("the directory's hash table has depth {depth}")]
+    #[error("invalid directory hash table depth {depth}")]
     DirectoryDepth {
         /// Its depth.
         depth: u16,
     },
     /// A hash table's size does not fit its depth.
-    #[error("the directory has size {size}, which does not fit a hash table of depth {depth}")]
+    #[error("directory size {size} does not match hash table depth {depth}")]
     DirectorySize {
         /// The directory's size.
         size: u64,
@@ -349,73 +349,73 @@ pub enum CorruptKind {
         depth: u16,
     },
     /// The count of a directory's entries cannot be right.
-    #[error("the directory counts {entries} entries, which cannot be right")]
+    #[error("invalid directory entry count {entries}")]
     DirectoryEntries {
         /// What it counts.
         entries: u32,
     },
     /// A hash table has a hole.
-    #[error("slot {slot} of the directory's hash table is empty")]
+    #[error("slot {slot} of the directory hash table is empty")]
     HashTableHole {
         /// Which slot.
         slot: u32,
     },
     /// A slot does not point to the leaf that fills the aligned range around it.
-    #[error("slot {slot} of the directory's hash table does not belong to the leaf of its range")]
+    #[error("slot {slot} of the directory hash table points to the wrong leaf")]
     HashTableRange {
         /// Which slot.
         slot: u32,
     },
     /// A leaf is deeper than its table.
-    #[error("the directory leaf has depth {depth}, which its table does not have")]
+    #[error("directory leaf depth {depth} does not match the hash table")]
     LeafDepth {
         /// The leaf's depth.
         depth: u16,
     },
     /// The count of a leaf's entries cannot be right.
-    #[error("the directory leaf counts {entries} entries, which cannot be right")]
+    #[error("invalid directory leaf entry count {entries}")]
     LeafEntries {
         /// What it counts.
         entries: u16,
     },
     /// A leaf has a chain, though it could be split.
-    #[error("the directory leaf of depth {depth} has a chain, which only the deepest may have")]
+    #[error("directory leaf of depth {depth} is chained, which is allowed only at the maximum depth")]
     LeafChain {
         /// The leaf's depth.
         depth: u16,
     },
     /// Directory entries do not chain to the end of their area.
-    #[error("the directory entry at byte {offset} does not chain to the next")]
+    #[error("directory entry at byte {offset} has an invalid record length")]
     DirentChain {
         /// Offset in the area of entries.
         offset: usize,
     },
     /// A free entry stands where none may.
-    #[error("free directory entry at byte {offset}, which only the first may be")]
+    #[error("directory entry at byte {offset} is unused but is not the first in its block")]
     DirentFreeInMiddle {
         /// Offset in the area of entries.
         offset: usize,
     },
     /// A name has no bytes, too many, or ones that names cannot have.
-    #[error("impossible name in the directory entry at byte {offset}")]
+    #[error("directory entry at byte {offset} has an invalid name")]
     DirentName {
         /// Offset in the area of entries.
         offset: usize,
     },
     /// An entry's hash is not that of its name.
-    #[error("wrong hash in the directory entry at byte {offset}")]
+    #[error("directory entry at byte {offset} has a wrong hash")]
     DirentHash {
         /// Offset in the area of entries.
         offset: usize,
     },
     /// An entry stands in a leaf to which its hash does not lead.
-    #[error("the directory entry at byte {offset} is not in the leaf of its hash")]
+    #[error("directory entry at byte {offset} is in the wrong leaf for its hash")]
     DirentLeaf {
         /// Offset in the area of entries.
         offset: usize,
     },
     /// An entry's type is none.
-    #[error("directory entry at byte {offset} has type {kind}")]
+    #[error("directory entry at byte {offset} has invalid type {kind}")]
     DirentKind {
         /// Offset in the area of entries.
         offset: usize,
@@ -423,22 +423,22 @@ pub enum CorruptKind {
         kind: u16,
     },
     /// An entry and the inode it names disagree.
-    #[error("the directory entry and the inode it names disagree on number or type")]
+    #[error("the directory entry does not match its inode's number or type")]
     DirentTarget,
     /// Records of extended attributes do not chain to the end of their block.
-    #[error("extended attribute record at byte {offset} does not chain to the next")]
+    #[error("extended attribute record at byte {offset} has an invalid record length")]
     XattrChain {
         /// Offset in the block.
         offset: usize,
     },
     /// The mark of the last record is missing, or stands on another one.
-    #[error("extended attribute record at byte {offset} is wrong about being the last one")]
+    #[error("extended attribute record at byte {offset} has a wrong last-record flag")]
     XattrLast {
         /// Offset in the block.
         offset: usize,
     },
     /// A record belongs to a namespace that does not exist, or not in this fs format.
-    #[error("extended attribute record at byte {offset} has type {kind}")]
+    #[error("extended attribute record at byte {offset} has invalid type {kind}")]
     XattrNamespace {
         /// Offset in the block.
         offset: usize,
@@ -446,31 +446,31 @@ pub enum CorruptKind {
         kind: u8,
     },
     /// A record in use has no name, or one with a zero in it.
-    #[error("extended attribute record at byte {offset} has no name, or one with a zero byte")]
+    #[error("extended attribute record at byte {offset} has an empty name or a NUL in its name")]
     XattrName {
         /// Offset in the block.
         offset: usize,
     },
     /// A value is longer than the format allows.
-    #[error("extended attribute record at byte {offset} has a value of more than 64 KiB")]
+    #[error("extended attribute record at byte {offset} has a value larger than 64 KiB")]
     XattrValue {
         /// Offset in the block.
         offset: usize,
     },
     /// Name, value or pointers reach beyond the record.
-    #[error("extended attribute record at byte {offset} holds more than its length allows")]
+    #[error("extended attribute record at byte {offset} overflows its record length")]
     XattrFit {
         /// Offset in the block.
         offset: usize,
     },
     /// A value that is not in its record has fewer blocks than it needs, or one twice.
-    #[error("extended attribute record at byte {offset} has too few different blocks for its value")]
+    #[error("extended attribute record at byte {offset} has too few distinct blocks for its value")]
     XattrBlocks {
         /// Offset in the block.
         offset: usize,
     },
     /// An access control list on the disk is none.
-    #[error("the inode's access control list makes no sense")]
+    #[error("the inode has a malformed ACL")]
     AccessList,
     /// A system file is missing.
     #[error("system file {name} is missing")]
@@ -479,13 +479,13 @@ pub enum CorruptKind {
         name: &'static str,
     },
     /// A system file has an impossible size or shape.
-    #[error("system file {name} has an impossible size or shape")]
+    #[error("system file {name} has an invalid size or layout")]
     SystemFileShape {
         /// Its name.
         name: &'static str,
     },
     /// A journal is too small, too large, or has a hole.
-    #[error("journal {jid} has an impossible size or a hole")]
+    #[error("journal {jid} has an invalid size or a hole")]
     JournalShape {
         /// Number of the journal.
         jid: u32,
@@ -497,7 +497,7 @@ pub enum CorruptKind {
         jid: u32,
     },
     /// Descriptors of a journal do not chain from its tail to its head.
-    #[error("the log of journal {jid} is broken at its block {position}")]
+    #[error("journal {jid} is corrupt at log block {position}")]
     JournalChain {
         /// Number of the journal.
         jid: u32,
@@ -505,7 +505,7 @@ pub enum CorruptKind {
         position: u32,
     },
     /// A journal holds an image of a block that must not be replayed there.
-    #[error("journal {jid} holds an image for block {target}, which no image may go to")]
+    #[error("journal {jid} logs block {target}, which is not a valid replay target")]
     JournalTarget {
         /// Number of the journal.
         jid: u32,
@@ -526,11 +526,9 @@ impl CorruptKind {
 #[must_use]
 pub fn remedy(error: &FsError) -> &'static str {
     match error {
-        FsError::Corrupt { .. } => {
-            "the volume is damaged: once no node has it mounted any more, repair it with fsck.gfs2"
-        }
+        FsError::Corrupt { .. } => "the volume is corrupt: unmount it on all nodes and repair it with fsck.gfs2",
         FsError::ShutDown => "mount it again",
-        _ => "check the device; the next mount repairs the volume from its journal",
+        _ => "check the device; the next mount replays the journal",
     }
 }
 

@@ -52,7 +52,7 @@ impl Health {
 /// What is logged once: the cause down to what the operating system said, and what to do.
 fn farewell(error: &FsError) -> String {
     let (cause, remedy) = (one_line(error), remedy(error));
-    format!("withdrawn from the volume: {cause}. Nothing is written any more; unmount it, then: {remedy}")
+    format!("withdrawn from the volume: {cause}. This node has stopped writing; unmount the volume. Remedy: {remedy}")
 }
 
 #[cfg(test)]

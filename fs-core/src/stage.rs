@@ -285,7 +285,7 @@ impl<'v> Stage<'v> {
     /// `NoSpace`; errors of reading bitmaps.
     pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
         let promise = self.take(goal, 1, self.owner, Purpose::Dinode).await?;
-        let ino = InodeNo::new(promise.addr.0).ok_or(FsError::Invalid("block 0 is no inode"))?;
+        let ino = InodeNo::new(promise.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
         Ok((ino, promise.generation))
     }
 

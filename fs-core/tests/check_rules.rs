@@ -192,7 +192,7 @@ fn a_journal_that_ends_in_a_hole_is_refused_by_mounts_as_well() {
         let disk = lab.disk.fork();
         lab.put(&disk, lab.system["journal0"], 56, 8, 9 << 20);
         let mounted = common::mount(Arc::new(disk), 1 << 20, false).await;
-        assert!(mounted.is_err_and(|error| error.to_string().contains("an impossible size or a hole")));
+        assert!(mounted.is_err_and(|error| error.to_string().contains("an invalid size or a hole")));
     });
 }
 

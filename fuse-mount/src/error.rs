@@ -29,12 +29,12 @@ pub enum MountError {
     #[error("{0}")]
     Usage(String),
     /// Mounting needs root.
-    #[error("only root can do this (try it with sudo)")]
+    #[error("permission denied: this command requires root (try sudo)")]
     NotRoot,
     /// Somebody keeps the volume as it is.
-    #[error("{}: is frozen; thaw it first ({})", path.display(), by.as_ref().map_or_else(
+    #[error("{}: the volume is frozen; thaw it first ({})", path.display(), by.as_ref().map_or_else(
         || format!("lunfs thaw {}", path.display()),
-        |node| format!("node {node} has frozen it: lunfs thaw there")))]
+        |node| format!("run lunfs thaw on node {node}, which froze it")))]
     Frozen {
         /// Where it is mounted.
         path: PathBuf,
@@ -42,8 +42,8 @@ pub enum MountError {
         by: Option<String>,
     },
     /// The kernel does not change a mount.
-    #[error("{}: the kernel refuses to remount it{}", target.display(),
-        if source.raw_os_error() == Some(16) { " while files are open for writing (lsof or fuser -m shows who has them)" } else { "" })]
+    #[error("{}: the kernel refused the remount{}", target.display(),
+        if source.raw_os_error() == Some(16) { " because files are open for writing (see lsof)" } else { "" })]
     Remount {
         /// Where it is mounted.
         target: PathBuf,
@@ -52,7 +52,7 @@ pub enum MountError {
         source: io::Error,
     },
     /// The daemon does not change a mount.
-    #[error("{}: cannot be remounted", target.display())]
+    #[error("{}: remount failed", target.display())]
     RemountRefused {
         /// Where it is mounted.
         target: PathBuf,
@@ -61,8 +61,8 @@ pub enum MountError {
         source: Box<crate::control::client::ControlError>,
     },
     /// An option that only a new mount can have.
-    #[error("{}: option '{asked}' cannot change while it is mounted{}; leave it out, or umount and mount again with it",
-        target.display(), there.as_ref().map_or_else(String::new, |there| format!(" (it is mounted with {there})")))]
+    #[error("{}: option '{asked}' cannot be changed by a remount{}; omit it, or unmount and mount again",
+        target.display(), there.as_ref().map_or_else(String::new, |there| format!(" (currently {there})")))]
     Settled {
         /// Where it is mounted.
         target: PathBuf,
@@ -72,13 +72,14 @@ pub enum MountError {
         there: Option<String>,
     },
     /// It has to be mounted anew.
-    #[error("{}: was mounted read-only, and stays so; umount it and mount it again with rw", target.display())]
+    #[error("{}: cannot remount read-write: it was first mounted read-only; run umount, then mount it with rw",
+        target.display())]
     ReadOnlyFromTheStart {
         /// Where it is mounted.
         target: PathBuf,
     },
     /// No such option.
-    #[error("unknown option '{0}' (lunfs help mount lists them)")]
+    #[error("unknown option '{0}' (see lunfs help mount)")]
     UnknownOption(String),
     /// An option has a value that it cannot have.
     #[error("option '{option}': {expected}")]
@@ -89,7 +90,7 @@ pub enum MountError {
         expected: &'static str,
     },
     /// An option that this version cannot honour.
-    #[error("option '{option}': not in this version: {reason}; leave it out")]
+    #[error("option '{option}' is not supported in this version: {reason}; remove it")]
     NotYet {
         /// The option as it was given.
         option: String,
@@ -98,12 +99,14 @@ pub enum MountError {
     },
     /// No error of a volume is worth a machine, or what else runs on it.
     #[error(
-        "option 'errors=panic': lunfs never takes a machine down: after an error it leaves the volume, and every access fails with EIO; use errors=withdraw, which is the default"
+        "option 'errors=panic' is not supported; use errors=withdraw (the default): after an error the node \
+         withdraws from the volume and every access fails with EIO"
     )]
     Panic,
     /// What has to be known of all nodes, and is not yet.
     #[error(
-        "{option}: not yet on a volume that several nodes can mount; add '-o single', and mount it nowhere else meanwhile"
+        "option '{option}' is not supported on a shared mount; unmount the volume on all other nodes and add \
+         '-o single'"
     )]
     NeedsSingle {
         /// What was asked for.
@@ -111,7 +114,8 @@ pub enum MountError {
     },
     /// Nodes would give the same place in the file to different blocks.
     #[error(
-        "{}: a .vhdx that grows is for one node: add '-o single', or make a fixed one of it (qemu-img convert -O vhdx -o subformat=fixed)",
+        "{}: a dynamically allocated VHDX image cannot be shared; mount it with '-o single', or convert it to a \
+         fully allocated image: qemu-img convert -O vhdx -o subformat=fixed,block_state_zero=off OLD NEW",
         device.display()
     )]
     Grows {
@@ -119,7 +123,8 @@ pub enum MountError {
         device: PathBuf,
     },
     /// Mounting again by itself would put one volume in the place of another one.
-    #[error("{} holds another volume than the one that was mounted on {}: unmount that, and mount it by its new name", device.display(), target.display())]
+    #[error("{} no longer holds the volume that was mounted on {}; unmount it and mount the volume by its new device name",
+        device.display(), target.display())]
     AnotherVolume {
         /// The device.
         device: PathBuf,
@@ -127,15 +132,15 @@ pub enum MountError {
         target: PathBuf,
     },
     /// Nodes may meet in a way that this release does not know.
-    #[error("nobody can tell whether others have the volume mounted: {0}")]
+    #[error("cannot determine whether other nodes have the volume mounted: {0}")]
     UnknownArea(#[source] cluster::area::AreaError),
     /// The nodes have no place to meet.
-    #[error("the volume cannot be shared: {0}; with '-o single' one node can mount it")]
+    #[error("the volume cannot be shared: {0}; to mount it on one node only, use '-o single'")]
     Area(#[source] cluster::area::AreaError),
     /// Others may have the volume mounted, and cannot be reached.
     #[error(
-        "{nodes} had the volume mounted and did not unmount it, and nothing proves that it is dead: start it again, or if it is switched off, \
-         say so (lunfs evict DEVICE NODE… --confirm-dead, with all their names)"
+        "{nodes} did not unmount the volume and cannot be fenced. Mount it again on each of these nodes, or verify \
+         that they are powered off and run, naming all of them: lunfs evict DEVICE NODE... --confirm-dead"
     )]
     NodesMayLive {
         /// Their names.
@@ -143,7 +148,8 @@ pub enum MountError {
     },
     /// Somebody wants for himself what others use.
     #[error(
-        "{nodes} has the volume mounted: commands work there; else unmount it there first, or to share it, mount it without 'single'"
+        "{nodes} has the volume mounted; run the command there or unmount it there first (to share the volume, \
+         mount without '-o single')"
     )]
     InUseElsewhere {
         /// Their names.
@@ -151,7 +157,8 @@ pub enum MountError {
     },
     /// Somebody has it for himself.
     #[error(
-        "{node} has the volume mounted with 'single', for itself: unmount it there first, or mount it there without 'single'"
+        "the volume is mounted on {node} in single-node mode; unmount it there, or mount it there again without \
+         '-o single'"
     )]
     HadAlone {
         /// Its name.
@@ -159,26 +166,27 @@ pub enum MountError {
     },
     /// Nodes that do not understand each other cannot share a volume.
     #[error(
-        "{nodes} has the volume mounted with a release of lunfs that does not understand this one: install the same on all nodes"
+        "the volume is mounted on {nodes} with an incompatible version of lunfs; install the same version on all \
+         nodes"
     )]
     OtherVersion {
         /// Their names.
         nodes: String,
     },
     /// The other nodes have said no.
-    #[error("the other nodes did not let this one take part (their logs say why)")]
+    #[error("cannot join the cluster: the other nodes did not admit this node; see their logs (journalctl -t lunfs)")]
     NotAdmitted,
     /// Others have the volume mounted, and their messages do not come through.
     #[error(
-        "{nodes} has the volume mounted, and this machine cannot reach it, or not be reached, over the network: let UDP and TCP through between \
-         them (-o port=N and -o addr=IP choose where this mount can be reached)"
+        "cannot join the cluster: no network connection to {nodes}; allow TCP and UDP between the nodes in both \
+         directions (-o addr=IP and -o port=N set this node's address and port)"
     )]
     OutOfReach {
         /// Their names and addresses.
         nodes: String,
     },
     /// FUSE is not there.
-    #[error("/dev/fuse cannot be opened; load the module (modprobe fuse), or give this container access to the device")]
+    #[error("cannot open /dev/fuse; load the module (modprobe fuse), or give this container access to the device")]
     NoFuse(#[source] io::Error),
     /// UUID= or LABEL= without such a volume.
     #[error("{spec}: no such volume (lsblk -f lists labels and UUIDs)")]
@@ -195,7 +203,7 @@ pub enum MountError {
         problem: &'static str,
     },
     /// The mount point cannot be looked at.
-    #[error("mount point {}", path.display())]
+    #[error("cannot access mount point {}", path.display())]
     TargetLookup {
         /// The mount point.
         path: PathBuf,
@@ -204,7 +212,8 @@ pub enum MountError {
         source: io::Error,
     },
     /// A limit that this process may not lift would end it.
-    #[error("files of this process are limited to {limit_bytes} bytes, which is less than {} has; raise the limit first (ulimit -f unlimited)", image.display())]
+    #[error("the file size limit of this process ({limit_bytes} bytes) is below the size of {}; raise it (ulimit -f \
+         unlimited)", image.display())]
     FileSizeLimit {
         /// The image file.
         image: PathBuf,
@@ -212,13 +221,14 @@ pub enum MountError {
         limit_bytes: u64,
     },
     /// Something else hides the mount.
-    #[error("{}: something else is mounted over it; unmount that first", path.display())]
+    #[error("{}: another filesystem is mounted over it; unmount that first", path.display())]
     Covered {
         /// The mount point.
         path: PathBuf,
     },
     /// A living daemon has the device, and its mount cannot be seen.
-    #[error("{} is in use by a mount that cannot be seen from here (process {pid}): it was detached while somebody used it, or is in another mount namespace; it ends when its last user has gone", device.display())]
+    #[error("{} is in use by a mount that cannot be seen from here (process {pid}): it was lazily unmounted \
+         while busy, or is in another mount namespace; stop the processes that still use it", device.display())]
     MountedUnseen {
         /// The device.
         device: PathBuf,
@@ -226,7 +236,8 @@ pub enum MountError {
         pid: u32,
     },
     /// A living daemon has the device.
-    #[error("{} is mounted already on {} (process {pid}); umount it there first", device.display(), mounted_on.display())]
+    #[error("{} is mounted already on {} (process {pid}); unmount it there first",
+        device.display(), mounted_on.display())]
     MountedAlready {
         /// The device.
         device: PathBuf,
@@ -242,7 +253,8 @@ pub enum MountError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// Something else is on the device.
-    #[error("{} is not a volume of lunfs or GFS2 (it holds {found}); check the name with lsblk -f, or make a volume with mkfs.lunfs", device.display())]
+    #[error("{} is not a lunfs or GFS2 volume (it contains {found}); check the device name with lsblk -f, or create a \
+         volume with mkfs.lunfs", device.display())]
     Foreign {
         /// The device.
         device: PathBuf,
@@ -250,7 +262,7 @@ pub enum MountError {
         found: String,
     },
     /// What the device contains cannot be mounted.
-    #[error("{} cannot be mounted", device.display())]
+    #[error("cannot mount {}", device.display())]
     Volume {
         /// The device.
         device: PathBuf,
@@ -259,7 +271,7 @@ pub enum MountError {
         source: FsError,
     },
     /// The kernel refused the mount.
-    #[error("the kernel refuses to mount on {}", target.display())]
+    #[error("the kernel refused the mount on {}", target.display())]
     Refused {
         /// The mount point.
         target: PathBuf,
@@ -277,7 +289,7 @@ pub enum MountError {
         source: io::Error,
     },
     /// The daemon ended before it could say anything.
-    #[error("the daemon ended before the volume was mounted ({0}); its log tells more (journalctl -t lunfs, or dmesg)")]
+    #[error("the daemon exited before the volume was mounted ({0}); see its log (journalctl -t lunfs, or dmesg)")]
     DaemonEnded(std::process::ExitStatus),
     /// The daemon reported an error to the process that started it.
     #[error("{message}")]
@@ -297,13 +309,13 @@ pub enum MountError {
         path: PathBuf,
     },
     /// It is in use.
-    #[error("{}: target is busy (lsof and fuser -m show who uses it)", path.display())]
+    #[error("{}: target is busy (lsof or fuser -m lists the processes that use it)", path.display())]
     Busy {
         /// The mount point.
         path: PathBuf,
     },
     /// The kernel refused to unmount.
-    #[error("{}: cannot be unmounted", path.display())]
+    #[error("{}: unmount failed", path.display())]
     Unmount {
         /// The mount point.
         path: PathBuf,
@@ -312,20 +324,20 @@ pub enum MountError {
         source: io::Error,
     },
     /// Other nodes go on without this one.
-    #[error("{}: the other nodes have gone on without this one; it is mounted again as a new node", device.display())]
+    #[error("{}: this node was evicted from the cluster; mounting again to rejoin", device.display())]
     Expelled {
         /// The device.
         device: PathBuf,
     },
     /// This node has only read, unseen by those who write now.
-    #[error("{}: other nodes have mounted the volume, and this machine can only read it, so what it knows is outdated: the mount has ended; unmount it, \
-             and mount it again when they are done", device.display())]
+    #[error("{}: the mount was shut down: other nodes mounted the volume, and this node cannot join them because its \
+         device is read-only; unmount it, and mount it again after they have unmounted", device.display())]
     Outdated {
         /// The device.
         device: PathBuf,
     },
     /// The volume did not end clean.
-    #[error("{}: unmounted, but not everything could be written: {problem}", device.display())]
+    #[error("{}: unmounted, but some changes could not be written: {problem}", device.display())]
     NotClean {
         /// The device.
         device: PathBuf,

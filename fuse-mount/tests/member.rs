@@ -88,7 +88,7 @@ async fn who_sends_nonsense_is_named_and_cut_off_and_the_member_goes_on() {
             break format!("{reason:?}");
         }
     };
-    assert!(told.contains("a message that nobody knows"), "{told}");
+    assert!(told.contains("unknown or malformed message"), "{told}");
     mesh.stop();
 
     member.tell(Input::Membership(membership::Input::Leave { clean: true }));
@@ -142,7 +142,7 @@ impl Log {
 async fn a_client_that_does_not_come_back_is_named_in_the_log_and_the_node_goes_on() {
     let log = Log::default();
     let writer = log.clone();
-    tracing_subscriber::fmt().with_writer(move || writer.clone()).init();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).init();
     let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
     let (sender, mut news) = unbounded_channel();
     let (go_on, wait) = std::sync::mpsc::channel();
@@ -155,11 +155,11 @@ async fn a_client_that_does_not_come_back_is_named_in_the_log_and_the_node_goes_
         is_sole: false,
     };
     let member = Member::join(settings, Arc::new(client)).unwrap();
-    log.wait_for("has not come back from hearing one thing for 1").await;
-    log.wait_for("has not come back from hearing one thing for 2").await;
+    log.wait_for("lock grants are delayed elapsed_ms=1").await;
+    log.wait_for("lock grants are delayed elapsed_ms=2").await;
     assert!(member.look(|node| node.membership().has_lease()), "its lease is renewed meanwhile");
     go_on.send(()).unwrap();
-    log.wait_for("ms to hear one thing").await;
+    log.wait_for("cluster event handler was slow").await;
     let joined = |news: &Output| matches!(news, Output::Membership(membership::Output::Joined { .. })).then_some(());
     hear(&mut news, joined).await;
 }

@@ -93,8 +93,8 @@ pub enum Nonsense {
 impl std::fmt::Display for Nonsense {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Form => f.write_str("a message that nobody knows"),
-            Self::Parts => f.write_str("a report on a journal whose parts do not belong together"),
+            Self::Form => f.write_str("unknown or malformed message"),
+            Self::Parts => f.write_str("inconsistent fragments of a journal recovery report"),
             Self::Locks(fault) => fault.fmt(f),
         }
     }

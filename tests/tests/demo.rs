@@ -36,7 +36,9 @@ fn demo(scratch: &Scratch, before: &[&str]) -> Outcome {
     command.args(&words[1..]).env("TMPDIR", &tmp).env("HOME", &tmp).env("NO_COLOR", "1").current_dir("/");
     let said = finish(command).ok();
     println!("{}", said.stdout);
-    for step in ["make a volume", "mount it", "copy a tree", "SIGKILL", "fsync acknowledged", "fsck.gfs2 -n"] {
+    for step in
+        ["create a volume", "mount it", "copy a directory tree", "SIGKILL", "fsync acknowledged", "fsck.gfs2 -n"]
+    {
         assert!(said.stdout.contains(step), "the demo does not show \"{step}\":\n{}", said.text());
     }
     assert_eq!(mounts_below(&tmp), 0, "the demo has left a mount");

@@ -174,10 +174,10 @@ fn a_remount_refuses_what_it_cannot_change() {
     ] {
         let said = mount_lunfs(volume.image(), &dir, &format!("remount,nosuid,{option}")).status_is(&[1]);
         let says = |words| said.stderr.contains(words);
-        assert!(says("cannot change while it is mounted") && said.stderr.lines().count() == 1, "{}", said.stderr);
+        assert!(says("cannot be changed by a remount") && said.stderr.lines().count() == 1, "{}", said.stderr);
     }
     let said = mount_lunfs(volume.image(), &dir, "remount,commit=5").stderr;
-    assert!(said.contains("'commit=5'") && said.contains("commit=30") && said.contains("umount"), "{said}");
+    assert!(said.contains("'commit=5'") && said.contains("commit=30") && said.contains("unmount"), "{said}");
     let shown = || bash("grep -F \" $1 \" /proc/self/mounts", [&dir]).ok().stdout;
     assert!(!shown().contains("nosuid"), "refused, and done all the same: {}", shown());
     // What stands in fstab may be named again.

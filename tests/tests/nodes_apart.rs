@@ -189,7 +189,7 @@ fn who_can_only_read_the_disk_shows_nothing_old_when_others_write() {
     let (_, said) = reader.wait_for_end();
     assert!(open.read_at(&mut [0; 6], 0).is_err(), "what was open shows nothing");
     drop((pages, open));
-    assert!(said.contains("other nodes have mounted the volume"), "{said}");
+    assert!(said.contains("other nodes mounted the volume"), "{said}");
     writer.umount();
     drop((device, hosts));
     volume.assert_clean();

@@ -290,16 +290,17 @@ fn wrong_uses_say_what_is_wrong() {
         ("set --limit 5M", 2, "required"),
         ("set --user 5 --group 6 --limit 5M", 2, "cannot be used"),
         ("set --user 5 --limit much", 2, "no size"),
-        ("set --user nobody-of-that-name --limit 5M", 1, "there is no user"),
+        ("set --user nobody-of-that-name --limit 5M", 1, "no user 'nobody-of-that-name'"),
         ("get", 2, "required"),
-        ("get --group 4294967296", 1, "there is no group"),
+        ("get --group 4294967296", 1, "no group '4294967296'"),
         ("report --user --group", 2, "cannot be used"),
     ] {
         let said =
             bash(&format!("\"$1\" quota \"$2\" {args}"), [&called("lunfs"), volume.image()]).status_is(&[status]);
         assert!(said.text().contains(words), "{args}: {}", said.text());
     }
-    for (spec, words) in [("/proc", "not in a mounted volume"), ("/nowhere/at.all", "no such"), ("/dev/null", "")] {
+    for (spec, words) in [("/proc", "not on a mounted lunfs volume"), ("/nowhere/at.all", "no such"), ("/dev/null", "")]
+    {
         let said = quota(Path::new(spec), "report").status_is(&[1]);
         assert!(said.stderr.contains(words) && said.stderr.lines().count() == 1, "{spec}: {}", said.stderr);
     }

@@ -270,7 +270,7 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
             Volume::existing(copies[0].clone()).assert_clean();
             assert!(lunfs("df", 1).ok().stdout.contains("frozen"));
             assert!(lunfs("thaw", 1).status_is(&[1]).text().contains("node0 has frozen the volume: thaw it there"));
-            assert!(lunfs("umount", 1).status_is(&[32]).text().contains("node0 has frozen it: lunfs thaw there"));
+            assert!(lunfs("umount", 1).status_is(&[32]).text().contains("run lunfs thaw on node node0"));
             assert!(lunfs("freeze", 2).status_is(&[1]).text().contains("frozen"));
             assert!(std::fs::read_dir(&dirs[2]).unwrap().count() > 0, "reading goes on");
             lunfs("thaw", 0).ok();
@@ -292,7 +292,7 @@ fn a_mount_is_not_covered_by_one_more_of_the_same_volume() {
     let _watchdog = Watchdog::minutes("mounting twice", 5);
     let Some(nodes) = Mounts::new("nodes-covered", 1) else { return };
     let said = mount_lunfs(nodes.volume().image(), &nodes.dir(0), "node=again").status_is(&[32]).text();
-    assert!(said.contains("mounted already on") && said.contains("umount it there first"), "{said}");
+    assert!(said.contains("mounted already on") && said.contains("unmount it there first"), "{said}");
     nodes.end();
 }
 

@@ -134,22 +134,22 @@ pub enum Output {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Reason {
     /// The connection broke, or the other side closed it.
-    #[error("the connection broke")]
+    #[error("connection lost")]
     Broken,
     /// A newer connection took its place.
-    #[error("a newer connection took its place")]
+    #[error("replaced by a newer connection")]
     Replaced,
     /// Nothing was heard for too long.
-    #[error("nothing was heard for {} ms", .0.as_millis())]
+    #[error("no data received for {} ms", .0.as_millis())]
     Silent(Duration),
     /// The slot belongs to a newer node.
-    #[error("the slot belongs to a newer node")]
+    #[error("the slot belongs to a newer incarnation")]
     Superseded,
     /// The peer refused.
-    #[error("the other node refused: {0}")]
+    #[error("rejected by the peer: {0}")]
     RefusedByPeer(String),
     /// This node refused.
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Refused(String),
 }
 
@@ -157,16 +157,16 @@ pub enum Reason {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SendError {
     /// Longer than [`MESSAGE_BYTES_MAX`].
-    #[error("a message of {bytes} bytes is too long")]
+    #[error("message too long ({bytes} bytes)")]
     TooLong {
         /// Its length, in bytes.
         bytes: usize,
     },
     /// The queue is full until the peer acknowledges more.
-    #[error("too much waits for this node already")]
+    #[error("the send queue for this node is full")]
     Full,
     /// Nobody of that name is there: no such slot, or it belongs to another generation.
-    #[error("there is no such node")]
+    #[error("unknown node")]
     Gone,
 }
 
@@ -413,7 +413,7 @@ impl Link {
 
     fn acknowledged(&mut self, received: u64) {
         if !self.queue.acknowledge(received) {
-            self.refuse(format!("{} acknowledges message {received}, which it cannot have", self.peer));
+            self.refuse(format!("{} acknowledged message {received}, which was never sent", self.peer));
         }
     }
 

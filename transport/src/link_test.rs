@@ -164,9 +164,7 @@ fn the_newest_common_version_is_used() {
 fn no_common_version_is_refused_in_words_on_both_sides() {
     let (mut a, mut b) = (Link::new(with_versions(1..=2), 1, B), Link::new(with_versions(3..=9), 1, A));
     let (said_a, said_b) = connect(&mut a, &mut b, START);
-    assert!(
-        refusal(&said_b).contains("speaks versions 3 to 9 of the protocol and node 1 (generation 5) versions 1 to 2")
-    );
+    assert!(refusal(&said_b).contains("supports 3 to 9, node 1 (generation 5) supports 1 to 2"));
     assert!(refusal(&said_a).contains("speaks versions 1 to 2"));
 }
 
@@ -219,11 +217,12 @@ fn an_older_generation_is_refused() {
     let hello = frames(&mut old, START);
     assert_eq!(
         refusal(&deliver(&mut a, hello, START)),
-        "refused: node 2 (generation 8) is over: node 2 (generation 9) is known here"
+        "rejected: node 2 (generation 8) was replaced by node 2 (generation 9)"
     );
     let answer = frames(&mut a, START);
     assert!(
-        refusal(&deliver(&mut old, answer, START)).starts_with("the other node refused: node 2 (generation 8) is over")
+        refusal(&deliver(&mut old, answer, START))
+            .starts_with("rejected by the peer: node 2 (generation 8) was replaced")
     );
 }
 
@@ -249,8 +248,8 @@ fn an_older_session_is_refused() {
     let (mut a, _) = pair();
     let mut old = Link::new(config(), 19, A);
     let (said_old, said_a) = connect(&mut old, &mut a, START);
-    assert_eq!(refusal(&said_a), "refused: a newer stream of node 2 (generation 9) is known here");
-    assert_eq!(refusal(&said_old), "refused: node 1 (generation 5) knows a newer stream of this node");
+    assert_eq!(refusal(&said_a), "rejected: this node has seen a newer session of node 2 (generation 9)");
+    assert_eq!(refusal(&said_old), "rejected: node 1 (generation 5) has seen a newer session of this node");
     assert_eq!(old.session(), 21);
     assert!(!said_a.iter().any(|output| matches!(output, Output::Ended { .. })));
 }
@@ -295,7 +294,7 @@ fn nonsense_ends_the_stream_on_both_sides_and_the_next_one_works() {
     assert!(texts(&said).is_empty(), "what stood behind it is gone");
     assert_eq!(said.last(), Some(&Output::Ended { peer: B, unacknowledged: 0 }));
     let words = frames(&mut a, START);
-    assert_eq!(refusal(&deliver(&mut b, words, START)), "the other node refused: no such lock mode: 77");
+    assert_eq!(refusal(&deliver(&mut b, words, START)), "rejected by the peer: no such lock mode: 77");
 
     let (said_a, said_b) = connect(&mut a, &mut b, START);
     assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: false }]);
@@ -365,19 +364,19 @@ fn frames_that_break_a_rule_are_refused_by_its_name() {
     let fields = Hello { version_min: 1, version_max: 1, session: 20, session_known: 10, received: 0, count: 2 };
     wire::encode_hello(&fields, &mut hello);
     let table = [
-        (vec![], "a frame that is too short"),
-        (vec![2, 0, 0], "a frame that is too short"),
-        (vec![99], "a frame of unknown kind"),
+        (vec![], "a truncated frame"),
+        (vec![2, 0, 0], "a truncated frame"),
+        (vec![99], "a frame of unknown type"),
         (vec![1, 0, 0, 0], "a hello of the wrong length"),
         (hello, "a frame out of order"),
-        ([acknowledgement.clone(), vec![0]].concat(), "an acknowledgement that is too long"),
-        (acknowledgement, "acknowledges message 1, which it cannot have"),
-        (data(1, 1, &[]), "acknowledges message 1, which it cannot have"),
+        ([acknowledgement.clone(), vec![0]].concat(), "an oversized acknowledgement"),
+        (acknowledgement, "acknowledged message 1, which was never sent"),
+        (data(1, 1, &[]), "acknowledged message 1, which was never sent"),
         (data(0, 2, &[]), "sent message 2 after 0"),
         (data(0, 0, &[]), "sent message 0 after 0"),
         (data(0, u64::MAX, &[]), "sent message 18446744073709551615 after 0"),
-        (data(0, 1, &[9]), "a message that ends behind its frame"),
-        (data(0, 1, &[9, 0, 1]), "a message that ends behind its frame"),
+        (data(0, 1, &[9]), "a message that extends beyond its frame"),
+        (data(0, 1, &[9, 0, 1]), "a message that extends beyond its frame"),
     ];
     for (frame, what) in table {
         let (mut a, _) = pair();
@@ -395,7 +394,7 @@ fn a_peer_that_forgot_its_stream_without_a_new_session_is_refused_and_the_next_s
     deliver(&mut a, sent, START);
     let mut b = Link::new(config(), 20, A);
     let (said_a, _) = connect(&mut a, &mut b, START);
-    assert!(refusal(&said_a).contains("does not remember the stream"), "{said_a:?}");
+    assert!(refusal(&said_a).contains("has lost the state of its session"), "{said_a:?}");
     let (said_a, said_b) = connect(&mut a, &mut b, START);
     assert_eq!(said_a, [Output::Up { peer: B, version: 1, resumed: true }]);
     assert_eq!(said_b, [Output::Up { peer: A, version: 1, resumed: false }]);

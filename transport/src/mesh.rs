@@ -142,13 +142,13 @@ pub trait Handler: Send + Sync + 'static {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PeerError {
     /// See [`Config::peers_max`].
-    #[error("there are {0} other nodes already")]
+    #[error("too many peers ({0})")]
     TooMany(usize),
     /// The slot is this node's own.
-    #[error("slot {0} is this node's own")]
+    #[error("slot {0} belongs to this node")]
     Own(u16),
     /// A newer generation of the slot is known.
-    #[error("{0} is known already")]
+    #[error("{0} is already a peer")]
     Older(NodeId),
 }
 

@@ -78,19 +78,19 @@ pub struct Credentials {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SecureError {
     /// What came was not made with the key, or was changed on its way.
-    #[error("the other side does not have the key of this volume")]
+    #[error("authentication failed: the peer does not have this volume's key")]
     Key,
     /// The key is right, the volume is another one.
-    #[error("the other side has another volume mounted, with the same key")]
+    #[error("the peer has a different volume mounted that uses the same key")]
     OtherVolume,
     /// The node at this address has another slot, or is this node itself.
-    #[error("the address belongs to {0} now")]
+    #[error("the address now belongs to {0}")]
     OtherNode(NodeId),
     /// The peer broke the layout of the handshake.
-    #[error("the other side has the key but breaks the protocol")]
+    #[error("the peer authenticated but violated the protocol")]
     Protocol,
     /// The system has no randomness, or a frame is too long.
-    #[error("the cipher failed: {0}")]
+    #[error("cipher error: {0}")]
     Cipher(String),
 }
 

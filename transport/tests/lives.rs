@@ -63,7 +63,7 @@ async fn the_old_generation_is_told_that_it_is_over() {
     a.set_peer(NodeId { slot: 2, generation: 2 }, vec![]).unwrap();
     b.set_peer(a.node(), vec![a.local_address()]).unwrap();
     let event = seen_b.event(|event| matches!(event, Event::Unreachable { .. })).await;
-    assert!(format!("{event:?}").contains("node 2 (generation 1) is over"), "{event:?}");
+    assert!(format!("{event:?}").contains("node 2 (generation 1) was replaced"), "{event:?}");
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn versions_without_one_in_common_are_named_on_both_sides() {
     new.link.versions = 3..=4;
     let ((a, seen_a), (b, seen_b)) = (start(old).await, start(new).await);
     a.set_peer(b.node(), vec![b.local_address()]).unwrap();
-    for (seen, words) in [(&seen_a, "versions 1 to 2"), (&seen_b, "versions 3 to 4")] {
+    for (seen, words) in [(&seen_a, "supports 1 to 2"), (&seen_b, "supports 3 to 4")] {
         let event = seen.event(|event| matches!(event, Event::Unreachable { .. })).await;
         assert!(format!("{event:?}").contains(words), "{event:?}");
     }

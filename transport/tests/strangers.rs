@@ -192,7 +192,7 @@ async fn who_dials_an_impostor_says_so() {
     mesh.set_peer(NodeId { slot: 2, generation: 1 }, vec![address]).unwrap();
     let event = seen.event(|event| matches!(event, Event::Unreachable { .. })).await;
     let Event::Unreachable { why, .. } = event else { panic!("{event:?}") };
-    assert_eq!(why, format!("{address}: the other side does not have the key of this volume"));
+    assert_eq!(why, format!("{address}: authentication failed: the peer does not have this volume's key"));
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn nodes_with_different_keys_and_volumes_do_not_meet() {
     other_key.credentials.key = PreSharedKey([1; 32]);
     let mut other_volume = config(2, 1);
     other_volume.credentials.volume = VolumeId([8; 16]);
-    for (settings, words) in [(other_key, "another key"), (other_volume, "another volume")] {
+    for (settings, words) in [(other_key, "different volume key"), (other_volume, "different volume mounted")] {
         let (other, seen) = start(settings).await;
         other.set_peer(mesh.node(), vec![mesh.local_address()]).unwrap();
         let event = seen.event(|event| matches!(event, Event::Unreachable { .. })).await;

@@ -11,12 +11,12 @@ use super::{Command, Run};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Completion>("completion");
 
-/// Print a script that makes a shell complete lunfs command lines
+/// Print a shell completion script
 ///
 /// For bash: lunfs completion bash > /usr/share/bash-completion/completions/lunfs
 #[derive(Debug, Args)]
 pub(crate) struct Completion {
-    /// The shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -14,10 +14,10 @@ use crate::output::{Format, Printer, Show, escape, human_bytes};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Df>("df");
 
-/// Show the space of mounted volumes, and how they are mounted
+/// Show the space usage and state of mounted volumes
 #[derive(Debug, Args)]
 pub(crate) struct Df {
-    /// Mount points or devices [default: all volumes that are mounted here]
+    /// Mount points or devices [default: all volumes mounted on this host]
     spec: Vec<PathBuf>,
     #[command(flatten)]
     format: Format,

@@ -15,18 +15,20 @@ use crate::output::{Format, Printer, escape};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Evict>("evict");
 
-/// Say that a node is dead where nothing proves it, so that the others can go on
+/// Confirm that a node that cannot be fenced is dead, so that recovery can proceed
 ///
-/// Its journal is recovered, and what it had locked is free again. If the node is NOT off, and writes to the disk later, files are
-/// destroyed: pull the plug first. On a volume that is mounted nowhere, give the device.
+/// The node's journal is replayed and its locks are released. WARNING: if the node is still running and later writes to
+/// the disk, the filesystem will be corrupted. Power it off or disconnect its disk first.
+///
+/// If the volume is not mounted on any node, specify the device.
 #[derive(Debug, Args)]
 pub(crate) struct Evict {
     /// Mount point or device
     spec: PathBuf,
-    /// The nodes, as 'lunfs status' calls them: by name or id
+    /// Node names or IDs, as shown by 'lunfs status'
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
-    /// The machines are switched off, or their disks unplugged
+    /// Confirm that the nodes are powered off or disconnected from the disk
     #[arg(long, required = true)]
     confirm_dead: bool,
     #[command(flatten)]

@@ -13,11 +13,13 @@ use super::{Command, Run};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Freeze>("freeze");
 
-/// Write everything to disk, and hold back changes until a thaw
+/// Flush a volume to disk and block writes until 'lunfs thaw'
 ///
-/// For a snapshot of the device, or a copy: its files are as after a clean unmount. It still names the nodes that had the original
-/// mounted: mount it read-only, or say first that none of them uses the copy ('lunfs evict COPY NODE --confirm-dead'). Programs can read
-/// meanwhile; those that change something wait until 'lunfs thaw'.
+/// Use it to take a snapshot or copy of the device; the files in the copy are in the same state as after a clean
+/// unmount. Reads continue while the volume is frozen.
+///
+/// The copy still lists the nodes that had the original mounted. Mount it read-only, or first confirm that none of them
+/// uses the copy: lunfs evict COPY NODE... --confirm-dead
 #[derive(Debug, Args)]
 pub(crate) struct Freeze {
     /// Mount point or device
@@ -29,7 +31,7 @@ impl Run for Freeze {
         let daemon = Daemon::of(&self.spec)?;
         // What was changed through mmap is only in the kernel yet.
         let synced = std::fs::File::open(daemon.mounted_on()).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
-        synced.with_context(|| format!("{}: writing what the kernel holds back", daemon.mounted_on().display()))?;
+        synced.with_context(|| format!("{}: cannot flush the kernel's page cache", daemon.mounted_on().display()))?;
         daemon.call(Request::Freeze)?;
         Ok(ExitCode::SUCCESS)
     }

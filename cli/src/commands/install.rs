@@ -18,16 +18,16 @@ pub(crate) const COMMAND: Command = Command::new::<Install>("install");
 /// Where mount(8), umount(8), mkfs(8) and fsck(8) look for their helpers, whatever the prefix is.
 const LINKS_IN: &str = "/sbin";
 
-/// Install this program, so that mount -t lunfs and fstab work
+/// Install lunfs and its helper links, so that mount -t lunfs and fstab entries work
 #[derive(Debug, Args)]
 pub(crate) struct Install {
-    /// Where the program goes: PREFIX/sbin/lunfs
+    /// Install the executable as PREFIX/sbin/lunfs
     #[arg(long, default_value = "/usr/local")]
     prefix: PathBuf,
-    /// Put everything below this folder instead of / (for packages)
+    /// Install under this directory instead of / (for packaging)
     #[arg(long, value_name = "DIR", default_value = "/")]
     destdir: PathBuf,
-    /// Take away what install has put there
+    /// Remove the installed files
     #[arg(long)]
     uninstall: bool,
 }
@@ -70,7 +70,7 @@ struct Layout {
 impl Layout {
     fn new(args: &Install) -> Result<Self> {
         if !args.prefix.is_absolute() {
-            bail!("--prefix {}: needs an absolute path", args.prefix.display());
+            bail!("--prefix {}: expected an absolute path", args.prefix.display());
         }
         let destdir = std::path::absolute(&args.destdir)?;
         Ok(Self { program: args.prefix.join("sbin/lunfs"), destdir, prefix: args.prefix.clone() })
@@ -98,7 +98,7 @@ fn install(args: &Install) -> Result<()> {
     println!("{}", program.display());
     for link in layout.links() {
         if !is_ours(&link, &layout)? {
-            bail!("{} is there already and does not belong to lunfs; move it away first", link.display());
+            bail!("{} already exists and does not belong to lunfs; move or remove it first", link.display());
         }
         replace(&link, |new| symlink(&layout.program, new))?;
         println!("{} -> {}", link.display(), layout.program.display());
@@ -118,7 +118,7 @@ fn uninstall(args: &Install) -> Result<()> {
         match fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("{} cannot be removed", path.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot remove {}", path.display())),
         }
     }
     Ok(())
@@ -126,7 +126,7 @@ fn uninstall(args: &Install) -> Result<()> {
 
 /// A daemon may be running from the old file: it keeps that, because the new one takes only its name.
 fn copy_program(target: &Path) -> Result<()> {
-    let source = std::env::current_exe().context("this program's file cannot be found")?;
+    let source = std::env::current_exe().context("cannot locate the lunfs executable")?;
     if fs::canonicalize(target).is_ok_and(|installed| installed == source) {
         return Ok(());
     }
@@ -138,14 +138,14 @@ fn copy_program(target: &Path) -> Result<()> {
 
 /// Makes a file beside `path` and renames it over it, so that there is always a complete one.
 fn replace(path: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
-    let folder = path.parent().context("the root directory is no place for a file")?;
-    fs::create_dir_all(folder).with_context(|| format!("{} cannot be made", folder.display()))?;
+    let folder = path.parent().context("cannot install a file as the root directory")?;
+    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let new = folder.join(format!(".{name}.new"));
     fs::remove_file(&new).ok();
     make(&new)
         .and_then(|()| fs::rename(&new, path))
-        .with_context(|| format!("{} cannot be written (install needs root)", path.display()))
+        .with_context(|| format!("cannot write {} (installing requires root)", path.display()))
 }
 
 /// Whether a link may be replaced or removed: it is not there, or leads to a lunfs.
@@ -154,7 +154,7 @@ fn is_ours(link: &Path, layout: &Layout) -> Result<bool> {
         Ok(target) => Ok(target == layout.program || target.file_name() == layout.program.file_name()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be looked at", link.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot access {}", link.display())),
     }
 }
 

@@ -16,17 +16,18 @@ use crate::output::{Explained, Format, Printer, human_bytes};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Journals>("journals");
 
-/// Show how many journals a volume has, or add some
+/// Show the number of journals, or add journals
 ///
-/// As many nodes can have it mounted at a time. Where they share it, one is added by itself when a node finds none that is free.
+/// Each node that mounts the volume needs one journal. On a shared mount, a journal is added automatically when a
+/// joining node finds none free.
 #[derive(Debug, Args)]
 pub(crate) struct Journals {
     /// Mount point or device
     spec: PathBuf,
-    /// Add some
+    /// Add journals
     #[arg(value_enum)]
     action: Option<Action>,
-    /// How many to add
+    /// Number of journals to add
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100), default_value = "1", requires = "action")]
     count: u32,
     #[command(flatten)]

@@ -20,14 +20,14 @@ use crate::output::{Format, Printer, escape};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Label>("label");
 
-/// Show the label of a volume, or give it another one
+/// Show or change the label of a volume
 ///
-/// The label is what LABEL=… in fstab and blkid(8) go by. It can be changed while the volume is mounted.
+/// The label is used by LABEL= in fstab and by blkid(8). It can be changed while the volume is mounted.
 #[derive(Debug, Args)]
 pub(crate) struct Label {
     /// Mount point or device
     spec: PathBuf,
-    /// New label, at most 63 bytes; "" takes it away
+    /// New label, at most 63 bytes; "" removes the label
     new: Option<String>,
     #[command(flatten)]
     format: Format,

@@ -8,14 +8,19 @@ use fuse_mount::control::client::Daemon;
 use fuse_mount::control::{FileLock, LockCall, Wait, Waiting};
 
 use super::{Command, Run};
-use crate::output::{Format, Printer};
+use crate::output::{Format, Printer, Worded, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Locks>("locks");
 
-/// Show what this node waits for and who has it, and which locks programs have on files
+/// Show blocked requests, glock waits and file locks on this node
 ///
-/// Of other nodes those are shown that this one looks after. 'find MOUNTPOINT -inum NUMBER' tells the name of an inode.
+/// 'requests' lists FUSE requests that have been pending for a second or more. 'waits' lists the glocks (cluster locks)
+/// that this node is waiting for, and the nodes that hold them. 'files' lists the flock and fcntl locks of this node,
+/// and those of other nodes for which this node is the lock master. 'held' is the number of glocks that this node
+/// holds.
+///
+/// To find the path of an inode: find MOUNTPOINT -inum NUMBER
 #[derive(Debug, Args)]
 pub(crate) struct Locks {
     /// Mount point or device
@@ -40,7 +45,8 @@ impl Run for Locks {
         out.end()?;
         out.table("waits", &[("kind", 14), ("number", 12), ("mode", 9), ("waits_ms", 8), ("held_by", 7)])?;
         for Wait { kind, number, exclusive, waits_ms, held_by } in &locks.waits {
-            out.row(&[kind, number, &mode(*exclusive), waits_ms, &held_by.join(", ")])?;
+            let kind = Worded(kind.as_str(), if kind == "use of inode" { "iopen" } else { kind });
+            out.row(&[&kind, number, &mode(*exclusive), waits_ms, &escape(held_by.join(", ").as_bytes())])?;
         }
         out.end()?;
         let columns =

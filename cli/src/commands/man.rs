@@ -20,13 +20,13 @@ pub(crate) const SECTION: &str = "8";
 
 /// Print a manual page
 ///
-/// To read one: lunfs man | man -l -
+/// To read it: lunfs man | man -l -
 #[derive(Debug, Args)]
 pub(crate) struct Man {
-    /// Which page: lunfs, lunfs-SUBCOMMAND, or a name such as mkfs.lunfs
+    /// Page name: lunfs, lunfs-SUBCOMMAND, or a helper such as mkfs.lunfs
     #[arg(default_value = "lunfs")]
     name: String,
-    /// Write every page into this folder instead, as NAME.8
+    /// Write all pages to this directory as NAME.8
     #[arg(long, value_name = "DIR", conflicts_with = "name")]
     dir: Option<PathBuf>,
 }
@@ -40,7 +40,7 @@ impl Run for Man {
         let pages = pages();
         let Some((_, page)) = pages.iter().find(|(name, _)| *name == self.name) else {
             let names: Vec<_> = pages.iter().map(|(name, _)| name.as_str()).collect();
-            bail!("there is no page {:?}; there are: {}", self.name, names.join(", "));
+            bail!("no manual page '{}'; available pages: {}", self.name.escape_debug(), names.join(", "));
         };
         io::stdout().write_all(page)?;
         Ok(ExitCode::SUCCESS)
@@ -49,7 +49,7 @@ impl Run for Man {
 
 /// Writes every page into `dir`, which is made if it does not exist, and returns the files.
 pub(crate) fn write_all(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    fs::create_dir_all(dir).with_context(|| format!("cannot make the folder {}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create directory {}", dir.display()))?;
     let mut written = Vec::new();
     for (name, page) in pages() {
         let path = dir.join(format!("{name}.{SECTION}"));

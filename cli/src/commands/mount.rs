@@ -26,38 +26,39 @@ const DETACHED: &str = "--detached";
 
 /// Mount a volume
 ///
-/// Returns when it can be used; a daemon stays behind. mount -t lunfs and fstab come here, too.
+/// Starts a daemon that serves the mount, and returns when the mount is ready. mount -t lunfs and fstab entries run
+/// this command.
 #[derive(Debug, Args)]
 pub(crate) struct Mount {
-    /// Block device, image file, .vhdx file, UUID=… or LABEL=…
+    /// Block device, image file, .vhdx file, UUID=... or LABEL=...
     spec: PathBuf,
-    /// Directory to mount it on
+    /// Mount point
     dir: PathBuf,
-    /// Options, separated by commas
+    /// Comma-separated mount options
     #[arg(short, value_name = "OPTIONS", long_help = OPTIONS_HELP)]
     o: Vec<String>,
-    /// Check everything, and do not mount
+    /// Run the checks, but do not mount
     #[arg(short)]
     f: bool,
-    /// Do not write to /etc/mtab (which is never written to)
+    /// Ignored: /etc/mtab is never written
     #[arg(short)]
     n: bool,
-    /// Mount read-only, as -o ro
+    /// Mount read-only (same as -o ro)
     #[arg(short)]
     r: bool,
-    /// Mount for reading and writing, as -o rw
+    /// Mount read-write (same as -o rw)
     #[arg(short, overrides_with = "r")]
     w: bool,
     /// Ignore unknown options
     #[arg(short)]
     s: bool,
-    /// Say what is done
+    /// Print a message after mounting
     #[arg(short)]
     v: bool,
-    /// Type, as mount(8) gives it
+    /// Filesystem type, as passed by mount(8)
     #[arg(short, value_name = "TYPE")]
     t: Option<String>,
-    /// Stay in front, as -o foreground
+    /// Run in the foreground (same as -o foreground)
     #[arg(long)]
     foreground: bool,
     #[arg(long = "detached", hide = true)]
@@ -67,60 +68,75 @@ pub(crate) struct Mount {
 }
 
 const OPTIONS_HELP: &str = "\
-Options, separated by commas:
-  single             one node only: refused while others have the volume
-  node=NAME          this node's name for the others (the host's name)
-  addr=ADDRESS       where they reach it, once for each address (all of the
-                     host's); port=PORT (any that is free)
-  lease=SECONDS      how long a node may be silent before the others go on
-                     without it, for all nodes from now on (2.5)
-  fence=METHOD       how dead nodes of other machines are kept off the disk:
-                     auto     by reservations, where the disk has them, and the
-                              volume has it for itself
-                     scsi-pr, nvme
-                              by reservations, though they shut out whoever uses
-                              the rest of the disk
-                     \"agent:PROGRAM,NAME=VALUE…\"
-                              by a fence agent that switches machines off
-                     lease    whoever was silent for a minute is taken for dead:
-                              one that was only stopped may do damage
-  ro, rw             read-only, or for reading and writing
+Comma-separated mount options.
+
+Cluster:
+  single             single-node mode; fails if another node has the
+                     volume mounted
+  node=NAME          name of this node (default: the host name)
+  addr=IP            address at which peers reach this node; may be
+                     repeated (default: all addresses of the host)
+  port=PORT          TCP and UDP port (default: any free port)
+  lease=SECONDS      how long a node may miss heartbeats before it can be
+                     evicted; applies to all nodes (default: 2.5)
+  fence=METHOD       how failed nodes on other hosts are fenced:
+    auto             persistent reservations, if the disk supports them
+                     and the volume covers the whole disk (default)
+    scsi-pr, nvme    persistent reservations, even if they block other
+                     users of the disk
+    \"agent:PROGRAM,NAME=VALUE,...\"
+                     a fence agent that powers the host off
+    lease            assume that a node is dead after a minute without
+                     heartbeats; UNSAFE: a node that was only paused can
+                     corrupt the volume
+
+Filesystem:
+  ro, rw             read-only or read-write (default: rw)
   noatime, relatime, strictatime, nodiratime
-                     when reading changes the time of last access (relatime);
-                     nodiratime: never for directories
-  lazytime           accepted, and changes nothing
+                     access time updates (default: relatime)
+  lazytime           accepted; has no effect
   nosuid, nodev, noexec, nosymfollow
-                     as in mount(8)
-  sync, dirsync      each change, or each change of a name, is on disk before it
-                     is answered
-  acl, noacl         access control lists count (acl), or are left alone
-  discard, nodiscard tell the device which blocks become free, or leave that to
-                     fstrim(8) (nodiscard)
-  data=ordered, data=writeback
-                     what is written is on disk before its file is longer
-                     (ordered), or may come later: after a crash a file may show
-                     what its blocks held before
-  suiddir, nosuiddir files in setuid directories that are not root's belong to
-                     the directory's owner, or to their makers (nosuiddir)
+                     see mount(8)
+  sync, dirsync      make all changes, or directory changes, synchronous
+  acl, noacl         enable or disable POSIX ACLs (default: acl)
+  discard, nodiscard discard blocks when they are freed, or leave that to
+                     fstrim(8) (default: nodiscard)
+  data=ordered       write data before the metadata that exposes it
+                     (default)
+  data=writeback     do not order data writes; after a crash, a file may
+                     contain stale data
+  quota=off|account|on|quiet
+                     no quotas (default), track usage, enforce limits, or
+                     enforce limits without logging
+  quota_quantum=SECONDS
+                     interval between quota file updates (default: 60)
+  suiddir, nosuiddir new files in a setuid directory that root does not own
+                     belong to the directory's owner (default: nosuiddir)
   norecovery, spectator
-                     read-only, journals are not replayed, nothing is written:
-                     after a crash the volume may look damaged
-  errors=withdraw    after an error every access fails with EIO
-  commit=SECONDS     longest time that changes stay in memory (5)
-  cache=SIZE         memory for cached blocks (256M)
-  no_io_uring        read by threads instead of io_uring
-  transport=fuser    speak with the kernel through the library fuser (native)
-  foreground         stay in front, log to standard error
-  remount            change ro, rw, noatime and its like, nosuid, nodev, noexec,
-                     and sync for what is written to files, of what is mounted;
-                     another value for anything else is refused
-  user, users, owner, group
-                     as nosuid, nodev and, for the first two, noexec: mounting
-                     needs root all the same
-Options of fstab, systemd and mount.gfs2 that mean nothing here are ignored.
-mount(8) needs -t lunfs, and fstab the type lunfs: blkid(8) takes the volume for
-one of gfs2, whose format it has. In fstab add _netdev: a node that mounts before
-there is a network can only be reached by its own machine.";
+                     mount read-only without replaying journals; after a
+                     crash the volume may appear corrupt (requires single)
+  errors=withdraw    after an I/O error or corruption, fail all access with
+                     EIO (default)
+  commit=SECONDS     maximum time before changes are committed (default: 5)
+
+Daemon:
+  cache=SIZE         size of the block cache (default: 256M)
+  no_io_uring        read with a thread pool instead of io_uring
+  transport=native|fuser
+                     FUSE implementation (default: native; fuser requires
+                     single)
+  foreground         run in the foreground and log to standard error
+  remount            change ro, rw, the atime options, nosuid, nodev, noexec
+                     or sync (for file data) on an existing mount; changing
+                     any other option fails
+  user, users        imply nosuid, nodev and noexec; root is still required
+  owner, group       imply nosuid and nodev; root is still required
+
+Options of fstab, systemd and mount.gfs2 that do not apply are ignored.
+
+Always specify the type (mount -t lunfs, or lunfs in fstab): blkid(8) reports
+the volume as gfs2, whose format it uses. In fstab, add _netdev: a node that
+mounts before the network is up is unreachable from other hosts.";
 
 impl Run for Mount {
     fn run(self) -> anyhow::Result<ExitCode> {

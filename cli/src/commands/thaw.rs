@@ -12,7 +12,7 @@ use super::{Command, Run};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Thaw>("thaw");
 
-/// Let changes go on that 'lunfs freeze' holds back
+/// Resume writes after 'lunfs freeze'
 #[derive(Debug, Args)]
 pub(crate) struct Thaw {
     /// Mount point or device

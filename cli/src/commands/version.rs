@@ -11,7 +11,7 @@ use crate::output::{Format, Printer};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Version>("version");
 
-/// Print the version, and the disk formats that this version reads and writes
+/// Print the version and the supported on-disk formats
 #[derive(Debug, Args)]
 pub(crate) struct Version {
     #[command(flatten)]

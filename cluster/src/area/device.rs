@@ -18,22 +18,22 @@ use crate::times::Lease;
 #[derive(Debug, thiserror::Error)]
 pub enum AreaError {
     /// No room was left for one.
-    #[error("it is too small: that takes 128 MiB")]
+    #[error("the volume is too small for a cluster area (minimum 128 MiB)")]
     TooSmall,
     /// The part of the device that it was to lie in cannot hold it.
-    #[error("it has no contiguous run of free blocks for its cluster area (4 MiB; below 1 GiB, 1 MiB)")]
+    #[error("not enough contiguous free space for the cluster area (4 MiB, or 1 MiB on volumes under 1 GiB)")]
     NoRoom,
     /// Neither copy of the header counts.
-    #[error("its cluster area cannot be used: {0} (lunfs adopt makes one where there is none)")]
+    #[error("no usable cluster area: {0} (lunfs adopt creates one on a GFS2 volume)")]
     Header(Flaw),
     /// It was made on another device.
     #[error(
-        "this device is a copy of another one (its identity has changed since the volume was made): its nodes would meet \
-         those of the original"
+        "the device is a copy: its identity differs from the one recorded in the cluster area, so its nodes would \
+         join the cluster of the original"
     )]
     Copied,
     /// The device failed.
-    #[error("the cluster area cannot be read or written")]
+    #[error("I/O error in the cluster area")]
     Device(#[from] DeviceError),
 }
 
@@ -118,7 +118,7 @@ impl Area {
             let layout = Layout::of_volume(size).ok_or(AreaError::TooSmall)?;
             return Self::find(device, Extent::gap(&layout), identity).await;
         };
-        extent.layout(size).ok_or(AreaError::Header(Flaw::Field("place of the area")))?;
+        extent.layout(size).ok_or(AreaError::Header(Flaw::Field("location of the area")))?;
         let area = Self::find(device, extent, identity).await?;
         // Blocks that were given to another file may hold anything, also the area of another volume.
         area.header.seal.open(Kind::Pointer, POINTER_BYTES, &sector).map_err(AreaError::Header)?;

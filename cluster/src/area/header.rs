@@ -93,7 +93,7 @@ impl Header {
             len: raw.len.get(),
         };
         if layout != Layout::LARGE && layout != Layout::SMALL {
-            return Err(Flaw::Field("shape of the area"));
+            return Err(Flaw::Field("layout of the area"));
         }
         let device = raw.device.get(..usize::from(raw.device_bytes.get())).ok_or(Flaw::Field("device identity"))?;
         Ok(Self {

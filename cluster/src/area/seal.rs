@@ -67,25 +67,25 @@ pub enum Flaw {
     #[error("short")]
     Short,
     /// Something else stands there.
-    #[error("not a record of a cluster area")]
+    #[error("not a cluster area record")]
     Foreign,
     /// A record of another kind.
-    #[error("a record of another kind")]
+    #[error("unexpected record type")]
     Kind,
     /// Written by a release that this one does not know.
-    #[error("version {0} of the format, which this release does not know")]
+    #[error("unsupported cluster area format version {0}; upgrade lunfs")]
     Version(u16),
     /// Torn, or changed on its way.
-    #[error("checksum is wrong")]
+    #[error("checksum mismatch")]
     Torn,
     /// A record of another cluster: the volume was copied or made again.
-    #[error("belongs to another cluster")]
+    #[error("the record belongs to another cluster")]
     Cluster,
     /// A record of another place.
-    #[error("belongs to another place")]
+    #[error("the record belongs at another offset")]
     Misplaced,
     /// Written by somebody who does not have the key.
-    #[error("not written with the cluster's key")]
+    #[error("the record is not signed with the cluster key")]
     Forged,
     /// A field has a value that no release writes.
     #[error("{0} is out of range")]

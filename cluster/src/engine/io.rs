@@ -104,6 +104,16 @@ pub enum Rung {
     SameHost,
 }
 
+impl std::fmt::Display for Rung {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Reservation => "reservation",
+            Self::Agent => "fence agent",
+            Self::SameHost => "same host",
+        })
+    }
+}
+
 /// Why a node is no member any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpelReason {
@@ -113,6 +123,16 @@ pub enum ExpelReason {
     SlotTaken,
     /// A write of its register failed: whether it landed, or will, is not known, so this generation may not vote again.
     RegisterFailed,
+}
+
+impl std::fmt::Display for ExpelReason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Evicted => "the other nodes evicted it",
+            Self::SlotTaken => "another node is writing to its slot",
+            Self::RegisterFailed => "a write to the cluster area failed",
+        })
+    }
 }
 
 /// No slot is free for a node that wants to join.
@@ -128,12 +148,12 @@ impl std::fmt::Display for Full {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let count = self.unrecovered;
         if self.is_served {
-            write!(f, "there is no place for this node until some of the {count} nodes that died are recovered")
+            write!(f, "no free node slot; waiting for the recovery of {count} failed nodes")
         } else {
             write!(
                 f,
-                "there is no place for any node: all nodes have died again and again, and {count} of their lives were never \
-                 recovered. Their journals have to be replayed while no node runs, and the cluster area be made anew"
+                "no free node slot: {count} failed incarnations hold them, and no node is running to recover them; \
+                 replay their journals while the volume is unmounted everywhere, then recreate the cluster area"
             )
         }
     }

@@ -40,7 +40,11 @@ impl AgentFence {
     /// The agent could not do it.
     pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
         let on = self.run("on", Some(&self.plug_of(target)))?;
-        if on.success() { Ok(()) } else { Err(FenceError::NotProven { method: NAME, reason: format!("on: {on}") }) }
+        if on.success() {
+            Ok(())
+        } else {
+            Err(FenceError::NotProven { method: NAME, reason: format!("action 'on' failed ({on})") })
+        }
     }
 
     fn run(&self, action: &str, plug: Option<&str>) -> Result<ExitStatus, FenceError> {
@@ -50,7 +54,7 @@ impl AgentFence {
         let own = own.into_iter().filter_map(|(name, value)| Some((name, value?)));
         for (name, value) in own.chain(self.options.iter().map(|(name, value)| (name.as_str(), value.as_str()))) {
             if name.contains(['\n', '=']) || value.contains('\n') {
-                let reason = format!("option {name} would not be one line");
+                let reason = format!("option {name} contains a newline, or '=' in its name");
                 return Err(FenceError::Unusable { method: NAME, reason });
             }
             input.push_str(&format!("{name}={value}\n"));
@@ -60,23 +64,23 @@ impl AgentFence {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .map_err(failed("starting the program"))?;
+            .map_err(failed("cannot start the agent"))?;
         let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
         // One that does not read its input may know what to do without.
         match written {
             Err(source) if source.kind() != io::ErrorKind::BrokenPipe => {
-                return Err(failed("telling it what to do")(source));
+                return Err(failed("cannot send options to the agent")(source));
             }
             _ => {}
         }
         let start = Instant::now();
         loop {
-            if let Some(status) = child.try_wait().map_err(failed("waiting for it"))? {
+            if let Some(status) = child.try_wait().map_err(failed("cannot wait for the agent"))? {
                 return Ok(status);
             }
             if start.elapsed() > self.timeout {
-                child.kill().and_then(|()| child.wait()).map_err(failed("stopping it"))?;
-                let reason = format!("{action} took longer than {} ms", self.timeout.as_millis());
+                child.kill().and_then(|()| child.wait()).map_err(failed("cannot kill the agent"))?;
+                let reason = format!("action '{action}' timed out after {} ms", self.timeout.as_millis());
                 return Err(FenceError::NotProven { method: NAME, reason });
             }
             std::thread::sleep(LOOK);
@@ -94,7 +98,7 @@ impl FenceMethod for AgentFence {
         if status.success() {
             return Ok(());
         }
-        Err(FenceError::Unusable { method: NAME, reason: format!("monitor: {status}") })
+        Err(FenceError::Unusable { method: NAME, reason: format!("action 'monitor' failed ({status})") })
     }
 
     /// Switches the machine off, asks whether it is: an agent's word that it has done something is not enough.
@@ -102,12 +106,15 @@ impl FenceMethod for AgentFence {
         let plug = self.plug_of(target);
         let off = self.run("off", Some(&plug))?;
         if !off.success() {
-            return Err(FenceError::NotProven { method: NAME, reason: format!("off: {off}") });
+            return Err(FenceError::NotProven { method: NAME, reason: format!("action 'off' failed ({off})") });
         }
         let status = self.run("status", Some(&plug))?;
         if status.code() == Some(STATUS_OFF) {
             return Ok(());
         }
-        Err(FenceError::NotProven { method: NAME, reason: format!("the machine is not off: {status}") })
+        Err(FenceError::NotProven {
+            method: NAME,
+            reason: format!("action 'status' does not report power off ({status})"),
+        })
     }
 }

@@ -107,9 +107,9 @@ impl<C: Carrier> Nvme<C> {
             let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
             match source.get_ref().and_then(|inner| inner.downcast_ref::<Refused>()) {
                 Some(Refused(status)) if status & CODE_AND_TYPE == UNKNOWN_COMMAND => {
-                    unusable("the controller has no reservations")
+                    unusable("the controller does not support reservations")
                 }
-                None if source.raw_os_error() == Some(libc::ENOTTY) => unusable("this is not an NVMe namespace"),
+                None if source.raw_os_error() == Some(libc::ENOTTY) => unusable("not an NVMe namespace"),
                 _ => FenceError::Io { method: NAME, doing, source },
             }
         })
@@ -117,8 +117,8 @@ impl<C: Carrier> Nvme<C> {
 
     fn report(&mut self) -> Result<(u8, Vec<u64>), FenceError> {
         let mut answer = vec![0; ANSWER_BYTES];
-        self.run(report(), &mut answer, "reading the report")?;
-        let reason = "the report is cut off".to_owned();
+        self.run(report(), &mut answer, "cannot read the reservation report")?;
+        let reason = "the reservation report is truncated".to_owned();
         parse_report(&answer).ok_or(FenceError::NotProven { method: NAME, reason })
     }
 }
@@ -126,7 +126,8 @@ impl<C: Carrier> Nvme<C> {
 impl<C: Carrier> Reservations for Nvme<C> {
     fn register(&mut self, key: u64) -> Result<(), FenceError> {
         // A host that is registered already has to replace its key; one that is not has to register.
-        let replaced = self.run(register(2, IGNORE_EXISTING_KEY | PERSIST), &mut keys(0, key), "replacing the key");
+        let replaced =
+            self.run(register(2, IGNORE_EXISTING_KEY | PERSIST), &mut keys(0, key), "cannot replace the key");
         if replaced.is_ok() {
             return Ok(());
         }
@@ -134,7 +135,7 @@ impl<C: Carrier> Reservations for Nvme<C> {
     }
 
     fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
-        self.run(register(1, 0), &mut keys(key, 0), "ending the registration")
+        self.run(register(1, 0), &mut keys(key, 0), "cannot unregister")
     }
 
     fn reserve(&mut self, key: u64) -> Result<(), FenceError> {

@@ -151,7 +151,7 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
     /// Registers on every path, reserves, and reads back.
     fn probe(&mut self) -> Result<(), FenceError> {
         if self.paths.is_empty() {
-            return Err(FenceError::Unusable { method: NAME, reason: "the disk has no path".to_owned() });
+            return Err(FenceError::Unusable { method: NAME, reason: "no path to the disk".to_owned() });
         }
         for path in &mut self.paths {
             path.register(self.key)?;
@@ -162,14 +162,17 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
         if self.is_in_force()? {
             return Ok(());
         }
-        let reason = "the disk says that it has registered this node, and does not list it".to_owned();
+        let reason = "the disk accepted this node's registration but does not list its key".to_owned();
         Err(FenceError::Unusable { method: NAME, reason })
     }
 
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
         if victim == self.key || victim == 0 {
-            return Err(FenceError::Unusable { method: NAME, reason: "the victim has this node's key".to_owned() });
+            return Err(FenceError::Unusable {
+                method: NAME,
+                reason: "the victim uses the same key as this node".to_owned(),
+            });
         }
         // Its registration may be gone already: another survivor was faster. Then the disk answers with a conflict, and the
         // list of keys tells.
@@ -181,7 +184,7 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
             return preempted.and(Err(FenceError::NotProven { method: NAME, reason }));
         }
         if !keys.contains(&self.key) || !self.is_reserved()? {
-            let reason = "this node is not registered, or the reservation is gone".to_owned();
+            let reason = "this node's registration or the reservation was lost".to_owned();
             return Err(FenceError::NotProven { method: NAME, reason });
         }
         // Nothing new of the victim gets in. What it had sent before is another matter: Linux as a target (LIO) ends the
@@ -193,7 +196,7 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
 
 /// Does something on the first path where that works.
 fn any<R, T>(paths: &mut [R], mut action: impl FnMut(&mut R) -> Result<T, FenceError>) -> Result<T, FenceError> {
-    let mut answer = Err(FenceError::Unusable { method: NAME, reason: "the disk has no path".to_owned() });
+    let mut answer = Err(FenceError::Unusable { method: NAME, reason: "no path to the disk".to_owned() });
     for path in paths {
         answer = action(path);
         if answer.is_ok() {

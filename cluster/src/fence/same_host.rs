@@ -80,27 +80,27 @@ impl SameHostFence {
         let failed = |doing| move |source: io::Error| FenceError::Io { method: NAME, doing, source };
         let refuse = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
         if !self.own.same_boot(host) {
-            return Err(refuse("the victim was not a process of this boot of this host"));
+            return Err(refuse("the victim ran on another host, or before the last boot"));
         }
         if self.own.namespaces == 0 || self.own.namespaces != host.namespaces {
-            return Err(refuse("the victim is in another pid or time namespace"));
+            return Err(refuse("the victim is in another PID or time namespace"));
         }
         if host.pid == self.own.pid && host.start_time == self.own.start_time {
             return Err(refuse("the victim is this process"));
         }
         let pid = i32::try_from(host.pid).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| refuse("the victim has no process number"))?;
+        let pid = pid.ok_or_else(|| refuse("the victim's PID is unknown"))?;
         let process = match pidfd_open(pid, PidfdFlags::empty()) {
             Ok(process) => process,
             Err(rustix::io::Errno::SRCH) => return Ok(None),
-            Err(errno) => return Err(failed("opening the process")(errno.into())),
+            Err(errno) => return Err(failed("cannot open the victim's process")(errno.into())),
         };
         // From here on the number cannot be given to another process unseen.
         match start_time(host.pid) {
             Ok(start) if start != host.start_time => return Ok(None),
             Ok(_) => {}
             Err(error) if is_gone(&error) => return Ok(None),
-            Err(error) => return Err(failed("looking at the process")(error)),
+            Err(error) => return Err(failed("cannot inspect the victim's process")(error)),
         }
         Ok(Some(process))
     }
@@ -132,7 +132,7 @@ fn is_gone(error: &io::Error) -> bool {
 
 /// Whether the process exits within `timeout`.
 fn wait(process: &rustix::fd::OwnedFd, timeout: Duration) -> Result<bool, FenceError> {
-    let failed = |source| FenceError::Io { method: NAME, doing: "waiting for the exit", source };
+    let failed = |source| FenceError::Io { method: NAME, doing: "cannot wait for the victim to exit", source };
     let span = Timespec {
         tv_sec: i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX),
         tv_nsec: i64::from(timeout.subsec_nanos()),
@@ -155,10 +155,10 @@ impl FenceMethod for SameHostFence {
     fn probe(&mut self) -> Result<(), FenceError> {
         let unusable = |reason: &str| Err(FenceError::Unusable { method: NAME, reason: reason.to_owned() });
         if self.own.boot == [0; 16] || self.own.machine == [0; 16] {
-            return unusable("this host has no machine id or no boot id");
+            return unusable("this host has no machine ID or no boot ID");
         }
         if self.own.namespaces == 0 {
-            return unusable("/proc is that of another pid namespace");
+            return unusable("/proc belongs to another PID namespace");
         }
         Ok(())
     }
@@ -172,23 +172,29 @@ impl FenceMethod for SameHostFence {
         match std::fs::read_link(format!("/proc/{}/exe", host.pid)) {
             Ok(running) if is_same_program(&running, &self.executable) => {}
             Ok(_) => {
-                let reason = "the victim's process runs another program".to_owned();
+                let reason = "the victim's PID belongs to another program".to_owned();
                 return Err(FenceError::Unusable { method: NAME, reason });
             }
             // It is exiting just now.
             Err(error) if is_gone(&error) => {}
-            Err(source) => return Err(FenceError::Io { method: NAME, doing: "looking at the process", source }),
+            Err(source) => {
+                return Err(FenceError::Io { method: NAME, doing: "cannot inspect the victim's process", source });
+            }
         }
         match pidfd_send_signal(&process, Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => {}
             Err(errno) => {
-                return Err(FenceError::Io { method: NAME, doing: "killing it", source: errno.into() });
+                return Err(FenceError::Io {
+                    method: NAME,
+                    doing: "cannot kill the victim's process",
+                    source: errno.into(),
+                });
             }
         }
         if wait(&process, self.timeout)? {
             return Ok(());
         }
-        let reason = "the victim was killed, and has not exited: a write of it hangs".to_owned();
+        let reason = "the victim was killed but has not exited; it is probably blocked in disk I/O".to_owned();
         Err(FenceError::NotProven { method: NAME, reason })
     }
 }

@@ -55,7 +55,8 @@ enum Out {
 
 /// What a target, or the way to it, said instead of carrying out a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
-#[error("status {status:#x}, host {host:#x}, driver {driver:#x}, sense {sense:02x?}")]
+#[error("status {status:#x}, host {host:#x}, driver {driver:#x}, sense [{}]",
+    sense.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))]
 pub struct Refused {
     /// Status of the target.
     pub status: u8,
@@ -205,20 +206,22 @@ fn again<T>(mut send: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 fn failed(doing: &'static str, source: io::Error) -> FenceError {
     let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
     match refused(&source).and_then(Refused::reason) {
-        Some(UNKNOWN_COMMAND) => return unusable("the disk has no persistent reservations"),
+        Some(UNKNOWN_COMMAND) => return unusable("the disk does not support persistent reservations"),
         Some(CANNOT_STORE) => {
-            return unusable("the disk cannot store registrations (a Linux target needs the folder /var/target/pr)");
+            return unusable(
+                "the disk cannot persist registrations (a Linux target needs the directory /var/target/pr)",
+            );
         }
         _ => {}
     }
     if source.raw_os_error() == Some(libc::ENOTTY) {
-        return unusable("this is not a SCSI disk");
+        return unusable("not a SCSI disk");
     }
     FenceError::Io { method: NAME, doing, source }
 }
 
 fn cut_off(what: &str) -> FenceError {
-    FenceError::NotProven { method: NAME, reason: format!("the answer to {what} is cut off") }
+    FenceError::NotProven { method: NAME, reason: format!("the response to {what} is truncated") }
 }
 
 impl<C: Carrier> Reservations for Scsi<C> {
@@ -232,7 +235,7 @@ impl<C: Carrier> Reservations for Scsi<C> {
     }
 
     fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
-        self.out(Out::Register, key, 0, "ending the registration")
+        self.out(Out::Register, key, 0, "cannot unregister")
     }
 
     fn reserve(&mut self, key: u64) -> Result<(), FenceError> {
@@ -255,7 +258,7 @@ impl<C: Carrier> Reservations for Scsi<C> {
             Err(error) if refused(&error).and_then(Refused::reason).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => {
                 false
             }
-            Err(source) => return Err(failed("reading the control mode page", source)),
+            Err(source) => return Err(failed("cannot read the control mode page", source)),
         };
         if !tells {
             return Ok(false);
@@ -263,17 +266,17 @@ impl<C: Carrier> Reservations for Scsi<C> {
         match self.0.reset() {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
-            Err(source) => Err(failed("resetting the logical unit", source)),
+            Err(source) => Err(failed("cannot reset the logical unit", source)),
         }
     }
 
     fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
-        let answer = self.answer(In::ReadKeys, "reading keys")?;
+        let answer = self.answer(In::ReadKeys, "cannot read the registered keys")?;
         parse_keys(&answer).ok_or_else(|| cut_off("READ KEYS"))
     }
 
     fn is_reserved(&mut self) -> Result<bool, FenceError> {
-        let answer = self.answer(In::ReadReservation, "reading the reservation")?;
+        let answer = self.answer(In::ReadReservation, "cannot read the reservation")?;
         Ok(parse_reservation(&answer).ok_or_else(|| cut_off("READ RESERVATION"))? == Some(TYPE))
     }
 }

@@ -44,8 +44,8 @@ pub struct Watchdog {
 pub fn may_be_trusted(identity: &str, is_guest: bool, is_told: bool) -> Result<(), FenceError> {
     let reason = match (identity, is_guest) {
         _ if is_told => return Ok(()),
-        ("Software Watchdog", _) => "it is a timer of the kernel that it should guard (softdog)",
-        (_, true) => "this machine is virtual: while it is stopped, so is its watchdog",
+        ("Software Watchdog", _) => "softdog is a software timer and cannot reset a hung kernel",
+        (_, true) => "the watchdog of a virtual machine stops while the machine is paused",
         _ => return Ok(()),
     };
     Err(FenceError::Unusable { method: NAME, reason: reason.to_owned() })
@@ -75,7 +75,7 @@ fn attributes_of(path: &Path) -> Option<PathBuf> {
 }
 
 fn can_be_disarmed(is_so: bool) -> Result<(), FenceError> {
-    let reason = "once armed it cannot be disarmed".to_owned();
+    let reason = "the device cannot be disarmed once armed".to_owned();
     if is_so { Ok(()) } else { Err(FenceError::Unusable { method: NAME, reason }) }
 }
 
@@ -92,25 +92,25 @@ impl Watchdog {
             may_be_trusted(&identity, is_guest(), is_told)?;
             can_be_disarmed(is_so)?;
         }
-        let mut device = OpenOptions::new().write(true).open(path).map_err(failed("opening it"))?;
+        let mut device = OpenOptions::new().write(true).open(path).map_err(failed("cannot open the device"))?;
         let mut info = Info { options: 0, firmware: 0, identity: [0; 32] };
         // SAFETY: the kernel writes one `Info`, which lives until the call returns.
         let answer = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_GETSUPPORT, &raw mut info) };
-        let supported = check(answer).map_err(failed("asking what it is"));
+        let supported = check(answer).map_err(failed("cannot query the device"));
         let identity = String::from_utf8_lossy(info.identity.split(|byte| *byte == 0).next().unwrap_or_default());
         let trusted = supported.and_then(|()| may_be_trusted(&identity, is_guest(), is_told));
         let trusted = trusted.and_then(|()| can_be_disarmed(info.options & MAGIC_CLOSE != 0));
         if let Err(error) = trusted {
             // Opening has armed it.
-            device.write_all(b"V").map_err(failed("disarming it"))?;
+            device.write_all(b"V").map_err(failed("cannot disarm the device"))?;
             return Err(error);
         }
         let mut timeout = libc::c_int::try_from(timeout_s).unwrap_or(libc::c_int::MAX);
         // SAFETY: the kernel reads and writes one integer, which lives until the call returns.
         let answer = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_SETTIMEOUT, &raw mut timeout) };
         if let Err(source) = check(answer) {
-            device.write_all(b"V").map_err(failed("disarming it"))?;
-            return Err(failed("setting its time")(source));
+            device.write_all(b"V").map_err(failed("cannot disarm the device"))?;
+            return Err(failed("cannot set the timeout")(source));
         }
         Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX) })
     }
@@ -136,7 +136,7 @@ impl Watchdog {
         let mut unused: libc::c_int = 0;
         // SAFETY: the kernel does not look at more than one integer, which lives until the call returns.
         let answer = unsafe { libc::ioctl(self.device.as_raw_fd(), WDIOC_KEEPALIVE, &raw mut unused) };
-        check(answer).map_err(|source| FenceError::Io { method: NAME, doing: "petting it", source })
+        check(answer).map_err(|source| FenceError::Io { method: NAME, doing: "keepalive failed", source })
     }
 
     /// Disarms it: the gate is closed, and nothing is on its way.
@@ -144,7 +144,11 @@ impl Watchdog {
     /// # Errors
     /// What the operating system said; it is still armed then.
     pub fn disarm(mut self) -> Result<(), FenceError> {
-        self.device.write_all(b"V").map_err(|source| FenceError::Io { method: NAME, doing: "disarming it", source })
+        self.device.write_all(b"V").map_err(|source| FenceError::Io {
+            method: NAME,
+            doing: "cannot disarm the device",
+            source,
+        })
     }
 }
 

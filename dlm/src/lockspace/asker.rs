@@ -233,7 +233,7 @@ impl Lockspace {
             // Somebody has reported its locks to us already.
             Master::Here if resigned && resource.rebuilding => (),
             Master::Here => {
-                self.fault(from, Fault::Place("an answer"));
+                self.fault(from, Fault::Place("a reply"));
                 return None;
             }
             Master::Member(_) if kept => (),

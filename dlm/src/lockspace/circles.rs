@@ -41,7 +41,7 @@ impl Lockspace {
     /// False if it cannot be right.
     pub(super) fn hear_clock(&mut self, from: NodeId, clock: u64) -> bool {
         if clock >= CLOCK_MAX {
-            self.fault(from, Fault::Order("a clock"));
+            self.fault(from, Fault::Order("a clock update"));
         } else if !mistake!(ProbeClockIgnored) {
             self.ranges.clock = self.ranges.clock.max(clock);
         }

@@ -238,7 +238,7 @@ impl Lockspace {
 
     pub(super) fn on_bounce(&mut self, from: NodeId, asker: NodeId, term: u32, name: ResourceName, wish: Wish) {
         if !self.is_home(name) {
-            return self.fault(from, Fault::Place("a request that came back"));
+            return self.fault(from, Fault::Place("a returned request"));
         }
         // The asker is gone: so is its wish.
         if asker != self.me && self.peers.get(asker).is_none() {

@@ -250,19 +250,19 @@ pub enum Fault {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// It names a lock that does not exist, or not there.
-    #[error("{0} names a lock that is not there")]
+    #[error("{0} refers to an unknown lock")]
     Lock(&'static str),
     /// It asks somebody who is not responsible.
-    #[error("{0} was sent to a node that is not responsible")]
+    #[error("{0} was sent to the wrong node")]
     Place(&'static str),
     /// It has been said already, or is said too late.
-    #[error("{0} came out of order")]
+    #[error("{0} arrived out of order")]
     Order(&'static str),
     /// It is about ranges of others, or more of its own than a node may have.
-    #[error("it is about ranges of others, or too many")]
+    #[error("a message refers to another node's byte ranges, or to too many ranges")]
     Ranges,
     /// It is more than a member may send to one that has not yet heard of its epoch.
-    #[error("too many frames of an epoch that is not known here")]
+    #[error("too many frames for an unknown epoch")]
     TooMuch,
 }
 
@@ -270,33 +270,33 @@ pub enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Misuse {
     /// There is no such lock.
-    #[error("there is no such lock")]
+    #[error("no such lock")]
     NoSuchLock,
     /// The identifier is not higher than those before.
-    #[error("the lock's identifier is not higher than those before")]
+    #[error("the lock ID is not greater than all earlier IDs")]
     IdNotFresh,
     /// The lock waits for something.
-    #[error("the lock waits for an answer")]
+    #[error("the lock has a request pending")]
     Waits,
     /// A value is too long, or the lock does not allow to set one.
-    #[error("the value cannot be set")]
+    #[error("the lock value block cannot be set")]
     Value,
     /// The name is known, so somebody else has made it.
-    #[error("the resource exists")]
+    #[error("the resource already exists")]
     Exists,
     /// An alternate mode for a conversion does not cover what the lock holds: who is asked for more may not get less.
-    #[error("the alternate mode is less than what is held")]
+    #[error("the alternate mode is weaker than the granted mode")]
     Alternate,
     /// Not a member yet, or not any more.
     #[error("this node is not a member")]
     Outside,
     /// Who is about to leave creates nothing.
-    #[error("this node is about to leave")]
+    #[error("this node is leaving the cluster")]
     Leaving,
     /// The epoch is not higher than the one before, or names two members with one slot.
-    #[error("the epoch does not follow")]
+    #[error("the epoch is not a valid successor of the current epoch")]
     Epoch,
     /// There are four billion; of ranges of one file [`crate::ranges::RANGES_MAX`].
-    #[error("there are too many locks")]
+    #[error("too many locks")]
     TooMany,
 }

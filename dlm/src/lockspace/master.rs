@@ -280,11 +280,11 @@ impl Lockspace {
         unsure: bool,
     ) {
         let Some(index) = self.lock_mastered(from, lock) else {
-            return self.fault_unless(unsure, from, "a conversion down");
+            return self.fault_unless(unsure, from, "a down-conversion");
         };
         let Some(lock) = self.table.lock_mut(index) else { return };
         let Some(held) = lock.held.filter(|held| held.covers(mode)) else {
-            return self.fault_unless(unsure, from, "a conversion down");
+            return self.fault_unless(unsure, from, "a down-conversion");
         };
         lock.op = op;
         lock.held = Some(mode);

@@ -264,7 +264,7 @@ impl Lockspace {
             Message::Forward { name, .. } | Message::BeMaster { name, .. }
                 if !unsure && self.home.of(bucket_of(name)) != Some(from) =>
             {
-                self.fault(from, Fault::Place("a word of a home"));
+                self.fault(from, Fault::Place("a directory node message"));
             }
             Message::Forward { asker, term, name, wish } => self.on_forward(from, asker, term, name, wish),
             Message::BeMaster { lock, term, name } => self.on_be_master(from, lock, term, name),

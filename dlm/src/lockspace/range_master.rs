@@ -80,7 +80,7 @@ impl Lockspace {
             return;
         }
         if self.ranges.table(index).wish(from, wish.id).is_some() {
-            return self.fault(from, Fault::Order("a wish for a range"));
+            return self.fault(from, Fault::Order("a range lock request"));
         }
         self.ranges.table(index).wishes.push(wish);
         self.settle_ranges(index);

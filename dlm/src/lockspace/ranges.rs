@@ -218,7 +218,7 @@ impl Lockspace {
         };
         let me = self.me;
         let Some(table) = self.ranges.tables.get_mut(&index).filter(|_| is_master) else {
-            return self.fault(from, Fault::Place("an answer"));
+            return self.fault(from, Fault::Place("a reply"));
         };
         // Otherwise it has been sent anew since.
         let Some(wish) = table.wish(me, id).filter(|wish| wish.asked <= round).cloned() else { return };

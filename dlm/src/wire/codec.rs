@@ -39,7 +39,7 @@ impl<'a> Reader<'a> {
     /// The bytes of a value.
     fn value(&mut self, length: u8) -> Result<Arc<[u8]>, FrameError> {
         if usize::from(length) > VALUE_BYTES_MAX {
-            return Err(self.field("the length of the value", length.into()));
+            return Err(self.field("lock value block length", length.into()));
         }
         let (bytes, rest) = self.rest.split_at_checked(usize::from(length)).ok_or(FrameError::Short)?;
         self.rest = rest;

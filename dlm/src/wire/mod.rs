@@ -33,19 +33,19 @@ const HEADER_BYTES: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// It ends too early.
-    #[error("the frame ends in the middle of a message")]
+    #[error("truncated frame")]
     Short,
     /// It goes on after its last message, or is longer than any may be.
-    #[error("the frame is longer than what is in it")]
+    #[error("trailing bytes in frame")]
     Long,
     /// Of a version that we do not speak.
-    #[error("the frame has version {0}")]
+    #[error("unsupported frame version {0}")]
     Version(u8),
     /// There is no such message.
-    #[error("there is no message {0}")]
+    #[error("unknown message type {0}")]
     Kind(u8),
     /// A field has a value that it cannot have.
-    #[error("message {kind}: {field} cannot be {found}")]
+    #[error("message type {kind}: invalid value {found} for {field}")]
     Field {
         /// The message.
         kind: u8,

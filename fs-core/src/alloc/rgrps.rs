@@ -289,11 +289,11 @@ impl Rgrps {
     /// `Bug` if somebody does.
     pub fn forget(&self, header: BlockAddr) -> Result<(), FsError> {
         let Some(group) = self.groups.get(self.near(header)).filter(|group| group.place.addr == header) else {
-            return Err(FsError::Bug("a resource group that is not there is wanted"));
+            return Err(FsError::Bug("demote request for an unknown resource group"));
         };
         let mut state = group.state.lock();
         if state.as_ref().is_some_and(|loaded| loaded.users > 0) {
-            return Err(FsError::Bug("a resource group is given away while it is in use"));
+            return Err(FsError::Bug("resource group demoted while in use"));
         }
         let was_loaded = state.take().is_some();
         for addr in (group.place.addr.0..group.place.data0.0).map(BlockAddr) {
@@ -431,8 +431,8 @@ impl Rgrps {
     pub fn apply(&self, runs: &[BitRun]) -> Result<(), FsError> {
         for run in runs {
             // Whoever changes a group keeps it in memory.
-            let group = self.groups.get(run.group).ok_or(FsError::Bug("a change of an unknown resource group"))?;
-            let mut loaded = self.state(group).ok_or(FsError::Bug("a change of a bitmap that is not in memory"))?;
+            let group = self.groups.get(run.group).ok_or(FsError::Bug("change to an unknown resource group"))?;
+            let mut loaded = self.state(group).ok_or(FsError::Bug("change to a bitmap that is not loaded"))?;
             let mut header = loaded.header;
             for index in run.index..run.index + run.len {
                 let position = group.place.bit_position(index, self.block_size());

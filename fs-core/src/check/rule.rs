@@ -61,23 +61,23 @@ pub enum Rule {
     #[error(transparent)]
     Format(#[from] CorruptKind),
     /// The device does not give the block.
-    #[error("cannot be read")]
+    #[error("the block cannot be read")]
     Unreadable,
     /// `fsck.gfs2` marks a volume while it repairs it.
-    #[error("the lock protocol says that a repair by fsck.gfs2 is running or was interrupted")]
+    #[error("the lock protocol field shows that an fsck.gfs2 repair is running or was interrupted")]
     RepairInterrupted,
     /// A marker of lunfs that is not valid for this volume.
-    #[error("the marker of lunfs is damaged or belongs to another volume: checksums are not used")]
+    #[error("the lunfs marker is corrupt or belongs to another volume; checksums are not verified")]
     MarkerInvalid,
     /// The gap for the cluster area reaches into the first resource group.
-    #[error("the gap for the cluster area ends at byte {end}, behind the start of the first resource group")]
+    #[error("the cluster area ends at byte {end} and overlaps the first resource group")]
     ClusterAreaOverlap {
         /// End of the gap, in bytes.
         end: u64,
     },
 
     /// The resource index reaches past the end of the device.
-    #[error("the resource group ends at block {end}, but the device has {blocks} blocks: it has been cut short")]
+    #[error("the resource group ends at block {end}, but the device has only {blocks} blocks; the device is truncated")]
     BeyondDevice {
         /// First block behind the group.
         end: u64,
@@ -85,7 +85,7 @@ pub enum Rule {
         blocks: u64,
     },
     /// A resource group's count of dinodes differs from its bitmap.
-    #[error("the resource group counts {counted} dinodes, its bitmap {found}")]
+    #[error("resource group dinode count is {counted}, but its bitmap has {found}")]
     RgrpDinodeCount {
         /// What the header says.
         counted: u32,
@@ -93,19 +93,19 @@ pub enum Rule {
         found: u32,
     },
     /// The copy of the rindex entry in the header differs from it. Readers do not look at it.
-    #[error("the resource group's copy of its entry in the resource index differs from it")]
+    #[error("the resource group header does not match its rindex entry")]
     RgrpCopy,
     /// The distance to the next group is wrong. Readers do not look at it.
-    #[error("the resource group says that the next one is {skip} blocks away")]
+    #[error("the resource group has a wrong distance to the next group ({skip} blocks)")]
     RgrpSkip {
         /// What it says.
         skip: u32,
     },
     /// A resource group's header stands where the resource index ends.
-    #[error("a resource group that the resource index does not list")]
+    #[error("the resource group is not listed in the rindex")]
     RgrpUnlisted,
     /// An inode's generation is one that its group has not given out yet.
-    #[error("the inode has generation {generation}, but its resource group goes on at {next}")]
+    #[error("inode generation {generation} is not below the resource group's next generation {next}")]
     GenerationAhead {
         /// The inode's.
         generation: u64,
@@ -114,34 +114,34 @@ pub enum Rule {
     },
 
     /// The place to allocate next is outside the volume.
-    #[error("the dinode's goal is block {goal}, outside the volume")]
+    #[error("the dinode's allocation goal, block {goal}, is outside the volume")]
     Goal {
         /// Where it is.
         goal: BlockAddr,
     },
     /// A directory whose content is not journaled.
-    #[error("the directory lacks the flag for journaled data")]
+    #[error("the directory lacks the journaled data flag")]
     DirectoryNotJournaled,
     /// A directory without a hash table fills its dinode.
-    #[error("the directory has size {size}, but its entries fill its dinode")]
+    #[error("the stuffed directory has wrong size {size}")]
     LinearDirectorySize {
         /// What the dinode says.
         size: u64,
     },
     /// An inode without names that waits to be freed. The next mount frees it.
-    #[error("an inode without names, which the next mount frees")]
+    #[error("unlinked inode; the next mount frees it")]
     Orphan,
     /// An inode that is marked unlinked counts names.
-    #[error("the inode is marked as unlinked, but counts {nlink} names")]
+    #[error("the inode is marked unlinked, but its link count is {nlink}")]
     UnlinkedHasLinks {
         /// What it counts.
         nlink: u32,
     },
     /// A truncation has to be finished by whoever uses the inode next.
-    #[error("a truncation of the inode was interrupted; its next user finishes it")]
+    #[error("interrupted truncate; it is completed on the next use of the inode")]
     TruncationUnfinished,
     /// The count of an inode's blocks is wrong.
-    #[error("the dinode counts {counted} blocks, but has {found}")]
+    #[error("dinode block count is {counted}, should be {found}")]
     BlockCount {
         /// What the dinode says.
         counted: u64,
@@ -150,29 +150,29 @@ pub enum Rule {
     },
 
     /// A block in use that the bitmap gives another state.
-    #[error("the block is in use, but its resource group's bitmap calls it {state:?}")]
+    #[error("the block is in use, but the bitmap marks it {state}")]
     ReferencedState {
         /// What the bitmap says.
         state: BlockState,
     },
     /// A pointer leads to a block that no bitmap describes.
-    #[error("the block is in use, but belongs to the structure of the volume and to no file")]
+    #[error("an inode points to a block that is reserved for volume metadata")]
     ReferencedOutside,
     /// Two pointers lead to one block.
-    #[error("the block is used twice{}", other.map(|ino| format!(", also by inode {ino}")).unwrap_or_default())]
+    #[error("the block is referenced twice{}", other.map(|ino| format!(", also by inode {ino}")).unwrap_or_default())]
     ReferencedTwice {
         /// Who else uses it, or the same inode; `None` when there are too many such blocks to find out.
         other: Option<InodeNo>,
     },
     /// Blocks that are marked used, and nobody's.
-    #[error("{count} block(s) from here on are marked as used, but nobody uses them")]
+    #[error("{count} block(s) starting here are marked used but are not referenced")]
     Leaked {
         /// How many, one behind the other.
         count: u32,
     },
 
     /// A directory's count of entries is wrong.
-    #[error("the directory counts {counted} entries, but has {found}")]
+    #[error("directory entry count is {counted}, should be {found}")]
     EntryCount {
         /// What the dinode says.
         counted: u32,
@@ -180,7 +180,7 @@ pub enum Rule {
         found: u32,
     },
     /// A leaf's count of entries is wrong.
-    #[error("the directory leaf counts {counted} entries, but has {found}")]
+    #[error("directory leaf entry count is {counted}, should be {found}")]
     LeafEntryCount {
         /// What the leaf says.
         counted: u16,
@@ -188,49 +188,49 @@ pub enum Rule {
         found: u32,
     },
     /// A leaf names another directory as its own. Readers do not look at it.
-    #[error("the directory leaf says that it belongs to directory {owner}")]
+    #[error("the directory leaf names the wrong owner, inode {owner}")]
     LeafOwner {
         /// What it says.
         owner: u64,
     },
     /// A directory has no `.` or no `..`.
-    #[error("the directory has no entry {name:?}", name = if *parent { ".." } else { "." })]
+    #[error("the directory has no \"{name}\" entry", name = if *parent { ".." } else { "." })]
     DotMissing {
         /// `..` is missing, else `.`.
         parent: bool,
     },
     /// A directory's `.` is not the directory.
-    #[error("the entry \".\" leads to inode {target}")]
+    #[error("entry \".\" points to inode {target} instead of the directory itself")]
     DotTarget {
         /// Where it leads.
         target: u64,
     },
     /// The root's, or the master directory's, `..` is not itself.
-    #[error("the entry \"..\" leads to inode {target}, but the directory is at the top")]
+    #[error("entry \"..\" of a top-level directory points to inode {target}")]
     TopParent {
         /// Where it leads.
         target: u64,
     },
     /// A name stands twice in one directory.
-    #[error("the directory has the name twice (again at byte {offset} of the entries)")]
+    #[error("duplicate directory entry at byte {offset}")]
     NameTwice {
         /// Where the second one stands in its area.
         offset: usize,
     },
     /// An entry leads to no inode.
-    #[error("the entry leads to inode {target}, which does not exist")]
+    #[error("the entry points to inode {target}, which does not exist")]
     EntryDangling {
         /// Where it leads.
         target: u64,
     },
     /// An entry leads to an inode that is marked as unlinked.
-    #[error("the entry leads to inode {target}, which is marked as unlinked")]
+    #[error("the entry points to inode {target}, which is marked unlinked")]
     EntryUnlinked {
         /// Where it leads.
         target: u64,
     },
     /// An entry leads to an inode whose block has another state in the bitmap.
-    #[error("the entry leads to inode {target}, whose block the bitmap calls {state:?}")]
+    #[error("the entry points to inode {target}, whose block the bitmap marks {state}")]
     EntryState {
         /// Where it leads.
         target: u64,
@@ -238,7 +238,7 @@ pub enum Rule {
         state: BlockState,
     },
     /// A count of names is wrong.
-    #[error("the inode counts {counted} names, but has {found}")]
+    #[error("inode link count is {counted}, should be {found}")]
     LinkCount {
         /// What the dinode says.
         counted: u32,
@@ -246,16 +246,16 @@ pub enum Rule {
         found: u32,
     },
     /// An inode that no directory names.
-    #[error("no directory names the inode")]
+    #[error("the inode is not referenced by any directory")]
     Unnamed,
     /// A directory that two entries name.
-    #[error("the directory has a second name, in directory {parent}")]
+    #[error("the directory has a second link, in directory {parent}")]
     DirectoryTwice {
         /// Where the second one is.
         parent: InodeNo,
     },
     /// A directory's `..` is not the directory that names it.
-    #[error("the entry \"..\" leads to inode {found}, but the directory is in {wanted}")]
+    #[error("entry \"..\" points to inode {found}, should be {wanted}")]
     ParentWrong {
         /// Where it leads.
         found: u64,
@@ -263,17 +263,17 @@ pub enum Rule {
         wanted: u64,
     },
     /// Directories that contain each other, and that no path leads to.
-    #[error("no path from the root leads to the directory: it is below itself")]
+    #[error("the directory is part of a cycle and is unreachable from the root")]
     DirectoryCircle,
 
     /// The last record, and only that, has the flag that says so.
-    #[error("the extended attribute record at byte {offset} has the wrong flag for the last one")]
+    #[error("extended attribute record at byte {offset} has a wrong last-record flag")]
     XattrLast {
         /// Offset in the block.
         offset: usize,
     },
     /// A record's type is none, or none of this format.
-    #[error("the extended attribute record at byte {offset} has type {kind}")]
+    #[error("extended attribute record at byte {offset} has invalid type {kind}")]
     XattrKind {
         /// Offset in the block.
         offset: usize,
@@ -281,13 +281,13 @@ pub enum Rule {
         kind: u8,
     },
     /// A record in use has no name.
-    #[error("the extended attribute record at byte {offset} has no name")]
+    #[error("extended attribute record at byte {offset} has no name")]
     XattrName {
         /// Offset in the block.
         offset: usize,
     },
     /// A record's value does not fit its record, or its pointers.
-    #[error("the extended attribute record at byte {offset} has {pointers} pointers for a value of {len} bytes")]
+    #[error("extended attribute record at byte {offset} has {pointers} pointers for a value of {len} bytes")]
     XattrValue {
         /// Offset in the block.
         offset: usize,
@@ -301,13 +301,13 @@ pub enum Rule {
     XattrListHole,
 
     /// A system file without the flag that says so.
-    #[error("the system file {name} lacks the flag of system files")]
+    #[error("system file {name} lacks the system flag")]
     SystemFlag {
         /// Its name.
         name: &'static str,
     },
     /// The directory of the nodes' files does not have three for each journal.
-    #[error("per_node has {found} files, but there are {journals} journals, and each needs three")]
+    #[error("per_node has {found} files, should have three for each of {journals} journals")]
     PerNodeCount {
         /// Files in it.
         found: u32,
@@ -315,7 +315,7 @@ pub enum Rule {
         journals: u32,
     },
     /// The journal directory has an entry that is no journal, or leaves out a number.
-    #[error("the journal directory has {found} entries, but only {journals} journals that count from 0")]
+    #[error("jindex has {found} entries, but only {journals} journals are numbered consecutively from 0")]
     JournalNames {
         /// Entries.
         found: u32,
@@ -324,7 +324,7 @@ pub enum Rule {
     },
     /// The statfs file does not count what there is.
     #[error(
-        "the statfs file counts {} blocks, {} free, {} dinodes, but there are {}, {}, {}",
+        "the statfs file records {} blocks, {} free, {} dinodes; should be {}, {}, {}",
         counted.total, counted.free, counted.dinodes, found.total, found.free, found.dinodes
     )]
     Statfs {
@@ -334,23 +334,23 @@ pub enum Rule {
         found: StatfsDelta,
     },
     /// A node's changes have not been added to the statfs file.
-    #[error("changes of the statfs file that the next mount adds to it")]
+    #[error("pending statfs changes; the next mount applies them")]
     StatfsPending,
     /// The quota file ends within a record.
-    #[error("the quota file has {size} bytes, which is no number of records")]
+    #[error("quota file size {size} is not a multiple of the record size")]
     QuotaSize {
         /// Its size.
         size: u64,
     },
     /// A quota change file has two records for one user or group.
-    #[error("the quota change file has a second record for {id}")]
+    #[error("the quota change file has a duplicate record for {id}")]
     QuotaChangeTwice {
         /// Whose.
         id: QuotaId,
     },
     /// The quota file, with the changes that it does not have yet, says something else than the inodes. Every mount
     /// without quotas leaves that behind.
-    #[error("according to the quota file, {id} has {counted} blocks, but has {found}")]
+    #[error("quota usage of {id} is {counted} blocks, should be {found}")]
     QuotaUsage {
         /// Who.
         id: QuotaId,
@@ -360,14 +360,14 @@ pub enum Rule {
         found: i64,
     },
     /// Too many users and groups for a comparison with the quota file.
-    #[error("there are more than {counted} users and groups: the quota file was not compared")]
+    #[error("more than {counted} users and groups; the quota file was not checked")]
     QuotaIds {
         /// How many were counted.
         counted: u64,
     },
 
     /// A journal was not closed.
-    #[error("journal {jid} has to be replayed: mount and unmount the volume, then check again")]
+    #[error("journal {jid} is dirty; mount and unmount the volume to replay it, then check again")]
     JournalDirty {
         /// Number of the journal.
         jid: u32,
@@ -389,7 +389,7 @@ pub enum Rule {
         position: u32,
     },
     /// A journal that was never filled with headers.
-    #[error("journal {jid} has only {found} valid log header(s): it was not formatted to its end")]
+    #[error("journal {jid} has only {found} valid log header(s); it was not fully initialized")]
     JournalUnformatted {
         /// Number of the journal.
         jid: u32,

@@ -159,7 +159,7 @@ impl System {
         let mut inos: BTreeMap<InodeNo, &'static str> =
             [(checker.superblock.master, "master directory")].into_iter().collect();
         let directories =
-            [(&self.master, "of the master directory"), (&self.jindex, "of jindex"), (&self.per_node, "of per_node")];
+            [(&self.master, "in the master directory"), (&self.jindex, "in jindex"), (&self.per_node, "in per_node")];
         for (directory, name) in directories {
             let names = directory.iter().filter(|(name, _)| *name != b"." && *name != b"..");
             inos.extend(names.map(|(_, ino)| (*ino, name)));

@@ -95,7 +95,7 @@ fn check_name(name: &[u8]) -> Result<(), FsError> {
         return Err(FsError::NameTooLong);
     }
     if name.is_empty() || name.iter().any(|byte| matches!(byte, 0 | b'/')) {
-        return Err(FsError::Invalid("a name has bytes, and none of them is a slash or zero"));
+        return Err(FsError::Invalid("a file name must not be empty or contain '/' or NUL"));
     }
     Ok(())
 }

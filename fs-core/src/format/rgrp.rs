@@ -91,6 +91,17 @@ pub enum BlockState {
     Dinode = 3,
 }
 
+impl std::fmt::Display for BlockState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Free => "free",
+            Self::Used => "used",
+            Self::Unlinked => "unlinked",
+            Self::Dinode => "dinode",
+        })
+    }
+}
+
 impl BlockState {
     /// The low two bits of `bits`.
     #[must_use]

@@ -17,7 +17,7 @@ impl Fs {
     pub fn freeze(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
             self.checked(freeze::freeze(&self.volume).await).await?;
-            tracing::info!("frozen: changes wait until the volume is thawed");
+            tracing::info!("volume frozen; writes block until lunfs thaw");
             Ok(())
         })
     }

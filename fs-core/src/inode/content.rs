@@ -23,7 +23,7 @@ pub const WRITE_BLOCKS_MAX: u64 = 256;
 /// Errors of reading.
 pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<ReadData, FsError> {
     let len = u64::from(len).min(dinode.size.saturating_sub(offset));
-    let Ok(len_bytes) = usize::try_from(len) else { return Err(FsError::Invalid("length of a read")) };
+    let Ok(len_bytes) = usize::try_from(len) else { return Err(FsError::Invalid("read length out of range")) };
     if len == 0 {
         return Ok(ReadData::new(IoBuf::zeroed(0), 0, 0));
     }
@@ -242,7 +242,7 @@ pub async fn zero_in_block(
 /// Errors of reading; `Invalid` for a larger file.
 pub async fn read_whole(blocks: &impl Blocks, dinode: &Dinode, limit: u64) -> Result<Vec<u8>, FsError> {
     if dinode.size > limit {
-        return Err(FsError::Invalid("system file that is too large"));
+        return Err(FsError::Invalid("system file too large"));
     }
     let size = usize::try_from(dinode.size).unwrap_or(usize::MAX);
     if dinode.is_stuffed() {

@@ -37,10 +37,10 @@ pub(super) async fn set(
 ) -> Result<(), FsError> {
     let list = Acl::parse(value)?;
     if list.as_ref().is_some_and(|list| list.len() > acl::entries_max(stage.block_size())) {
-        return Err(FsError::ListTooLong("an access control list with too many entries"));
+        return Err(FsError::ListTooLong("the ACL has too many entries"));
     }
     if name == DEFAULT && list.is_some() && dinode.kind != FileKind::Directory {
-        return Err(FsError::Denied("only directories have default access control lists"));
+        return Err(FsError::Denied("only directories can have a default ACL"));
     }
     let Some(list) = list else {
         change::remove(stage, dinode, name).await?;

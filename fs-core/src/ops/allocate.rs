@@ -38,7 +38,7 @@ pub async fn fallocate(
 ) -> Result<(), FsError> {
     volume.check_writable()?;
     if range.is_empty() {
-        return Err(FsError::Invalid("an empty range"));
+        return Err(FsError::Invalid("empty range"));
     }
     if range.end > i64::MAX.unsigned_abs() {
         return Err(FsError::TooLarge);

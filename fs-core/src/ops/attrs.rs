@@ -89,7 +89,7 @@ pub fn check_owner(
 pub fn check_privileges(dinode: &Dinode, caller: Caller, always: bool) -> Result<(), FsError> {
     let has_some = dinode.permissions & 0o4000 != 0 || dinode.permissions & 0o2010 == 0o2010;
     if dinode.flags & flags::APPENDONLY != 0 && has_some && (caller.uid != 0 || always) {
-        return Err(FsError::NotPermitted("the inode is append-only, and keeps its setuid and setgid bits"));
+        return Err(FsError::NotPermitted("cannot clear the setuid or setgid bit of an append-only inode"));
     }
     Ok(())
 }
@@ -218,7 +218,7 @@ async fn set_size(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Resu
     match dinode.kind {
         FileKind::Regular => {}
         FileKind::Directory => return Err(FsError::IsDirectory),
-        _ => return Err(FsError::Invalid("only regular files have a size to be set")),
+        _ => return Err(FsError::Invalid("only regular files can be truncated")),
     }
     if size > i64::MAX.unsigned_abs() {
         return Err(FsError::TooLarge);

@@ -134,7 +134,7 @@ async fn step(volume: &Volume, from: Spot, to: Spot, len: u64, caller: Caller) -
         return Ok(Step { done: 0, hole: true });
     }
     if from.ino == to.ino && from.offset.abs_diff(to.offset) < len {
-        return Err(FsError::Invalid("ranges of one file that overlap"));
+        return Err(FsError::Invalid("source and destination ranges overlap"));
     }
     if to.offset.checked_add(len).is_none_or(|end| end > i64::MAX.unsigned_abs()) {
         return Err(FsError::TooLarge);

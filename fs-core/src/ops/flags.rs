@@ -23,7 +23,7 @@ pub async fn get(volume: &Volume, ino: InodeNo) -> Result<InodeFlags, FsError> {
 fn check_kind(dinode: &Dinode) -> Result<(), FsError> {
     match dinode.kind {
         FileKind::Regular | FileKind::Directory => Ok(()),
-        _ => Err(FsError::Unsupported("flags of what is neither a file nor a directory")),
+        _ => Err(FsError::Unsupported("inode flags on anything but a regular file or directory")),
     }
 }
 
@@ -78,7 +78,7 @@ pub async fn set(
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     check_kind(&dinode)?;
     if caller.uid != dinode.uid && !capabilities.owner {
-        return Err(FsError::NotPermitted("the file is somebody else's"));
+        return Err(FsError::NotPermitted("the caller does not own the file"));
     }
     let mut new = dinode.flags;
     for (flag, bit) in bits(dinode.kind).filter(|(flag, _)| within.contains(*flag)) {
@@ -86,10 +86,10 @@ pub async fn set(
     }
     let changed = new ^ dinode.flags;
     if changed & (flags::IMMUTABLE | flags::APPENDONLY) != 0 && !capabilities.immutable {
-        return Err(FsError::NotPermitted("this flag needs the capability CAP_LINUX_IMMUTABLE"));
+        return Err(FsError::NotPermitted("changing this flag requires CAP_LINUX_IMMUTABLE"));
     }
     if dinode.kind != FileKind::Directory && wanted.contains(InodeFlags::TOP_DIR) {
-        return Err(FsError::Invalid("a flag that is only for directories"));
+        return Err(FsError::Invalid("the flag applies only to directories"));
     }
     if changed == 0 {
         return Ok(());

@@ -154,7 +154,7 @@ async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -
     }
     volume.disk.flush().await?;
     new.stage.commit().await?;
-    tracing::info!("journal {jid} added");
+    tracing::info!(journal = jid, "journal added");
     Ok(())
 }
 

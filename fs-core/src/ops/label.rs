@@ -11,7 +11,7 @@ use crate::mount::{REPAIR, read_superblock};
 use crate::volume::Volume;
 
 /// Why the label of a volume of GFS2 is left alone: its cluster is found by it.
-const FOREIGN: &str = "changing the lock table of a volume of GFS2 (use tunegfs2 while nobody has it mounted)";
+const FOREIGN: &str = "changing the lock table of a GFS2 volume (unmount it on all nodes and use tunegfs2)";
 
 /// Longest label, in bytes: the field of the superblock ends with a zero.
 pub const LABEL_BYTES_MAX: usize = NAME_BYTES - 1;
@@ -20,27 +20,30 @@ pub const LABEL_BYTES_MAX: usize = NAME_BYTES - 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
     /// Too long.
-    #[error("the label has {bytes} bytes; at most {LABEL_BYTES_MAX} fit")]
+    #[error("the label is {bytes} bytes long; at most {LABEL_BYTES_MAX} are allowed")]
     Length {
         /// Its length, in bytes.
         bytes: usize,
     },
     /// Tools could not print it or find it again: of labels, udev makes path names, and blkid and fstab text.
-    #[error("the label contains {character:?}; use letters, digits and punctuation without / \" and \\")]
+    #[error("the label contains '{}'; use letters, digits and punctuation except / \" and \\",
+        character.escape_debug())]
     Character {
         /// What does not belong there.
         character: char,
     },
     /// No text.
-    #[error("the label is no text in UTF-8")]
+    #[error("the label is not valid UTF-8")]
     NotText,
 }
 
 impl From<LabelError> for FsError {
     fn from(error: LabelError) -> Self {
         Self::Invalid(match error {
-            LabelError::Length { .. } => "a label of more than 63 bytes",
-            LabelError::Character { .. } | LabelError::NotText => "a label with what cannot be printed, or / \" or \\",
+            LabelError::Length { .. } => "the label is longer than 63 bytes",
+            LabelError::Character { .. } | LabelError::NotText => {
+                "the label contains an unprintable character, or / \" or \\"
+            }
         })
     }
 }
@@ -78,7 +81,7 @@ pub async fn get(volume: &Volume) -> Result<String, FsError> {
 pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> Result<(), FsError> {
     volume.check_writable()?;
     if !capabilities.system {
-        return Err(FsError::NotPermitted("only who has the capability CAP_SYS_ADMIN changes the label"));
+        return Err(FsError::NotPermitted("changing the label requires CAP_SYS_ADMIN"));
     }
     let text = check(label)?;
     check_protocol(&volume.superblock)?;
@@ -86,7 +89,7 @@ pub async fn set(volume: &Volume, label: &[u8], capabilities: Capabilities) -> R
     let addr = Superblock::addr(volume.block_size());
     let mut block = volume.disk.read(addr, 1).await?;
     if Superblock::parse(&block)?.uuid != volume.superblock.uuid {
-        return Err(FsError::Invalid("the volume is another one by now"));
+        return Err(FsError::Invalid("the device now holds a different volume"));
     }
     set_lock_table(&mut block, text);
     volume.disk.write(addr, block, Durability::Durable).await?;
@@ -143,7 +146,7 @@ async fn change_on_device(
     check(&superblock)?;
     // A whole sector, and of blocks that are smaller nothing else changes.
     let sector_bytes = device.geometry().logical_sector_bytes.max(superblock.block_size.bytes_u32());
-    let len = usize::try_from(sector_bytes).map_err(|_| FsError::Invalid("a sector of this size"))?;
+    let len = usize::try_from(sector_bytes).map_err(|_| FsError::Invalid("unsupported sector size"))?;
     let mut block = device.read(OFFSET_BYTES, IoBuf::zeroed(len)).await?;
     change(&mut block);
     device.write(OFFSET_BYTES, block, Durability::Durable).await?;

@@ -29,7 +29,7 @@ pub async fn unlink(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(),
 /// `NotFound`, `NotDirectory`, `NotEmpty`, `NotPermitted`, `ReadOnly`; errors of reading and of the journal.
 pub async fn rmdir(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<(), FsError> {
     match name {
-        b"." => Err(FsError::Invalid("a directory cannot be removed as its own entry")),
+        b"." => Err(FsError::Invalid("cannot remove \".\"")),
         b".." => Err(FsError::NotEmpty),
         _ => remove(volume, parent, name, true).await,
     }

@@ -25,18 +25,18 @@ fn is_list(volume: &Volume, text: &[u8]) -> bool {
 
 /// Takes a full name apart.
 fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<Name<'a>, FsError> {
-    let (namespace, text) = Namespace::split(name).ok_or(FsError::Unsupported("attributes of this namespace"))?;
+    let (namespace, text) = Namespace::split(name).ok_or(FsError::Unsupported("this extended attribute namespace"))?;
     match namespace {
         Namespace::System if !is_list(volume, text) => return Err(FsError::Unsupported("this system attribute")),
         Namespace::Trusted if volume.superblock.fs_format < FORMAT_WITH_TRUSTED => {
-            return Err(FsError::Unsupported("trusted attributes on a volume of this format"));
+            return Err(FsError::Unsupported("trusted attributes in this filesystem format"));
         }
         _ => {}
     }
     match text.len() {
-        0 => Err(FsError::Invalid("an attribute without a name")),
+        0 => Err(FsError::Invalid("empty attribute name")),
         1..=NAME_BYTES_MAX => Ok(Name { namespace, text }),
-        _ => Err(FsError::OutOfRange("the attribute's name is too long")),
+        _ => Err(FsError::OutOfRange("attribute name too long")),
     }
 }
 
@@ -48,8 +48,10 @@ fn resolve<'a>(volume: &Volume, name: &'a [u8]) -> Result<Name<'a>, FsError> {
 fn check_kind(dinode: &Dinode, namespace: Namespace) -> Result<(), FsError> {
     match (namespace, dinode.kind) {
         (Namespace::User, FileKind::Regular | FileKind::Directory) => Ok(()),
-        (Namespace::User, _) => Err(FsError::NotPermitted("only files and directories have user attributes")),
-        (Namespace::System, FileKind::Symlink) => Err(FsError::Unsupported("access control lists of symbolic links")),
+        (Namespace::User, _) => {
+            Err(FsError::NotPermitted("only regular files and directories can have user attributes"))
+        }
+        (Namespace::System, FileKind::Symlink) => Err(FsError::Unsupported("ACLs on symbolic links")),
         _ => Ok(()),
     }
 }
@@ -115,7 +117,7 @@ pub async fn setxattr(
     volume.check_writable()?;
     let name = resolve(volume, name)?;
     if value.len() > VALUE_BYTES_MAX {
-        return Err(FsError::ListTooLong("a value of more than 64 KiB"));
+        return Err(FsError::ListTooLong("the attribute value exceeds 64 KiB"));
     }
     let (_guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     check_kind(&dinode, name.namespace)?;

@@ -170,7 +170,7 @@ impl Accounts {
     ) -> Result<Option<Vec<(QuotaId, u32)>>, FsError> {
         let mut slots_needed = 0;
         for (id, posting) in postings {
-            let account = self.table.get(id).ok_or(FsError::Bug("an account that is not held"))?;
+            let account = self.table.get(id).ok_or(FsError::Bug("quota account is not held"))?;
             if enforce && posting.record.is_none() && !account.allows(posting.change) {
                 return Err(FsError::QuotaExceeded { id: *id });
             }

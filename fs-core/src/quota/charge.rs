@@ -102,7 +102,8 @@ impl<'v> Charge<'v> {
         let (is_shared, room) = (volume.glocks.is_shared(), Vec::with_capacity(slots.len()));
         let mut charge = Self { quotas, postings, slots: room, open: true, is_shared, _held: held };
         for (id, slot) in slots {
-            let place = quotas.changes.place(slot).ok_or(FsError::Bug("a slot behind the end of the change file"))?;
+            let place =
+                quotas.changes.place(slot).ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
             if !quotas.accounts.lock().is_pinned(place.block) {
                 volume.cache.meta_pinned(place.block, BlockKind::QUOTA_CHANGE).await?;
                 if !quotas.accounts.lock().pinned(place.block) {

@@ -36,7 +36,9 @@ pub(super) async fn fold(volume: &Volume) -> Result<(), FsError> {
             Ok(()) => {}
             // Alone, each finds out whether its block is there.
             Err(FsError::NoSpace) if done > 1 => fold_each(volume, ino, left.get(..done).unwrap_or_default()).await?,
-            Err(FsError::NoSpace) => tracing::debug!("no room in the quota file; the change file keeps it"),
+            Err(FsError::NoSpace) => {
+                tracing::debug!("no space to extend the quota file; changes stay in the quota change file")
+            }
             Err(error) => {
                 volume.wait_for_lock(error).await?;
                 continue;

@@ -74,7 +74,7 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
                 let found: Vec<Leftover> = records(&image).collect();
                 let strange = adopt(volume, number == 0, at, found).await?;
                 if !strange.is_empty() && !take_over_in_time(volume, *ino, *addr, &strange).await? {
-                    tracing::warn!("no room for what other nodes know of quotas; the next mount tries again");
+                    tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
                     return Ok(());
                 }
             }

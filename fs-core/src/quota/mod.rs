@@ -210,7 +210,7 @@ impl Quotas {
 
 fn line(quota: &Quota) -> String {
     let Quota { id, limit_blocks, warn_blocks, used_blocks } = quota;
-    format!("{id} has {used_blocks} blocks (limit {limit_blocks}, warning from {warn_blocks})")
+    format!("{id} uses {used_blocks} blocks (limit {limit_blocks}, warning threshold {warn_blocks})")
 }
 
 /// What `id` may have, and has.
@@ -221,7 +221,7 @@ pub async fn get(volume: &Volume, id: QuotaId) -> Result<Quota, FsError> {
     let held = accounts::hold(volume, &[id], true).await?;
     let quota = volume.quotas.accounts.lock().quota(id);
     drop(held);
-    quota.ok_or(FsError::Bug("an account that is held has gone"))
+    quota.ok_or(FsError::Bug("held quota account is missing"))
 }
 
 /// The first user or group from `from` on that has anything, or a limit.
@@ -263,13 +263,16 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
 pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quota, FsError> {
     volume.check_writable()?;
     let signed = |blocks: Option<u64>| {
-        blocks.map(i64::try_from).transpose().map_err(|_| FsError::OutOfRange("more blocks than a volume can have"))
+        blocks
+            .map(i64::try_from)
+            .transpose()
+            .map_err(|_| FsError::OutOfRange("the block count exceeds the maximum volume size"))
     };
     signed(change.limit_blocks)?;
     signed(change.warn_blocks)?;
     if change.used_blocks.is_some() && !volume.quotas.mode().accounts() {
         // What is still in the change files is not known, and would be added to it later.
-        return Err(FsError::Unsupported("setting what is in use, on a mount that does not count"));
+        return Err(FsError::Unsupported("setting quota usage on a mount with quota=off"));
     }
     let used = signed(change.used_blocks)?;
     let ino = volume.quotas.file()?;
@@ -279,7 +282,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
         accounts::renew(volume, id).await?;
         let mut stage = Stage::new(volume, ino);
         let (old, pending) =
-            volume.quotas.accounts.lock().record(id).ok_or(FsError::Bug("an account that is held has gone"))?;
+            volume.quotas.accounts.lock().record(id).ok_or(FsError::Bug("held quota account is missing"))?;
         let record = Record {
             limit_blocks: change.limit_blocks.unwrap_or(old.limit_blocks),
             warn_blocks: change.warn_blocks.unwrap_or(old.warn_blocks),
@@ -292,7 +295,7 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     }
     let quota = volume.quotas.accounts.lock().quota(id);
     drop(held);
-    quota.ok_or(FsError::Bug("an account that is held has gone"))
+    quota.ok_or(FsError::Bug("held quota account is missing"))
 }
 
 /// Moves everything that is pending into the quota file. Where there is no room for that it stays where it is, which is as

@@ -40,7 +40,7 @@ pub(super) async fn free_block(stage: &mut Stage<'_>, dinode: &mut Dinode, addr:
 /// `OutOfRange` for a record that no block can hold, `NoSpace`; `Corrupt`, errors of reading.
 pub async fn set(stage: &mut Stage<'_>, dinode: &mut Dinode, name: Name<'_>, value: &[u8]) -> Result<(), FsError> {
     let shape = Shape::of(stage.block_size(), name.text.len(), value.len());
-    let shape = shape.ok_or(FsError::OutOfRange("name and value do not fit into a block of this volume"))?;
+    let shape = shape.ok_or(FsError::OutOfRange("the attribute is too large for this volume's block size"))?;
     let (old_record, old_blocks) = take_out(stage, dinode, name).await?.unzip();
     let blocks = blocks_for_value(stage, dinode, shape.blocks, old_blocks.unwrap_or_default()).await?;
     let payload = stage.block_size().payload_bytes();

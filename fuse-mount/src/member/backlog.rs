@@ -81,7 +81,7 @@ impl Backlog {
                 tokio::spawn(send_rest(member.clone(), mesh.clone(), to));
             }
             // The next epoch will be without it.
-            Err(error) => tracing::debug!("a message to node {to} is dropped: {error}"),
+            Err(error) => tracing::debug!(node = %to, %error, "dropped message to peer"),
         }
         Ok(())
     }

@@ -57,9 +57,7 @@ impl State {
         let Some(member) = epoch.member_called(node).map(node::lock_node) else { return false };
         let is_down = self.streams.is_down_for(member, epoch.lease.times().single_evidence(), now());
         if is_down && self.hints.unreachable.insert(member) {
-            tracing::error!(
-                "node {member} answers by UDP and cannot be reached by TCP: see that the port is open for both"
-            );
+            tracing::error!(node = %member, "peer is reachable by UDP but not by TCP; open its port for both");
         }
         is_down
     }

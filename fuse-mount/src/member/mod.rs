@@ -312,7 +312,7 @@ impl Member {
                     state.neighbours.watch(self, state.node.membership());
                 }
                 Output::Nonsense { peer, what } => {
-                    tracing::error!("node {peer} does not keep to the protocol, and is cut off: {what}");
+                    tracing::error!(node = %peer, reason = %what, "protocol violation; disconnecting peer");
                     state.streams.blame(peer, what.to_string());
                     state.queue.tell(Output::Nonsense { peer, what });
                 }

@@ -51,14 +51,11 @@ impl Neighbours {
 async fn tell_exit(member: Member, node: NodeId, host: Host) {
     match exit(&member, host).await {
         Ok(in_doubt) => {
-            tracing::info!(
-                "the process of node {node} has exited{}",
-                if in_doubt { ", perhaps in the middle of a write" } else { "" }
-            );
+            tracing::info!(%node, writes_in_flight = in_doubt, "daemon of same-host peer exited");
             member.tell(Input::Membership(membership::Input::Exited { node, in_doubt }));
         }
         // It is found out by its silence.
-        Err(error) => tracing::debug!("the process of node {node} cannot be watched: {error}"),
+        Err(error) => tracing::debug!(%node, %error, "cannot monitor the daemon of a same-host peer"),
     }
 }
 

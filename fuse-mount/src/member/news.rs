@@ -65,17 +65,14 @@ impl Queue {
     /// Looks whether the client comes back. Costs nothing, so whoever wakes up anyway may do it.
     pub(super) fn look(&mut self, now: Tick) {
         if let Some(waited) = self.complaint(now) {
-            tracing::warn!(
-                "whoever uses this node has not come back from hearing one thing for {} ms: its locks wait",
-                waited.as_ms()
-            );
+            tracing::warn!(elapsed_ms = waited.as_ms(), "cluster event handler blocked; lock grants are delayed");
         }
     }
 
     fn heard(&mut self, now: Tick) {
         let Some((since, _)) = self.hearing.take() else { return };
         if now.since(since) >= PATIENCE {
-            tracing::warn!("whoever uses this node took {} ms to hear one thing", now.since(since).as_ms());
+            tracing::warn!(elapsed_ms = now.since(since).as_ms(), "cluster event handler was slow");
         }
     }
 }
@@ -136,15 +133,15 @@ impl Member {
                     return;
                 }
                 if let Err(error) = watchdog.pet() {
-                    tracing::error!("this node leaves, because its watchdog cannot be armed: {error}");
+                    tracing::error!(%error, "cannot arm the watchdog; leaving the cluster");
                     // The gate has been closed since nothing was on its way.
                     self.tell(Input::Membership(membership::Input::Leave { clean: false }));
                 }
             }
             (Duty::DisarmWatchdog, Some(watchdog)) => {
-                watchdog
-                    .disarm()
-                    .unwrap_or_else(|error| tracing::error!("the watchdog will reset this machine: {error}"));
+                watchdog.disarm().unwrap_or_else(
+                    |error| tracing::error!(%error, "cannot disarm the watchdog; it will reset this host"),
+                );
             }
             (Duty::GiveUpDisk { is_clean }, _) => ladder.leave(is_clean),
             (Duty::PetWatchdog | Duty::DisarmWatchdog, None) => {}

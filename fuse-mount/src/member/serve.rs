@@ -32,7 +32,7 @@ impl Member {
                 state.register_writes += u32::from(is_register);
                 self.later(async move |member| {
                     let result = member.0.area.write(place, &bytes).await;
-                    let failed = result.inspect_err(|error| tracing::warn!("writing the cluster area failed: {error}"));
+                    let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot write the cluster area"));
                     let result = failed.map_err(|_| membership::IoFailed);
                     if is_register {
                         member.0.runtime.spawn(member.clone().register_written(result.is_ok()));
@@ -42,7 +42,7 @@ impl Member {
             }
             membership::Output::Read { token, pieces } => self.later(async move |member| {
                 let result = member.0.area.read(&pieces).await;
-                let failed = result.inspect_err(|error| tracing::warn!("reading the cluster area failed: {error}"));
+                let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
                 Some(membership::Input::Read { token, result: failed.map_err(|_| membership::IoFailed) })
             }),
             membership::Output::Send { to, message } => {
@@ -87,7 +87,7 @@ impl Member {
                 match self.connect(node) {
                     Ok(mesh) => state.streams.begin(mesh),
                     Err(error) => {
-                        tracing::error!("this node cannot take part, because it cannot take messages: {error}");
+                        tracing::error!(%error, "cannot listen for peer connections; leaving the cluster");
                         // The client has not heard of it, so there is nothing to be recovered.
                         return self.later(async |_| Some(membership::Input::Leave { clean: false }));
                     }
@@ -177,7 +177,9 @@ pub(super) async fn watch_disk(member: Member) {
             return;
         }
         if member.0.ladder.is_forgotten().await {
-            tracing::error!("the disk has forgotten its reservations: whoever was fenced could write again");
+            tracing::error!(
+                "the disk lost its persistent reservation, so fenced nodes could write again; leaving the cluster"
+            );
             return member.with(|state| state.queue.tell(Output::ReservationLost));
         }
     }

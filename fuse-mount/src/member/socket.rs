@@ -73,7 +73,7 @@ impl Sockets {
         for address in addresses {
             let to = if self.is_v6 { SocketAddr::V6(*address) } else { reachable(address) };
             if let Err(error) = self.datagrams.try_send_to(datagram, to) {
-                tracing::trace!("hint to {to}: {error}");
+                tracing::trace!(address = %to, %error, "cannot send membership datagram");
             }
         }
     }

@@ -88,8 +88,8 @@ impl Streams {
     }
 
     fn cut_off(&mut self, mesh: &Mesh, to: dlm::NodeId) {
-        let why = format!("node {to} does not read: {} MiB wait for it", backlog::BYTES_MAX >> 20);
-        tracing::error!("{why}; its stream is cut, and it will leave as soon as it notices");
+        let why = format!("node {to} is not reading its messages ({} MiB queued)", backlog::BYTES_MAX >> 20);
+        tracing::error!(node = %to, reason = %why, "disconnecting peer; it will leave the cluster");
         self.blame(to, why);
         self.backlog.forget(to);
         // The next connection begins a new stream, by which it sees that it has lost something.
@@ -127,7 +127,7 @@ fn is_replaced(mesh: &Mesh, peer: transport::identity::NodeId) -> bool {
 fn introduce(mesh: &Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
     let addresses = addresses.iter().map(socket::reachable).collect();
     if let Err(error) = mesh.set_peer(transport_node(node), addresses) {
-        tracing::warn!("node {node} cannot be a peer: {error}");
+        tracing::warn!(%node, %error, "cannot add peer");
     }
 }
 
@@ -182,7 +182,7 @@ impl mesh::Handler for Inbox {
     fn message(&self, mesh: &Mesh, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
         let Some(member) = self.0.upgrade().map(Member) else { return Ok(()) };
         let Ok(generation) = u32::try_from(from.generation) else {
-            return Err(mesh::Nonsense { why: "a generation that no member has".to_owned() });
+            return Err(mesh::Nonsense { why: "invalid generation number".to_owned() });
         };
         let from = dlm::NodeId { slot: from.slot, generation };
         member.with(|state| {
@@ -198,20 +198,22 @@ impl mesh::Handler for Inbox {
     fn event(&self, mesh: &Mesh, event: mesh::Event) {
         match event {
             mesh::Event::Up { peer, .. } => {
-                tracing::debug!("connected with {peer}");
+                tracing::debug!(node = %peer, "connected to peer");
                 self.note(mesh, peer, true);
             }
             mesh::Event::Down { peer, reason } => {
-                tracing::debug!("no connection with {peer}: {reason:?}");
+                tracing::debug!(node = %peer, %reason, "disconnected from peer");
                 self.note(mesh, peer, false);
             }
             mesh::Event::Ended { peer, unacknowledged } => {
-                tracing::warn!("the stream to {peer} is over; {unacknowledged} messages are lost");
+                tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");
                 if let Some(member) = self.0.upgrade().map(Member) {
                     member.with(|state| state.stream_ended(mesh, peer));
                 }
             }
-            mesh::Event::Unreachable { peer, why } => tracing::info!("{peer} cannot be reached: {why}"),
+            mesh::Event::Unreachable { peer, why } => {
+                tracing::info!(node = %peer, reason = %why, "peer is unreachable");
+            }
         }
     }
 }

@@ -136,7 +136,8 @@ impl Notes {
         while self.0.iter().any(is_guarded) {
             if started.elapsed() > GUARDIAN_MAX {
                 tracing::warn!(
-                    "the guardian of a dead node's process hangs: programs there may go on seeing what they have mapped"
+                    "timed out waiting for the guardian process of a failed node; programs on that mount may still \
+                     see stale mapped pages"
                 );
                 return;
             }

@@ -121,10 +121,10 @@ const MEANINGLESS_WITH_VALUE: &[&str] = &[
 
 /// Options that are understood and cannot be honoured yet.
 const NOT_YET: &[(&str, &str)] = &[
-    ("meta", "the metadata filesystem is not shown"),
-    ("watchdog", "none is armed yet"),
-    ("iface", "addr=IP says the same"),
-    ("metrics", "there are no metrics yet"),
+    ("meta", "the metadata filesystem cannot be mounted"),
+    ("watchdog", "watchdog fencing is not implemented for mounts"),
+    ("iface", "addr=IP selects the address instead"),
+    ("metrics", "metrics are not implemented"),
 ];
 
 /// Contexts of security modules, which the kernel reads itself.
@@ -199,8 +199,8 @@ impl Options {
             // What GFS2 calls a volume of one machine.
             ("single", None) | ("lockproto", Some("lock_nolock")) => self.single = true,
             ("node", Some(value)) => self.identity.name = Some(node_name(option, value)?),
-            ("addr", Some(value)) => self.identity.addresses.push(parsed(option, value, "needs an IP address")?),
-            ("port", Some(value)) => self.identity.port = parsed(option, value, "needs a port number")?,
+            ("addr", Some(value)) => self.identity.addresses.push(parsed(option, value, "expected an IP address")?),
+            ("port", Some(value)) => self.identity.port = parsed(option, value, "expected a port number")?,
             ("lease", Some(value)) => self.identity.lease = Some(lease(option, value)?),
             ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
             ("remount", None) => self.remount = true,
@@ -299,7 +299,7 @@ fn node_name(option: &str, value: &str) -> Result<String, MountError> {
     }
     Err(MountError::BadValue {
         option: option.to_owned(),
-        expected: "needs a name of letters, digits, '.', '_' and '-'",
+        expected: "expected a name made of letters, digits, '.', '_' and '-'",
     })
 }
 
@@ -309,7 +309,7 @@ fn lease(option: &str, value: &str) -> Result<Lease, MountError> {
     let lease = ms.and_then(|ms| Lease::from_ms(ms as u32));
     lease.ok_or_else(|| MountError::BadValue {
         option: option.to_owned(),
-        expected: "needs 1 to 60 seconds, as in lease=2.5",
+        expected: "expected 1 to 60 seconds, for example lease=2.5",
     })
 }
 
@@ -321,7 +321,7 @@ fn transport(option: &str, value: &str) -> Result<Transport, MountError> {
     match value {
         "native" => Ok(Transport::Native),
         "fuser" => Ok(Transport::Fuser),
-        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "needs native or fuser" }),
+        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected native or fuser" }),
     }
 }
 
@@ -329,7 +329,7 @@ fn data_order(option: &str, value: &str) -> Result<DataOrder, MountError> {
     match value {
         "ordered" => Ok(DataOrder::Ordered),
         "writeback" => Ok(DataOrder::Writeback),
-        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "needs ordered or writeback" }),
+        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected ordered or writeback" }),
     }
 }
 
@@ -339,7 +339,7 @@ fn quota_mode(option: &str, value: &str) -> Result<quota::Mode, MountError> {
         "account" => Ok(quota::Mode::Account),
         "on" => Ok(quota::Mode::On),
         "quiet" => Ok(quota::Mode::Quiet),
-        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "needs off, account, on or quiet" }),
+        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected off, account, on or quiet" }),
     }
 }
 
@@ -347,12 +347,12 @@ fn seconds(option: &str, value: &str) -> Result<Duration, MountError> {
     let seconds = value.parse::<u64>().ok().filter(|seconds| (1..=3600).contains(seconds));
     seconds
         .map(Duration::from_secs)
-        .ok_or_else(|| MountError::BadValue { option: option.to_owned(), expected: "needs 1 to 3600 seconds" })
+        .ok_or_else(|| MountError::BadValue { option: option.to_owned(), expected: "expected 1 to 3600 seconds" })
 }
 
 /// A number of bytes with a binary suffix, as in `512M`.
 fn cache_bytes(option: &str, value: &str) -> Result<u64, MountError> {
-    let expected = "needs a size from 16M on, as in cache=512M";
+    let expected = "expected a size of at least 16M, for example cache=512M";
     let wrong = || MountError::BadValue { option: option.to_owned(), expected };
     let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
     let shift = match value.get(digits.len()..).unwrap_or_default().to_ascii_uppercase().as_str() {

@@ -22,8 +22,8 @@ impl Link {
         let version = hello.version_max.min(*versions.end());
         if version < hello.version_min.max(*versions.start()) {
             return self.refuse(format!(
-                "this node speaks versions {} to {} of the protocol and {peer} versions {} to {}; \
-                 bring one of them to a release that has a version in common",
+                "incompatible protocol versions: this node supports {} to {}, {peer} supports {} to {}; install the \
+                 same version of lunfs on both",
                 versions.start(),
                 versions.end(),
                 hello.version_min,
@@ -37,11 +37,11 @@ impl Link {
             // We have forgotten a stream of ours that the peer remembers. A session above it makes both begin anew.
             self.lose_stream();
             self.session = hello.session_known.saturating_add(1);
-            return self.refuse(format!("{peer} knows a newer stream of this node"));
+            return self.refuse(format!("{peer} has seen a newer session of this node"));
         }
         let known = (self.peer.generation, self.session_peer);
         if (peer.generation, hello.session) < known {
-            return self.refuse(format!("a newer stream of {peer} is known here"));
+            return self.refuse(format!("this node has seen a newer session of {peer}"));
         }
         if (peer.generation, hello.session) == known && hello.count <= self.hello_count_peer {
             // It was under way for long; the peer has used a newer one since, and what it says here is no longer true.
@@ -58,7 +58,7 @@ impl Link {
         let received = if knows_us { hello.received } else { 0 };
         if !(knows_us || self.received == 0) || !self.queue.resume(received) {
             self.lose_stream();
-            return self.refuse(format!("{peer} does not remember the stream that it was in"));
+            return self.refuse(format!("{peer} has lost the state of its session"));
         }
         self.connection = Connection::Open;
         self.begun = true;
@@ -90,5 +90,5 @@ impl Link {
 
 /// Why somebody of an older generation is refused.
 pub(super) fn over(old: NodeId, new: NodeId) -> String {
-    format!("{old} is over: {new} is known here")
+    format!("{old} was replaced by {new}")
 }

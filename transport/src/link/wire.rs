@@ -71,7 +71,7 @@ impl Iterator for Messages {
             Ok(length) if usize::from(length) <= self.0.len() => usize::from(length),
             _ => {
                 self.0.clear();
-                return Some(Err(Malformed("a message that ends behind its frame")));
+                return Some(Err(Malformed("a message that extends beyond its frame")));
             }
         };
         Some(Ok(self.0.split_to(length)))
@@ -84,7 +84,7 @@ pub(super) struct Malformed(pub(super) &'static str);
 
 impl Frame {
     pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        const SHORT: Malformed = Malformed("a frame that is too short");
+        const SHORT: Malformed = Malformed("a truncated frame");
         let kind = bytes.try_get_u8().map_err(|_| SHORT)?;
         match kind {
             KIND_HELLO => decode_hello(bytes).map(Self::Hello),
@@ -96,12 +96,12 @@ impl Frame {
             KIND_ACKNOWLEDGEMENT => {
                 let received = bytes.try_get_u64_le().map_err(|_| SHORT)?;
                 if !bytes.is_empty() {
-                    return Err(Malformed("an acknowledgement that is too long"));
+                    return Err(Malformed("an oversized acknowledgement"));
                 }
                 Ok(Self::Acknowledgement { received })
             }
             KIND_REFUSAL => Ok(Self::Refusal { words: readable(&bytes) }),
-            _ => Err(Malformed("a frame of unknown kind")),
+            _ => Err(Malformed("a frame of unknown type")),
         }
     }
 }
@@ -113,7 +113,7 @@ fn decode_hello(mut bytes: Bytes) -> Result<Hello, Malformed> {
     }
     bytes.advance(3);
     if !bytes.starts_with(MAGIC) {
-        return Err(Malformed("a hello of something else"));
+        return Err(Malformed("a hello of another protocol"));
     }
     bytes.advance(MAGIC.len());
     let mut number = || bytes.try_get_u16_le().map_err(|_| LENGTH);

@@ -15,11 +15,11 @@ use crate::secure::{ANSWER_BYTES, Credentials, Initiator, SecureError};
 pub(super) enum DialError {
     #[error("{address}: {source}")]
     Io { address: SocketAddr, source: io::Error },
-    #[error("{0}: no answer in time")]
+    #[error("{0}: connection timed out")]
     Silent(SocketAddr),
     #[error(
-        "{0}: closed while we proved that we have the key of the volume; perhaps the other side has another key, or too many are \
-         waiting there"
+        "{0}: connection closed during authentication; the peer may have a different volume key, or too many pending \
+         connections"
     )]
     Closed(SocketAddr),
     #[error("{address}: {source}")]

@@ -54,7 +54,7 @@ pub(super) async fn run(mesh: Mesh, listener: TcpListener) {
         match listener.accept().await {
             Ok((stream, from)) => admit(&mesh, &waiting, stream, from),
             Err(error) => {
-                warn!("cannot accept connections of other nodes: {error}");
+                warn!(%error, "cannot accept connections from other nodes");
                 sleep(PAUSE).await;
             }
         }
@@ -99,17 +99,17 @@ async fn greet(mesh: Mesh, stream: TcpStream, from: SocketAddr, ticket: Ticket) 
     let why = match proved {
         Ok(Ok(connection)) => return offer(&mesh, connection, from),
         Ok(Err(why)) => why,
-        Err(_) => "took too long".to_owned(),
+        Err(_) => "handshake timed out".to_owned(),
     };
     mesh.0.strangers_refused.fetch_add(1, Ordering::Relaxed);
     // Not louder: anybody can cause it, as often as they like.
-    debug!("closed a connection from {from}: {why}");
+    debug!(address = %from, reason = %why, "closed unauthenticated connection");
 }
 
 fn offer(mesh: &Mesh, connection: Connection, from: SocketAddr) {
     match mesh.peer(connection.peer) {
         Ok(peer) => peer.offer(connection),
-        Err(error) => warn!("refused {} at {from}: {error}", connection.peer),
+        Err(error) => warn!(node = %connection.peer, address = %from, %error, "rejected connection"),
     }
 }
 
@@ -125,9 +125,9 @@ async fn prove(mesh: &Mesh, mut stream: TcpStream) -> Result<Connection, String>
 
     let mut record = [0; HELLO_RECORD_BYTES];
     stream.read_exact(&mut record).await.map_err(words)?;
-    let (length, sealed) = record.split_first_chunk::<LENGTH_BYTES>().ok_or("no record")?;
+    let (length, sealed) = record.split_first_chunk::<LENGTH_BYTES>().ok_or("truncated handshake record")?;
     if usize::from(u16::from_le_bytes(*length)) != sealed.len() {
-        return Err("the first record is no hello".to_owned());
+        return Err("the first record is not a hello".to_owned());
     }
     let hello = channel.open(sealed).map_err(|error| error.to_string())?;
     Ok(Connection { stream, channel, peer, outgoing: false, hello: Some(hello) })

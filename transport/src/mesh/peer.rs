@@ -224,7 +224,7 @@ impl Task {
             return;
         }
         let peer = self.peer.link.lock().peer();
-        info!("no connection to {peer}: {why}");
+        info!(node = %peer, reason = %why, "cannot connect to peer");
         self.complaint.clone_from(&why);
         self.mesh.0.handler.event(&self.mesh, Event::Unreachable { peer, why });
     }
@@ -240,7 +240,7 @@ impl Task {
             let event = match output {
                 Output::Message { from, bytes } => {
                     if let Err(nonsense) = self.mesh.0.handler.message(&self.mesh, from, &bytes) {
-                        warn!("{from} sent nonsense: {}", nonsense.why);
+                        warn!(node = %from, reason = %nonsense.why, "protocol violation by peer");
                         self.handle(Input::Nonsense { why: nonsense.why });
                     }
                     continue;
@@ -327,7 +327,7 @@ impl Task {
             match channel.open(record) {
                 Ok(frame) => self.handle(Input::Frame(Bytes::from(frame))),
                 Err(error) => {
-                    warn!("{}: a record does not open: {error}", self.peer.link.lock().peer());
+                    warn!(node = %self.peer.link.lock().peer(), %error, "cannot decrypt record from peer");
                     return false;
                 }
             }
@@ -346,7 +346,7 @@ impl Task {
     fn closed(&mut self, reason: Reason) -> End {
         match reason {
             Reason::Refused(_) | Reason::RefusedByPeer(_) => {
-                warn!("the connection to {} is closed: {reason}", self.peer.link.lock().peer());
+                warn!(node = %self.peer.link.lock().peer(), %reason, "connection to peer closed");
                 self.complain(reason.to_string());
                 End::Refused
             }

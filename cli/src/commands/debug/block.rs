@@ -17,7 +17,7 @@ use zerocopy::FromBytes;
 use super::View;
 use super::bitmap::state_name;
 use super::{dinode, directory, hex, journal, rgrp, sb};
-use crate::output::{Explained, escape};
+use crate::output::{Explained, Worded, escape};
 
 impl<W: Write> View<'_, W> {
     pub(super) async fn block(&mut self, addr: BlockAddr) -> anyhow::Result<()> {
@@ -31,7 +31,7 @@ impl<W: Write> View<'_, W> {
         self.out.field("offset_bytes", addr.0 << blocks.block_size().shift())?;
         let in_journal = self.place(addr).await?;
         let Some(header) = meta::header(&image) else {
-            self.out.field("type", "no metadata block")?;
+            self.out.field("type", Worded("no metadata block", "not metadata"))?;
             return Ok(self.out.lines("content", hex::dump(&image))?);
         };
         let kind = BlockKind(header.kind.get());

@@ -10,7 +10,7 @@ use fs_core::check::rule::{Finding, Severity};
 use fs_core::check::{self, Options};
 
 use super::{View, processors};
-use crate::output::{Printer, escape};
+use crate::output::{Printer, Worded, escape};
 
 /// Prints findings as they arise.
 struct Lines<'a, W: Write> {
@@ -73,7 +73,9 @@ impl<W: Write + Send> View<'_, W> {
         self.out.field("complete", report.complete)?;
         self.out.field("errors", report.errors())?;
         self.out.field("notes", report.notes())?;
-        self.out.field("result", verdict(report))
+        let result = verdict(report);
+        let text = result.replace("damaged", "corrupt").replace("and not examined to the end", "check incomplete");
+        self.out.field("result", Worded(&result, &text))
     }
 }
 

@@ -132,14 +132,14 @@ impl<W: Write> View<'_, W> {
             match dinode.kind {
                 FileKind::Directory => {}
                 FileKind::Symlink => {
-                    bail!("{} is a symbolic link; give the path it leads to (`inode {ino}` shows it)", parent())
+                    bail!("{} is a symbolic link; specify its target instead (`inode {ino}` shows it)", parent())
                 }
                 _ => bail!("{} is not a directory (it is inode {ino})", parent()),
             }
             let found = dir::lookup(&self.volume.blocks, &dinode, name).await;
-            let found = found.with_context(|| format!("looking for {} in {}", escape(name), parent()))?;
+            let found = found.with_context(|| format!("cannot look up {} in {}", escape(name), parent()))?;
             let Some(found) = found else {
-                bail!("{} is not in {} (inode {ino}); `dir {ino}` lists it", escape(name), parent());
+                bail!("{} not found in {} (inode {ino}); `dir {ino}` lists the directory", escape(name), parent());
             };
             ino = found.ino;
             if !walked.is_empty() {

@@ -27,8 +27,7 @@ impl Groups {
     /// Group `n`.
     pub(super) fn get(&self, n: u64) -> anyhow::Result<&RgrpPlace> {
         let place = usize::try_from(n).ok().and_then(|n| self.0.get(n));
-        place
-            .with_context(|| format!("there is no resource group {n}: the volume has {}, counted from 0", self.0.len()))
+        place.with_context(|| format!("no resource group {n}: the volume has {}, numbered from 0", self.0.len()))
     }
 }
 
@@ -37,7 +36,7 @@ impl Volume {
     async fn system_file(&self, dir: InodeNo, name: &str) -> anyhow::Result<Option<InodeNo>> {
         let (dinode, _) = self.dinode(dir).await?;
         let found = dir::lookup(&self.blocks, &dinode, name.as_bytes()).await;
-        found.map(|link| link.map(|link| link.ino)).with_context(|| format!("looking for the system file {name}"))
+        found.map(|link| link.map(|link| link.ino)).with_context(|| format!("cannot look up system file {name}"))
     }
 
     /// The inode of a file of the master directory.
@@ -53,7 +52,7 @@ impl Volume {
     pub(super) async fn groups(&self) -> anyhow::Result<Groups> {
         let (dinode, image) = self.master_file("rindex").await?;
         let block = dinode.ino.addr();
-        let bytes = content(&self.blocks, &dinode, &image, RINDEX_BYTES_MAX).await.context("reading the rindex")?;
+        let bytes = content(&self.blocks, &dinode, &image, RINDEX_BYTES_MAX).await.context("cannot read the rindex")?;
         let (entries, rest) = bytes.as_chunks::<RINDEX_ENTRY_BYTES>();
         if !rest.is_empty() || entries.is_empty() || dinode.size != bytes.len() as u64 {
             self.blocks.note(CorruptKind::RindexSize { size: dinode.size }.at(block));
@@ -90,7 +89,7 @@ impl Volume {
         let (jindex, _) = self.master_file("jindex").await?;
         match self.system_file(jindex.ino, &format!("journal{jid}")).await? {
             Some(ino) => Ok(ino),
-            None => bail!("there is no journal {jid}: the volume has {}, counted from 0", self.journals().await?),
+            None => bail!("no journal {jid}: the volume has {}, numbered from 0", self.journals().await?),
         }
     }
 

@@ -42,9 +42,9 @@ pub(crate) fn processors() -> usize {
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Debug>("debug");
 
-/// Show what is on a disk: read only, safe on a mounted volume
+/// Inspect on-disk structures (read-only; safe on a mounted volume)
 ///
-/// Exit status is 1 when something on the disk breaks a rule of the format.
+/// Exits with status 1 if it finds corruption.
 #[derive(Debug, Args)]
 pub(crate) struct Debug {
     /// Block device, image file or .vhdx file
@@ -58,10 +58,10 @@ pub(crate) struct Debug {
 /// How to show it.
 #[derive(Debug, Clone, Copy, Args)]
 struct Options {
-    /// Show everything: each extent, each logged block
+    /// Show every extent and every logged block
     #[arg(short, long, global = true)]
     verbose: bool,
-    /// Print one JSON object
+    /// Print the output as one JSON object
     #[arg(long, global = true)]
     json: bool,
 }
@@ -69,52 +69,52 @@ struct Options {
 /// What to show.
 #[derive(Debug, Subcommand)]
 enum What {
-    /// The superblock, and what the volume consists of
+    /// Show the superblock and a summary of the volume
     Sb,
-    /// Resource groups: all of them, or one
+    /// List the resource groups, or show one
     Rgrp {
-        /// Which one, counted from 0
+        /// Resource group number, starting at 0
         #[arg(value_parser = number)]
         n: Option<u64>,
     },
-    /// An inode
+    /// Show an inode
     Inode {
-        /// Its number, which is the block of its dinode
+        /// Inode number (the block address of its dinode)
         #[arg(value_parser = number)]
         n: u64,
     },
-    /// The inode that a path leads to
+    /// Show the inode at a path
     Path {
-        /// From the root of the volume
+        /// Path relative to the root of the volume
         path: std::ffi::OsString,
     },
-    /// The entries of a directory
+    /// List the entries of a directory
     Dir {
-        /// Its inode number
+        /// Inode number of the directory
         #[arg(value_parser = number)]
         n: u64,
     },
-    /// One block, as what it is; a hex dump of what has no type
+    /// Decode a metadata block, or print any other block in hex
     Block {
-        /// Its number
+        /// Block number
         #[arg(value_parser = number)]
         n: u64,
     },
-    /// A journal: its head and what would be replayed
+    /// Show a journal's head and the transactions that recovery would replay
     Journal {
-        /// Which one, counted from 0
+        /// Journal number, starting at 0
         #[arg(value_parser = number)]
         n: u64,
     },
-    /// Examine the whole volume: every rule that is broken, with its block
+    /// Check the whole volume and list each inconsistency with its block
     ///
-    /// Exit status is 1 when the volume is damaged, and 0 when there is nothing, or only notes. Nothing is repaired, and
-    /// journals are not replayed: mount and unmount the volume first. Each rule is shown a hundred times at most, with
-    /// --verbose always.
+    /// Exits with status 1 if the volume is corrupt, and 0 if it is clean or has only notes. Nothing is repaired and
+    /// journals are not replayed; after a crash, mount and unmount the volume first. At most 100 findings of each kind
+    /// are shown unless --verbose is given.
     Check,
-    /// The bitmap of a resource group
+    /// Show the allocation bitmap of a resource group
     Bitmap {
-        /// Which one, counted from 0
+        /// Resource group number, starting at 0
         #[arg(value_parser = number)]
         n: u64,
     },
@@ -126,7 +126,7 @@ fn number(text: &str) -> Result<u64, String> {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse(),
     };
-    parsed.map_err(|_| "give a number, decimal or with 0x before it".to_owned())
+    parsed.map_err(|_| "expected a decimal number, or a hexadecimal number starting with 0x".to_owned())
 }
 
 impl Run for Debug {
@@ -139,8 +139,8 @@ impl Run for Debug {
                 out.field("in_use", use_)?;
             } else {
                 let meaning = match self.what {
-                    What::Check => "what is found may be changes in flight, and no damage",
-                    _ => "what is shown may change while it is read",
+                    What::Check => "findings may be caused by writes in flight rather than corruption",
+                    _ => "the data may change while it is read",
                 };
                 eprintln!("{}: {use_}; {meaning}", self.device.display());
             }
@@ -203,6 +203,6 @@ impl<W: std::io::Write> View<'_, W> {
 fn inode_number(n: u64) -> anyhow::Result<InodeNo> {
     match InodeNo::new(n) {
         Some(ino) => Ok(ino),
-        None => bail!("0 is no inode number; the root's number is in `debug DEVICE sb`"),
+        None => bail!("0 is not a valid inode number; `lunfs debug DEVICE sb` shows the root inode"),
     }
 }

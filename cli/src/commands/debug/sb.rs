@@ -10,7 +10,7 @@ use zerocopy::FromBytes;
 
 use super::View;
 use super::tree::content;
-use crate::output::{Explained, Printer, escape, human_bytes};
+use crate::output::{Explained, Printer, Worded, escape, human_bytes};
 
 impl<W: Write> View<'_, W> {
     pub(super) async fn superblock(&mut self) -> anyhow::Result<()> {
@@ -33,7 +33,7 @@ impl<W: Write> View<'_, W> {
                 self.out.field("blocks_in_groups", Explained(data, human_bytes(data.saturating_mul(block_bytes))))?;
                 if end > count {
                     self.volume.blocks.note(format!(
-                        "the device has {count} blocks, but resource groups reach up to block {end}: it was cut short"
+                        "the device is truncated: it has {count} blocks, but the resource groups end at block {end}"
                     ));
                 }
             }
@@ -72,7 +72,9 @@ pub(super) fn fields(out: &mut Printer<impl Write>, superblock: &Superblock) -> 
 
 fn marker_fields(out: &mut Printer<impl Write>, marker: Option<&RawMarker>) -> std::io::Result<()> {
     // Without it the volume is of another implementation, or a tool of another one has changed it.
-    out.field("checksums", if marker.is_some() { "marked as true" } else { "not to be believed" })?;
+    let checksums =
+        if marker.is_some() { Worded("marked as true", "valid") } else { Worded("not to be believed", "not trusted") };
+    out.field("checksums", checksums)?;
     let Some(marker) = marker.filter(|marker| marker.area_len_bytes.get() != 0) else { return Ok(()) };
     out.section("cluster_area")?;
     out.field("offset_bytes", marker.area_offset_bytes.get())?;

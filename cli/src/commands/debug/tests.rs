@@ -202,7 +202,7 @@ fn a_check_says_clean_or_names_rule_and_block() {
     fs_core::format::meta::seal(BlockAddr(sample.hashed), &mut damaged, 0, 1);
     runtime().block_on(device.write(at, damaged, Durability::Cached)).unwrap();
     let (well, text, json) = show_both(&device, &What::Check);
-    assert!(!well && text.trim_end().ends_with("damaged: 1 error(s), 0 note(s)"), "{text}");
+    assert!(!well && text.trim_end().ends_with("corrupt: 1 error(s), 0 note(s)"), "{text}");
     let finding = &json["findings"][0];
     assert_eq!((&finding["rule"], &finding["block"]), (&"link-count".into(), &sample.hashed.into()));
     assert_eq!((&finding["severity"], &finding["inode"]), (&"error".into(), &sample.hashed.into()));
@@ -255,10 +255,10 @@ fn damaged_volumes_end_every_look_without_a_panic() {
 fn a_device_that_is_cut_short_says_so() {
     let sample = sample();
     let (well, _, json) = show_both(&device(&sample.bytes[..20 << 20]), &What::Sb);
-    assert!(!well && json["problems"].to_string().contains("cut short"), "{json}");
+    assert!(!well && json["problems"].to_string().contains("truncated"), "{json}");
     for size in [0, 512, 65536, 66000 / 512 * 512] {
         let (well, _, json) = show_both(&device(&sample.bytes[..size]), &What::Sb);
-        assert!(!well && json["error"].to_string().contains("too few for a volume"), "{json}");
+        assert!(!well && json["error"].to_string().contains("too small for a volume"), "{json}");
     }
 }
 
@@ -267,16 +267,16 @@ fn what_is_not_there_is_refused_with_what_there_is() {
     let sample = sample();
     let device = device(&sample.bytes);
     for (what, wanted) in [
-        (What::Rgrp { n: Some(999) }, "there is no resource group 999: the volume has"),
-        (What::Bitmap { n: u64::MAX }, "there is no resource group"),
-        (What::Journal { n: 2 }, "there is no journal 2: the volume has 2, counted from 0"),
+        (What::Rgrp { n: Some(999) }, "no resource group 999: the volume has"),
+        (What::Bitmap { n: u64::MAX }, "no resource group"),
+        (What::Journal { n: 2 }, "no journal 2: the volume has 2, numbered from 0"),
         (What::Block { n: u64::MAX }, "is outside the device, which has"),
-        (What::Inode { n: 0 }, "0 is no inode number"),
+        (What::Inode { n: 0 }, "0 is not a valid inode number"),
         (What::Inode { n: SUPERBLOCK }, "block 64: expected a dinode, found a superblock"),
-        (What::Inode { n: u64::MAX }, "outside the volume's data"),
+        (What::Inode { n: u64::MAX }, "outside the data area"),
         (What::Dir { n: sample.large }, "is a file, not a directory"),
         (What::Path { path: "/large/x".into() }, "/large is not a directory"),
-        (What::Path { path: "/hashed/none".into() }, "none is not in /hashed"),
+        (What::Path { path: "/hashed/none".into() }, "none not found in /hashed"),
     ] {
         let (well, _, json) = show_both(&device, &what);
         let error = json["error"].as_str().unwrap_or_default().to_owned();

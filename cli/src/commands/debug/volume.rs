@@ -78,9 +78,9 @@ async fn not_a_volume(device: &dyn BlockDevice, error: FsError) -> anyhow::Error
     let found = if is_other { mkfs::signature::find(device).await.unwrap_or_default() } else { Vec::new() };
     let names: Vec<_> = found.iter().map(|signature| signature.name).collect();
     let context = match (is_other, names.is_empty()) {
-        (false, _) => "the superblock (at byte 65536) is not usable".to_owned(),
-        (true, true) => "no volume of lunfs or GFS2 (its superblock would be at byte 65536)".to_owned(),
-        (true, false) => format!("no volume of lunfs or GFS2, but {}", names.join(", ")),
+        (false, _) => "the superblock at byte 65536 is invalid".to_owned(),
+        (true, true) => "not a lunfs or GFS2 volume (no superblock at byte 65536)".to_owned(),
+        (true, false) => format!("not a lunfs or GFS2 volume (it contains {})", names.join(", ")),
     };
     anyhow::Error::from(error).context(context)
 }
@@ -90,7 +90,7 @@ async fn superblock_bytes(device: &dyn BlockDevice) -> anyhow::Result<IoBuf> {
     let wanted = superblock::OFFSET_BYTES + BlockSize::MAX.bytes_u64();
     let size = device.geometry().size_bytes;
     if size < wanted {
-        bail!("has {size} bytes, too few for a volume: the superblock is at byte {}", superblock::OFFSET_BYTES);
+        bail!("too small for a volume: {size} bytes, but the superblock is at byte {}", superblock::OFFSET_BYTES);
     }
     Ok(device.read(superblock::OFFSET_BYTES, IoBuf::zeroed(BlockSize::MAX.bytes())).await?)
 }

@@ -27,11 +27,12 @@ const STOP_MAX: Duration = Duration::from_secs(10);
 
 /// From now on signals that would end this process make it clean up `place` first.
 pub(super) fn clean_up_on_signals(place: Place) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().context("waiting for signals")?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_io().build().context("cannot set up signal handling")?;
     // The handlers are there when this returns, not some time later.
     let listen = |kind| {
         let _inside = runtime.enter();
-        signal(kind).context("waiting for signals")
+        signal(kind).context("cannot set up signal handling")
     };
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
@@ -55,14 +56,14 @@ pub(super) fn clean_up_on_signals(place: Place) -> anyhow::Result<()> {
             place.clean_up()
         });
         let line = match cleaned {
-            Ok(()) => format!("{} is gone", place.dir().display()),
+            Ok(()) => format!("removed {}", place.dir().display()),
             Err(error) => format!("{error:#}"),
         };
         // Whoever read this may have gone as well; that must not keep the process from its end.
         let _ = writeln!(std::io::stderr(), "lunfs demo: interrupted; {line}");
         std::process::exit(128 + number);
     };
-    std::thread::Builder::new().name("signals".to_owned()).spawn(wait).context("starting a thread")?;
+    std::thread::Builder::new().name("signals".to_owned()).spawn(wait).context("cannot start a thread")?;
     Ok(())
 }
 

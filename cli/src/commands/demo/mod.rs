@@ -44,17 +44,18 @@ const LOAD_TIME_MAX: Duration = Duration::from_secs(15);
 /// Writes that have to be acknowledged before the kill.
 const ACKNOWLEDGED_MIN: u64 = 200;
 
-/// Share a volume between three nodes on this machine, kill one of them under load, and show that nothing is lost
+/// Run a three-node cluster on this machine, kill a node under load, and verify the data
 ///
-/// Needs /dev/fuse, and root or user namespaces. Takes a few hundred MiB below TMPDIR for less than a minute.
+/// Requires /dev/fuse, and either root or user namespaces. Uses a few hundred MiB under TMPDIR and takes less than a
+/// minute.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
-    /// Leave the volume mounted, and the folder in place
+    /// Leave the volume mounted and keep the temporary directory
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
     format: Format,
-    /// The folder, for the part that runs in a namespace of its own
+    /// Working directory, passed to the process that runs in a private namespace
     #[arg(long, hide = true, value_name = "DIR")]
     inside: Option<PathBuf>,
 }
@@ -85,25 +86,25 @@ impl Run for Demo {
 
 /// The demonstration itself.
 fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
-    steps.run("make a volume", || {
+    steps.run("create a volume", || {
         place.format(VOLUME_BYTES)?;
         Ok(format!("{} in {}", human_bytes(VOLUME_BYTES), place.image().display()))
     })?;
     for node in 0..NODES {
         steps.run(&format!("mount it on {}", name_of(node)), || {
-            Ok(format!("at {}, daemon is process {}", place.mount_of(node).display(), place.mount(node)?))
+            Ok(format!("mounted on {}, daemon PID {}", place.mount_of(node).display(), place.mount(node)?))
         })?;
     }
     let (writer, reader) = (0, NODES - 1);
     let mut copied = tree::Copied::new(place.mount_of(writer));
-    steps.run(&format!("copy a tree on {}", name_of(writer)), || {
+    steps.run(&format!("copy a directory tree on {}", name_of(writer)), || {
         tree::generate(&place.source())?;
         copied.copy(&place.source(), "generated")?;
         let system = copied.copy_some_of_system("system")?;
-        Ok(format!("{} files, {}; some of them from {system}", copied.files(), human_bytes(copied.bytes())))
+        Ok(format!("{} files, {}; system files from {system}", copied.files(), human_bytes(copied.bytes())))
     })?;
     let compare = |steps: &mut Steps, node: usize| {
-        steps.run(&format!("compare it on {}", name_of(node)), || {
+        steps.run(&format!("verify the copy on {}", name_of(node)), || {
             copied.compare(&place.mount_of(node)).map(|()| "identical".to_owned())
         })
     };
@@ -112,18 +113,18 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
 
     steps.run(&format!("mount it on {} again", name_of(VICTIM)), || {
         place.detach(VICTIM)?;
-        Ok(format!("it takes part again, as process {}", place.mount(VICTIM)?))
+        Ok(format!("rejoined the cluster, daemon PID {}", place.mount(VICTIM)?))
     })?;
     compare(steps, VICTIM)?;
-    steps.run("unmount it everywhere", || {
+    steps.run("unmount it on all nodes", || {
         (0..NODES).try_for_each(|node| place.unmount(node))?;
-        Ok("everything is on disk".to_owned())
+        Ok("all data is on disk".to_owned())
     })?;
     steps.run("check it with fsck.gfs2 -n", || check(place))?;
     if keep {
         for node in 0..NODES {
-            steps.run(&format!("mount it on {} once more", name_of(node)), || {
-                Ok(format!("at {}, as process {}", place.mount_of(node).display(), place.mount(node)?))
+            steps.run(&format!("mount it on {} for --keep", name_of(node)), || {
+                Ok(format!("mounted on {}, daemon PID {}", place.mount_of(node).display(), place.mount(node)?))
             })?;
         }
     }
@@ -134,7 +135,7 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
 fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     const FOLDER: &str = "load";
     let mounts: Vec<_> = place.mounts().collect();
-    let load = steps.value("write files on all nodes, fsync each", || {
+    let load = steps.value("write and fsync files on all nodes", || {
         let load = Load::start(&mounts, FOLDER, WRITERS)?;
         let started = Instant::now();
         while started.elapsed() < LOAD_TIME_MIN || load.acknowledged() < ACKNOWLEDGED_MIN {
@@ -154,19 +155,20 @@ fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
         // What it had locked is free when another node has replayed its journal.
         let killed = Instant::now();
         let its_log = mounts[other].join(FOLDER).join(format!("writer{}/log", VICTIM * WRITERS));
-        std::fs::read(&its_log).with_context(|| format!("reading {}", its_log.display()))?;
+        std::fs::read(&its_log).with_context(|| format!("cannot read {}", its_log.display()))?;
         let took = killed.elapsed().as_secs_f64();
         let before = load.acknowledged();
         while load.acknowledged() < before + GOING_ON_MIN && !load.has_failed() {
             if killed.elapsed() > LOAD_TIME_MAX {
-                bail!("the other nodes do not go on: no {GOING_ON_MIN} writes within {} s", LOAD_TIME_MAX.as_secs());
+                bail!("the surviving nodes stalled: fewer than {GOING_ON_MIN} writes in {} s", LOAD_TIME_MAX.as_secs());
             }
             interrupt::stop_if_asked();
             std::thread::sleep(Duration::from_millis(5));
         }
         let acknowledged = load.finish()?;
         let text = format!(
-            "process {pid} is gone in the midst of it; {} had its files {took:.2} s later, and all others write on",
+            "killed PID {pid} under load; {} could read its files after {took:.2} s, and the surviving nodes kept \
+             writing",
             name_of(other)
         );
         Ok((acknowledged, text))
@@ -174,9 +176,9 @@ fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     if acknowledged.writes() == 0 {
         bail!("no write was acknowledged within {} s", LOAD_TIME_MAX.as_secs());
     }
-    steps.run(&format!("look on {} for what fsync acknowledged", name_of(other)), || {
+    steps.run(&format!("verify on {} the writes that fsync acknowledged", name_of(other)), || {
         let found = acknowledged.check(&mounts[other])?;
-        Ok(format!("all {} writes are there with the right content, {}", found.writes, human_bytes(found.bytes)))
+        Ok(format!("all {} writes are intact ({})", found.writes, human_bytes(found.bytes)))
     })
 }
 
@@ -186,7 +188,7 @@ fn check(place: &Place) -> anyhow::Result<String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
     let Some(fsck) = folders.map(|folder| folder.join(NAME)).find(|path| path.is_file()) else {
-        return Ok("left out: it is not installed (on Debian: apt-get install gfs2-utils)".to_owned());
+        return Ok("skipped: fsck.gfs2 is not installed (Debian package gfs2-utils)".to_owned());
     };
     let output = Process::new(&fsck).arg("-n").arg(place.image()).output();
     let output = output.with_context(|| format!("cannot start {}", fsck.display()))?;
@@ -200,7 +202,7 @@ fn check(place: &Place) -> anyhow::Result<String> {
 }
 
 fn clean_up(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
-    steps.run("clean up", || place.clean_up().map(|()| format!("{} is gone", place.dir().display())))
+    steps.run("clean up", || place.clean_up().map(|()| format!("removed {}", place.dir().display())))
 }
 
 /// Says what is left, and how to get rid of it.
@@ -208,6 +210,6 @@ fn keep(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("keep", || {
         let (dir, enter) = (place.dir().display(), place.how_to_enter());
         let mounts: Vec<String> = place.mounts().map(|mount| mount.display().to_string()).collect();
-        Ok(format!("everything is in {dir}{enter}; to end it: umount {}; rm -r {dir}", mounts.join(" ")))
+        Ok(format!("files are in {dir}{enter}; to clean up: umount {}; rm -r {dir}", mounts.join(" ")))
     })
 }

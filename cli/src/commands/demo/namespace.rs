@@ -20,10 +20,11 @@ pub(super) fn check_fuse() -> anyhow::Result<()> {
     match opened {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(anyhow!(
-            "this user may not open /dev/fuse; run it as root (sudo), or give the user access to the device"
+            "cannot open /dev/fuse: permission denied; run the demo as root (sudo), or give this user access to the \
+             device"
         )),
         Err(error) => Err(error).context(
-            "/dev/fuse cannot be opened; load the module (modprobe fuse), or let the container have the device",
+            "cannot open /dev/fuse; load the module (modprobe fuse), or give this container access to the device",
         ),
     }
 }
@@ -37,10 +38,8 @@ pub(super) fn may_mount() -> bool {
 /// Starts this program anew in a namespace in which it may mount. Returns only if that cannot be done.
 pub(super) fn enter(place: &Place) -> anyhow::Error {
     let Err(error) = try_enter(place);
-    error.context(
-        "this user may not mount, and this machine does not let users have namespaces of their own to do it in; run it \
-         as root (sudo)",
-    )
+    error
+        .context("cannot mount: unprivileged user namespaces are disabled on this machine; run the demo as root (sudo)")
 }
 
 fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
@@ -48,7 +47,7 @@ fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
     // SAFETY: no other thread has been started: commands are run from `main`, and the demo starts its threads later.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUSER | UnshareFlags::NEWNS) }.context("unshare")?;
     let write = |name: &str, text: String| {
-        fs::write(format!("/proc/self/{name}"), text).with_context(|| format!("writing {name}"))
+        fs::write(format!("/proc/self/{name}"), text).with_context(|| format!("cannot write {name}"))
     };
     write("setgroups", "deny".to_owned())?;
     write("uid_map", format!("0 {uid} 1"))?;
@@ -57,12 +56,12 @@ fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
     let mounted = place.mount_of(0);
     rustix::mount::mount("none", &mounted, "tmpfs", MountFlags::empty(), None).context("mounting")?;
     rustix::mount::unmount(&mounted, UnmountFlags::empty()).context("unmounting")?;
-    let program = std::env::current_exe().context("finding this program's file")?;
+    let program = std::env::current_exe().context("cannot locate the lunfs executable")?;
     let error = Command::new(program)
         .args(std::env::args_os().skip(1))
         .arg("--inside")
         .arg(place.dir())
         .env("XDG_RUNTIME_DIR", place.runtime())
         .exec();
-    Err(error).context("starting this program again")
+    Err(error).context("cannot re-execute lunfs")
 }

@@ -33,22 +33,23 @@ impl Place {
     /// Makes a folder that only this user can enter.
     pub(super) fn make() -> anyhow::Result<Self> {
         let above = std::env::temp_dir();
-        let above = above.canonicalize().with_context(|| format!("no temporary folder {}", above.display()))?;
-        let free = rustix::fs::statvfs(&above).context("looking at the temporary folder")?;
+        let above =
+            above.canonicalize().with_context(|| format!("cannot access temporary directory {}", above.display()))?;
+        let free = rustix::fs::statvfs(&above).context("cannot get the free space of the temporary directory")?;
         if free.f_bavail.saturating_mul(free.f_frsize) < SPACE_MIN_BYTES {
             bail!(
-                "less than {} MiB are free in {}; set TMPDIR to a folder with more space",
+                "less than {} MiB free in {}; set TMPDIR to a directory with more space",
                 SPACE_MIN_BYTES >> 20,
                 above.display()
             );
         }
         let dir = above.join(format!("lunfs-demo-{}", uuid::Uuid::new_v4().simple()));
         let make = |dir: &Path| fs::DirBuilder::new().mode(0o700).create(dir);
-        make(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        make(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let place = Self { dir, in_namespace: false };
         let mut folders: Vec<PathBuf> = place.mounts().collect();
         folders.push(place.runtime());
-        folders.iter().try_for_each(|folder| make(folder)).context("making folders")?;
+        folders.iter().try_for_each(|folder| make(folder)).context("cannot create directories")?;
         Ok(place)
     }
 
@@ -94,10 +95,10 @@ impl Place {
 
     /// Runs this program under another of its names, as a user would.
     pub(super) fn lunfs(&self, name: &str, arguments: &[&OsStr]) -> anyhow::Result<()> {
-        let program = std::env::current_exe().context("finding this program's file")?;
+        let program = std::env::current_exe().context("cannot locate the lunfs executable")?;
         // Into a file: the daemon that a command leaves behind may hold on to it, and nobody waits for its end.
         let path = self.dir.join("messages");
-        let messages = fs::File::create(&path).context("making a file for messages")?;
+        let messages = fs::File::create(&path).context("cannot create the log file")?;
         let status = Command::new(program)
             .arg0(name)
             .args(arguments)
@@ -129,22 +130,23 @@ impl Place {
     fn daemon(&self, node: usize) -> anyhow::Result<Registered> {
         let (image, mounted) = (self.image(), self.mount_of(node));
         let is_it = |found: &Registered| found.record.device == image && found.record.mounted_on == mounted;
-        Registered::all().into_iter().find(is_it).with_context(|| format!("no daemon serves {}", name_of(node)))
+        Registered::all().into_iter().find(is_it).with_context(|| format!("no daemon found for {}", name_of(node)))
     }
 
     /// Kills a node's daemon with SIGKILL, waits until it is gone, and returns which process it was.
     pub(super) fn kill(&self, node: usize) -> anyhow::Result<u32> {
         let daemon = self.daemon(node)?;
         let number = daemon.record.pid;
-        let pid = i32::try_from(number).ok().and_then(Pid::from_raw).context("the daemon has no process number")?;
-        let process = rustix::process::pidfd_open(pid, PidfdFlags::empty()).context("looking for the daemon")?;
+        let pid = i32::try_from(number).ok().and_then(Pid::from_raw).context("the daemon has an invalid PID")?;
+        let process =
+            rustix::process::pidfd_open(pid, PidfdFlags::empty()).context("cannot open the daemon's process")?;
         // Nobody else may be hit, should the number have been given away meanwhile.
         let file = |path: &str| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
         if file(&format!("/proc/{number}/exe")) != file("/proc/self/exe") {
             bail!("process {number} is not the daemon of the volume");
         }
-        rustix::process::pidfd_send_signal(&process, Signal::KILL).context("killing the daemon")?;
-        daemon.wait().context("waiting for the daemon's end")?;
+        rustix::process::pidfd_send_signal(&process, Signal::KILL).context("cannot kill the daemon")?;
+        daemon.wait().context("cannot wait for the daemon to exit")?;
         Ok(number)
     }
 
@@ -156,7 +158,7 @@ impl Place {
                 Ok(()) => {}
                 // Nothing is mounted there any more, or nothing ever was.
                 Err(Errno::INVAL | Errno::NOENT | Errno::PERM) => break,
-                Err(error) => return Err(error).with_context(|| format!("unmounting {}", mounted.display())),
+                Err(error) => return Err(error).with_context(|| format!("cannot unmount {}", mounted.display())),
             }
         }
         Ok(())
@@ -182,14 +184,14 @@ impl Place {
         for mounted in self.mounts() {
             match fs::remove_dir(&mounted) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("removing {}", mounted.display()));
+                    return Err(error).with_context(|| format!("cannot remove {}", mounted.display()));
                 }
                 _ => {}
             }
         }
         match fs::remove_dir_all(&self.dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("removing {}", self.dir.display()))
+                Err(error).with_context(|| format!("cannot remove {}", self.dir.display()))
             }
             _ => Ok(()),
         }
@@ -199,7 +201,7 @@ impl Place {
     pub(super) fn how_to_enter(&self) -> String {
         match self.daemon(0) {
             Ok(daemon) if self.in_namespace => {
-                format!(", to be seen after: nsenter --preserve-credentials -U -m -t {}", daemon.record.pid)
+                format!(", visible after: nsenter --preserve-credentials -U -m -t {}", daemon.record.pid)
             }
             _ => String::new(),
         }

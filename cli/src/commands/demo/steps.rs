@@ -76,7 +76,7 @@ impl Steps {
             Some(printer) => printer.complete(result),
             None => {
                 if result.is_ok() {
-                    println!("everything went well, in {:.1} s", self.started.elapsed().as_secs_f64());
+                    println!("all steps passed in {:.1} s", self.started.elapsed().as_secs_f64());
                 }
                 result
             }

@@ -51,7 +51,7 @@ pub(super) fn generate(dir: &Path) -> anyhow::Result<()> {
         }
         names_and_links(&dir.join("names"), &sizes)
     };
-    make().with_context(|| format!("making a tree in {}", dir.display()))
+    make().with_context(|| format!("cannot create the test tree in {}", dir.display()))
 }
 
 /// Names that are hard to get right, links, times and permissions.
@@ -120,7 +120,7 @@ impl Copied {
     /// Copies a part of this machine's own files to `to`, and says from where.
     pub(super) fn copy_some_of_system(&mut self, to: &str) -> anyhow::Result<&'static str> {
         let Some(from) = SYSTEM_FOLDERS.into_iter().find(|folder| Path::new(folder).is_dir()) else {
-            return Ok("nowhere, this machine has none");
+            return Ok("nowhere (no system directory found)");
         };
         let mut budget = Budget { entries: SYSTEM_ENTRIES_MAX, bytes: SYSTEM_BYTES_MAX, lenient: true };
         self.tree(Path::new(from), to.as_ref(), &mut budget)?;
@@ -128,13 +128,13 @@ impl Copied {
     }
 
     fn tree(&mut self, from: &Path, to: &Path, budget: &mut Budget) -> anyhow::Result<()> {
-        let meta = from.symlink_metadata().with_context(|| format!("looking at {}", from.display()))?;
+        let meta = from.symlink_metadata().with_context(|| format!("cannot stat {}", from.display()))?;
         let made = self.mount.join(to);
-        fs::create_dir(&made).with_context(|| format!("making {}", made.display()))?;
+        fs::create_dir(&made).with_context(|| format!("cannot create {}", made.display()))?;
         let mut entries = match fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Ok(entries) => entries,
             Err(_) if budget.lenient => Vec::new(),
-            Err(error) => return Err(error).with_context(|| format!("listing {}", from.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot list {}", from.display())),
         };
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
@@ -143,7 +143,7 @@ impl Copied {
             }
             interrupt::stop_if_asked();
             let (from, to) = (entry.path(), to.join(entry.file_name()));
-            let kind = entry.file_type().with_context(|| format!("looking at {}", from.display()))?;
+            let kind = entry.file_type().with_context(|| format!("cannot stat {}", from.display()))?;
             if kind.is_dir() {
                 budget.entries -= 1;
                 self.tree(&from, &to, budget)?;
@@ -152,13 +152,13 @@ impl Copied {
             }
         }
         // Last, because what comes into a folder changes its time.
-        dress(&meta, &made).with_context(|| format!("copying {}", from.display()))?;
+        dress(&meta, &made).with_context(|| format!("cannot copy {}", from.display()))?;
         self.pairs.push((from.to_owned(), to.to_owned()));
         Ok(())
     }
 
     fn file(&mut self, from: PathBuf, to: PathBuf, budget: &mut Budget) -> anyhow::Result<()> {
-        let meta = from.symlink_metadata().with_context(|| format!("looking at {}", from.display()))?;
+        let meta = from.symlink_metadata().with_context(|| format!("cannot stat {}", from.display()))?;
         if meta.len() > budget.bytes || (budget.lenient && meta.is_file() && File::open(&from).is_err()) {
             return Ok(());
         }
@@ -173,7 +173,7 @@ impl Copied {
             }
             dress(&meta, &made)
         };
-        copy().with_context(|| format!("copying {} to {}", from.display(), made.display()))?;
+        copy().with_context(|| format!("cannot copy {} to {}", from.display(), made.display()))?;
         budget.entries -= 1;
         budget.bytes -= meta.len();
         self.bytes += meta.len();
@@ -194,10 +194,10 @@ impl Copied {
             interrupt::stop_if_asked();
             let copy = mount.join(to);
             if let Some(difference) = differs(from, &copy)? {
-                bail!("{} is not like {}: {difference}", copy.display(), from.display());
+                bail!("{} differs from {}: {difference}", copy.display(), from.display());
             }
             if copy.symlink_metadata()?.is_dir() {
-                let names = fs::read_dir(&copy).with_context(|| format!("listing {}", copy.display()))?.count();
+                let names = fs::read_dir(&copy).with_context(|| format!("cannot list {}", copy.display()))?.count();
                 let wanted = listed.get(to.as_path()).copied().unwrap_or(0);
                 if names != wanted {
                     bail!("{} has {names} entries, but {wanted} were copied", copy.display());
@@ -233,27 +233,27 @@ fn dress(meta: &Metadata, to: &Path) -> std::io::Result<()> {
 
 /// In what `to` differs from `from`.
 fn differs(from: &Path, to: &Path) -> anyhow::Result<Option<&'static str>> {
-    let meta = |path: &Path| path.symlink_metadata().with_context(|| format!("looking at {}", path.display()));
+    let meta = |path: &Path| path.symlink_metadata().with_context(|| format!("cannot stat {}", path.display()));
     let (a, b) = (meta(from)?, meta(to)?);
     if a.file_type() != b.file_type() {
-        return Ok(Some("another type"));
+        return Ok(Some("different file type"));
     }
     if owners_count() && (a.uid(), a.gid()) != (b.uid(), b.gid()) {
-        return Ok(Some("another owner"));
+        return Ok(Some("different owner"));
     }
     if !a.is_symlink() && permissions(&a) != permissions(&b) {
-        return Ok(Some("other permissions"));
+        return Ok(Some("different permissions"));
     }
     if (a.mtime(), a.mtime_nsec()) != (b.mtime(), b.mtime_nsec()) {
-        return Ok(Some("another time"));
+        return Ok(Some("different timestamp"));
     }
-    let read = |path: &Path| fs::read(path).with_context(|| format!("reading {}", path.display()));
+    let read = |path: &Path| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
     if a.is_file() && (a.len() != b.len() || read(from)? != read(to)?) {
-        return Ok(Some("other content"));
+        return Ok(Some("different content"));
     }
     let target = |path: &Path| fs::read_link(path).map(OsString::from);
     if a.is_symlink() && target(from)? != target(to)? {
-        return Ok(Some("another target"));
+        return Ok(Some("different link target"));
     }
     Ok(None)
 }
@@ -278,7 +278,7 @@ mod tests {
         let meta = victim.metadata().unwrap();
         fs::write(&victim, content::bytes(99, 4097)).unwrap();
         dress(&meta, &victim).unwrap();
-        assert!(format!("{:#}", copied.compare(&dir).unwrap_err()).contains("other content"));
+        assert!(format!("{:#}", copied.compare(&dir).unwrap_err()).contains("different content"));
         fs::remove_file(copy_of("file 700")).unwrap();
         assert!(copied.compare(&dir).is_err());
         fs::remove_dir_all(dir).unwrap();

@@ -63,7 +63,7 @@ impl Load {
             for number in 0..each {
                 let number = node * each + number;
                 let own = Path::new(folder).join(format!("writer{number}"));
-                fs::create_dir_all(mount.join(&own)).with_context(|| format!("making {}", own.display()))?;
+                fs::create_dir_all(mount.join(&own)).with_context(|| format!("cannot create {}", own.display()))?;
                 let mut writer = Writer::new(mount.clone(), own, number as u64, Arc::clone(&shared));
                 let run = move || {
                     let may_fail = |shared: &Shared| shared.victim.load(Ordering::SeqCst) == node;
@@ -99,7 +99,7 @@ impl Load {
         self.shared.stopped.store(true, Ordering::SeqCst);
         let mut all = Acknowledged::default();
         for thread in self.threads {
-            let Ok((acknowledged, error)) = thread.join() else { bail!("a writer died") };
+            let Ok((acknowledged, error)) = thread.join() else { bail!("a writer thread panicked") };
             if let Some(error) = error {
                 return Err(error.context("a write failed on a node that was not killed"));
             }
@@ -134,7 +134,7 @@ impl Writer {
 
     /// Writes until something fails, or it is enough.
     fn run(&mut self) -> anyhow::Result<()> {
-        let mut log = File::create(self.mount.join(self.log_path())).context("creating a log")?;
+        let mut log = File::create(self.mount.join(self.log_path())).context("cannot create a log file")?;
         for number in 0_u64.. {
             if self.shared.stopped.load(Ordering::SeqCst) {
                 break;
@@ -152,7 +152,9 @@ impl Writer {
 
     /// Adds a line to the log.
     fn append(&mut self, log: &mut File) -> anyhow::Result<()> {
-        log.write_all(line(self.lines).as_bytes()).and_then(|()| log.sync_data()).context("appending to a log")?;
+        log.write_all(line(self.lines).as_bytes())
+            .and_then(|()| log.sync_data())
+            .context("cannot append to a log file")?;
         self.lines += 1;
         Ok(())
     }
@@ -161,7 +163,7 @@ impl Writer {
     fn create(&mut self, number: u64) -> anyhow::Result<()> {
         let path = self.dir.join(format!("file{number}"));
         let (seed, len) = self.some_content();
-        write_synced(&self.mount.join(&path), seed, len).with_context(|| format!("writing {}", path.display()))?;
+        write_synced(&self.mount.join(&path), seed, len).with_context(|| format!("cannot write {}", path.display()))?;
         self.files.push((path, seed, len));
         Ok(())
     }
@@ -171,11 +173,11 @@ impl Writer {
         let path = self.dir.join(format!("file{number}"));
         let (full, dir) = (self.mount.join(&path), self.mount.join(&self.dir));
         let temporary = dir.join("temporary");
-        fs::write(&full, "old").with_context(|| format!("writing {}", path.display()))?;
+        fs::write(&full, "old").with_context(|| format!("cannot write {}", path.display()))?;
         let (seed, len) = self.some_content();
-        write_synced(&temporary, seed, len).context("writing a temporary file")?;
-        fs::rename(&temporary, &full).with_context(|| format!("renaming to {}", path.display()))?;
-        File::open(&dir).and_then(|dir| dir.sync_all()).context("fsync of a directory")?;
+        write_synced(&temporary, seed, len).context("cannot write a temporary file")?;
+        fs::rename(&temporary, &full).with_context(|| format!("cannot rename to {}", path.display()))?;
+        File::open(&dir).and_then(|dir| dir.sync_all()).context("cannot fsync a directory")?;
         self.files.push((path, seed, len));
         Ok(())
     }
@@ -212,14 +214,16 @@ impl Acknowledged {
     pub(super) fn check(&self, mount: &Path) -> anyhow::Result<Found> {
         let mut bytes = 0;
         for (path, seed, len) in &self.files {
-            let found = fs::read(mount.join(path)).with_context(|| format!("{} was acknowledged", path.display()))?;
+            let found = fs::read(mount.join(path))
+                .with_context(|| format!("cannot read {}, which fsync acknowledged", path.display()))?;
             if found != content::bytes(*seed, *len) {
-                bail!("{} was acknowledged and has other content now", path.display());
+                bail!("{} differs from the content that fsync acknowledged", path.display());
             }
             bytes += found.len() as u64;
         }
         for (path, lines) in &self.logs {
-            let found = fs::read(mount.join(path)).with_context(|| format!("{} was acknowledged", path.display()))?;
+            let found = fs::read(mount.join(path))
+                .with_context(|| format!("cannot read {}, which fsync acknowledged", path.display()))?;
             let wanted: String = (0..*lines).map(line).collect();
             // What came after the last acknowledged line may be there or not.
             if !found.starts_with(wanted.as_bytes()) {

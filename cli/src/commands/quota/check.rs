@@ -62,7 +62,7 @@ pub(super) fn run<W: Write>(
 ) -> anyhow::Result<ExitCode> {
     let (path, is_mounted) = place(spec)?;
     if is_mounted {
-        anyhow::bail!("it is mounted, and what everybody has changes while it is counted: unmount it first");
+        anyhow::bail!("cannot check quotas while the volume is mounted; unmount it first");
     }
     if repair {
         // Replays journals, frees what has no name any more, and empties the change files.
@@ -93,18 +93,19 @@ fn count(path: &Path, access: Access) -> anyhow::Result<Found> {
     let report = runtime.block_on(check::check(device, options, &gather));
     let found = gather.0.into_inner().unwrap_or_else(PoisonError::into_inner);
     if found.is_dirty {
-        anyhow::bail!("a journal has to be replayed first: mount and unmount the volume, or use --repair");
+        anyhow::bail!("a journal needs to be replayed; mount and unmount the volume, or use --repair");
     }
     if let Some(damage) = found.damage {
         anyhow::bail!(
-            "the volume is damaged, so nothing can be counted: {damage}; once no node has it mounted, repair it with fsck.gfs2"
+            "cannot check quotas: the volume is corrupt ({damage}); unmount it on all nodes and repair it with \
+             fsck.gfs2"
         );
     }
     if found.too_many {
-        anyhow::bail!("it has more users and groups than can be counted");
+        anyhow::bail!("cannot check quotas: too many users and groups");
     }
     if !report.complete {
-        anyhow::bail!("it could not be read to its end");
+        anyhow::bail!("cannot check quotas: part of the volume could not be read; run lunfs debug DEVICE check");
     }
     Ok(found)
 }

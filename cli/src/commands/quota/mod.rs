@@ -21,15 +21,15 @@ use crate::output::{Explained, Format, Printer, human_bytes};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<QuotaCommand>("quota");
 
-/// Show and set what users and groups may have
+/// Show and set user and group quotas
 ///
-/// Limits count on a mount with -o quota=on; -o quota=account counts only. Root may set them and see all; others see
-/// their own.
+/// Limits are enforced on mounts with -o quota=on; -o quota=account only tracks usage. Root can set limits and see all
+/// quotas; other users can see their own.
 #[derive(Debug, Args)]
 pub(crate) struct QuotaCommand {
-    /// A directory of the mounted volume; or the block device, image file or .vhdx file
+    /// A directory on the mounted volume, or the block device, image file or .vhdx file
     spec: PathBuf,
-    /// Print one JSON object
+    /// Print the output as one JSON object
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -39,7 +39,7 @@ pub(crate) struct QuotaCommand {
 /// What to do.
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Everybody who has anything, or a limit
+    /// List all users and groups that have usage or a limit
     Report {
         /// Users only
         #[arg(long, conflicts_with = "group")]
@@ -48,32 +48,32 @@ enum What {
         #[arg(long)]
         group: bool,
     },
-    /// What one user or group has, and may have
+    /// Show the usage and limits of one user or group
     Get {
         #[command(flatten)]
         whose: Whose,
     },
-    /// Set limits; they hold from then on
+    /// Set the limits of one user or group
     Set {
         #[command(flatten)]
         whose: Whose,
-        /// Most that may be used, as 10G or 512M; 0 for no limit. Counted in whole blocks, rounded up
+        /// Hard limit, such as 10G or 512M, rounded up to whole blocks; 0 means no limit
         #[arg(long, value_name = "SIZE", value_parser = size::bytes, required_unless_present = "warn")]
         limit: Option<u64>,
-        /// From here on the log of the mount warns; 0 for never
+        /// Usage at which the daemon logs a warning; 0 means no warning
         #[arg(long, value_name = "SIZE", value_parser = size::bytes)]
         warn: Option<u64>,
     },
-    /// Count what everybody has, and compare: on a device that is not mounted
+    /// Compare the quota file with actual usage (the volume must be unmounted)
     ///
-    /// Whatever was changed on a mount without quotas is missing from the quota file until it is repaired. Exit status is 1
-    /// when the two differ.
+    /// Changes made on a mount with quota=off are missing from the quota file until it is repaired. Exits with status 1
+    /// if there are differences.
     Check {
-        /// Write what was counted into the quota file
+        /// Write the actual usage to the quota file
         #[arg(long)]
         repair: bool,
     },
-    /// Bring the quota file up to date, which a mount does by itself every minute (-o quota_quantum=SECONDS)
+    /// Write pending usage changes to the quota file now (mounts do this every minute; see -o quota_quantum)
     #[command(visible_alias = "refresh")]
     Sync,
 }
@@ -82,10 +82,10 @@ enum What {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Whose {
-    /// A user, by name or number
+    /// User name or ID
     #[arg(long, value_name = "NAME|ID")]
     user: Option<String>,
-    /// A group, by name or number
+    /// Group name or ID
     #[arg(long, value_name = "NAME|ID")]
     group: Option<String>,
 }
@@ -95,7 +95,7 @@ impl Whose {
         match (&self.user, &self.group) {
             (Some(user), _) => names.id(Kind::User, user),
             (None, Some(group)) => names.id(Kind::Group, group),
-            (None, None) => anyhow::bail!("say whose: --user or --group"),
+            (None, None) => anyhow::bail!("specify --user or --group"),
         }
     }
 }

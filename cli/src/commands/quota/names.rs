@@ -46,7 +46,7 @@ impl Names {
         let known = self.0.iter().find(|(id, name)| id.kind == kind && *name == text).map(|(id, _)| *id);
         known.or_else(|| ask(kind, text)).ok_or_else(|| {
             let what = if kind == Kind::User { "user" } else { "group" };
-            anyhow::anyhow!("there is no {what} {text:?} on this machine; give its number")
+            anyhow::anyhow!("no {what} '{}' on this host; specify a numeric ID", text.escape_debug())
         })
     }
 }

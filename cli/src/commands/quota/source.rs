@@ -154,17 +154,21 @@ fn own(kind: Kind) -> anyhow::Result<Vec<QuotaId>> {
 /// What the error of an ioctl means here.
 fn explain(error: io::Error) -> anyhow::Error {
     let meaning = match error.kind() {
-        io::ErrorKind::PermissionDenied => "only root may do this, and see more than what is his own",
+        io::ErrorKind::PermissionDenied => {
+            "permission denied: only root can change quotas or see those of other users and groups"
+        }
         io::ErrorKind::ReadOnlyFilesystem => "the volume is mounted read-only",
-        io::ErrorKind::StorageFull => "there is no room for a record in the quota file",
-        io::ErrorKind::InvalidInput => "the daemon of the mount does not understand this: it is of another version",
+        io::ErrorKind::StorageFull => "no space for a new record in the quota file",
+        io::ErrorKind::InvalidInput => {
+            "the mount's daemon does not support this request; it runs a different version of lunfs"
+        }
         _ if error.raw_os_error() == Some(rustix::io::Errno::NOTTY.raw_os_error()) => {
-            "not in a mounted volume of lunfs; give a directory of one, or a device"
+            "not on a mounted lunfs volume; specify a directory on one, or a device"
         }
         _ if error.raw_os_error() == Some(rustix::io::Errno::OPNOTSUPP.raw_os_error()) => {
-            "the volume has no quota file: it is damaged"
+            "the volume is corrupt: it has no quota file; repair it with fsck.gfs2"
         }
-        _ => return anyhow::Error::new(error).context("asking the daemon of the mount"),
+        _ => return anyhow::Error::new(error).context("the quota request to the mount's daemon failed"),
     };
     anyhow::anyhow!(meaning)
 }

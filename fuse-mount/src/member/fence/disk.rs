@@ -30,7 +30,7 @@ impl Disk {
         let failed = |error: std::io::Error| format!("{}: {error}", device.display());
         let metadata = std::fs::metadata(device).map_err(failed)?;
         if !metadata.file_type().is_block_device() {
-            return Err("the volume is a file".to_owned());
+            return Err("the volume is an image file".to_owned());
         }
         let number = metadata.rdev();
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
@@ -47,11 +47,11 @@ impl Disk {
         };
         let paths: Vec<PathBuf> = paths.into_iter().collect();
         let kind = paths.first().and_then(kind_of).filter(|kind| paths.iter().all(|path| kind_of(path) == Some(*kind)));
-        let kind = kind.ok_or("the volume is on no SCSI or NVMe disk")?;
+        let kind = kind.ok_or("the volume is not on a SCSI or NVMe disk")?;
         let mut names = paths.iter().map(|path| identity(path));
         let first = names.next().flatten();
         if paths.len() > 1 && (first.is_none() || names.any(|name| name != first)) {
-            return Err("the volume lies on several disks".to_owned());
+            return Err("the volume spans several disks".to_owned());
         }
         Ok(Self { kind, paths, is_whole })
     }

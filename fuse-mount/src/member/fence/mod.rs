@@ -58,7 +58,7 @@ pub struct Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.answer {
-            Ok(()) => write!(f, "{}: works", self.rung),
+            Ok(()) => write!(f, "{}: available", self.rung),
             // It begins with the name of the method.
             Err(why) => write!(f, "{why}"),
         }
@@ -95,7 +95,7 @@ pub(super) struct Ladder {
 impl Ladder {
     pub(super) fn new(area: Area, fencing: Fencing, same_host: SameHostFence) -> Self {
         let Fencing { method, watchdog, device } = fencing;
-        let no_device = || Err("the volume was opened by no device".to_owned());
+        let no_device = || Err("the volume has no backing device".to_owned());
         let disk = device.as_ref().map_or_else(no_device, |device| Disk::below(device));
         let users = disk.as_ref().ok().and_then(|disk| Users::join(disk).ok());
         let watchdog = watchdog.map(|timer| Armed::new(timer, area.header().lease));
@@ -152,7 +152,7 @@ impl Ladder {
         }
         let mut before = self.findings.lock();
         if *before != findings {
-            findings.iter().for_each(|finding| tracing::info!("fencing: {finding}"));
+            findings.iter().for_each(|finding| tracing::info!("fencing method {finding}"));
             *before = findings;
         }
         Input::Equipped { fences, watchdog, has_agent: fences.has(Fences::AGENT) }
@@ -167,7 +167,7 @@ impl Ladder {
             match self.at_disk(move |registration| registration.register(nonce)).await {
                 // This node could not even claim.
                 Err(error) if is_reserved && !self.is_over.load(Ordering::Relaxed) => {
-                    tracing::warn!("the disk is reserved, and does not register this node: {}", in_words(&error));
+                    tracing::warn!(error = %in_words(&error), "cannot register with the reserved disk; retrying");
                     tokio::time::sleep(ASK_AGAIN).await;
                 }
                 answer => return answer,
@@ -189,7 +189,7 @@ impl Ladder {
                 none => none.insert(Registration::open(disk)?),
             })
         });
-        done.await.unwrap_or_else(|_| Err(unusable("this node is ending")))
+        done.await.unwrap_or_else(|_| Err(unusable("this node is shutting down")))
     }
 
     /// Whether this node may reserve a disk that is not: else it says whom that would harm.
@@ -198,14 +198,14 @@ impl Ladder {
         match (&self.method, disk.kind) {
             (Method::Auto, _) if disk.is_whole => {}
             (Method::Auto, _) => {
-                let reason = "the volume is a part of the disk, and whoever uses the rest would be shut out (fence=scsi-pr or \
-                              fence=nvme does it all the same)";
+                let reason = "the volume covers only part of the disk, and a reservation would block other \
+                              users of the disk (fence=scsi-pr or fence=nvme reserves it anyway)";
                 return Err(unusable(reason));
             }
             (Method::ScsiPr, Kind::Scsi) | (Method::Nvme, Kind::Nvme) => {}
-            _ => return Err(unusable("not asked for")),
+            _ => return Err(unusable("not selected by the fence= option")),
         }
-        let read = |error| unusable(format!("whether it would shut out a member is not known: {error}"));
+        let read = |error| unusable(format!("cannot check that all members are registered: {error}"));
         // Who claims at this moment is not seen. It will register when its writes are refused.
         let before = self.unregistered().await.map_err(read)?;
         let Some(beat) = before.values().map(|beat| beat.lease.times().beat()).max() else { return Ok(()) };
@@ -213,7 +213,10 @@ impl Ladder {
         let after = self.unregistered().await.map_err(read)?;
         let lives = |(slot, beat): &(&SlotNo, &Beat)| before.get(slot).is_some_and(|before| before != *beat);
         match after.iter().find(lives) {
-            Some((_, beat)) => Err(unusable(format!("{} is not registered, and would be shut out", beat.person.name))),
+            Some((_, beat)) => Err(unusable(format!(
+                "node {} is not registered, and a reservation would block its writes",
+                beat.person.name
+            ))),
             None => Ok(()),
         }
     }
@@ -239,7 +242,7 @@ impl Ladder {
     fn kill(&self, target: &Target) -> Result<(), FenceError> {
         let host = &target.person.host;
         if !self.same_host.has_exited(host)? && neighbour::uses_another_disk(host.pid, &self.area, target.node) {
-            let reason = "its process lives, and uses another disk: this volume is a copy".to_owned();
+            let reason = "the node's process is running on another disk, so this volume is a copy".to_owned();
             return Err(FenceError::Unusable { method: "same host", reason });
         }
         let notes = Notes::of(host.pid);
@@ -261,19 +264,19 @@ impl Ladder {
                 let ladder = Arc::clone(&self);
                 let done = tokio::task::spawn_blocking(move || match &ladder.method {
                     Method::Agent(agent) if rung == Rung::Agent => agent.clone().fence(&target),
-                    _ if rung == Rung::Agent => Err(unusable("there is no agent")),
+                    _ if rung == Rung::Agent => Err(unusable("no fence agent is configured")),
                     _ => ladder.kill(&target),
                 });
-                done.await.unwrap_or_else(|_| Err(unusable("this node is ending")))
+                done.await.unwrap_or_else(|_| Err(unusable("this node is shutting down")))
             }
         };
         let took = started.elapsed().as_millis();
         match &answer {
-            Ok(()) => tracing::info!("{who} is fenced by {rung:?} after {took} ms"),
+            Ok(()) => tracing::info!(node = %who, method = %rung, elapsed_ms = took, "node fenced"),
             Err(error) => {
-                let failure = format!("fencing {who} by {rung:?} failed: {}", in_words(error));
-                if self.failures.lock().insert(failure.clone()) {
-                    tracing::warn!("{failure}");
+                let error = in_words(error);
+                if self.failures.lock().insert(format!("{who} {rung} {error}")) {
+                    tracing::warn!(node = %who, method = %rung, %error, "fencing failed; see lunfs status");
                 }
             }
         }
@@ -287,7 +290,7 @@ impl Ladder {
             _ => Ok(()),
         });
         if let Ok(Err(why)) = done.await {
-            tracing::warn!("a machine that was switched off stays off: {why}");
+            tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
         }
     }
 
@@ -303,8 +306,8 @@ impl Ladder {
         self.is_over.store(true, Ordering::Relaxed);
         let Some(users) = self.users.as_ref().filter(|_| is_clean) else { return };
         let answer = self.registration.lock().as_mut().map_or(Ok(()), |registration| registration.give_up(users));
-        answer.unwrap_or_else(|error| {
-            tracing::warn!("this machine stays registered with the disk: {}", in_words(&error))
-        });
+        answer.unwrap_or_else(
+            |error| tracing::warn!(error = %in_words(&error), "cannot remove this host's registration from the disk"),
+        );
     }
 }

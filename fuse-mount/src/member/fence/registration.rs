@@ -44,12 +44,12 @@ impl Registration {
         let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
         let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
         // Of the folders that the kernel has for the disk, because other programs lock its device.
-        let folder = disk.paths.first().ok_or_else(|| unusable("the disk has no path"))?;
-        let owner = File::open(folder).map_err(failed("looking at the disk"))?;
+        let folder = disk.paths.first().ok_or_else(|| unusable("no path to the disk"))?;
+        let owner = File::open(folder).map_err(failed("cannot inspect the disk"))?;
         flock(&owner, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            unusable("another node of this machine is registered with the disk, and this one writes as a part of it")
+            unusable("another node on this host is registered with the disk, and this node shares its registration")
         })?;
-        let paths = paths_of(disk).collect::<Result<_, _>>().map_err(failed("opening the disk"))?;
+        let paths = paths_of(disk).collect::<Result<_, _>>().map_err(failed("cannot open the disk"))?;
         Ok(Self { fence: ReservationFence::new(paths, 0), is_registered: false, _owner: owner })
     }
 

@@ -54,7 +54,8 @@ impl FromStr for Method {
             "scsi-pr" => Self::ScsiPr,
             "nvme" => Self::Nvme,
             _ => {
-                let agent = text.strip_prefix("agent:").ok_or("needs auto, lease, scsi-pr, nvme or agent:PROGRAM")?;
+                let agent =
+                    text.strip_prefix("agent:").ok_or("expected auto, lease, scsi-pr, nvme or agent:PROGRAM")?;
                 Self::Agent(parse_agent(agent)?)
             }
         })
@@ -64,19 +65,19 @@ impl FromStr for Method {
 fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
     let (program, options) = text.split_once(',').unwrap_or((text, ""));
     if program.is_empty() {
-        return Err("needs the name of a program, as in agent:fence_ipmilan");
+        return Err("expected a program name, for example agent:fence_ipmilan");
     }
     let mut agent =
         AgentFence { program: found(program), options: Vec::new(), plugs: Vec::new(), timeout: AGENT_TIMEOUT };
     for option in options.split(',').filter(|option| !option.is_empty()) {
-        let (name, value) = option.split_once('=').ok_or("needs name=value for each option of the agent")?;
+        let (name, value) = option.split_once('=').ok_or("expected name=value for each agent option")?;
         if name == PLUGS {
             for pair in value.split(';').filter(|pair| !pair.is_empty()) {
-                let (node, plug) = pair.split_once(':').ok_or("needs NODE:PLUG;NODE:PLUG… as pcmk_host_map")?;
+                let (node, plug) = pair.split_once(':').ok_or("expected NODE:PLUG;NODE:PLUG... for pcmk_host_map")?;
                 agent.plugs.push((node.to_owned(), plug.to_owned()));
             }
         } else if NOT_TO_BE_SET.contains(&name) {
-            return Err("sets action or plug, which the agent is told for each node");
+            return Err("action and plug cannot be set: lunfs passes them to the agent for each node");
         } else {
             agent.options.push((name.to_owned(), value.to_owned()));
         }
@@ -110,7 +111,11 @@ impl FromStr for Timer {
         let trusted = text.strip_prefix("trusted:");
         let path = PathBuf::from(trusted.unwrap_or(text));
         let is_trusted = trusted.is_some();
-        if path.is_absolute() { Ok(Self { path, is_trusted }) } else { Err("needs a device, as in /dev/watchdog0") }
+        if path.is_absolute() {
+            Ok(Self { path, is_trusted })
+        } else {
+            Err("expected a device, for example /dev/watchdog0")
+        }
     }
 }
 
