@@ -48,6 +48,22 @@ impl Proof {
     ];
 }
 
+impl std::fmt::Display for Proof {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Reservation => "its disk registration was preempted",
+            Self::Agent => "the fence agent powered it off",
+            Self::Exited => "its daemon exited",
+            Self::Watchdog => "its watchdog expired",
+            Self::Silence => "the fence=lease timeout expired",
+            Self::Confirmed => "an operator confirmed that it is dead",
+            Self::Drained | Self::DrainedInDoubt => "it stopped its own I/O",
+            Self::NewBoot => "its host rebooted",
+            Self::NeverStarted => "it never started writing",
+        })
+    }
+}
+
 /// A generation that was evicted and whose journal is not recovered yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Victim {

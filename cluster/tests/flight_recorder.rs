@@ -30,23 +30,43 @@ fn what_has_happened_can_be_read_afterwards_in_order() {
     let by = fencer(&script).unwrap();
     script.tell(by, Input::Fenced { victim: old, rung: Rung::Agent, proven: true });
     script.until("it is recovered", |script| anybody_recovers(script, old).is_some());
-    script.tell(anybody_recovers(&script, old).unwrap(), Input::Recovered { victim: old });
+    let recoverer = anybody_recovers(&script, old).unwrap();
+    script.nodes[recoverer].engine.note_journal(old, 7);
+    script.tell(recoverer, Input::Recovered { victim: old });
     script.run(2000);
     let rings = &script.disk[LAYOUT.rings as usize..LAYOUT.header_b as usize];
     let events = cluster::area::ring::events(&seal(), &LAYOUT, rings);
     let mut texts = events.iter().map(|event| event.text.clone());
     for what in [
-        format!("n1 has joined as {old}"),
-        format!("suspects {old}"),
-        format!("-{old}"),
-        format!("fencing {old} by Agent has succeeded"),
-        format!("-{old} (Agent, recovered by"),
-        format!("has recovered {old}"),
+        format!("node n1 joined as {old}"),
+        "suspects that n1 has failed".to_owned(),
+        "node n1 was evicted".to_owned(),
+        format!("node n{by} fenced n1 (method: fence agent)"),
+        "node n1 is fenced: the fence agent powered it off".to_owned(),
+        format!("recovery of node n1 assigned to n{recoverer}"),
+        format!("journal 7 of node n1 recovered by n{recoverer}"),
+        "recovery of node n1 is complete".to_owned(),
     ] {
         assert!(texts.any(|text| text.contains(&what)), "{what} is not there, or not in this order: {events:#?}");
     }
-    let last = texts.find(|text| text.starts_with("epoch"));
-    assert!(last.is_some_and(|text| !text.contains(&format!("-{old}"))), "it is recovered");
+}
+
+#[test]
+fn nodes_with_the_same_name_are_told_apart_by_id() {
+    let mut script = Script::new();
+    for number in 0..2 {
+        let mut config = config(number, Fences::RESERVATION);
+        config.person.name = "web".to_owned();
+        let node = script.add(config);
+        script.until("it serves", |script| script.serves(node));
+    }
+    let leaver = member(&script, 1);
+    script.tell(1, Input::Leave { clean: true });
+    script.until("it has left", |script| script.nodes[1].said.contains(&Output::Left { clean: true }));
+    script.run(2000);
+    let rings = &script.disk[LAYOUT.rings as usize..LAYOUT.header_b as usize];
+    let events = cluster::area::ring::events(&seal(), &LAYOUT, rings);
+    assert!(events.iter().any(|event| event.text == format!("node web ({leaver}) left")), "{events:#?}");
 }
 
 /// Who takes the slot of a node that has died does not write over its last words.
@@ -66,7 +86,7 @@ fn what_earlier_owners_of_a_slot_have_recorded_stays() {
     let rings = &script.disk[LAYOUT.rings as usize..LAYOUT.header_b as usize];
     let events = cluster::area::ring::events(&seal(), &LAYOUT, rings);
     for number in 0..=last.unwrap() {
-        let joined = format!("n{number} has joined");
+        let joined = format!("node n{number} joined");
         assert!(events.iter().any(|event| event.text.contains(&joined)), "{joined}: {events:#?}");
     }
 }

@@ -143,6 +143,11 @@ impl Node {
         &self.membership
     }
 
+    /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Replayed`].
+    pub fn note_journal(&mut self, victim: cluster::id::NodeId, journal: u32) {
+        self.membership.note_journal(victim, journal);
+    }
+
     /// Its locks, to look at; `None`: it is not a member.
     #[must_use]
     pub fn locks(&self) -> Option<&Lockspace> {

@@ -1,5 +1,6 @@
-//! `lunfs events`: what has happened to the nodes of a volume.
+//! `lunfs events`: the cluster event log.
 
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -7,20 +8,23 @@ use anyhow::Context;
 use block::OpenOptions;
 use clap::Args;
 use cluster::area::Area;
+use cluster::area::ring::Event;
 use fs_core::attr::Timestamp;
 use fuse_mount::control::client::{ControlError, Daemon};
 use fuse_mount::mount::spec;
 
 use super::time::date;
 use super::{Command, Run};
-use crate::output::{Format, Printer, escape};
+use crate::output::{Format, Printer, Worded, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 
-/// Show what has happened to the nodes of a volume: who came, went, was evicted and recovered
+/// Show the cluster event log: joins, leaves, evictions, fencing and recovery
 ///
-/// Each node writes it to the disk, where the others can read it also when it is dead. Times are those of its own clock.
+/// Each node logs its events on the shared disk, so they can be read after the node has failed and while the volume is
+/// unmounted. Events are sorted by epoch (the version of the membership). Times are in UTC, by the clock of the node
+/// that logged the event. A node's last events before it fails or unmounts may be missing.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
     /// Mount point or device
@@ -37,19 +41,133 @@ impl Run for Events {
             Err(error) => return Err(error.into()),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let events = runtime.block_on(async {
+        let (events, beats) = runtime.block_on(async {
             let opened = block::open(&device, OpenOptions { read_only: true, io_uring: false })?;
             let area = Area::open(opened, &[]).await.with_context(|| device.display().to_string())?;
-            anyhow::Ok(area.events().await?)
+            anyhow::Ok((area.events().await?, area.beats().await?))
         })?;
-        let mut out = Printer::new(self.format);
-        out.table("events", &[("time", 24), ("epoch", 5), ("node", 6), ("what", 8)])?;
+        // A node's join may have been overwritten; its heartbeat has the name for as long as it is a member.
+        let mut names = names_in(&events);
         for event in &events {
+            if let Some(beat) = beats.iter().find(|beat| beat.nonce == event.node.nonce) {
+                names.entry(event.node.to_string()).or_insert_with(|| beat.person.name.clone());
+            }
+        }
+        let mut out = Printer::new(self.format);
+        let (node, name, what) = (out.name("node", "id"), out.name("name", "logged by"), out.name("what", "event"));
+        out.table("events", &[("time", 24), ("epoch", 5), (name, 12), (node, 6), (what, 8)])?;
+        for event in distinct(&events) {
             let (sec, ms) = (event.at_ms / 1000, event.at_ms % 1000);
-            let time = Timestamp { sec: i64::try_from(sec)?, nsec: u32::try_from(ms)? * 1_000_000 };
-            out.row(&[&date(time), &event.epoch, &event.node.to_string(), &escape(event.text.as_bytes())])?;
+            let time = date(Timestamp { sec: i64::try_from(sec)?, nsec: u32::try_from(ms)? * 1_000_000 });
+            let id = event.node.to_string();
+            let name = names.get(&id).map(|name| escape(name.as_bytes()));
+            let text = reword_earlier(event, &names).unwrap_or_else(|| event.text.clone());
+            let in_ms = time.replace("000000Z", "Z");
+            out.row(&[&Worded(&time, &in_ms), &event.epoch, &name, &id, &escape(text.as_bytes())])?;
         }
         out.end()?;
         out.finish()
+    }
+}
+
+/// Node names by node ID.
+type Names = HashMap<String, String>;
+
+fn names_in(events: &[Event]) -> Names {
+    events.iter().filter_map(Event::as_join).map(|(name, id)| (id.to_owned(), name.to_owned())).collect()
+}
+
+/// Drops the copies of an event. Membership changes are logged by more than one node, in case one of them fails.
+fn distinct(events: &[Event]) -> Vec<&Event> {
+    let (mut joined, mut first_logger, mut last_text) = (HashSet::new(), HashMap::new(), HashMap::new());
+    let mut distinct = Vec::new();
+    for event in events {
+        let key = (event.epoch, event.text.as_str());
+        let is_repeated = last_text.insert(event.node, key) == Some(key);
+        let is_new = match event.as_join() {
+            Some((_, id)) => joined.insert(id),
+            // One node can log the same text again, for example when it is suspended twice.
+            None => *first_logger.entry(key).or_insert(event.node) == event.node && !is_repeated,
+        };
+        if is_new {
+            distinct.push(event);
+        }
+    }
+    distinct
+}
+
+/// Rewords an event that an earlier release logged: those refer to nodes by ID. Returns `None` for any other event.
+fn reword_earlier(event: &Event, names: &Names) -> Option<String> {
+    let name = |id: &str| names.get(id).map_or(id, String::as_str).to_owned();
+    if let Some((name, id)) = event.as_join() {
+        return Some(format!("node {name} joined as {id}"));
+    }
+    let logger = name(&event.node.to_string());
+    let words: Vec<&str> = event.text.split(' ').collect();
+    Some(match words.as_slice() {
+        ["epoch", _, "[", rest @ ..] => {
+            let (members, victims) = rest.split_at(rest.iter().position(|word| *word == "]")?);
+            let members: Vec<String> = members.iter().map(|word| name(word).replace("(leaves)", "(leaving)")).collect();
+            let members = if members.is_empty() { "none".to_owned() } else { members.join(", ").replace(", (", " (") };
+            let victims: Vec<String> = victims.iter().filter_map(|word| word.strip_prefix('-')).map(name).collect();
+            let evicted = if victims.is_empty() { String::new() } else { format!("; evicted: {}", victims.join(", ")) };
+            format!("members: {members}{evicted}")
+        }
+        ["suspects", id] => format!("node {logger} suspects that {} has failed", name(id)),
+        ["fencing", id, "by", _, "has", "succeeded"] => format!("node {logger} fenced {}", name(id)),
+        ["fencing", id, "by", _, "has", "failed"] => format!("node {logger} failed to fence {}", name(id)),
+        ["has", "recovered", id] => format!("node {} recovered by {logger}", name(id)),
+        [id, "is", "expelled:", _] => format!("node {} lost its membership", name(id)),
+        ["is", "frozen:", ..] => format!("node {logger} is suspended: its lease expired"),
+        ["has", "thawed"] => format!("node {logger} resumed: its lease was renewed"),
+        ["has", "closed", "its", "gate,", ..] => format!("node {logger} stopped its I/O to leave"),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::id::{Generation, NodeId, Nonce, SlotNo};
+
+    use super::*;
+
+    fn event(slot: u8, epoch: u64, text: &str) -> Event {
+        let node = NodeId { slot: SlotNo(slot), generation: Generation(1), nonce: Nonce(slot.into()) };
+        Event { epoch, at_ms: 0, node, text: text.to_owned() }
+    }
+
+    #[test]
+    fn an_event_logged_by_two_nodes_is_shown_once() {
+        let events = [
+            event(0, 2, "node b joined as 1.1"),
+            event(1, 3, "node b joined as 1.1"),
+            event(0, 4, "node c was evicted"),
+            event(1, 4, "node c was evicted"),
+            event(0, 4, "node a is suspended: its lease expired"),
+            event(0, 4, "node a resumed: its lease was renewed"),
+            event(0, 4, "node a is suspended: its lease expired"),
+            event(0, 9, "node c was evicted"),
+        ];
+        assert_eq!(distinct(&events), [0, 2, 4, 5, 6, 7].map(|index| &events[index]));
+    }
+
+    #[test]
+    fn events_of_an_earlier_release_are_shown_with_names() {
+        let names = names_in(&[event(0, 1, "web1 has joined as 0.1"), event(0, 2, "node web2 joined as 41.1")]);
+        for (logged, shown) in [
+            ("web1 has joined as 0.1", "node web1 joined as 0.1"),
+            ("epoch 2 [ 0.1 41.1 (leaves) 7.3 ]", "members: web1, web2 (leaving), 7.3"),
+            ("epoch 3 [ 0.1 ] -41.1 (Exited, recovered by 0)", "members: web1; evicted: web2"),
+            ("epoch 4 [ ]", "members: none"),
+            ("suspects 41.1", "node web1 suspects that web2 has failed"),
+            ("fencing 41.1 by Agent has failed", "node web1 failed to fence web2"),
+            ("has recovered 41.1", "node web2 recovered by web1"),
+            ("is frozen: its lease is over", "node web1 is suspended: its lease expired"),
+        ] {
+            assert_eq!(reword_earlier(&event(0, 1, logged), &names).as_deref(), Some(shown));
+        }
+        for other in ["node web2 was evicted", "epoch 5 [ 0.1", ""] {
+            assert_eq!(reword_earlier(&event(0, 1, other), &names), None);
+        }
     }
 }

@@ -104,6 +104,18 @@ impl Event {
         format!("{at_ms} {epoch} {text}\n")
     }
 
+    /// The text of the event that a node has joined.
+    pub(crate) fn joined(name: &str, node: NodeId) -> String {
+        format!("node {name} joined as {node}")
+    }
+
+    /// The name and ID of the node that has joined, if this event is a join. Accepts the earlier wording too.
+    #[must_use]
+    pub fn as_join(&self) -> Option<(&str, &str)> {
+        let earlier = self.text.rsplit_once(" has joined as ");
+        earlier.or_else(|| self.text.strip_prefix("node ")?.rsplit_once(" joined as "))
+    }
+
     fn read(node: NodeId, line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, ' ');
         let (at_ms, epoch) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);

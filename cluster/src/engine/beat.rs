@@ -362,11 +362,11 @@ impl Engine {
             if self.is_joined {
                 // The disk was slow for others as well, who may be a moment behind.
                 self.view.observe_anew(now);
-                self.record("has thawed");
+                self.record_own("resumed: its lease was renewed");
                 self.out.push_back(Output::Thawed);
             } else {
                 self.is_joined = true;
-                self.record(&format!("{} has joined as {node}", self.config.person.name));
+                self.record_joined(node);
                 self.out.push_back(Output::Joined { node, epoch: self.epoch.clone() });
             }
         }

@@ -83,7 +83,7 @@ impl Engine {
         let before = std::mem::take(&mut self.desire.suspects);
         self.desire.suspects = self.suspects(node, now);
         for suspect in self.desire.suspects.clone().iter().filter(|suspect| !before.contains(suspect)) {
-            self.record(&format!("suspects {suspect}"));
+            self.record_own(&format!("suspects that {} has failed", self.label(*suspect)));
         }
         self.desire.claimants = self.claimants(now);
         self.desire.abandoned = self.abandoned(now);

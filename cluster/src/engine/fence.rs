@@ -131,7 +131,8 @@ impl Engine {
             return;
         }
         attempt.in_flight = None;
-        self.record(&format!("fencing {victim} by {rung:?} {}", if proven { "has succeeded" } else { "has failed" }));
+        let outcome = if proven { "fenced" } else { "failed to fence" };
+        self.record_own(&format!("{outcome} {} (method: {rung})", self.label(victim)));
         let Some(attempt) = self.fences.attempts.get_mut(&victim) else { return };
         if proven || mistake!(FailedFenceBelieved) {
             // A disk that refuses a node drops its commands as well, but lets it read, and answer, as long as it has its lease: so it counts

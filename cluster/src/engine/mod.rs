@@ -205,7 +205,7 @@ impl Engine {
             Input::Recovered { victim } => {
                 if self.recovering.contains(&victim) {
                     self.recovered.insert(victim);
-                    self.record(&format!("has recovered {victim}"));
+                    self.record_recovered(victim);
                 }
             }
             Input::ConfirmDead { slot, generation } => self.confirm_dead(slot, generation, now),
@@ -322,7 +322,7 @@ impl Engine {
     fn expel(&mut self, reason: ExpelReason) {
         let (Phase::Member { node } | Phase::Founding { node, .. }) = self.phase else { return };
         self.frozen = true;
-        self.record(&format!("{node} is expelled: {reason:?}"));
+        self.record_own(&format!("lost its membership: {reason}"));
         self.phase = Phase::Expelled { node, is_drained: false };
         self.out.push_back(Output::Expelled { node, reason });
     }
@@ -384,11 +384,7 @@ impl Engine {
     fn close_gate(&mut self) {
         if !self.frozen {
             self.frozen = true;
-            self.record(if self.leaving.is_some() {
-                "has closed its gate, to leave"
-            } else {
-                "is frozen: its lease is over"
-            });
+            self.record_gate_closed();
             self.out.push_back(Output::Frozen);
         }
     }
@@ -405,7 +401,7 @@ impl Engine {
         if epoch.number <= self.epoch.number {
             return;
         }
-        self.epoch = epoch.clone();
+        self.recorder.previous = Some(std::mem::replace(&mut self.epoch, epoch.clone()));
         self.epoch_since = now;
         self.has_handed_over = false;
         self.record_epoch(false);

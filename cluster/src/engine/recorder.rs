@@ -4,11 +4,12 @@
 //! Nothing waits for it, and nothing depends on it: one write at a time, one for each beat at most, beside the beats and the
 //! register, and only as long as there is a lease. What cannot be written now is written later, by the next life if need be.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::io::{IoFailed, Piece, Token};
 use super::{Engine, Phase};
 use crate::area::ring::{Entry, Event, TEXT_BYTES_MAX, sequence_next};
+use crate::epoch::Epoch;
 use crate::id::{NodeId, Tick};
 
 /// Most lines that wait to be written; older ones are dropped.
@@ -29,6 +30,10 @@ pub(super) struct Recorder {
     text: String,
     /// All of it stands on the disk.
     is_written: bool,
+    /// The epoch that the current one replaced.
+    pub(super) previous: Option<Epoch>,
+    /// The journal of each victim that this node has replayed, until the recovery is recorded.
+    journals: BTreeMap<NodeId, u32>,
 }
 
 impl Recorder {
@@ -89,8 +94,124 @@ impl Engine {
     pub(super) fn record_epoch(&mut self, is_author: bool) {
         let is_first = self.epoch.members.first().is_some_and(|node| node.nonce == self.nonce);
         if is_first != is_author {
-            self.record(&format!("{:?}", self.epoch));
+            for line in self.epoch_changes() {
+                self.record(&line);
+            }
         }
+    }
+
+    /// Describes how the current epoch differs from the previous one, in at least one line.
+    fn epoch_changes(&self) -> Vec<String> {
+        let (new, mut lines) = (&self.epoch, Vec::new());
+        let members = || {
+            let names: Vec<String> = new.members.iter().map(|node| self.label(*node)).collect();
+            format!("members: {}", if names.is_empty() { "none".to_owned() } else { names.join(", ") })
+        };
+        let Some(old) = &self.recorder.previous else { return vec![members()] };
+        let victim_in = |epoch: &Epoch, node: NodeId| epoch.victims.iter().copied().find(|victim| victim.node == node);
+        // After a gap, the authors of the missed epochs have recorded their changes, except for those that left.
+        let is_next = old.number.checked_add(1) == Some(new.number);
+        // Eviction, fencing and recovery take three epochs, so a member that is gone sooner has left cleanly.
+        let is_recent = new.number.saturating_sub(old.number) < 3;
+        for node in old.members.iter().copied().filter(|node| !new.has(*node) && victim_in(new, *node).is_none()) {
+            if is_recent || old.leaving.contains(node.slot) {
+                lines.push(self.departure(node));
+            }
+        }
+        if !is_next {
+            lines.push(members());
+            return lines;
+        }
+        for victim in &new.victims {
+            let (name, before) = (self.label(victim.node), victim_in(old, victim.node));
+            if before.is_none() {
+                lines.push(format!("node {name} was evicted"));
+            }
+            let fenced_before = before.and_then(|before| before.fenced);
+            let Some((proof, by)) = victim.fenced.filter(|fenced| fenced_before != Some(*fenced)) else { continue };
+            if fenced_before.is_none() {
+                lines.push(format!("node {name} is fenced: {proof}"));
+            }
+            lines.extend(new.member(by).map(|by| format!("recovery of node {name} assigned to {}", self.label(by))));
+        }
+        for victim in old.victims.iter().filter(|victim| victim_in(new, victim.node).is_none()) {
+            lines.push(format!("recovery of node {} is complete", self.label(victim.node)));
+        }
+        for node in new.members.iter().copied() {
+            if !old.has(node) {
+                lines.extend(self.name_of(node).map(|name| Event::joined(&name, node)));
+            } else if new.leaving.contains(node.slot) && !old.leaving.contains(node.slot) {
+                lines.push(format!("node {} is leaving", self.label(node)));
+            }
+        }
+        if new.lease != old.lease {
+            lines.push(format!("lease set to {} ms", new.lease.as_ms()));
+        }
+        if lines.is_empty() {
+            lines.push(members());
+        }
+        lines
+    }
+
+    fn departure(&self, node: NodeId) -> String {
+        format!("node {} left", self.label(node))
+    }
+
+    /// The name that a node has published, without control characters.
+    fn name_of(&self, node: NodeId) -> Option<String> {
+        let read = || self.view.person_of(node).or_else(|| self.view.person(node.nonce));
+        let person = if node.nonce == self.nonce { &self.config.person } else { read()? };
+        Some(person.name.replace(char::is_control, "")).filter(|name| !name.is_empty())
+    }
+
+    /// How events refer to a node: by name, with its ID if the name is ambiguous, and by ID if the name is unknown.
+    pub(super) fn label(&self, node: NodeId) -> String {
+        let Some(name) = self.name_of(node) else { return node.to_string() };
+        let epochs = std::iter::once(&self.epoch).chain(&self.recorder.previous);
+        let mut known = epochs
+            .flat_map(|epoch| epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node)));
+        let is_ambiguous = known.any(|other| other != node && self.name_of(other).as_ref() == Some(&name));
+        if is_ambiguous { format!("{name} ({node})") } else { name }
+    }
+
+    fn own_label(&self) -> String {
+        match self.phase {
+            Phase::Member { node } | Phase::Founding { node, .. } | Phase::Finishing { node, .. } => self.label(node),
+            _ => self.config.person.name.replace(char::is_control, ""),
+        }
+    }
+
+    /// Records something that this node did: "node NAME `predicate`".
+    pub(super) fn record_own(&mut self, predicate: &str) {
+        self.record(&format!("node {} {predicate}", self.own_label()));
+    }
+
+    pub(super) fn record_joined(&mut self, node: NodeId) {
+        self.record(&Event::joined(&self.name_of(node).unwrap_or_else(|| node.to_string()), node));
+    }
+
+    /// Records why this node stops its I/O.
+    pub(super) fn record_gate_closed(&mut self) {
+        match (self.leaving, self.member()) {
+            (None, _) => self.record_own("is suspended: its lease expired"),
+            (Some(_), Some(node)) if !self.epoch.has(node) => self.record(&self.departure(node)),
+            (Some(_), _) => self.record_own("stopped without leaving cleanly"),
+        }
+    }
+
+    /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Recovered`]. It has no
+    /// effect on membership.
+    ///
+    /// [`Input::Recovered`]: super::io::Input::Recovered
+    pub fn note_journal(&mut self, victim: NodeId, journal: u32) {
+        self.recorder.journals.retain(|victim, _| self.recovering.contains(victim));
+        self.recorder.journals.insert(victim, journal);
+    }
+
+    pub(super) fn record_recovered(&mut self, victim: NodeId) {
+        let journal = self.recorder.journals.remove(&victim).map(|number| format!("journal {number} of "));
+        let (journal, name, by) = (journal.unwrap_or_default(), self.label(victim), self.own_label());
+        self.record(&format!("{journal}node {name} recovered by {by}"));
     }
 
     pub(super) fn record_if_due(&mut self, now: Tick) {
