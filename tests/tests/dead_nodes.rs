@@ -70,7 +70,7 @@ fn somebody_says_that_a_node_is_dead() {
     let volume = Volume::make(scratch.path("volume.img"), "512M", &["-j", "3", "-J", "8"]);
     let near = Mount::foreground(&volume, &scratch.path("near"), "node=near");
     die_far_away(&scratch, &volume, "first", "1");
-    until("it is in doubt", Duration::from_secs(60), || status(near.dir()).contains("in doubt"));
+    until("it is unfenced", Duration::from_secs(60), || status(near.dir()).contains("unfenced"));
 
     for signal in [2, 15, 9] {
         // Whatever the one who runs this test ignores.
@@ -85,13 +85,17 @@ fn somebody_says_that_a_node_is_dead() {
     }
 
     let said = status(near.dir());
-    assert!(said.contains("in doubt") && said.contains("lunfs evict"), "{said}");
+    assert!(said.contains("unfenced") && said.contains("lunfs evict"), "{said}");
+    assert!(said.lines().next().unwrap().ends_with(": BLOCKED, node far failed and cannot be fenced"), "{said}");
     assert!(lunfs(&[&"evict", &near.dir(), &"near", &"--confirm-dead"]).status_is(&[1]).text().contains("is alive"));
     assert!(
         lunfs(&[&"evict", &near.dir(), &"nobody", &"--confirm-dead"]).status_is(&[1]).text().contains("no such node")
     );
     lunfs(&[&"evict", &near.dir(), &"far", &"--confirm-dead"]).ok();
     assert_eq!(std::fs::read_to_string(near.path("far")).unwrap(), "first\n");
+    until("the recovery is logged", Duration::from_secs(60), || {
+        lunfs(&[&"events", &near.dir()]).ok().text().contains("node far recovered by near")
+    });
     near.umount();
 
     // The same where nobody is left.
@@ -104,7 +108,9 @@ fn somebody_says_that_a_node_is_dead() {
     let near = Mount::foreground(&volume, &scratch.path("near"), "node=near");
     assert_eq!(std::fs::read_to_string(near.path("far")).unwrap(), "second\n");
     let events = lunfs(&[&"events", &near.dir()]).ok().text();
-    assert!(events.contains("far has joined"), "{events}");
+    for event in ["node far joined", "node far was evicted", "node far is fenced: an operator confirmed"] {
+        assert!(events.contains(event), "{event}: {events}");
+    }
     near.umount();
     volume.assert_clean();
 }
@@ -180,8 +186,8 @@ fn who_was_taken_for_dead_mounts_again_by_itself() {
             run("unshare", script.into_iter().chain(paths.map(Path::as_os_str)))
         });
         until("it has stopped", Duration::from_secs(60), || stopped.exists() || far.is_finished());
-        until("it is in doubt", Duration::from_secs(60), || {
-            status(near.dir()).contains("in doubt") || far.is_finished()
+        until("it is unfenced", Duration::from_secs(60), || {
+            status(near.dir()).contains("unfenced") || far.is_finished()
         });
         lunfs(&[&"evict", &near.dir(), &"far", &"--confirm-dead"]).ok();
         std::fs::write(near.path("far"), "after").unwrap();
@@ -246,8 +252,7 @@ fn what_dead_nodes_have_counted_is_added() {
             nodes.mounts.push(nodes.mount(0));
         }
         until("the dead are recovered", Duration::from_secs(60), || {
-            let events = lunfs(&[&"events", &nodes.dir(0)]).ok().text();
-            events.lines().rfind(|line| line.contains(" epoch ")).is_some_and(|last| !last.contains(" -"))
+            status(&nodes.dir(0)).contains(&format!("HEALTHY, {} node", nodes.mounts.len()))
         });
         std::mem::take(&mut nodes.mounts).into_iter().for_each(Mount::umount);
         nodes.volume().assert_clean();

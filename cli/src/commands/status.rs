@@ -1,5 +1,6 @@
-//! `lunfs status`: who has a volume mounted, and what is wrong.
+//! `lunfs status`: the health of a volume and its nodes.
 
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -9,15 +10,21 @@ use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use serde_json::Value;
 
 use super::{Command, Run};
-use crate::output::{Explained, Format, Printer, Show, escape};
+use crate::output::{Explained, Format, Printer, Show, Worded, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 
-/// Show which nodes have a volume mounted, how they are, and what is wrong
+/// Show the health of a volume, its nodes and its fencing methods
+///
+/// The first line gives the health. Each problem is listed below it with its remedy.
+///
+/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered. FROZEN: writes are blocked by
+/// 'lunfs freeze'. BLOCKED: a failed node cannot be fenced and keeps its locks until an operator acts. SUSPENDED: this
+/// node cannot renew its lease, so all its I/O is blocked. UNKNOWN: the daemon did not report its status.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// Mount point or device [default: all volumes that are mounted here]
+    /// Mount points or devices [default: all volumes mounted on this host]
     spec: Vec<PathBuf>,
     #[command(flatten)]
     format: Format,
@@ -35,36 +42,103 @@ impl Run for Status {
             out.field("volumes", Nothing)?;
             return out.finish();
         }
-        out.section("volumes")?;
+        if self.format.json {
+            out.section("volumes")?;
+        }
         for daemon in &daemons {
-            out.section(&escape(daemon.mounted_on().as_os_str().as_encoded_bytes()))?;
-            out.field("device", escape(daemon.device().as_os_str().as_encoded_bytes()))?;
-            // Nothing is asked for that could wait for another node. A daemon that does not answer, or is of an older version, does not keep
-            // the others from being seen.
-            match daemon.nodes() {
-                Ok(Some(nodes)) => show(&mut out, &nodes, daemon.mounted_on())?,
-                Ok(None) => {
-                    out.field("shared", Explained(false, "the volume has no place where nodes meet".to_owned()))?
-                }
-                Err(error) => out.lines("problems", std::iter::once(format!("{:#}", anyhow::Error::from(error))))?,
-            }
+            // This request never waits for another node, and a daemon that fails to reply does not hide the others.
+            let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
+            show(&mut out, daemon.mounted_on(), daemon.device(), &report)?;
+        }
+        if self.format.json {
             out.end()?;
         }
-        out.end()?;
         out.finish()
     }
 }
 
-fn show(out: &mut Printer, nodes: &Nodes, place: &Path) -> std::io::Result<()> {
+/// A daemon's reply: its nodes, `None` if the volume has no cluster area, or the text of an error.
+type Report = Result<Option<Nodes>, String>;
+
+/// The health of a volume as one node sees it, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Healthy,
+    Degraded,
+    Frozen,
+    Blocked,
+    Suspended,
+    Unknown,
+}
+
+impl Health {
+    const fn word(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Frozen => "frozen",
+            Self::Blocked => "blocked",
+            Self::Suspended => "suspended",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// Something that is wrong with a volume.
+struct Problem {
+    health: Health,
+    /// A few words for the health line.
+    summary: String,
+    /// Cause, consequence and remedy.
+    detail: String,
+}
+
+fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report: &Report) -> io::Result<()> {
+    let place = escape(mounted_on.as_os_str().as_encoded_bytes());
+    let problems = match report {
+        Ok(Some(nodes)) => problems(nodes, &place),
+        Ok(None) => Vec::new(),
+        Err(error) => {
+            let summary = "the daemon did not report its status".to_owned();
+            vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
+        }
+    };
+    let (health, summary) = match (problems.as_slice(), report) {
+        ([], Ok(Some(nodes))) if !nodes.is_sole => {
+            let count = nodes.nodes.len();
+            (Health::Healthy, format!("{count} node{}", if count == 1 { "" } else { "s" }))
+        }
+        ([], _) => (Health::Healthy, "single-node mode".to_owned()),
+        ([only], _) => (only.health, only.summary.clone()),
+        ([worst, rest @ ..], _) => (worst.health, format!("{} (and {} more)", worst.summary, rest.len())),
+    };
+    out.headed_section(&place, &format!("{place}: {}, {summary}", health.word().to_uppercase()))?;
+    if out.is_json() {
+        out.field("health", health.word())?;
+    }
+    if !problems.is_empty() || out.is_json() {
+        out.lines("problems", problems.into_iter().map(|problem| problem.detail))?;
+    }
+    out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
+    match report {
+        Ok(Some(nodes)) => show_nodes(out, nodes)?,
+        Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,
+        Err(_) => {}
+    }
+    out.end()
+}
+
+fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes) -> io::Result<()> {
     match nodes.is_sole {
-        true => out.field("shared", Explained(false, "mounted with 'single'".to_owned()))?,
+        true => out.field("shared", Explained(false, "mounted with -o single".to_owned()))?,
         false => out.field("shared", true)?,
     }
     out.field("epoch", nodes.epoch)?;
     out.field("lease_ms", nodes.lease_ms)?;
+    let (local, age) = (out.name("here", "local"), out.name("silent_ms", "heartbeat age ms"));
     out.table(
         "nodes",
-        &[("name", 16), ("id", 6), ("state", 10), ("here", 4), ("journal", 7), ("silent_ms", 9), ("addresses", 8)],
+        &[("name", 16), ("id", 6), ("state", 10), (local, 5), ("journal", 7), (age, 16), ("addresses", 8)],
     )?;
     for node in &nodes.nodes {
         let addresses: Vec<String> = node.addresses.iter().map(ToString::to_string).collect();
@@ -79,24 +153,22 @@ fn show(out: &mut Printer, nodes: &Nodes, place: &Path) -> std::io::Result<()> {
         ])?;
     }
     out.end()?;
-    out.table("fencing", &[("method", 16), ("works", 5), ("reason", 8)])?;
+    out.table("fencing", &[("method", 16), (out.name("works", "available"), 9), ("reason", 8)])?;
     for Fencing { method, problem } in &nodes.fencing {
         let reason = problem.as_deref().map(|text| text.strip_prefix(&format!("{method}: ")).unwrap_or(text));
-        out.row(&[method, &problem.is_none(), &reason.unwrap_or_default().to_owned()])?;
+        out.row(&[method, &problem.is_none(), &escape(reason.unwrap_or_default().as_bytes())])?;
     }
-    out.end()?;
-    let problems = problems(nodes, place);
-    if problems.is_empty() { out.field("problems", Nothing) } else { out.lines("problems", problems.into_iter()) }
+    out.end()
 }
 
-const fn word(state: NodeState) -> &'static str {
+const fn word(state: NodeState) -> Worded<'static> {
     match state {
-        NodeState::Member => "member",
-        NodeState::Frozen => "frozen",
-        NodeState::Leaving => "leaving",
-        NodeState::Evicted => "evicted",
-        NodeState::Doubtful => "in doubt",
-        NodeState::Recovering => "recovering",
+        NodeState::Member => Worded("member", "member"),
+        NodeState::Frozen => Worded("frozen", "suspended"),
+        NodeState::Leaving => Worded("leaving", "leaving"),
+        NodeState::Evicted => Worded("evicted", "evicted"),
+        NodeState::Doubtful => Worded("in doubt", "unfenced"),
+        NodeState::Recovering => Worded("recovering", "recovering"),
     }
 }
 
@@ -112,75 +184,156 @@ impl Show for Nothing {
     }
 }
 
-/// What is wrong, and what to do about it.
-fn problems(nodes: &Nodes, place: &Path) -> Vec<String> {
+/// The problems of a volume that is mounted on `place`, worst first.
+fn problems(nodes: &Nodes, place: &str) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !nodes.has_lease {
-        problems.push(
-            "this node cannot renew its lease on the disk, so everything here waits: look for errors of the disk (dmesg)"
+        problems.push(Problem {
+            health: Health::Suspended,
+            summary: "this node cannot renew its lease".to_owned(),
+            detail: "This node cannot write its disk heartbeat, so all its I/O is blocked. Check the disk and its \
+                     paths (dmesg)."
                 .to_owned(),
-        );
+        });
     }
     if let Some(by) = &nodes.frozen_by {
         let by = escape(by.as_bytes());
-        problems.push(format!("the volume is frozen by {by}: changes wait until it is thawed there (lunfs thaw)"));
+        problems.push(Problem {
+            health: Health::Frozen,
+            summary: format!("node {by} ran lunfs freeze"),
+            detail: format!("The volume is frozen by {by}, so writes are blocked. Run lunfs thaw on {by}."),
+        });
     }
-    let place = place.display();
-    let of = |node: &NodeStatus| {
-        let name = escape(node.name.as_bytes());
-        match node.state {
-            NodeState::Doubtful => Some(format!(
-                "{name} is gone without unmounting, and nothing proves that it is dead: what it had locked stays locked. Start it again, \
-                 or if it is switched off: lunfs evict {place} {name} --confirm-dead"
-            )),
-            NodeState::Evicted => Some(format!("{name} is gone without unmounting: it is being fenced")),
-            NodeState::Recovering => Some(format!("{name} is dead: its journal is being recovered")),
-            NodeState::Frozen if !node.is_asked => {
-                Some(format!("{name} cannot renew its lease on the disk: look for errors of the disk there"))
-            }
-            NodeState::Member if !node.is_heard => Some(format!(
-                "{name} is not heard over the network, though it writes to the disk: nodes need TCP and UDP between them on the \
-                 ports above"
-            )),
-            _ => None,
-        }
-    };
-    problems.extend(nodes.nodes.iter().filter_map(of));
+    problems.extend(nodes.nodes.iter().filter_map(|node| node_problem(node, nodes, place)));
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
     problems
+}
+
+fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem> {
+    // lunfs evict rejects a name that two nodes have, and accepts the ID.
+    let is_unique = nodes.nodes.iter().filter(|other| other.name == node.name).count() == 1;
+    let name = escape(if is_unique && !node.name.is_empty() { &node.name } else { &node.id }.as_bytes());
+    let (health, state, detail) = match node.state {
+        NodeState::Doubtful => (
+            Health::Blocked,
+            "failed and cannot be fenced",
+            format!(
+                "Node {name} failed and cannot be fenced, so requests for its locks are blocked. Mount the volume on \
+                 it again, or verify that it is powered off and run: lunfs evict {place} {name} --confirm-dead"
+            ),
+        ),
+        NodeState::Evicted => (
+            Health::Degraded,
+            "is being fenced",
+            format!("Node {name} was evicted and is being fenced. Requests for its locks wait until it is recovered."),
+        ),
+        NodeState::Recovering => (
+            Health::Degraded,
+            "is being recovered",
+            format!("Node {name} is fenced. Requests for its locks wait until its journal is replayed."),
+        ),
+        NodeState::Frozen if !node.is_asked => (
+            Health::Degraded,
+            "is suspended",
+            format!("Node {name} cannot renew its lease. Check the disk and its paths on that node (dmesg)."),
+        ),
+        NodeState::Member if !node.is_heard => (
+            Health::Degraded,
+            "is unreachable",
+            format!(
+                "Node {name} is unreachable over the network but still writes disk heartbeats. Allow TCP and UDP \
+                 between the nodes on the listed addresses and ports."
+            ),
+        ),
+        NodeState::Member | NodeState::Frozen | NodeState::Leaving => return None,
+    };
+    Some(Problem { health, summary: format!("node {name} {state}"), detail })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn what_is_wrong_comes_with_what_to_do() {
-        let node = |name: &str, state, is_asked| NodeStatus {
+    fn pair() -> Nodes {
+        let node = |name: &str, id: &str, is_asked| NodeStatus {
             name: name.to_owned(),
-            id: "0.1".to_owned(),
+            id: id.to_owned(),
             addresses: Vec::new(),
-            state,
+            state: NodeState::Member,
             journal: None,
             silent_ms: 0,
             is_heard: true,
             is_asked,
         };
-        let mut nodes = Nodes {
-            nodes: vec![node("a", NodeState::Member, true), node("b", NodeState::Member, false)],
+        Nodes {
+            nodes: vec![node("a", "0.1", true), node("b", "1.1", false)],
             epoch: 3,
             lease_ms: 2500,
             has_lease: true,
             frozen_by: None,
             is_sole: false,
             fencing: Vec::new(),
+        }
+    }
+
+    fn printed(json: bool, report: &Report) -> String {
+        let mut bytes = Vec::new();
+        let mut out = Printer::on(&mut bytes, Format { json });
+        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report).unwrap();
+        out.finish().unwrap();
+        String::from_utf8(bytes).unwrap()
+    }
+
+    fn changed(change: impl FnOnce(&mut Nodes)) -> Report {
+        let mut nodes = pair();
+        change(&mut nodes);
+        Ok(Some(nodes))
+    }
+
+    #[test]
+    fn the_first_line_gives_the_health() {
+        let peer = |state| changed(|nodes| nodes.nodes[1].state = state);
+        for (report, line) in [
+            (changed(|_| ()), "HEALTHY, 2 nodes"),
+            (changed(|nodes| nodes.is_sole = true), "HEALTHY, single-node mode"),
+            (Ok(None), "HEALTHY, single-node mode"),
+            (peer(NodeState::Evicted), "DEGRADED, node b is being fenced"),
+            (peer(NodeState::Recovering), "DEGRADED, node b is being recovered"),
+            (peer(NodeState::Frozen), "DEGRADED, node b is suspended"),
+            (peer(NodeState::Doubtful), "BLOCKED, node b failed and cannot be fenced"),
+            (changed(|nodes| nodes.nodes[1].is_heard = false), "DEGRADED, node b is unreachable"),
+            (changed(|nodes| nodes.frozen_by = Some("b".to_owned())), "FROZEN, node b ran lunfs freeze"),
+            (
+                changed(|nodes| (nodes.has_lease, nodes.nodes[1].state) = (false, NodeState::Evicted)),
+                "SUSPENDED, this node cannot renew its lease (and 1 more)",
+            ),
+            (Err("timed out".to_owned()), "UNKNOWN, the daemon did not report its status"),
+        ] {
+            assert_eq!(printed(false, &report).lines().next(), Some(format!("/m: {line}").as_str()));
+        }
+    }
+
+    #[test]
+    fn a_lost_lease_is_suspended_in_text_and_keeps_its_json_state() {
+        let report = changed(|nodes| (nodes.has_lease, nodes.nodes[0].state) = (false, NodeState::Frozen));
+        let text = printed(false, &report);
+        assert!(text.contains("suspended") && !text.to_lowercase().contains("frozen"), "{text}");
+        let json: Value = serde_json::from_str(&printed(true, &report)).unwrap();
+        assert_eq!(json["/m"]["health"], "suspended");
+        let node = &json["/m"]["nodes"][0];
+        assert_eq!((&node["state"], &node["here"], &node["silent_ms"]), (&"frozen".into(), &true.into(), &0.into()));
+    }
+
+    #[test]
+    fn the_evict_command_names_the_node_unambiguously() {
+        let unfenced = |name: &str| {
+            let change = |nodes: &mut Nodes| {
+                (nodes.nodes[1].name, nodes.nodes[1].state) = (name.to_owned(), NodeState::Doubtful);
+            };
+            printed(false, &changed(change))
         };
-        assert_eq!(problems(&nodes, Path::new("/m")), Vec::<String>::new());
-        nodes.nodes[1].state = NodeState::Doubtful;
-        nodes.has_lease = false;
-        nodes.frozen_by = Some("a".to_owned());
-        let found = problems(&nodes, Path::new("/m"));
-        assert_eq!(found.len(), 3);
-        assert!(found[1].contains("frozen by a"));
-        assert!(found[2].ends_with("lunfs evict /m b --confirm-dead"));
+        assert!(unfenced("b").contains("lunfs evict /m b --confirm-dead\n"));
+        assert!(unfenced("a").contains("lunfs evict /m 1.1 --confirm-dead\n"));
+        assert!(!unfenced("b\x1b[2J").contains('\x1b'));
     }
 }
