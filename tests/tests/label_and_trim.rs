@@ -206,6 +206,7 @@ fn trim_gives_back_what_is_free() {
     bash(fill, [&dir]).ok();
     assert!(taken() > 80 << 20);
     assert_eq!(trimmed(&["--minimum", "1T"]), 0);
+    refused(&lunfs(["trim".as_ref(), "--length=100".as_ref(), dir.as_os_str()]), &["shorter than one"]);
     assert!(trimmed(&["--offset", "0", "--length", "4M"]) < 4 << 20);
     let rest = trimmed(&[]);
     assert!(rest > 60 << 20, "{rest}");

@@ -19,8 +19,8 @@ const APART_BLOCKS: u32 = 16_384;
 /// were. A resource group in which nothing was freed since it was last trimmed is left out.
 ///
 /// # Errors
-/// `NotPermitted` without the capability, `Unsupported` where the device does not discard, `Invalid` for a range behind its
-/// end, `DiscardFailed`, `ReadOnly`, `Interrupted`; errors of reading and of the journal.
+/// `NotPermitted` without the capability, `Unsupported` where the device does not discard, `Invalid` for a range that starts
+/// beyond its end or is shorter than one block, `DiscardFailed`, `ReadOnly`, `Interrupted`; errors of reading and of the journal.
 pub async fn trim(
     volume: &Volume,
     range: Range<u64>,
@@ -29,17 +29,20 @@ pub async fn trim(
     go_on: GoOn<'_>,
 ) -> Result<u64, FsError> {
     if !capabilities.system {
-        return Err(FsError::NotPermitted("only who has the capability CAP_SYS_ADMIN trims"));
+        return Err(FsError::NotPermitted("trim requires CAP_SYS_ADMIN"));
     }
     volume.check_writable()?;
     let geometry = volume.disk.device().geometry();
     if !geometry.discards {
-        return Err(FsError::Unsupported("discarding on this device"));
+        return Err(FsError::Unsupported("the device does not support discard"));
     }
     if range.start >= geometry.size_bytes {
-        return Err(FsError::Invalid("a range behind the end of the device"));
+        return Err(FsError::Invalid("the trim range starts beyond the end of the device"));
     }
     let block_bytes = volume.block_size().bytes_u64();
+    if range.end.saturating_sub(range.start) < block_bytes {
+        return Err(FsError::Invalid("the trim range is shorter than one filesystem block"));
+    }
     let blocks = range.start.div_ceil(block_bytes)..range.end / block_bytes;
     let Ok(min) = u32::try_from(min_bytes.div_ceil(block_bytes).max(1)) else { return Ok(0) };
     {

@@ -95,12 +95,12 @@ fn a_range_and_a_least_length_are_honoured() {
         assert!(long < all && long > all - (1 << 20), "{long} of {all}");
         assert_eq!(discarded(&disk) as u64 * 4096, long);
         // What was left out then is not forgotten, and a part of a group is no whole one.
-        assert_eq!(fs.trim(0, 1000, 0, ALL, &|| true).await.unwrap(), 0);
+        assert_eq!(fs.trim(0, 4096, 0, ALL, &|| true).await.unwrap(), 0);
         let end = fs.trim(31 << 20, 1 << 19, 0, ALL, &|| true).await.unwrap();
         assert_eq!(end, 1 << 19);
         assert_eq!(trim(&fs).await, all);
         assert_eq!(trim(&fs).await, 0);
-        assert!(matches!(fs.trim(1 << 40, 1, 0, ALL, &|| true).await, Err(FsError::Invalid(_))));
+        assert!(matches!(fs.trim(1 << 40, 4096, 0, ALL, &|| true).await, Err(FsError::Invalid(_))));
         let nobody = fs.trim(0, u64::MAX, 0, Capabilities::default(), &|| true).await;
         assert!(matches!(nobody, Err(FsError::NotPermitted(_))));
         let ino = new_file(&fs, "last", 1 << 20).await;
@@ -108,6 +108,24 @@ fn a_range_and_a_least_length_are_honoured() {
         assert!(matches!(fs.trim(0, u64::MAX, 0, ALL, &|| false).await, Err(FsError::Interrupted)));
         assert!(trim(&fs).await > 0, "an interrupted trim is not done");
         close(fs, &disk, "ranges").await;
+    });
+}
+
+#[test]
+fn a_range_shorter_than_one_block_is_invalid() {
+    run(async {
+        for block_bytes in [512, 4096] {
+            let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::new(block_bytes).unwrap()).await);
+            let fs = mount(disk.clone(), false).await;
+            let block = u64::from(block_bytes);
+            for (start, len) in [(0, 0), (0, 100), (20 << 20, block - 1)] {
+                let refused = fs.trim(start, len, 0, ALL, &|| true).await;
+                assert!(matches!(refused, Err(FsError::Invalid(_))), "{len} bytes at {start}: {refused:?}");
+            }
+            // Long enough, although it covers no whole block.
+            assert_eq!(fs.trim(100, block, 0, ALL, &|| true).await.unwrap(), 0);
+            close(fs, &disk, "short ranges").await;
+        }
     });
 }
 
