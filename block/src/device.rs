@@ -79,7 +79,7 @@ pub struct Geometry {
 pub enum DeviceError {
     /// The request reaches past the end of the device, or is not a multiple of the logical sector.
     #[error(
-        "{operation} of {len_bytes} bytes at byte {offset_bytes}: outside the device or not aligned to its sectors"
+        "{operation} of {len_bytes} bytes at byte {offset_bytes}: beyond the end of the device or not sector-aligned"
     )]
     OutOfRange {
         /// What was asked for.
@@ -121,8 +121,8 @@ pub enum DeviceError {
 /// Linux has EBADE for a conflict with a reservation, and for nothing else of a disk.
 fn hint(source: &std::io::Error) -> &'static str {
     if rustix::io::Errno::from_io_error(source) == Some(rustix::io::Errno::BADE) {
-        " because the disk is reserved for machines that have its volume mounted (if they are dead, mount it here, and \
-         unmount it again)"
+        " with a reservation conflict: the disk is reserved for the nodes that have the volume mounted (if they are all \
+         down, mount and unmount the volume on this node to clear the reservation)"
     } else {
         ""
     }

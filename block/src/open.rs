@@ -47,13 +47,13 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// A directory.
-    #[error("{}: is a directory; give the device or image file itself, not where it is mounted", path.display())]
+    #[error("{}: is a directory; specify the block device or image file, not its mount point", path.display())]
     Directory {
         /// What was to be opened.
         path: PathBuf,
     },
     /// Something that is neither a block device nor a regular file.
-    #[error("{}: is a {kind}; give a block device, an image file or a .vhdx file", path.display())]
+    #[error("{}: is a {kind}; specify a block device, an image file or a .vhdx file", path.display())]
     NotADisk {
         /// What was to be opened.
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum OpenError {
         kind: &'static str,
     },
     /// The user may not.
-    #[error("{}: permission denied; run as root, or get access to it (chattr -i, if lsattr shows that it is immutable)", path.display())]
+    #[error("{}: permission denied; run as root, or check its permissions and immutable flag (ls -l, lsattr)", path.display())]
     Permission {
         /// What was to be opened.
         path: PathBuf,
@@ -70,25 +70,25 @@ pub enum OpenError {
         source: io::Error,
     },
     /// The medium cannot be written.
-    #[error("{}: the medium is read-only; open it for reading only (mount -o ro,single), or make it writable", path.display())]
+    #[error("{}: the medium is read-only; make it writable, or mount it with -o ro,single", path.display())]
     ReadOnlyMedium {
         /// What was to be opened.
         path: PathBuf,
     },
     /// Somebody else uses it exclusively.
-    #[error("{}: in use by another filesystem, device mapping or program; unmount or stop that first", path.display())]
+    #[error("{}: in use by a mount, a device-mapper target or another process; unmount or stop it first", path.display())]
     Busy {
         /// What was to be opened.
         path: PathBuf,
     },
     /// A device node without a device behind it.
-    #[error("{}: there is no device behind this name any more; connect it, or check the name with lsblk", path.display())]
+    #[error("{}: the device node exists but no device is attached; reconnect the device, or check the name with lsblk", path.display())]
     NoDevice {
         /// What was to be opened.
         path: PathBuf,
     },
     /// Nothing fits in it.
-    #[error("{}: has {size_bytes} bytes, less than one sector of {sector_bytes}; make it larger (truncate -s), or check that it was copied whole", path.display())]
+    #[error("{}: size is {size_bytes} bytes, less than one {sector_bytes}-byte sector; enlarge it (truncate -s), or check for an incomplete copy", path.display())]
     Empty {
         /// What was to be opened.
         path: PathBuf,
@@ -98,7 +98,7 @@ pub enum OpenError {
         sector_bytes: u32,
     },
     /// Sectors of a size that lunfs cannot use.
-    #[error("{}: has sectors of {sector_bytes} bytes; lunfs needs sectors of 512 to {SECTOR_MAX_BYTES} bytes", path.display())]
+    #[error("{}: unsupported sector size of {sector_bytes} bytes; use a device with sectors of 512 to {SECTOR_MAX_BYTES} bytes", path.display())]
     SectorSize {
         /// What was to be opened.
         path: PathBuf,
@@ -106,7 +106,7 @@ pub enum OpenError {
         sector_bytes: u32,
     },
     /// A block device that can only be read through the page cache, which other machines do not see.
-    #[error("{}: the device refuses direct I/O, so it cannot be shared; use another device or driver", path.display())]
+    #[error("{}: the device does not support direct I/O (O_DIRECT), which lunfs requires; use another device or driver", path.display())]
     DirectRefused {
         /// What was to be opened.
         path: PathBuf,
@@ -115,13 +115,13 @@ pub enum OpenError {
         source: io::Error,
     },
     /// A file that is named .vhdx and is something else.
-    #[error("{}: is named .vhdx but is not one (its signature is missing); rename it if it is a plain image", path.display())]
+    #[error("{}: named .vhdx but has no VHDX signature; rename it if it is a raw image", path.display())]
     NotVhdx {
         /// What was to be opened.
         path: PathBuf,
     },
     /// A .vhdx file that cannot be used.
-    #[error("{}: cannot be used as a .vhdx disk", path.display())]
+    #[error("{}: cannot open the VHDX image", path.display())]
     Vhdx {
         /// What was to be opened.
         path: PathBuf,
@@ -130,7 +130,7 @@ pub enum OpenError {
         source: VhdxError,
     },
     /// No threads to serve the device.
-    #[error("{}: no threads for the device's requests; raise the limit of processes (ulimit -u, TasksMax)", path.display())]
+    #[error("{}: cannot start I/O threads; raise the process limit (ulimit -u, TasksMax)", path.display())]
     Threads {
         /// What was to be opened.
         path: PathBuf,
@@ -206,9 +206,9 @@ fn open_medium(path: &Path, read_only: bool) -> Result<(OwnedFd, Medium), OpenEr
         .custom_flags(OFlags::CLOEXEC.bits().cast_signed())
         .open(path)
         .map_err(|source| write_open_failed(path, medium, read_only, source))?;
-    let opened = file.metadata().map_err(|source| io_error(path, "asking for its size", source))?;
+    let opened = file.metadata().map_err(|source| io_error(path, "querying the size", source))?;
     if (opened.dev(), opened.ino()) != (metadata.dev(), metadata.ino()) {
-        let source = io::Error::other("it was replaced meanwhile");
+        let source = io::Error::other("the file was replaced while it was being opened; try again");
         return Err(io_error(path, "opening", source));
     }
     Ok((file.into(), medium))
@@ -267,15 +267,15 @@ fn threads_error(path: &Path, source: io::Error) -> OpenError {
 
 fn open_device(path: &Path, fd: OwnedFd, options: OpenOptions) -> Result<RawDevice, OpenError> {
     let failed = |doing| move |errno: Errno| io_error(path, doing, errno.into());
-    let protected = sys::device_is_read_only(&fd).map_err(failed("asking whether it is read-only"))?;
+    let protected = sys::device_is_read_only(&fd).map_err(failed("querying the read-only flag"))?;
     if protected && !options.read_only {
         return Err(OpenError::ReadOnlyMedium { path: path.to_owned() });
     }
-    let (logical, physical) = sys::device_sectors(&fd).map_err(failed("asking for its sector size"))?;
+    let (logical, physical) = sys::device_sectors(&fd).map_err(failed("querying the sector size"))?;
     if !(512..=SECTOR_MAX_BYTES).contains(&logical) || !logical.is_power_of_two() {
         return Err(OpenError::SectorSize { path: path.to_owned(), sector_bytes: logical });
     }
-    let size = sys::device_size(&fd).map_err(failed("asking for its size"))?;
+    let size = sys::device_size(&fd).map_err(failed("querying the size"))?;
     let geometry = Geometry {
         size_bytes: whole_sectors(path, size, logical)?,
         logical_sector_bytes: logical,
@@ -296,10 +296,10 @@ fn open_file(
     cache: FileCache,
 ) -> Result<Arc<dyn BlockDevice>, OpenError> {
     let failed = |doing| move |errno: Errno| io_error(path, doing, errno.into());
-    let size = sys::file_size(&fd).map_err(failed("asking for its size"))?;
+    let size = sys::file_size(&fd).map_err(failed("querying the size"))?;
     let size = whole_sectors(path, size, FILE_SECTOR_BYTES)?;
     let mut start = [0; 8];
-    sys::read_full(&fd, &mut start, 0).map_err(failed("reading its first bytes"))?;
+    sys::read_full(&fd, &mut start, 0).map_err(failed("reading the file signature"))?;
     let is_vhdx = start == vhdx::SIGNATURE;
     if !is_vhdx && path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhdx")) {
         return Err(OpenError::NotVhdx { path: path.to_owned() });
@@ -307,9 +307,9 @@ fn open_file(
 
     let is_cached = cache == FileCache::Used || !go_direct(&fd);
     if cache == FileCache::Bypassed && is_cached {
-        tracing::info!(path = %path.display(), "the filesystem refuses direct I/O for this image: its page cache is used");
+        tracing::info!(path = %path.display(), "the image's filesystem does not support 512-byte direct I/O; using the page cache");
     }
-    let preferred = sys::file_block_bytes(&fd).map_err(failed("asking for its block size"))?;
+    let preferred = sys::file_block_bytes(&fd).map_err(failed("querying the block size"))?;
     let geometry = Geometry {
         size_bytes: size,
         logical_sector_bytes: FILE_SECTOR_BYTES,
@@ -319,7 +319,7 @@ fn open_file(
     };
     let direct = (cache == FileCache::Used).then(|| sys::open_again(&fd).ok()).flatten();
     let durable = (is_cached && !options.read_only).then(|| sys::open_again(&fd)).transpose();
-    let durable = durable.map_err(failed("opening it once more"))?;
+    let durable = durable.map_err(failed("reopening"))?;
     let mut file = RawFile::new(fd, Medium::File, geometry);
     if let Some(direct) = direct.filter(go_direct) {
         file = file.write_long_through(direct);
@@ -352,7 +352,7 @@ fn go_direct(fd: &OwnedFd) -> bool {
         return true;
     }
     if let Err(error) = sys::set_direct(fd, false) {
-        tracing::warn!(%error, "direct I/O cannot be switched off again");
+        tracing::warn!(%error, "cannot disable direct I/O on the image after a failed test read");
     }
     false
 }

@@ -69,7 +69,9 @@ impl Pool {
             // Without another thread the job waits for one of those that exist.
             match self.spawn() {
                 Ok(thread) => state.threads.push(thread),
-                Err(error) => tracing::warn!(%error, "no further thread for device requests"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start another I/O thread; requests wait for the existing threads")
+                }
             }
         }
         Ok(())

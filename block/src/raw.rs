@@ -156,9 +156,9 @@ impl RawDevice {
             Ok(ring) => Reads::Ring(ring),
             Err(error) => {
                 if io_uring {
-                    tracing::warn!(%error, "io_uring is refused on this machine: reads go through threads, which is slower");
+                    tracing::warn!(%error, "io_uring is unavailable; using a thread pool for reads, which is slower");
                 } else {
-                    tracing::info!("io_uring is switched off: reads go through threads");
+                    tracing::info!("io_uring is disabled; using a thread pool for reads");
                 }
                 Reads::Threads(Pool::start("lunfs-reads", READERS_MAX)?)
             }

@@ -158,7 +158,7 @@ impl Shared {
     /// Whether the kernel took every queued entry.
     fn submit_locked(&self, _state: &State) -> bool {
         if let Err(error) = self.ring.submit() {
-            tracing::debug!(%error, "submission to io_uring is tried again");
+            tracing::debug!(%error, "io_uring submission failed; retrying");
         }
         // SAFETY: the submission queue is touched only by holders of the state's lock, which `_state` proves.
         unsafe { self.ring.submission_shared().is_empty() }
@@ -177,7 +177,7 @@ impl Shared {
             }
         });
         if queued.is_err() {
-            tracing::error!("a device read cannot be submitted: its threads are gone");
+            tracing::error!("cannot submit a device read: the I/O threads have exited");
         }
     }
 
@@ -191,7 +191,7 @@ impl Shared {
             if let Err(error) = waited
                 && error.raw_os_error() != Some(Errno::INTR.raw_os_error())
             {
-                tracing::warn!(%error, "waiting for io_uring");
+                tracing::warn!(%error, "waiting for io_uring completions failed; retrying");
                 std::thread::sleep(RETRY_AFTER);
             }
             // SAFETY: only this thread touches the completion queue.

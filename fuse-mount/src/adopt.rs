@@ -25,7 +25,7 @@ use crate::share::place::FILE_NAME;
 use crate::share::{self, place};
 
 /// Why a volume is not adopted.
-const FOREIGN_FILE: &str = "its root directory has a .lunfs-nodes that is not lunfs's own (mount it with -o single, and give that another name)";
+const FOREIGN_FILE: &str = "the root directory contains a .lunfs-nodes that lunfs did not create; mount with -o single, rename that file, unmount, and run lunfs adopt again";
 const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
 /// The lock protocol of a volume that is being handed over: neither other nodes nor the kernel's GFS2 mount it.

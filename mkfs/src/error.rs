@@ -10,7 +10,7 @@ use crate::options::{JOURNAL_BYTES_MAX, JOURNAL_BYTES_MIN, JOURNALS_MAX, MIB, RG
 pub enum PlanError {
     /// Blocks cannot be smaller than what the device writes.
     #[error(
-        "blocks of {block_bytes} bytes are smaller than the device's sectors of {sector_bytes}; use -b {sector_bytes} or larger"
+        "block size {block_bytes} is smaller than the device's sector size of {sector_bytes}; use -b {sector_bytes} or larger"
     )]
     BlockBelowSector {
         /// Block size, in bytes.
@@ -20,7 +20,7 @@ pub enum PlanError {
     },
     /// Nothing fits.
     #[error(
-        "{size_bytes} bytes are too small for a volume with this block and journal size; the smallest is {minimum_bytes} bytes ({} MiB)",
+        "size of {size_bytes} bytes is too small for this block size and journal size; the minimum is {minimum_bytes} bytes ({} MiB)",
         minimum_bytes.div_ceil(MIB)
     )]
     TooSmall {
@@ -31,7 +31,7 @@ pub enum PlanError {
     },
     /// So many journals do not fit.
     #[error(
-        "{journals} journals of {} MiB need a volume of {needed_bytes} bytes and it has {size_bytes}; at most {fit} fit, ask for fewer (-j) or smaller ones (-J)",
+        "{journals} journals of {} MiB need {needed_bytes} bytes, but the volume has {size_bytes}; use at most {fit} journals (-j {fit}) or smaller journals (-J)",
         journal_bytes / MIB
     )]
     JournalsDoNotFit {
@@ -48,26 +48,26 @@ pub enum PlanError {
     },
     /// No or too many journals.
     #[error(
-        "{journals} journals are not possible; choose 1 to {JOURNALS_MAX} (-j), one for each node that mounts the volume at the same time"
+        "invalid journal count {journals}; choose 1 to {JOURNALS_MAX} (-j), one for each node that mounts the volume concurrently"
     )]
     JournalCount {
         /// Journals asked for.
         journals: u32,
     },
     /// Journals too small or too large.
-    #[error("journals of {journal_bytes} bytes are not possible; choose {} to {} MiB (-J)", JOURNAL_BYTES_MIN / MIB, JOURNAL_BYTES_MAX / MIB)]
+    #[error("invalid journal size of {journal_bytes} bytes; choose {} to {} MiB (-J)", JOURNAL_BYTES_MIN / MIB, JOURNAL_BYTES_MAX / MIB)]
     JournalSize {
         /// Size asked for, in bytes.
         journal_bytes: u64,
     },
     /// Resource groups too small or too large.
-    #[error("resource groups of {rgrp_bytes} bytes are not possible; choose {} to {} MiB (-r)", RGRP_BYTES_MIN / MIB, RGRP_BYTES_MAX / MIB)]
+    #[error("invalid resource group size of {rgrp_bytes} bytes; choose {} to {} MiB (-r)", RGRP_BYTES_MIN / MIB, RGRP_BYTES_MAX / MIB)]
     RgrpSize {
         /// Size asked for, in bytes.
         rgrp_bytes: u64,
     },
     /// The list of so many resource groups does not fit into one of them.
-    #[error("a volume of {size_bytes} bytes has too many resource groups of this size; choose larger ones (-r {})", RGRP_BYTES_MAX / MIB)]
+    #[error("a volume of {size_bytes} bytes would have too many resource groups; increase their size (-r {})", RGRP_BYTES_MAX / MIB)]
     TooManyRgrps {
         /// Size of the device, in bytes.
         size_bytes: u64,
@@ -85,7 +85,7 @@ pub enum MkfsError {
     Plan(#[from] PlanError),
     /// The plan was made for a larger device.
     #[error(
-        "the device has {device_bytes} bytes and the volume shall have {plan_bytes}; make it smaller, or the device larger"
+        "the volume needs {plan_bytes} bytes, but the device has {device_bytes}; reduce the volume size or enlarge the device"
     )]
     DeviceTooSmall {
         /// Size of the device, in bytes.
@@ -94,7 +94,7 @@ pub enum MkfsError {
         plan_bytes: u64,
     },
     /// The device failed. No volume is on it now.
-    #[error("{doing} failed; there is no usable volume on the device now, repair it and run mkfs again")]
+    #[error("{doing} failed and the device has no usable volume; fix the device error and run mkfs.lunfs again")]
     Device {
         /// What was being done.
         doing: &'static str,

@@ -27,7 +27,7 @@ pub async fn make_shareable(device: Arc<dyn BlockDevice>, plan: &Plan, identity:
     seal.key.copy_from_slice(key.as_flattened());
     match Area::create(device, seal, Lease::DEFAULT, &[]).await {
         Ok(_) => Ok(true),
-        Err(AreaError::Device(source)) => Err(MkfsError::Device { doing: "making the cluster area", source }),
+        Err(AreaError::Device(source)) => Err(MkfsError::Device { doing: "creating the cluster area", source }),
         Err(_) => Ok(false),
     }
 }

@@ -90,7 +90,7 @@ async fn make(
         return Err(MkfsError::DeviceTooSmall { device_bytes: geometry.size_bytes, plan_bytes: plan.size_bytes });
     }
     let failed = |doing| move |source: DeviceError| MkfsError::Device { doing, source };
-    let foreign = signature::find(device).await.map_err(failed("looking for what is on the device"))?;
+    let foreign = signature::find(device).await.map_err(failed("probing the device for signatures"))?;
     // The old superblock goes first, so that a format that is cut off leaves nothing that looks like a volume.
     let start_bytes = plan.first_rgrp().0 * plan.block_size.bytes_u64();
     let discards = discard && geometry.discards;
@@ -118,7 +118,7 @@ async fn make(
     };
     writer.rgrps().await.map_err(failed("writing journals and resource groups"))?;
     progress(Progress { stage: Stage::Flush, done_bytes: 0, total_bytes: 0 });
-    writer.sink.finish().await.map_err(failed("making everything durable"))?;
+    writer.sink.finish().await.map_err(failed("flushing the device"))?;
     let heads = write_head(device, plan, identity).await.map_err(failed("writing the superblock"))?;
     let cleared = if discards { first_bytes + start_bytes } else { start_bytes };
     Ok(Report { written_bytes: writer.sink.written_bytes() + heads + cleared, writes: writer.sink.writes(), discarded })

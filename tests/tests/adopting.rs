@@ -109,7 +109,7 @@ fn a_file_of_the_same_name_is_left_alone() {
     std::fs::write(dir.join(".lunfs-nodes"), "mine").unwrap();
     alone.umount();
     let refused = lunfs("adopt", &image, &[]);
-    assert!(refused.status == 1 && refused.stderr.contains("another name"), "{}", refused.stderr);
+    assert!(refused.status == 1 && refused.stderr.contains("rename that file"), "{}", refused.stderr);
     let alone = Mount::new(&volume, &dir, "single");
     assert_eq!(std::fs::read_to_string(dir.join(".lunfs-nodes")).unwrap(), "mine");
     std::fs::remove_file(dir.join(".lunfs-nodes")).unwrap();

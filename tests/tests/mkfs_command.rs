@@ -31,15 +31,15 @@ fn each_wrong_use_has_its_message_and_status_1() {
     bash("truncate -s 128M $1; mkfifo $2", [&file, &scratch.path("pipe")]).ok();
     let long = "x".repeat(64);
     let rows: &[(&[&str], &Path, Option<&str>, &str)] = &[
-        (&[], &none, None, "give a SIZE to make an image file"),
+        (&[], &none, None, "specify SIZE to create an image file"),
         (&[], Path::new("/nowhere/volume"), Some("1G"), "no such device or file"),
         (&[], Path::new("/dev/no-such-disk"), Some("1G"), "no such device"),
         (&[], scratch.dir(), None, "is a directory"),
         (&[], Path::new("/dev/null"), None, "is a character device"),
         (&[], &scratch.path("pipe"), None, "is a pipe"),
         (&[], &file, Some("1G"), "the device has 134217728"),
-        (&[], &none, Some("1M"), "the smallest is"),
-        (&[], &none, Some("1.5G"), "is no size"),
+        (&[], &none, Some("1M"), "the minimum is"),
+        (&[], &none, Some("1.5G"), "invalid size"),
         (&[], &none, Some("99999999P"), "too large"),
         (&["-b", "300"], &file, None, "512, 1024, 2048 or 4096"),
         (&["-b", "8192"], &file, None, "512, 1024, 2048 or 4096"),
@@ -49,12 +49,12 @@ fn each_wrong_use_has_its_message_and_status_1() {
         (&["-j", "many"], &file, None, "-j"),
         (&["-J", "4M"], &file, None, "choose 8 to 1024 MiB"),
         (&["-J", "2G"], &file, None, "choose 8 to 1024 MiB"),
-        (&["-J", "1G"], &file, None, "the smallest is"),
+        (&["-J", "1G"], &file, None, "the minimum is"),
         (&["-r", "16"], &file, None, "choose 32 to 2048 MiB"),
         (&["-L", &long], &file, None, "at most 63 fit"),
         (&["-L", "a/b"], &file, None, "the label contains '/'"),
-        (&["-U", "five"], &file, None, "a UUID looks like"),
-        (&["-U", "00000000-0000-0000-0000-000000000000"], &file, None, "is not zero"),
+        (&["-U", "five"], &file, None, "expected a non-zero UUID"),
+        (&["-U", "00000000-0000-0000-0000-000000000000"], &file, None, "expected a non-zero UUID"),
         (&["-X"], &file, None, "-X"),
         (&["-q", "-v"], &file, None, "cannot be used with"),
     ];
@@ -120,12 +120,15 @@ fn sectors_of_a_device_limit_the_blocks() {
     bash("truncate -s 256M $1", [&file]).ok();
     {
         let device = LoopDevice::attach(&file, &["--sector-size", "4096"]);
-        refused(mkfs(&["-b", "512"], device.path(), None), "smaller than the device's sectors of 4096; use -b 4096");
+        refused(
+            mkfs(&["-b", "512"], device.path(), None),
+            "smaller than the device's sector size of 4096; use -b 4096",
+        );
         mkfs(&["-q"], device.path(), None).ok();
     }
     assert_fsck_clean(&file);
     let said = mkfs(&["-f", "-b", "1024"], &file, None).ok();
-    assert!(said.stderr.contains("physical sectors of 4096"), "{}", said.stderr);
+    assert!(said.stderr.contains("physical sector size of 4096"), "{}", said.stderr);
     assert_fsck_clean(&file);
 }
 

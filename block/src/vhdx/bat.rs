@@ -66,7 +66,7 @@ impl Bat {
                 let place = checked_place(file, disk, block, u64::from_le_bytes(*raw))?;
                 if place != 0 {
                     let len_bytes = disk.used_bytes(block);
-                    extents.push(Extent { what: "a block of the disk", offset_bytes: place, len_bytes });
+                    extents.push(Extent { what: "a payload block", offset_bytes: place, len_bytes });
                 }
                 places.push(AtomicU64::new(place));
             }

@@ -77,7 +77,7 @@ fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
     let bat_bytes = disk.bat_bytes().next_multiple_of(MIB);
     let payload_at = BAT_OFFSET_BYTES + bat_bytes;
     file.set_len(payload_at).map_err(io("extending the file"))?;
-    let put = |bytes: &[u8], at: u64| file.write_all_at(bytes, at).map_err(io("writing the new disk"));
+    let put = |bytes: &[u8], at: u64| file.write_all_at(bytes, at).map_err(io("writing the new image"));
 
     put(&SIGNATURE, 0)?;
     let creator: Vec<u8> = "lunfs".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -92,18 +92,18 @@ fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
         write_full_table(file, disk, payload_at)?;
     }
     // The headers come last and after everything else is durable: without them it is no disk.
-    file.sync_all().map_err(io("flushing the new disk"))?;
+    file.sync_all().map_err(io("flushing the new image"))?;
     for (sequence, at) in (1..).zip(HEADER_OFFSETS) {
         put(header(sequence).as_bytes(), at)?;
     }
-    file.sync_all().map_err(io("flushing the new disk"))
+    file.sync_all().map_err(io("flushing the new image"))
 }
 
 /// Takes the space of a fixed disk, as far as the filesystem can.
 fn reserve(file: &File, at: u64, len_bytes: u64) -> Result<(), VhdxError> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), at, len_bytes) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(at + len_bytes).map_err(io("extending the file")),
-        other => other.map_err(io("taking the space of the disk")),
+        other => other.map_err(io("preallocating the image")),
     }
 }
 

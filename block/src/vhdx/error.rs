@@ -18,7 +18,7 @@ pub enum VhdxError {
     },
     /// The file ends before something that it says it contains.
     #[error(
-        "the file is truncated: its {what} ends at byte {end_bytes}, the file at byte {size_bytes}; copy it again, whole"
+        "the file is truncated: its {what} ends at byte {end_bytes}, but the file has {size_bytes} bytes; copy the complete file again"
     )]
     Truncated {
         /// What is cut off.
@@ -29,25 +29,29 @@ pub enum VhdxError {
         size_bytes: u64,
     },
     /// Neither copy of the header has the right checksum.
-    #[error("both headers are damaged; restore the file from a copy")]
+    #[error("both headers are corrupt; restore the file from a backup")]
     HeadersDamaged,
     /// Two different headers claim to be the newest.
-    #[error("the two headers have the same sequence number and differ; restore the file from a copy")]
+    #[error("the two headers differ but have the same sequence number; restore the file from a backup")]
     HeadersContradict,
     /// A newer version of the format.
-    #[error("version {version} of the format; only version 1 is known; convert it (qemu-img convert)")]
+    #[error(
+        "unsupported format version {version} (supported: 1); export the disk as a raw image with the program that created it"
+    )]
     Version {
         /// The version that the header names.
         version: u16,
     },
     /// A newer version of the log.
-    #[error("version {version} of the log; only version 0 is known; open it once where it was last used")]
+    #[error(
+        "unsupported log version {version} (supported: 0); replay the log by opening the image with the program that last wrote it"
+    )]
     LogVersion {
         /// The version that the header names.
         version: u16,
     },
     /// The log is at a place that the format does not allow.
-    #[error("the header puts the log at byte {offset_bytes}, {len_bytes} bytes long, which the format does not allow")]
+    #[error("invalid log location ({len_bytes} bytes at byte {offset_bytes}); restore the file from a backup")]
     LogPlace {
         /// Where, in bytes from the start of the file.
         offset_bytes: u64,
@@ -55,11 +59,11 @@ pub enum VhdxError {
         len_bytes: u64,
     },
     /// The log is marked as needed and holds nothing that can be replayed.
-    #[error("the log has to be replayed, but holds no complete sequence of entries; restore the file from a copy")]
+    #[error("the log needs replay but contains no valid entry sequence; restore the file from a backup")]
     LogEmpty,
     /// The log says that more of the file was durable than there is.
     #[error(
-        "the log was written when the file had {flushed_bytes} bytes; now it has {size_bytes}: copy it again, whole"
+        "the file is truncated: its log records a size of {flushed_bytes} bytes, but it has {size_bytes}; copy the complete file again"
     )]
     LogNewerThanFile {
         /// Size of the file at that time, in bytes.
@@ -68,10 +72,14 @@ pub enum VhdxError {
         size_bytes: u64,
     },
     /// The log has to be replayed into a file that is open for reading only.
-    #[error("the log has to be replayed into the file first; open it once for writing, or run qemu-img check -r all")]
+    #[error(
+        "the log needs replay, which requires write access; mount the image read-write once, or run qemu-img check -r all on it"
+    )]
     LogNeedsWriting,
     /// An entry of the log changes what a log may not change.
-    #[error("an entry of the log changes {len_bytes} bytes at byte {offset_bytes}, where no log may write")]
+    #[error(
+        "a log entry has an invalid target ({len_bytes} bytes at byte {offset_bytes}); restore the file from a backup"
+    )]
     LogTarget {
         /// Where, in bytes from the start of the file.
         offset_bytes: u64,
@@ -79,28 +87,30 @@ pub enum VhdxError {
         len_bytes: u64,
     },
     /// Neither copy of the region table is intact.
-    #[error("both region tables are damaged; restore the file from a copy")]
+    #[error("both region tables are corrupt; restore the file from a backup")]
     RegionTablesDamaged,
     /// A region that has to be understood and is not.
-    #[error("it needs the unknown region {id}; convert it with the program that made it")]
+    #[error("unsupported required region {id}; export the disk as a raw image with the program that created it")]
     RegionUnknown {
         /// The region's identifier.
         id: Uuid,
     },
     /// A region is not there.
-    #[error("it has no {what}; restore the file from a copy")]
+    #[error("the {what} region is missing; restore the file from a backup")]
     RegionMissing {
         /// Which region.
         what: &'static str,
     },
     /// A region is there more than once.
-    #[error("it has more than one {what}; restore the file from a copy")]
+    #[error("duplicate {what} region; restore the file from a backup")]
     RegionTwice {
         /// Which region.
         what: &'static str,
     },
     /// A region is at a place that the format does not allow.
-    #[error("its {what} is at byte {offset_bytes}, {len_bytes} bytes long, which the format does not allow")]
+    #[error(
+        "invalid location of the {what} region ({len_bytes} bytes at byte {offset_bytes}); restore the file from a backup"
+    )]
     RegionPlace {
         /// Which region.
         what: &'static str,
@@ -110,7 +120,7 @@ pub enum VhdxError {
         len_bytes: u64,
     },
     /// Two parts of the file overlap.
-    #[error("{first} and {second} overlap at byte {offset_bytes}; restore the file from a copy")]
+    #[error("{first} and {second} overlap at byte {offset_bytes}; restore the file from a backup")]
     Overlap {
         /// One part.
         first: &'static str,
@@ -120,28 +130,30 @@ pub enum VhdxError {
         offset_bytes: u64,
     },
     /// The metadata table is damaged.
-    #[error("its metadata table is damaged; restore the file from a copy")]
+    #[error("the metadata table is corrupt; restore the file from a backup")]
     MetadataDamaged,
     /// A metadata item that has to be understood and is not.
-    #[error("it needs the unknown metadata item {id}; convert it with the program that made it")]
+    #[error("unsupported required metadata item {id}; export the disk as a raw image with the program that created it")]
     MetadataUnknown {
         /// The item's identifier.
         id: Uuid,
     },
     /// A metadata item is not there.
-    #[error("its metadata has no {what}; restore the file from a copy")]
+    #[error("the metadata item '{what}' is missing; restore the file from a backup")]
     MetadataMissing {
         /// Which item.
         what: &'static str,
     },
     /// A metadata item is there more than once.
-    #[error("its metadata has more than one {what}; restore the file from a copy")]
+    #[error("duplicate metadata item '{what}'; restore the file from a backup")]
     MetadataTwice {
         /// Which item.
         what: &'static str,
     },
     /// A metadata item has a length or place that it cannot have.
-    #[error("its {what} is {len_bytes} bytes at byte {offset_bytes} of the metadata, which the format does not allow")]
+    #[error(
+        "invalid location of the metadata item '{what}' ({len_bytes} bytes at byte {offset_bytes}); restore the file from a backup"
+    )]
     MetadataPlace {
         /// Which item.
         what: &'static str,
@@ -151,7 +163,7 @@ pub enum VhdxError {
         len_bytes: u64,
     },
     /// A metadata item has a value that it cannot have.
-    #[error("its {what} is {value}, which the format does not allow")]
+    #[error("invalid {what} {value}; restore the file from a backup")]
     MetadataValue {
         /// Which item.
         what: &'static str,
@@ -159,10 +171,14 @@ pub enum VhdxError {
         value: u64,
     },
     /// The content depends on another file.
-    #[error("it is a differencing disk, whose content depends on another file; merge it into its parent first")]
+    #[error(
+        "differencing disks (Hyper-V checkpoints) are not supported; merge the disk into its parent (Merge-VHD) and use the parent"
+    )]
     Differencing,
     /// The block table has fewer entries than the disk has blocks.
-    #[error("its block table has {len_bytes} bytes; the disk needs {needed_bytes}; restore the file from a copy")]
+    #[error(
+        "the block table has {len_bytes} bytes, but the disk size requires {needed_bytes}; restore the file from a backup"
+    )]
     BlockTableShort {
         /// What there is, in bytes.
         len_bytes: u64,
@@ -170,7 +186,9 @@ pub enum VhdxError {
         needed_bytes: u64,
     },
     /// A block is in a state that this kind of disk does not have.
-    #[error("block {block} of the disk is in state {state}, which a disk without parent does not have")]
+    #[error(
+        "payload block {block} has state {state}, which is invalid in a disk without a parent; restore the file from a backup"
+    )]
     BlockState {
         /// Number of the block, counted from 0.
         block: u64,
@@ -178,7 +196,7 @@ pub enum VhdxError {
         state: u64,
     },
     /// A block is at a place where there can be none.
-    #[error("block {block} of the disk is at byte {offset_bytes}, where no block can be; restore the file from a copy")]
+    #[error("payload block {block} has the invalid file offset {offset_bytes}; restore the file from a backup")]
     BlockPlace {
         /// Number of the block, counted from 0.
         block: u64,
@@ -187,7 +205,7 @@ pub enum VhdxError {
     },
     /// A new disk cannot have this size or these sectors.
     #[error(
-        "a disk of {size_bytes} bytes with sectors of {sector_bytes} cannot be made: sectors have 512 or 4096 bytes, and the size is a multiple of them, at most 64 TiB"
+        "invalid size of {size_bytes} bytes with {sector_bytes}-byte sectors; the sector size must be 512 or 4096, and the size a multiple of it, at most 64 TiB"
     )]
     CannotCreate {
         /// Size, in bytes.

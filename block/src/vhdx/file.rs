@@ -19,7 +19,7 @@ pub(crate) struct TableFile {
 
 impl TableFile {
     pub(crate) fn new(fd: Arc<OwnedFd>) -> Result<Self, VhdxError> {
-        let size_bytes = sys::file_size(&fd).map_err(io("asking for the file's size"))?;
+        let size_bytes = sys::file_size(&fd).map_err(io("querying the file size"))?;
         Ok(Self { fd, size_bytes, overlay: BTreeMap::new() })
     }
 

@@ -247,7 +247,7 @@ fn apply(file: &mut TableFile, plan: &Plan) -> Result<(), VhdxError> {
         .map_err(io("replaying the log"))?;
     }
     sys::flush(&file.fd).map_err(io("replaying the log"))?;
-    file.size_bytes = sys::file_size(&file.fd).map_err(io("asking for the file's size"))?;
+    file.size_bytes = sys::file_size(&file.fd).map_err(io("querying the file size"))?;
     Ok(())
 }
 

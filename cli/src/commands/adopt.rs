@@ -11,14 +11,16 @@ use crate::output::{Format, Printer};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Adopt>("adopt");
 
-/// Take over a volume of the kernel's GFS2, so that all nodes can mount it
+/// Convert a GFS2 volume so that several lunfs nodes can mount it
 ///
-/// To be done once, on one machine. Nobody may have it mounted: neither with lunfs nor, on any machine, with the kernel's GFS2, which would not
-/// be noticed. All that is on it stays as it is, and a file is added in which the nodes meet (.lunfs-nodes, 4 MiB). Afterwards the kernel's GFS2
-/// does not mount it any more; "lunfs release" gives it back.
+/// Run this once, on one node, after unmounting the volume everywhere. lunfs cannot detect a kernel GFS2 mount on
+/// another host; adopting a volume that is mounted there corrupts it.
+///
+/// Existing files are not changed. The command sets the lock protocol to lock_lunfs and adds the file .lunfs-nodes (up
+/// to 4 MiB), which holds the cluster area. Kernel GFS2 cannot mount the volume until "lunfs release" converts it back.
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
-    /// Block device or image
+    /// Block device, image file or .vhdx file
     device: PathBuf,
     #[command(flatten)]
     format: Format,

@@ -13,17 +13,18 @@ use crate::output::{Format, Printer};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Release>("release");
 
-/// Hand a volume over to the kernel's GFS2
+/// Convert a volume so that kernel GFS2 can mount it
 ///
-/// Nobody may have it mounted. Afterwards one node at a time can still mount it with lunfs (-o single); "lunfs adopt" takes it back.
+/// Unmount the volume on all nodes first. The command removes the cluster area and sets the lock protocol. Afterwards
+/// lunfs can mount the volume only in single-node mode (-o single), until "lunfs adopt" converts it back.
 #[derive(Debug, Args)]
 pub(crate) struct Release {
-    /// Block device or image
+    /// Block device, image file or .vhdx file
     device: PathBuf,
-    /// How the kernel locks: for a cluster, or for one machine
+    /// GFS2 lock protocol: lock_dlm for a cluster, lock_nolock for a single host
     #[arg(long, value_name = "PROTOCOL")]
     to: Protocol,
-    /// Lock table, which lock_dlm needs: the name of the cluster and one for the volume, as in web:data
+    /// Lock table as CLUSTER:VOLUME, for example web:data; required for lock_dlm
     #[arg(long)]
     table: Option<String>,
     #[command(flatten)]
@@ -54,7 +55,7 @@ impl Run for Release {
         };
         ensure!(
             self.to == Protocol::LockNolock || self.table.as_deref().is_some_and(names_a_cluster),
-            "lock_dlm needs a table: --table CLUSTER:VOLUME, names of letters, digits, '-' and '_' with at most 32 and 30 characters"
+            "lock_dlm requires a valid lock table; add --table CLUSTER:VOLUME (letters, digits, '-' and '_'; at most 32 and 30 characters)"
         );
         if let Some(table) = &self.table {
             label::check(table.as_bytes())?;

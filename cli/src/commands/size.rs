@@ -6,7 +6,8 @@ const MIB_NUMBER_MAX: u64 = 1 << 16;
 
 /// Bytes: a number, alone or with K, M, G, T or P (also KiB, …) for powers of 1024.
 pub(super) fn bytes(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is no size; write 4096, 512M or 10G");
+    let wrong =
+        || format!("invalid size '{text}'; use a whole number with an optional unit, such as 4096, 512M or 10G");
     let digits = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at_checked(digits).ok_or_else(wrong)?;
     let number: u64 = number.parse().map_err(|_| wrong())?;
@@ -19,7 +20,7 @@ pub(super) fn bytes(text: &str) -> Result<u64, String> {
         "P" | "PIB" => 5,
         _ => return Err(wrong()),
     };
-    number.checked_mul(1 << (10 * power)).ok_or_else(|| format!("{text} is too large"))
+    number.checked_mul(1 << (10 * power)).ok_or_else(|| format!("size {text} is too large"))
 }
 
 /// As [`bytes`]; a small number alone is MiB, as mkfs.gfs2 has it.

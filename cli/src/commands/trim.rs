@@ -14,21 +14,21 @@ use crate::output::{Explained, Format, Printer, human_bytes};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Trim>("trim");
 
-/// Tell the device of a mounted volume which blocks are free
+/// Discard the free blocks of a mounted volume
 ///
-/// A device that provides its space thinly, or an image file, takes it back. What has been told is not told again until
-/// something else was freed beside it; fstrim(8) does the same.
+/// Returns free space to a thin-provisioned device, an SSD or a sparse image file, like fstrim(8). A resource group is
+/// skipped if no block in it has been freed since it was last trimmed.
 #[derive(Debug, Args)]
 pub(crate) struct Trim {
     /// Mount point or device
     spec: PathBuf,
-    /// Where to begin, in bytes from the start of the device
+    /// Start of the range, in bytes from the start of the device
     #[arg(short, long, value_name = "SIZE", value_parser = size::bytes, default_value = "0")]
     offset: u64,
-    /// How far to go [default: to the end]
+    /// Length of the range, at least one block [default: to the end of the device]
     #[arg(short, long, value_name = "SIZE", value_parser = size::bytes)]
     length: Option<u64>,
-    /// Leave free ranges alone that are shorter than this
+    /// Skip free extents shorter than this
     #[arg(short, long, value_name = "SIZE", value_parser = size::bytes, default_value = "0")]
     minimum: u64,
     #[command(flatten)]
@@ -39,7 +39,9 @@ impl Run for Trim {
     fn run(self) -> anyhow::Result<ExitCode> {
         let daemon = match Place::find(&self.spec)? {
             Place::Mounted(daemon) => daemon,
-            Place::Device(device) => bail!("{}: is not mounted; mount it first", device.display()),
+            Place::Device(device) => {
+                bail!("cannot trim {}: the volume is not mounted on this node; mount it first", device.display())
+            }
         };
         let len_bytes = self.length.unwrap_or(u64::MAX);
         let trim = Request::Trim { start_bytes: self.offset, len_bytes, min_bytes: self.minimum };

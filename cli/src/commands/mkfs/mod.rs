@@ -31,69 +31,69 @@ pub(crate) const COMMAND: Command = Command { called: &[NAME], status_usage: 1, 
 
 const NAME: &str = "mkfs.lunfs";
 
-/// Make a volume. Everything on the device is lost
+/// Create a lunfs volume, destroying all data on the device
 ///
-/// Sizes are bytes, or numbers with K, M, G or T for powers of 1024.
+/// Sizes are in bytes, or have a suffix K, M, G or T (powers of 1024).
 #[derive(Debug, Args)]
 pub(crate) struct Mkfs {
-    /// Block device, image file or .vhdx file; a file is made if there is none and SIZE is given
+    /// Block device, image file or .vhdx file; a missing file is created if SIZE is given
     device: PathBuf,
-    /// Size of the volume, as 10G or 512M [default: the whole device]
+    /// Volume size, such as 10G or 512M [default: the whole device]
     #[arg(value_parser = size::bytes)]
     size: Option<u64>,
-    /// Journals: one for each node that mounts the volume at the same time [default: 8, fewer on a small volume]
+    /// Number of journals, one for each node that mounts the volume concurrently [default: 8, fewer on a small volume]
     #[arg(short, value_name = "N")]
     journals: Option<u32>,
-    /// Size of each journal; a number without unit is MiB [default: by the size of the volume, 8M to 1G]
+    /// Size of each journal; a number without a unit is MiB [default: 8M to 1G, depending on the volume size]
     #[arg(short = 'J', value_name = "SIZE", value_parser = size::bytes_or_mib)]
     journal_size: Option<u64>,
     /// Block size: 512, 1024, 2048 or 4096
     #[arg(short, value_name = "SIZE", value_parser = block_size, default_value = "4096")]
     block_size: BlockSize,
-    /// Size of the resource groups; a number without unit is MiB [default: by the size of the volume, 32M to 2G]
+    /// Resource group size; a number without a unit is MiB [default: 32M to 2G, depending on the volume size]
     #[arg(short, value_name = "SIZE", value_parser = size::bytes_or_mib)]
     rgrp_size: Option<u64>,
-    /// Label, by which the volume can be mounted
+    /// Volume label, for mounting with LABEL=
     #[arg(short = 'L', default_value = "", hide_default_value = true)]
     label: String,
-    /// UUID [default: a random one]
+    /// Volume UUID [default: random]
     #[arg(short = 'U', value_parser = volume_uuid)]
     uuid: Option<Uuid>,
-    /// Do not discard the device first
+    /// Do not discard the device's blocks before formatting
     #[arg(short = 'K')]
     keep: bool,
-    /// Print what would be done, and do nothing
+    /// Dry run: print the layout without writing
     #[arg(short = 'n')]
     dry_run: bool,
     /// Print errors only
     #[arg(short)]
     quiet: bool,
-    /// Print more
+    /// Print layout details
     #[arg(short, conflicts_with = "quiet")]
     verbose: bool,
-    /// Overwrite what is on the device without asking
+    /// Overwrite existing data without confirmation
     #[arg(short, long, visible_short_alias = 'O')]
     force: bool,
     #[command(flatten)]
     format: Format,
-    /// Accepted for those who come from mkfs.gfs2, and ignored
+    /// Lock protocol; accepted for compatibility with mkfs.gfs2 and ignored
     #[arg(short = 'p', value_name = "PROTO", hide_short_help = true)]
     protocol: Option<String>,
-    /// Accepted for those who come from mkfs.gfs2, and ignored
+    /// Lock table; accepted for compatibility with mkfs.gfs2 and ignored
     #[arg(short = 't', value_name = "TABLE", hide_short_help = true)]
     table: Option<String>,
 }
 
 fn block_size(text: &str) -> Result<BlockSize, String> {
     let bytes = u32::try_from(size::bytes(text)?).ok().and_then(BlockSize::new);
-    bytes.ok_or_else(|| "blocks have 512, 1024, 2048 or 4096 bytes".to_owned())
+    bytes.ok_or_else(|| "the block size must be 512, 1024, 2048 or 4096".to_owned())
 }
 
 fn volume_uuid(text: &str) -> Result<Uuid, String> {
     match Uuid::try_parse(text) {
         Ok(uuid) if !uuid.is_nil() => Ok(uuid),
         _ => {
-            Err("a UUID looks like 123e4567-e89b-42d3-a456-426614174000, and is not zero (uuidgen makes one)"
+            Err("expected a non-zero UUID such as 123e4567-e89b-42d3-a456-426614174000; uuidgen generates one"
                 .to_owned())
         }
     }
@@ -114,10 +114,10 @@ impl Run for Mkfs {
 impl Mkfs {
     fn make(&self, out: &mut Printer) -> anyhow::Result<()> {
         if self.protocol.is_some() {
-            warn("-p is ignored: volumes of lunfs have their own lock protocol");
+            warn("-p is ignored: lunfs uses its own lock protocol");
         }
         if self.table.is_some() {
-            warn("-t is ignored: lunfs needs no cluster name; a label is given with -L");
+            warn("-t is ignored: lunfs needs no cluster name; use -L to set a label");
         }
         if self.dry_run {
             return self.only_plan(out);
@@ -136,13 +136,16 @@ impl Mkfs {
     fn format_target(&self, target: &Target, out: &mut Printer) -> anyhow::Result<()> {
         let device = target.device();
         let plan = self.plan(&device.geometry())?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().context("cannot start")?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .context("cannot start the async runtime")?;
         let found = runtime.block_on(signature::find(&**device)).context("looking for what is on the device failed")?;
         self.may_overwrite(&found)?;
         // Also with -f: they would go on writing.
         match runtime.block_on(refuse_if_used(Arc::clone(device))) {
             Err(MountError::InUseElsewhere { nodes }) => {
-                anyhow::bail!("{}: {nodes} has it mounted; unmount it there first", self.device.display())
+                anyhow::bail!("{}: the volume is mounted on {nodes}; unmount it there first", self.device.display())
             }
             Err(error) if self.force => warn(&format!("{}: {}", self.device.display(), one_line(&error))),
             answer => answer?,
@@ -172,7 +175,7 @@ impl Mkfs {
     fn plan(&self, geometry: &Geometry) -> anyhow::Result<Plan> {
         let size_bytes = match self.size {
             Some(size) if size > geometry.size_bytes => anyhow::bail!(
-                "{}: a volume of {size} bytes was asked for and the device has {}; give a smaller SIZE, or none",
+                "{}: SIZE is {size} bytes, but the device has {}; reduce SIZE, or omit it to use the whole device",
                 self.device.display(),
                 geometry.size_bytes
             ),
@@ -206,7 +209,7 @@ impl Mkfs {
         io::stdin().read_line(&mut answer)?;
         match answer.trim().to_ascii_lowercase().as_str() {
             "y" | "yes" => Ok(()),
-            _ => anyhow::bail!("nothing was written"),
+            _ => anyhow::bail!("cancelled; nothing was written"),
         }
     }
 
@@ -274,19 +277,20 @@ impl Mkfs {
             return;
         }
         let (block, sector) = (plan.block_size.bytes_u32(), geometry.physical_sector_bytes);
-        if block < sector {
+        let best = sector.min(BlockSize::MAX.bytes_u32());
+        if block < best {
             warn(&format!(
-                "blocks of {block} bytes are smaller than the device's physical sectors of {sector}, which makes writing slow (-b {sector})"
+                "block size {block} is smaller than the device's physical sector size of {sector}, which slows writes; use -b {best}"
             ));
         }
         if plan.journals < plan.journals_wanted {
             warn(&format!(
-                "the volume is small: journals for {} of {} nodes are made, more would take over a quarter of it (-j makes more)",
+                "creating {} journals instead of {}, because more would use over a quarter of the volume; use -j to override",
                 plan.journals, plan.journals_wanted
             ));
         }
         if plan.area.is_none() {
-            warn("the volume is smaller than 128 MiB, so only one node can use it (mount -o single)");
+            warn("a volume smaller than 128 MiB has no cluster area and can be mounted by one node only (-o single)");
         }
     }
 }

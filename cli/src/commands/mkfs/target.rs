@@ -38,7 +38,7 @@ pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Resul
         Some(size) if !is_device_name => {
             let whole = size.checked_next_multiple_of(u64::from(FILE_SECTOR_BYTES));
             Ok(Some(Geometry {
-                size_bytes: whole.with_context(|| format!("{name}: no file can have {size} bytes"))?,
+                size_bytes: whole.with_context(|| format!("{name}: size of {size} bytes is too large for a file"))?,
                 logical_sector_bytes: FILE_SECTOR_BYTES,
                 physical_sector_bytes: USUAL_SECTOR_BYTES,
                 read_only: false,
@@ -46,7 +46,9 @@ pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Resul
             }))
         }
         Some(_) => anyhow::bail!("{name}: no such device; check the name (lsblk lists the block devices)"),
-        None => anyhow::bail!("{name}: no such device or file; check the name, or give a SIZE to make an image file"),
+        None => {
+            anyhow::bail!("{name}: no such device or file; check the name, or specify SIZE to create an image file")
+        }
     }
 }
 
@@ -107,14 +109,15 @@ fn create(path: &Path, size_bytes: u64) -> anyhow::Result<PathBuf> {
     let is_vhdx = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhdx"));
     if is_vhdx {
         vhdx::create(path, size_bytes, Kind::Dynamic, FILE_SECTOR_BYTES)
-            .with_context(|| format!("{}: cannot be made", path.display()))?;
+            .with_context(|| format!("{}: cannot create the image file", path.display()))?;
     } else {
         // Whoever reads it reads all files, and can join the nodes that share it.
         let made = File::options().write(true).create_new(true).mode(0o600).open(path);
-        let made = made.with_context(|| format!("{}: cannot be made", path.display()))?;
+        let made = made.with_context(|| format!("{}: cannot create the image file", path.display()))?;
         if let Err(error) = made.set_len(size_bytes) {
             remove(Some(path));
-            return Err(error).with_context(|| format!("{}: cannot have {size_bytes} bytes", path.display()));
+            return Err(error)
+                .with_context(|| format!("{}: cannot extend the file to {size_bytes} bytes", path.display()));
         }
     }
     Ok(path.to_owned())
@@ -130,7 +133,7 @@ fn refuse_loop_backing(path: &Path) -> anyhow::Result<()> {
             let name = device.file_name();
             let name = name.to_string_lossy();
             anyhow::bail!(
-                "{}: in use by /dev/{name}; make the volume on that, or detach it first (losetup -d /dev/{name})",
+                "{}: in use by /dev/{name}; format that loop device instead, or detach it first (losetup -d /dev/{name})",
                 path.display()
             );
         }
