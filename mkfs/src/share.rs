@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use block::device::BlockDevice;
+use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use cluster::area::{Area, AreaError, Seal};
 use cluster::times::Lease;
-use fs_core::geometry::ClusterArea;
 use uuid::Uuid;
 
 use crate::error::MkfsError;
@@ -13,15 +12,16 @@ use crate::options::Identity;
 use crate::plan::Plan;
 
 /// Makes the cluster area of the volume that was just made from `plan`, with a new key. False: the volume can be mounted by one node only,
-/// because it is too small, or much smaller than its device.
+/// because it is too small.
 ///
 /// # Errors
 /// `Device`.
 pub async fn make_shareable(device: Arc<dyn BlockDevice>, plan: &Plan, identity: &Identity) -> Result<bool, MkfsError> {
-    // Who looks for the area goes by the size of the device.
-    if plan.area.is_none() || plan.area != ClusterArea::of_volume(device.geometry().size_bytes) {
+    if plan.area.is_none() {
         return Ok(false);
     }
+    // The area must match the gap that the plan left. Readers take its layout from its header, as on a grown device.
+    let device = Arc::new(VolumeExtent { device, size_bytes: plan.size_bytes });
     let key = [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes);
     let mut seal = Seal { cluster: identity.uuid.into_bytes(), key: [0; 32] };
     seal.key.copy_from_slice(key.as_flattened());
@@ -29,5 +29,35 @@ pub async fn make_shareable(device: Arc<dyn BlockDevice>, plan: &Plan, identity:
         Ok(_) => Ok(true),
         Err(AreaError::Device(source)) => Err(MkfsError::Device { doing: "creating the cluster area", source }),
         Err(_) => Ok(false),
+    }
+}
+
+/// A device that reports the size of the volume at its start.
+struct VolumeExtent {
+    device: Arc<dyn BlockDevice>,
+    size_bytes: u64,
+}
+
+impl BlockDevice for VolumeExtent {
+    fn geometry(&self) -> Geometry {
+        let whole = self.device.geometry();
+        let size_bytes = self.size_bytes.min(whole.size_bytes);
+        Geometry { size_bytes: size_bytes - size_bytes % u64::from(whole.logical_sector_bytes.max(1)), ..whole }
+    }
+
+    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
+        self.device.read(offset_bytes, buf)
+    }
+
+    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+        self.device.write(offset_bytes, data, durability)
+    }
+
+    fn flush(&self) -> IoFuture<'_, ()> {
+        self.device.flush()
+    }
+
+    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        self.device.discard(offset_bytes, len_bytes)
     }
 }

@@ -6,9 +6,11 @@ use std::path::Path;
 
 use block::claim::{Claim, Sharing};
 use lunfs_tests::command::{Outcome, bash, run};
+use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
-use lunfs_tests::volume::{LoopDevice, assert_fsck_clean, called};
+use lunfs_tests::volume::{LoopDevice, Volume, assert_fsck_clean, called};
+use lunfs_tests::watchdog::Watchdog;
 
 fn mkfs(args: &[&str], target: &Path, size: Option<&str>) -> Outcome {
     let mut line: Vec<OsString> = args.iter().map(OsString::from).collect();
@@ -22,6 +24,34 @@ fn refused(said: Outcome, words: &str) {
     let said = said.status_is(&[1]);
     assert!(said.stderr.contains(words), "{}\n  does not say {words:?}:\n{}", said.line, said.stderr);
     assert!(!said.stderr.contains("panicked"), "{}", said.stderr);
+}
+
+/// Mounts `image` on two nodes, and checks that each sees what the other wrote.
+#[track_caller]
+fn assert_shareable(scratch: &Scratch, image: &Path) {
+    need::root_and_fuse();
+    let _watchdog = Watchdog::minutes("assert_shareable", 5);
+    let volume = Volume::existing(image.to_owned());
+    let nodes = ["n0", "n1"].map(|name| Mount::new(&volume, &scratch.path(name), &format!("node={name}")));
+    for (writer, reader) in [(0, 1), (1, 0)] {
+        let data = vec![b'a' + u8::try_from(writer).unwrap(); 3 << 20];
+        std::fs::write(nodes[writer].path("file"), &data).unwrap();
+        assert!(std::fs::read(nodes[reader].path("file")).unwrap() == data);
+    }
+    nodes.into_iter().for_each(Mount::umount);
+}
+
+#[test]
+fn a_volume_smaller_than_its_device_is_shareable() {
+    need::tools(&["fsck.gfs2"]);
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    bash("truncate -s 2G $1; echo beyond | dd of=$1 bs=1M seek=200 conv=notrunc status=none", [&file]).ok();
+    let said = mkfs(&["-j", "2"], &file, Some("200M")).ok();
+    assert!(!said.text().contains("single"), "{}", said.text());
+    assert_shareable(&scratch, &file);
+    assert_fsck_clean(&file);
+    bash("cmp -n 7 -i 200M:0 $1 <(echo beyond)", [&file]).ok();
 }
 
 #[test]

@@ -157,9 +157,6 @@ impl Mkfs {
         bar.finish_and_clear();
         let report = report?;
         let is_shareable = runtime.block_on(mkfs::make_shareable(Arc::clone(device), &plan, &identity))?;
-        if plan.area.is_some() && !is_shareable && !self.quiet {
-            warn("the volume is much smaller than its device, so only one node can use it (mount -o single)");
-        }
         self.print(out, &plan, &device.geometry(), Some((&identity, &report, is_shareable)))
     }
 
