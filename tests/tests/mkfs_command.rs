@@ -11,6 +11,9 @@ use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{LoopDevice, Volume, assert_fsck_clean, called};
 use lunfs_tests::watchdog::Watchdog;
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 fn mkfs(args: &[&str], target: &Path, size: Option<&str>) -> Outcome {
     let mut line: Vec<OsString> = args.iter().map(OsString::from).collect();
@@ -85,6 +88,10 @@ fn each_wrong_use_has_its_message_and_status_1() {
         (&["-L", "a/b"], &file, None, "the label contains '/'"),
         (&["-U", "five"], &file, None, "expected a non-zero UUID"),
         (&["-U", "00000000-0000-0000-0000-000000000000"], &file, None, "expected a non-zero UUID"),
+        (&[], &file, Some("32768"), "in bytes, not in blocks"),
+        (&["-o", "sunit=wide"], &file, None, "invalid size"),
+        (&["-o", "align=1,stripe=4"], &file, None, "expected sunit=BYTES"),
+        (&["-o", "format=1700"], &file, None, "1801 or 1802"),
         (&["-X"], &file, None, "-X"),
         (&["-q", "-v"], &file, None, "cannot be used with"),
     ];
@@ -207,6 +214,45 @@ fn options_of_mkfs_gfs2_are_taken_with_a_warning_and_quiet_is_quiet() {
     assert_eq!(said.text(), "");
     let said = mkfs(&["--json"], &file, None).status_is(&[1]);
     assert!(said.stdout.contains("\"error\":"), "{}", said.stdout);
+}
+
+#[test]
+fn every_option_of_mkfs_gfs2_is_accepted() {
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    let line = "-O -O -D -K -b 4096 -c 2 -J 8 -j1 -j2 -r 32 -p lock_dlm -t web:data \
+        -U 123e4567-e89b-42d3-a456-426614174000 -o sunit=65536,swidth=262144 -o align=1,format=1801";
+    let mut args: Vec<&str> = line.split_whitespace().collect();
+    let said = mkfs(&args, &file, Some("200M")).ok();
+    for warning in ["-c is ignored", "-o sunit and swidth are ignored", "-o format is ignored"] {
+        assert!(said.stderr.contains(warning), "{}", said.stderr);
+    }
+    assert_fsck_clean(&file);
+    args.push("-q");
+    assert_eq!(mkfs(&args, &file, None).ok().text(), "");
+    assert!(run(called("mkfs.lunfs"), ["-o", "help"]).ok().stdout.contains("swidth=BYTES"));
+    assert!(run(called("lunfs"), ["mkfs", "-o", "help"]).ok().stdout.contains("swidth=BYTES"));
+}
+
+#[test]
+fn extended_options_are_accepted_only_if_every_item_is_valid() {
+    let scratch = Scratch::new("mkfs");
+    let valid = ["sunit=4096", "swidth=1M", "align=0", "align=1", "format=1802"];
+    let invalid =
+        ["sunit", "sunit=", "=", "swidth=-1", "sunit=99999999999999999999", "align=2", "format=\u{661}", "é=1"];
+    let item = prop_oneof![
+        3 => select(valid.to_vec()).prop_map(|text| (text, true)),
+        1 => select(invalid.to_vec()).prop_map(|text| (text, false)),
+    ];
+    let config = Config { cases: 60, failure_persistence: None, ..Config::default() };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let checked = runner.run(&proptest::collection::vec(item, 1..5), |items| {
+        let (texts, validity): (Vec<_>, Vec<_>) = items.into_iter().unzip();
+        let said = mkfs(&["-n", "-o", &texts.join(",")], &scratch.path("file"), Some("1G"));
+        prop_assert_eq!(said.status, i32::from(validity.contains(&false)), "{}", said.stderr);
+        Ok(())
+    });
+    checked.unwrap();
 }
 
 #[test]

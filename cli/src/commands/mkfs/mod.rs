@@ -1,5 +1,6 @@
 //! `mkfs.lunfs`, which mkfs(8) calls, and `lunfs mkfs`.
 
+mod gfs2;
 mod target;
 
 use std::io::{self, IsTerminal, Write as _};
@@ -16,12 +17,14 @@ use fs_core::format::block_size::BlockSize;
 use fuse_mount::error::{MountError, one_line};
 use fuse_mount::share::refuse_if_used;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use mkfs::error::PlanError;
 use mkfs::options::{Identity, Options};
 use mkfs::plan::Plan;
 use mkfs::signature::{self, Signature};
 use mkfs::{Progress, Report, Stage};
 use uuid::Uuid;
 
+use self::gfs2::Gfs2Options;
 use self::target::Target;
 use super::{Command, Run, size};
 use crate::output::{Explained, Format, Printer, human_bytes};
@@ -33,8 +36,10 @@ const NAME: &str = "mkfs.lunfs";
 
 /// Create a lunfs volume, destroying all data on the device
 ///
-/// Sizes are in bytes, or have a suffix K, M, G or T (powers of 1024).
+/// Sizes are in bytes, or have a suffix K, M, G or T (powers of 1024). All options of mkfs.gfs2 are accepted,
+/// but SIZE is not a block count.
 #[derive(Debug, Args)]
+#[command(args_override_self = true)]
 pub(crate) struct Mkfs {
     /// Block device, image file or .vhdx file; a missing file is created if SIZE is given
     device: PathBuf,
@@ -76,12 +81,8 @@ pub(crate) struct Mkfs {
     force: bool,
     #[command(flatten)]
     format: Format,
-    /// Lock protocol; accepted for compatibility with mkfs.gfs2 and ignored
-    #[arg(short = 'p', value_name = "PROTO", hide_short_help = true)]
-    protocol: Option<String>,
-    /// Lock table; accepted for compatibility with mkfs.gfs2 and ignored
-    #[arg(short = 't', value_name = "TABLE", hide_short_help = true)]
-    table: Option<String>,
+    #[command(flatten)]
+    gfs2: Gfs2Options,
 }
 
 fn block_size(text: &str) -> Result<BlockSize, String> {
@@ -113,11 +114,8 @@ impl Run for Mkfs {
 
 impl Mkfs {
     fn make(&self, out: &mut Printer) -> anyhow::Result<()> {
-        if self.protocol.is_some() {
-            warn("-p is ignored: lunfs uses its own lock protocol");
-        }
-        if self.table.is_some() {
-            warn("-t is ignored: lunfs needs no cluster name; use -L to set a label");
+        if !self.quiet {
+            self.gfs2.warnings().for_each(warn);
         }
         if self.dry_run {
             return self.only_plan(out);
@@ -186,7 +184,13 @@ impl Mkfs {
             rgrp_bytes: self.rgrp_size,
             label: self.label.clone(),
         };
-        Plan::new(size_bytes, geometry, &options).with_context(|| self.device.display().to_string())
+        let name = self.device.display();
+        Plan::new(size_bytes, geometry, &options).map_err(|error| match error {
+            PlanError::TooSmall { .. } if self.size.is_some() => {
+                anyhow::anyhow!("{name}: {error}; SIZE without a unit (K, M, G, T) is in bytes, not in blocks")
+            }
+            _ => anyhow::anyhow!("{name}: {error}"),
+        })
     }
 
     /// Whether what is on the device may go.
@@ -232,7 +236,7 @@ impl Mkfs {
         if self.quiet && !self.format.json {
             return Ok(());
         }
-        let details = self.verbose || self.format.json;
+        let details = self.verbose || self.gfs2.debug || self.format.json;
         let amount = |bytes: u64| Explained(bytes, human_bytes(bytes));
         let block = plan.block_size.bytes_u64();
         let rgrp_blocks = plan.rgrps.place(plan.rgrps.count() - 1).map_or(0, |place| place.end().0 - place.addr.0);

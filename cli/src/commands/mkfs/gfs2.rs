@@ -1,0 +1,90 @@
+//! The options of mkfs.gfs2 that have no effect in lunfs. They are validated, so that a typing error is still reported.
+
+use std::ffi::OsStr;
+
+use clap::Args;
+use clap::builder::TypedValueParser;
+use fs_core::format::superblock::{FORMAT_MAX, FORMAT_MIN};
+
+use crate::commands::size;
+
+/// Options accepted for compatibility with mkfs.gfs2.
+#[derive(Debug, Args)]
+pub(super) struct Gfs2Options {
+    /// Lock protocol; accepted for compatibility with mkfs.gfs2 and ignored
+    #[arg(short = 'p', value_name = "PROTO", hide_short_help = true)]
+    protocol: Option<String>,
+    /// Lock table; accepted for compatibility with mkfs.gfs2 and ignored
+    #[arg(short = 't', value_name = "TABLE", hide_short_help = true)]
+    table: Option<String>,
+    /// Size of each quota change file in MiB; accepted for compatibility with mkfs.gfs2 and ignored
+    #[arg(short = 'c', value_name = "MIB", hide_short_help = true)]
+    quota_change_mib: Option<u32>,
+    /// Extended options: sunit=BYTES, swidth=BYTES, align=0|1, format=N; accepted for compatibility with mkfs.gfs2 and
+    /// ignored. "-o help" prints this help
+    #[arg(short = 'o', value_name = "KEY=VALUE", value_delimiter = ',', value_parser = ExtendedParser, hide_short_help = true)]
+    extended: Vec<Extended>,
+    /// Same as -v, for compatibility with mkfs.gfs2
+    #[arg(short = 'D', hide_short_help = true)]
+    pub(super) debug: bool,
+}
+
+impl Gfs2Options {
+    /// One warning for each ignored option that would have changed the result of mkfs.gfs2.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = &'static str> {
+        [
+            (self.protocol.is_some(), "-p is ignored: lunfs uses its own lock protocol"),
+            (self.table.is_some(), "-t is ignored: lunfs needs no cluster name; use -L to set a label"),
+            (self.quota_change_mib.is_some_and(|mib| mib != 1), "-c is ignored: quota change files are always 1 MiB"),
+            (
+                self.extended.contains(&Extended::Stripe),
+                "-o sunit and swidth are ignored: resource groups are aligned to 4 KiB, not to RAID stripes",
+            ),
+            (self.extended.contains(&Extended::OldFormat), "-o format is ignored: lunfs creates format 1802"),
+        ]
+        .into_iter()
+        .filter_map(|(applies, warning)| applies.then_some(warning))
+    }
+}
+
+/// One item of `-o`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extended {
+    Stripe,
+    OldFormat,
+    NoEffect,
+}
+
+fn extended(text: &str) -> Result<Extended, String> {
+    match text.split_once('=') {
+        Some(("sunit" | "swidth", value)) => size::bytes(value).map(|_| Extended::Stripe),
+        Some(("align", "0" | "1")) => Ok(Extended::NoEffect),
+        Some(("format", value)) => match value.parse() {
+            Ok(FORMAT_MAX) => Ok(Extended::NoEffect),
+            Ok(FORMAT_MIN) => Ok(Extended::OldFormat),
+            _ => Err(format!("the format must be {FORMAT_MIN} or {FORMAT_MAX}")),
+        },
+        _ => Err("expected sunit=BYTES, swidth=BYTES, align=0|1, format=N or help".to_owned()),
+    }
+}
+
+/// Handles `-o help` during parsing, so that it needs no DEVICE.
+#[derive(Clone)]
+struct ExtendedParser;
+
+impl TypedValueParser for ExtendedParser {
+    type Value = Extended;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Extended, clap::Error> {
+        if value == "help" {
+            // clap returns help as an error with exit status 0.
+            command.clone().try_get_matches_from([command.get_name(), "--help"])?;
+        }
+        extended.parse_ref(command, arg, value)
+    }
+}
