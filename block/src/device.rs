@@ -171,6 +171,15 @@ pub trait BlockDevice: Send + Sync + 'static {
         false
     }
 
+    /// Allocates the missing blocks of a fixed-size image, so that [`BlockDevice::grows`] becomes false. The content does
+    /// not change. Does nothing for a dynamic image or any other device. No other process or host may have the image open.
+    ///
+    /// # Errors
+    /// `ReadOnly`, `Io`, `Closed`.
+    fn allocate_fixed(&self) -> IoFuture<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Fills the whole of `buf` from `offset_bytes` on, and gives it back.
     ///
     /// # Errors

@@ -5,6 +5,7 @@
 
 mod common;
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use block::device::{Durability, IoBuf};
@@ -90,6 +91,37 @@ fn a_disk_that_qemu_has_filled_holds_the_same_bytes_here() {
         let options = format!("subformat={kind},block_size=1M");
         run("qemu-img", &["convert", "-f", "raw", "-O", "vhdx", "-o", &options, text(&raw), text(&vhdx)]);
         is_read_and_written_right(&scratch, &vhdx, &mut model.clone(), 20);
+    }
+}
+
+#[test]
+fn allocating_a_fixed_disk_keeps_its_content_and_reuses_unreferenced_space() {
+    if !qemu_is_here() {
+        return;
+    }
+    let scratch = Scratch::new();
+    let raw = scratch.path("raw");
+    let mut model = zeroes(20 * MIB);
+    model[5 << 20..][..100_000].copy_from_slice(&Numbers::new(7).bytes(100_000));
+    std::fs::write(&raw, &model).unwrap();
+    for kind in ["dynamic", "fixed"] {
+        let vhdx = scratch.path(&format!("{kind}.vhdx"));
+        let options = format!("subformat={kind},block_size=1M");
+        run("qemu-img", &["convert", "-f", "raw", "-O", "vhdx", "-o", &options, text(&raw), text(&vhdx)]);
+        let file = std::fs::File::options().write(true).open(&vhdx).unwrap();
+        let file_bytes = file.metadata().unwrap().len();
+        if kind == "fixed" {
+            // Stale data in unreferenced space must not become visible.
+            file.write_all_at(b"stale", 10 * MIB).unwrap();
+        }
+        let device = open(&vhdx, OpenOptions::default()).unwrap();
+        assert!(device.grows(), "qemu-img allocated every block of the {kind} disk");
+        block_on(device.allocate_fixed()).unwrap();
+        assert_holds(&*device, &model);
+        drop(device);
+        assert_eq!(open(&vhdx, READ_ONLY).unwrap().grows(), kind == "dynamic");
+        assert_eq!(file.metadata().unwrap().len(), file_bytes);
+        is_read_and_written_right(&scratch, &vhdx, &mut model.clone(), 30);
     }
 }
 

@@ -41,6 +41,11 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
         runtime()?.block_on(async {
             let superblock = read_superblock(&*device).await.map_err(|error| not_mounted(path, error))?;
             let found = find(path, &device, &superblock).await?;
+            if device.grows() {
+                // A node in single-node mode on another host would keep using its own copy of the block table.
+                share::refuse_if_used(Arc::clone(&device)).await?;
+                device.allocate_fixed().await.map_err(|error| not_mounted(path, error.into()))?;
+            }
             Ok::<_, MountError>((superblock, found))
         })?
     };

@@ -265,3 +265,65 @@ fn a_new_vhdx_file_holds_a_volume_that_the_referee_finds_clean() {
     assert_fsck_clean(&raw);
     refused(mkfs(&[], &disk, None), "holds lunfs");
 }
+
+#[track_caller]
+fn assert_vhdx_clean(scratch: &Scratch, disk: &Path) {
+    let raw = scratch.path("converted");
+    bash("qemu-img check -q $1; qemu-img convert -O raw $1 $2", [disk, &raw]).ok();
+    assert_fsck_clean(&raw);
+}
+
+#[test]
+fn a_new_vhdx_file_is_shareable() {
+    need::tools(&["qemu-img", "fsck.gfs2"]);
+    let scratch = Scratch::new("mkfs");
+    let disk = scratch.path("disk.vhdx");
+    assert!(!mkfs(&["-j", "2"], &disk, Some("200M")).ok().text().contains("single"));
+    assert_shareable(&scratch, &disk);
+    assert_vhdx_clean(&scratch, &disk);
+}
+
+#[test]
+fn a_dynamic_vhdx_is_for_one_node_and_the_advised_conversion_makes_it_shareable() {
+    need::tools(&["qemu-img", "fsck.gfs2"]);
+    let scratch = Scratch::new("mkfs");
+    let disk = scratch.path("disk.vhdx");
+    refused(mkfs(&["--dynamic"], &scratch.path("raw"), Some("200M")), "only to .vhdx files");
+    let said = mkfs(&["--dynamic", "-j", "2"], &disk, Some("200M")).ok();
+    assert!(said.stdout.contains("-o single") && said.stderr.is_empty(), "{}", said.text());
+    assert!(std::fs::metadata(&disk).unwrap().len() < 100 << 20);
+    assert!(run(called("lunfs"), [Path::new("adopt"), &disk]).ok().stderr.contains("is a dynamic VHDX"));
+
+    let said = mkfs(&["-f", "-j", "2"], &disk, None).ok();
+    assert!(said.stdout.contains("-o single"), "{}", said.stdout);
+    bash(&said.stderr[said.stderr.find("qemu-img").expect("no advice")..], [""; 0]).ok();
+    let fixed = scratch.path("disk.fixed.vhdx");
+    assert_shareable(&scratch, &fixed);
+    assert_vhdx_clean(&scratch, &fixed);
+}
+
+#[test]
+fn a_fixed_vhdx_with_unallocated_blocks_is_shareable_after_mkfs_or_adopt() {
+    need::tools(&["qemu-img", "fsck.gfs2"]);
+    let scratch = Scratch::new("mkfs");
+    let (created, converted) = (scratch.path("created.vhdx"), scratch.path("converted.vhdx"));
+    bash("qemu-img create -q -f vhdx -o subformat=fixed $1 200M", [&created]).ok();
+    mkfs(&["-q", "-j", "2"], &created, None).ok();
+    bash("qemu-img convert -O vhdx -o subformat=fixed $1 $2", [&created, &converted]).ok();
+    assert_eq!(run(called("lunfs"), [Path::new("adopt"), &converted]).ok().stderr, "");
+    for disk in [created, converted] {
+        assert_shareable(&scratch, &disk);
+        assert_vhdx_clean(&scratch, &disk);
+    }
+}
+
+#[test]
+fn a_fixed_vhdx_that_does_not_fit_is_refused_and_removed() {
+    need::root();
+    let scratch = Scratch::new("mkfs");
+    let script = r#"unshare -m bash -c 'mount -t tmpfs -o size=64M none "$1" && "$2" "$1/disk.vhdx" 1G; status=$?
+        ls "$1"; "$2" -q -j 1 --dynamic "$1/disk.vhdx" 1G || exit 9; exit $status' bash "$1" "$2""#;
+    let said = bash(script, [scratch.dir(), &called("mkfs.lunfs")]);
+    assert_eq!(said.stdout, "");
+    refused(said, "use --dynamic");
+}

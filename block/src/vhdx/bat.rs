@@ -100,17 +100,49 @@ impl Bat {
     /// The entry is 8 bytes within one sector, and the rest of the sector is written as it was: whatever part of the
     /// write a power cut leaves, the table is the old or the new one. So this needs no log. One caller at a time.
     pub(crate) fn set_place(&self, fd: &OwnedFd, block: u64, place: u64) -> Result<(), std::io::Error> {
-        let at = self.region.offset_bytes + self.disk.entry_of(block) * BAT_ENTRY_BYTES;
+        self.set_places(fd, &[(block, place)])
+    }
+
+    /// As [`Bat::set_place`] for pairs of block and offset, with one write for adjacent pairs in the same table sector.
+    pub(crate) fn set_places(&self, fd: &OwnedFd, places: &[(u64, u64)]) -> Result<(), std::io::Error> {
         let sector = LOG_SECTOR_BYTES as u64;
-        let within = usize::try_from(at % sector).unwrap_or(0);
+        let entry_offset = |block| self.region.offset_bytes + self.disk.entry_of(block) * BAT_ENTRY_BYTES;
         let mut buf = IoBuf::zeroed(LOG_SECTOR_BYTES);
-        sys::read_full(fd, &mut buf, at - at % sector)?;
-        buf[within..within + 8].copy_from_slice(&entry_at(place).to_le_bytes());
-        sys::write_durable(fd, &buf, at - at % sector)?;
-        if let Some(known) = usize::try_from(block).ok().and_then(|index| self.places.get(index)) {
-            known.store(place, Ordering::Release);
+        for batch in places.chunk_by(|a, b| entry_offset(a.0) / sector == entry_offset(b.0) / sector) {
+            let Some(&(first, _)) = batch.first() else { continue };
+            let sector_offset = entry_offset(first) / sector * sector;
+            sys::read_full(fd, &mut buf, sector_offset)?;
+            for &(block, place) in batch {
+                let within = usize::try_from(entry_offset(block) % sector).unwrap_or(0);
+                buf[within..within + 8].copy_from_slice(&entry_at(place).to_le_bytes());
+            }
+            sys::write_durable(fd, &buf, sector_offset)?;
+            for &(block, place) in batch {
+                if let Some(known) = usize::try_from(block).ok().and_then(|index| self.places.get(index)) {
+                    known.store(place, Ordering::Release);
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Pairs each unallocated block with the next unused file offset at or after `start_bytes`, a multiple of 1 MiB.
+    pub(crate) fn plan_missing(&self, start_bytes: u64) -> Vec<(u64, u64)> {
+        let block_bytes = self.disk.block_bytes;
+        let mut used: Vec<u64> = (0..self.disk.blocks()).filter_map(|block| self.place(block)).collect();
+        used.sort_unstable();
+        let (mut used, mut next) = (used.into_iter().peekable(), start_bytes);
+        let missing = (0..self.disk.blocks()).filter(|block| self.place(*block).is_none());
+        missing
+            .map(|block| {
+                while let Some(taken) = used.next_if(|taken| *taken < next.saturating_add(block_bytes)) {
+                    next = next.max(taken.saturating_add(block_bytes));
+                }
+                let place = next;
+                next = next.saturating_add(block_bytes);
+                (block, place)
+            })
+            .collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, StatVfs};
 use rustix::io::Errno;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromZeros, IntoBytes};
@@ -101,6 +101,11 @@ fn write_all(file: &File, disk: Disk, kind: Kind) -> Result<(), VhdxError> {
 
 /// Takes the space of a fixed disk, as far as the filesystem can.
 fn reserve(file: &File, at: u64, len_bytes: u64) -> Result<(), VhdxError> {
+    // A fallocate that cannot succeed would first fill the filesystem for all its users.
+    let is_full = |space: StatVfs| space.f_blocks > 0 && space.f_bfree.saturating_mul(space.f_frsize) < len_bytes;
+    if rustix::fs::fstatvfs(file).is_ok_and(is_full) {
+        return Err(io("preallocating the image")(Errno::NOSPC));
+    }
     match rustix::fs::fallocate(file, FallocateFlags::empty(), at, len_bytes) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(at + len_bytes).map_err(io("extending the file")),
         other => other.map_err(io("preallocating the image")),

@@ -63,6 +63,8 @@ struct Growing {
     headers: Headers,
     /// Where the next block goes, in bytes; a multiple of 1 MiB.
     end_bytes: u64,
+    /// From this multiple of 1 MiB on, the file contains only payload blocks and unused space.
+    payload_start_bytes: u64,
 }
 
 /// A part of a request that is within one block.
@@ -104,7 +106,10 @@ impl VhdxDevice {
             discards: below.discards && !disk.is_fixed,
             ..below
         };
-        let growing = Mutex::new(Growing { headers, end_bytes: bat::end_of_file(&file)? });
+        let end_bytes = bat::end_of_file(&file)?;
+        let tables_end = regions.end_bytes.max(log_offset_bytes + log_len_bytes);
+        let payload_start_bytes = tables_end.min(end_bytes).next_multiple_of(MIB);
+        let growing = Mutex::new(Growing { headers, end_bytes, payload_start_bytes });
         let durable_fd = Arc::clone(raw.durable_fd());
         let disk = OpenDisk { fd: file.fd, durable_fd, disk, bat, announced: AtomicBool::new(false), growing };
         Ok(Self { raw, disk: Arc::new(disk), geometry })
@@ -213,6 +218,27 @@ impl OpenDisk {
         Ok(None)
     }
 
+    /// Allocates every missing block. qemu-img sizes a fixed image for all its blocks but by default leaves the block
+    /// table empty, so unused space within the file is taken first.
+    fn allocate_missing(&self) -> io::Result<()> {
+        self.announce()?;
+        let mut growing = self.growing.lock();
+        let block_bytes = self.disk.block_bytes;
+        let places = self.bat.plan_missing(growing.payload_start_bytes);
+        let Some(&(_, last)) = places.last() else { return Ok(()) };
+        let file_bytes = sys::file_size(&self.fd)?;
+        for &(_, place) in places.iter().take_while(|(_, place)| *place < file_bytes) {
+            sys::zero_range(&self.fd, place, block_bytes.min(file_bytes - place))?;
+        }
+        let end = last.checked_add(block_bytes).ok_or(Errno::FBIG)?;
+        growing.end_bytes = growing.end_bytes.max(end);
+        if end > file_bytes {
+            rustix::fs::ftruncate(&self.fd, end)?;
+        }
+        sys::flush(&self.fd)?;
+        self.bat.set_places(&self.fd, &places)
+    }
+
     /// Gives the space of a range back to the filesystem. Blocks keep their places.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         self.announce()?;
@@ -239,6 +265,18 @@ impl BlockDevice for VhdxDevice {
 
     fn grows(&self) -> bool {
         !self.disk.bat.is_full()
+    }
+
+    fn allocate_fixed(&self) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            if !self.disk.disk.is_fixed || !self.grows() {
+                return Ok(());
+            }
+            let size_bytes = self.geometry.size_bytes;
+            self.geometry.check(Operation::Write, 0, size_bytes)?;
+            let disk = Arc::clone(&self.disk);
+            finish(self.raw.writers().call(move || disk.allocate_missing()).await, Operation::Write, 0, size_bytes)
+        })
     }
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {

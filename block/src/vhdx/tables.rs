@@ -28,6 +28,8 @@ pub(crate) struct Extent {
 pub(crate) struct Regions {
     pub(crate) bat: Extent,
     pub(crate) metadata: Extent,
+    /// End of the last region, including optional regions of unknown type, in bytes.
+    pub(crate) end_bytes: u64,
 }
 
 /// What the disk is like. Every value is one that the format allows.
@@ -119,7 +121,9 @@ fn regions_of(file: &TableFile, entries: &[RawRegion]) -> Result<Regions, VhdxEr
         }
         file.contains(what, offset_bytes, len_bytes)?;
     }
+    let ends = entries.iter().map(|entry| entry.offset_bytes.get().saturating_add(entry.len_bytes.get().into()));
     Ok(Regions {
+        end_bytes: ends.max().unwrap_or(0),
         bat: bat.ok_or(VhdxError::RegionMissing { what: BLOCK_TABLE })?,
         metadata: metadata.ok_or(VhdxError::RegionMissing { what: METADATA })?,
     })

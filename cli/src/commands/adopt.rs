@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use block::OpenOptions;
 use clap::Args;
 
+use super::mkfs::dynamic_vhdx_warning;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
 
@@ -18,6 +20,8 @@ pub(crate) const COMMAND: Command = Command::new::<Adopt>("adopt");
 ///
 /// Existing files are not changed. The command sets the lock protocol to lock_lunfs and adds the file .lunfs-nodes (up
 /// to 4 MiB), which holds the cluster area. Kernel GFS2 cannot mount the volume until "lunfs release" converts it back.
+///
+/// In a fixed-size .vhdx file, the command also allocates any missing blocks, which sharing requires.
 #[derive(Debug, Args)]
 pub(crate) struct Adopt {
     /// Block device, image file or .vhdx file
@@ -29,6 +33,9 @@ pub(crate) struct Adopt {
 impl Run for Adopt {
     fn run(self) -> anyhow::Result<ExitCode> {
         let is_new = fuse_mount::adopt::adopt(&self.device)?;
+        if block::open(&self.device, OpenOptions { read_only: true, io_uring: false })?.grows() {
+            eprintln!("lunfs adopt: warning: {}", dynamic_vhdx_warning(&self.device));
+        }
         let mut out = Printer::new(self.format);
         out.field("result", if is_new { "all nodes can mount it now" } else { "all nodes could mount it already" })?;
         out.finish()

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use block::device::Geometry;
+use block::vhdx::Kind;
 use clap::Args;
 use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
@@ -67,6 +68,10 @@ pub(crate) struct Mkfs {
     /// Do not discard the device's blocks before formatting
     #[arg(short = 'K')]
     keep: bool,
+    /// Create a dynamic .vhdx file, which grows on demand and which only one node can mount (-o single) [default: a
+    /// fixed-size file, which several nodes can mount]
+    #[arg(long)]
+    dynamic: bool,
     /// Dry run: print the layout without writing
     #[arg(short = 'n')]
     dry_run: bool,
@@ -117,13 +122,18 @@ impl Mkfs {
         if !self.quiet {
             self.gfs2.warnings().for_each(warn);
         }
+        anyhow::ensure!(
+            !self.dynamic || target::is_named_vhdx(&self.device),
+            "{}: --dynamic applies only to .vhdx files; omit it, or use a name that ends in .vhdx",
+            self.device.display()
+        );
         if self.dry_run {
             return self.only_plan(out);
         }
         // A new file is made when the plan says that the volume fits into it.
         let plan_first = target::expected_geometry(&self.device, self.size)?.map(|geometry| self.plan(&geometry));
         plan_first.transpose()?;
-        let target = Target::open(&self.device, self.size)?;
+        let target = Target::open(&self.device, self.size, if self.dynamic { Kind::Dynamic } else { Kind::Fixed })?;
         let done = self.format_target(&target, out);
         if done.is_err() {
             target.remove_if_new();
@@ -148,13 +158,19 @@ impl Mkfs {
             Err(error) if self.force => warn(&format!("{}: {}", self.device.display(), one_line(&error))),
             answer => answer?,
         }
+        let allocated = runtime.block_on(device.allocate_fixed());
+        allocated.with_context(|| format!("{}: cannot allocate the blocks of the image", self.device.display()))?;
         let identity = Identity::new(self.uuid, now());
         let bar = self.bar();
         let progress = |progress| show(&bar, progress);
         let report = runtime.block_on(mkfs::format(&**device, &plan, &identity, !self.keep, &progress));
         bar.finish_and_clear();
         let report = report?;
-        let is_shareable = runtime.block_on(mkfs::make_shareable(Arc::clone(device), &plan, &identity))?;
+        let has_area = runtime.block_on(mkfs::make_shareable(Arc::clone(device), &plan, &identity))?;
+        if has_area && device.grows() && !self.dynamic && !self.quiet {
+            warn(&dynamic_vhdx_warning(&self.device));
+        }
+        let is_shareable = has_area && !device.grows();
         self.print(out, &plan, &device.geometry(), Some((&identity, &report, is_shareable)))
     }
 
@@ -313,11 +329,26 @@ fn show(bar: &ProgressBar, progress: Progress) {
     }
 }
 
+/// Explains why a dynamic VHDX cannot be shared, with the command that converts it.
+pub(super) fn dynamic_vhdx_warning(image: &Path) -> String {
+    format!(
+        "{} is a dynamic VHDX, which only one node can mount (-o single); to share the volume, convert the image: \
+         qemu-img convert -O vhdx -o subformat=fixed,block_state_zero=off {} {}",
+        image.display(),
+        shell_word(image),
+        shell_word(&image.with_extension("fixed.vhdx"))
+    )
+}
+
+fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "/._-+:,@=".contains(character);
+    if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// What to type next.
 fn mount_line(device: &Path, is_shareable: bool) -> String {
-    let text = device.display().to_string();
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || "/._-+:,@=".contains(character);
-    let quoted = if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) };
+    let quoted = shell_word(device);
     let single = if is_shareable { "" } else { "-o single " };
     format!("mount -t lunfs {single}{quoted} /mydata")
 }

@@ -1,6 +1,7 @@
 //! What a volume is made on: a device or file that exists and that nobody uses, or a new file.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use anyhow::Context as _;
 use block::OpenOptions;
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, Geometry};
-use block::vhdx::{self, Kind};
+use block::vhdx::{self, Kind, VhdxError};
 
 /// Sector of image files, in bytes.
 const FILE_SECTOR_BYTES: u32 = 512;
@@ -58,9 +59,9 @@ pub(super) fn open_read_only(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>
 }
 
 impl Target {
-    /// Opens `path`, or makes a file of `size` there.
-    pub(super) fn open(path: &Path, size: Option<u64>) -> anyhow::Result<Self> {
-        let new = expected_geometry(path, size)?.map(|geometry| create(path, geometry.size_bytes)).transpose()?;
+    /// Opens `path`, or makes a file of `size` there; `kind` applies to a new `.vhdx` file.
+    pub(super) fn open(path: &Path, size: Option<u64>, kind: Kind) -> anyhow::Result<Self> {
+        let new = expected_geometry(path, size)?.map(|geometry| create(path, geometry.size_bytes, kind)).transpose()?;
         let opened = Self::claim_and_open(path);
         match opened {
             Ok((claim, device)) => Ok(Self { device, _claim: claim, new }),
@@ -105,11 +106,23 @@ fn remove(file: Option<&Path>) {
     }
 }
 
-fn create(path: &Path, size_bytes: u64) -> anyhow::Result<PathBuf> {
-    let is_vhdx = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhdx"));
-    if is_vhdx {
-        vhdx::create(path, size_bytes, Kind::Dynamic, FILE_SECTOR_BYTES)
-            .with_context(|| format!("{}: cannot create the image file", path.display()))?;
+/// Whether the name ends in `.vhdx`.
+pub(super) fn is_named_vhdx(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhdx"))
+}
+
+fn create(path: &Path, size_bytes: u64, kind: Kind) -> anyhow::Result<PathBuf> {
+    if is_named_vhdx(path) {
+        match vhdx::create(path, size_bytes, kind, FILE_SECTOR_BYTES) {
+            Err(VhdxError::Io { source, .. }) if kind == Kind::Fixed && source.kind() == ErrorKind::StorageFull => {
+                anyhow::bail!(
+                    "{}: not enough free space for a fixed-size VHDX of {size_bytes} bytes; reduce SIZE, or use \
+                     --dynamic for an image that grows on demand (one node only)",
+                    path.display()
+                )
+            }
+            created => created.with_context(|| format!("{}: cannot create the image file", path.display()))?,
+        }
     } else {
         // Whoever reads it reads all files, and can join the nodes that share it.
         let made = File::options().write(true).create_new(true).mode(0o600).open(path);
