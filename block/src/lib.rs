@@ -13,9 +13,10 @@ pub mod mem;
 pub mod ofd;
 mod open;
 mod pool;
+pub mod probe;
 pub mod raw;
 mod sys;
 mod uring;
 pub mod vhdx;
 
-pub use open::{OpenError, OpenOptions, open, open_to_fill};
+pub use open::{OpenError, OpenOptions, open, open_to_fill, refuse_vhd_set};

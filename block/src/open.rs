@@ -120,6 +120,15 @@ pub enum OpenError {
         /// What was to be opened.
         path: PathBuf,
     },
+    /// A file named .vhds: the metadata of a Hyper-V VHD Set.
+    #[error(
+        "{}: Hyper-V VHD Sets (.vhds) are not supported: the data is in separate .avhdx files that Hyper-V manages; attach the set to the VMs and use its block device there, or convert it to a fixed .vhdx (Convert-VHD)",
+        path.display()
+    )]
+    VhdSet {
+        /// What was to be opened.
+        path: PathBuf,
+    },
     /// A .vhdx file that cannot be used.
     #[error("{}: cannot open the VHDX image", path.display())]
     Vhdx {
@@ -178,6 +187,18 @@ pub fn open(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDevice>, O
 /// As [`open`].
 pub fn open_to_fill(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDevice>, OpenError> {
     open_through(path, options, FileCache::Used)
+}
+
+/// Checks that the name of an image file is not that of a Hyper-V VHD Set.
+///
+/// # Errors
+/// `VhdSet`.
+pub fn refuse_vhd_set(path: &Path) -> Result<(), OpenError> {
+    let is_set = |path: &Path| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhds"));
+    if is_set(path) || std::fs::canonicalize(path).is_ok_and(|target| is_set(&target)) {
+        return Err(OpenError::VhdSet { path: path.to_owned() });
+    }
+    Ok(())
 }
 
 /// Whether the page cache stands between us and an image file.
@@ -296,6 +317,7 @@ fn open_file(
     cache: FileCache,
 ) -> Result<Arc<dyn BlockDevice>, OpenError> {
     let failed = |doing| move |errno: Errno| io_error(path, doing, errno.into());
+    refuse_vhd_set(path)?;
     let size = sys::file_size(&fd).map_err(failed("querying the size"))?;
     let size = whole_sectors(path, size, FILE_SECTOR_BYTES)?;
     let mut start = [0; 8];

@@ -16,8 +16,8 @@ pub struct Signature {
 
 /// Bytes at the start of a device that are looked at.
 const HEAD_BYTES: u64 = 272 << 10;
-/// Bytes at the end of a device that are looked at, and that are cleared when there was something.
-pub(crate) const TAIL_BYTES: u64 = 512 << 10;
+/// Bytes at the end of a device that are looked at.
+const TAIL_BYTES: u64 = 512 << 10;
 /// Unit in which both are read, in bytes: a multiple of all sectors.
 const UNIT_BYTES: u64 = 4096;
 

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
+use block::probe::TAIL_BYTES;
 use fs_core::addr::BlockAddr;
 use fs_core::format::log::{self, NewHeader, StatfsDelta};
 use fs_core::format::marker::{self, RawMarker};
@@ -16,7 +17,6 @@ use crate::error::MkfsError;
 use crate::image::{self, Directory, File, PAYLOAD_QUOTA, PAYLOAD_RINDEX, Rgrp, Run};
 use crate::options::Identity;
 use crate::plan::Plan;
-use crate::signature::{self, TAIL_BYTES};
 use crate::sink::Sink;
 use crate::system::{NodeInodes, Placed, QUOTA_CHANGE_BYTES};
 use crate::tree::{Node, Tree};
@@ -90,17 +90,20 @@ async fn make(
         return Err(MkfsError::DeviceTooSmall { device_bytes: geometry.size_bytes, plan_bytes: plan.size_bytes });
     }
     let failed = |doing| move |source: DeviceError| MkfsError::Device { doing, source };
-    let foreign = signature::find(device).await.map_err(failed("probing the device for signatures"))?;
     // The old superblock goes first, so that a format that is cut off leaves nothing that looks like a volume.
     let start_bytes = plan.first_rgrp().0 * plan.block_size.bytes_u64();
     let discards = discard && geometry.discards;
     let first_bytes = if discards { start_bytes.min(SUPERBLOCK_END_BYTES) } else { start_bytes };
     wipe(device, 0, first_bytes).await.map_err(failed("clearing the start of the device"))?;
-    if !foreign.is_empty() && plan.size_bytes == geometry.size_bytes {
+    if plan.size_bytes == geometry.size_bytes {
         // Other programs would go on taking the device for what its last sectors say.
         let tail = geometry.size_bytes.saturating_sub(TAIL_BYTES);
         let tail = (tail - tail % SECTOR_BYTES_MAX).max(start_bytes);
-        wipe(device, tail, geometry.size_bytes).await.map_err(failed("clearing the end of the device"))?;
+        let buf = IoBuf::zeroed(usize::try_from(geometry.size_bytes.saturating_sub(tail)).unwrap_or(0));
+        // An unreadable end is overwritten as well. A blank one is not, which keeps an image sparse.
+        if !device.read(tail, buf).await.is_ok_and(|old| old.iter().all(|byte| *byte == 0)) {
+            wipe(device, tail, geometry.size_bytes).await.map_err(failed("clearing the end of the device"))?;
+        }
     }
     // Some devices say that they can, and refuse it. Nothing relies on it.
     let discarded = discards && discard_all(device, plan.size_bytes, progress).await.is_ok();

@@ -2,11 +2,12 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use block::claim::{Claim, Sharing};
 use lunfs_tests::command::{Outcome, bash, run};
-use lunfs_tests::mount::Mount;
+use lunfs_tests::mount::{Mount, mount_lunfs};
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{LoopDevice, Volume, assert_fsck_clean, called};
@@ -109,11 +110,11 @@ fn what_is_on_a_disk_is_named_and_kept_until_forced() {
     let scratch = Scratch::new("mkfs");
     let file = scratch.path("file");
     bash("truncate -s 64M $1; mkfs.ext4 -qF $1; cp $1 $1.before", [&file]).ok();
-    refused(mkfs(&[], &file, None), "holds ext2, ext3 or ext4; to overwrite it, add -f");
+    refused(mkfs(&[], &file, None), "contains ext2, ext3 or ext4; to overwrite it, add -f");
     bash("cmp $1 $1.before", [&file]).ok();
     mkfs(&["-f", "-q"], &file, None).ok();
     assert_fsck_clean(&file);
-    refused(mkfs(&[], &file, None), "holds lunfs");
+    refused(mkfs(&[], &file, None), "contains lunfs");
     mkfs(&["-O"], &file, None).ok();
 
     let gpt = "truncate -s 0 $1; truncate -s 64M $1
@@ -121,7 +122,7 @@ fn what_is_on_a_disk_is_named_and_kept_until_forced() {
             printf 'EFI PART' | dd of=$1 bs=1 seek=$at conv=notrunc status=none
         done";
     bash(gpt, [&file]).ok();
-    refused(mkfs(&[], &file, None), "holds GPT partition table");
+    refused(mkfs(&[], &file, None), "contains GPT partition table");
     mkfs(&["-f", "-q"], &file, None).ok();
     let type_found = run(
         "blkid",
@@ -263,7 +264,7 @@ fn a_new_vhdx_file_holds_a_volume_that_the_referee_finds_clean() {
     mkfs(&["-q"], &disk, Some("300M")).ok();
     run("qemu-img", ["convert".as_ref(), "-O".as_ref(), "raw".as_ref(), disk.as_os_str(), raw.as_os_str()]).ok();
     assert_fsck_clean(&raw);
-    refused(mkfs(&[], &disk, None), "holds lunfs");
+    refused(mkfs(&[], &disk, None), "contains lunfs");
 }
 
 #[track_caller]
@@ -326,4 +327,136 @@ fn a_fixed_vhdx_that_does_not_fit_is_refused_and_removed() {
     let said = bash(script, [scratch.dir(), &called("mkfs.lunfs")]);
     assert_eq!(said.stdout, "");
     refused(said, "use --dynamic");
+}
+
+/// Checks that mkfs names the content of `file`, and leaves the file unchanged.
+#[track_caller]
+fn assert_protected(file: &Path, words: &str) {
+    bash("cp --sparse=always $1 $1.before", [file]).ok();
+    refused(mkfs(&[], file, None), words);
+    bash("cmp $1 $1.before; rm $1.before", [file]).ok();
+}
+
+#[test]
+fn vm_images_are_not_overwritten_without_force() {
+    need::tools(&["qemu-img"]);
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    for (format, name) in [
+        ("qcow", "a qcow image"),
+        ("qcow2", "a qcow2 image"),
+        ("qed", "a QED image"),
+        ("vmdk", "a VMDK image"),
+        ("vdi", "a VDI image"),
+        ("vpc", "a VHD image"),
+        ("vpc -o subformat=fixed", "a VHD image"),
+        ("parallels", "a Parallels image"),
+        ("vhdx", "a VHDX image"),
+    ] {
+        bash(&format!("rm -f $1; qemu-img create -q -f {format} $1 20M"), [&file]).ok();
+        assert_protected(&file, &format!("contains {name}"));
+        // Large enough for a volume, like an image that is in use.
+        bash("truncate -s '>20M' $1", [&file]).ok();
+        assert_protected(&file, &format!("contains {name}; to overwrite it, add -f"));
+        mkfs(&["-q", "-f", "-K"], &file, None).ok();
+        if format != "vhdx" {
+            refused(mkfs(&[], &file, None), "contains lunfs;");
+        }
+    }
+}
+
+#[test]
+fn content_known_to_blkid_is_named_by_mkfs_and_mount_also_inside_a_vhdx() {
+    need::root_and_fuse();
+    need::tools(&["qemu-img", "blkid", "mkfs.minix"]);
+    let scratch = Scratch::new("mkfs");
+    let (raw, disk, dir) = (scratch.path("raw"), scratch.path("disk.vhdx"), scratch.path("mnt"));
+    std::fs::create_dir(&dir).unwrap();
+    let put =
+        |offset: u64, bytes: &str| format!("printf '{bytes}' | dd of=$1 bs=1 seek={offset} conv=notrunc status=none");
+    for (fill, name) in [
+        ("mkfs.minix -3 $1".to_owned(), "minix"),
+        (put(1 << 20, r"\x0d\xd0\x01\xc0\x05"), "VMFS_volume_member"),
+        (put((40 << 20) - 1024, "Intel Raid ISM Cfg Sig. 1.0.00"), "isw_raid_member"),
+        (format!("{}; {}", put(450, r"\x07\0\0\0\0\x08\0\0\0\x10"), put(510, r"\x55\xaa")), "partition table"),
+    ] {
+        let script = format!("rm -f $1 $2; truncate -s 40M $1; {fill}; qemu-img convert -f raw -O vhdx $1 $2");
+        bash(&script, [&raw, &disk]).ok();
+        for file in [&raw, &disk] {
+            let said = mount_lunfs(file, &dir, "single").status_is(&[32]);
+            assert!(said.stderr.contains(name), "{}", said.stderr);
+            assert_protected(file, name);
+            mkfs(&["-q", "-f", "-K"], file, None).ok();
+        }
+        assert_eq!(bash("blkid -p -o value -s TYPE $1", [&raw]).ok().stdout.trim(), "gfs2", "{name} was not erased");
+    }
+}
+
+#[test]
+fn blkid_probes_block_devices_and_an_empty_partition_needs_no_force() {
+    need::root();
+    need::tools(&["blkid", "mkfs.minix", "partx"]);
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    // One partition of 32 MiB at 1 MiB, with stale data that is no signature.
+    let script = r"truncate -s 40M $1; put() { printf $3 | dd of=$1 bs=1 seek=$2 conv=notrunc status=none; }
+        put $1 450 '\x83\0\0\0\0\x08\0\0\0\0\x01'; put $1 510 '\x55\xaa'; put $1 2000000 stale";
+    bash(script, [&file]).ok();
+    let device = LoopDevice::attach(&file, &["--partscan"]);
+    let partition = PathBuf::from(format!("{}p1", device.path().display()));
+    bash("[[ -e $2 ]] || partx -a $1", [device.path(), &partition]).ok();
+    refused(mkfs(&[], device.path(), None), "partition table");
+    mkfs(&["-q"], &partition, None).ok();
+    bash("dd if=/dev/zero of=$1 bs=1M count=1 conv=fsync status=none; mkfs.minix -3 $1", [&partition]).ok();
+    refused(mkfs(&[], &partition, None), "contains minix");
+}
+
+#[test]
+fn without_a_working_blkid_only_a_blank_device_is_formatted() {
+    let scratch = Scratch::new("mkfs");
+    let (file, program) = (scratch.path("file"), called("mkfs.lunfs"));
+    // Missing, BusyBox, unable to open the device, crashing.
+    for stub in ["exit 127", "exit 0", "echo error >&2; exit 2", "kill -KILL $$"] {
+        std::fs::write(scratch.path("stub"), format!("#!/bin/sh\n{stub}\n")).unwrap();
+        bash("install $1/stub $1/blkid", [scratch.dir()]).ok();
+        let format = |prepare: &str| {
+            let script = format!("rm -f $1; truncate -s 20M $1; {prepare}; PATH=$2:$PATH $3 -q $1");
+            bash(&script, [&file, scratch.dir(), &program])
+        };
+        format("true").ok();
+        for mib in [1, 19] {
+            let said = format(&format!("echo data | dd of=$1 bs=1M seek={mib} conv=notrunc status=none"));
+            refused(said, "without a working blkid");
+        }
+    }
+}
+
+#[test]
+fn vhd_sets_and_parents_of_checkpoints_are_refused() {
+    need::root_and_fuse();
+    let scratch = Scratch::new("mkfs");
+    let (set, disk) = (scratch.path("disk.VHDS"), scratch.path("disk.vhdx"));
+    refused(mkfs(&[], &set, Some("20M")), "VHD Sets (.vhds) are not supported");
+    assert!(!set.exists());
+    block::vhdx::create(&disk, 20 << 20, block::vhdx::Kind::Dynamic, 512).unwrap();
+    std::fs::copy(&disk, &set).unwrap();
+    refused(mkfs(&["-f"], &set, None), "VHD Sets (.vhds) are not supported");
+    assert!(mount_lunfs(&set, scratch.dir(), "single").status_is(&[32]).stderr.contains("VHD Sets"));
+
+    std::fs::write(scratch.path("disk_0A1B.avhdx"), "").unwrap();
+    assert_protected(&disk, "parent disk of the checkpoint");
+}
+
+#[test]
+fn the_file_offset_of_a_virtual_disk_byte_is_found_in_a_vhdx_only() {
+    let scratch = Scratch::new("mkfs");
+    let open = |name: &str| {
+        mkfs(&["-q"], &scratch.path(name), Some("20M")).ok();
+        std::fs::File::open(scratch.path(name)).unwrap()
+    };
+    assert_eq!(block::vhdx::file_offset(&open("raw"), 65536), None);
+    let (file, mut magic) = (open("disk.vhdx"), [0; 4]);
+    file.read_exact_at(&mut magic, block::vhdx::file_offset(&file, 65536).unwrap()).unwrap();
+    assert_eq!(magic, [0x01, 0x16, 0x19, 0x70]);
+    assert_eq!(block::vhdx::file_offset(&file, u64::MAX), None);
 }

@@ -13,6 +13,7 @@ mod error;
 mod file;
 mod format;
 mod header;
+mod inspect;
 mod log;
 mod tables;
 
@@ -38,6 +39,7 @@ use tables::{Disk, Extent};
 pub use create::{Kind, create};
 pub use error::VhdxError;
 pub(crate) use format::SIGNATURE;
+pub use inspect::{checkpoint_of, file_offset, is_vhdx};
 
 /// An open `.vhdx` file.
 pub struct VhdxDevice {

@@ -1,7 +1,9 @@
 //! From what the user names to the device: paths, `UUID=`, `LABEL=` and their like.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+
+use block::OpenOptions;
+use block::probe::{self, blkid};
 
 use crate::error::MountError;
 
@@ -34,14 +36,6 @@ pub fn resolve(spec: &Path) -> Result<PathBuf, MountError> {
     }
 }
 
-/// blkid(8), also for who has no administrator's PATH.
-fn blkid() -> Command {
-    let mut command = Command::new("blkid");
-    let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".to_owned());
-    command.env("PATH", format!("{path}:/usr/sbin:/sbin"));
-    command
-}
-
 /// blkid reads the devices itself, so it also works without udev.
 fn ask_blkid(name: &str, value: &str) -> Option<PathBuf> {
     let answer = blkid().args(["-l", "-o", "device", "-t"]).arg(format!("{name}={value}")).output().ok()?;
@@ -50,12 +44,16 @@ fn ask_blkid(name: &str, value: &str) -> Option<PathBuf> {
     std::fs::canonicalize(first).ok()
 }
 
-/// What blkid takes the content of a device for. `None` where it knows nothing.
+/// Describes the content of a device, or of the virtual disk in a VHDX file. `None` if no signature is found.
 #[must_use]
 pub fn probe(device: &Path) -> Option<String> {
-    let answer = blkid().args(["-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE"]).arg(device).output().ok()?;
-    let text = String::from_utf8(answer.stdout).ok()?;
-    text.lines().next().filter(|line| !line.is_empty()).map(str::to_owned)
+    let identify = || {
+        let opened = block::open(device, OpenOptions { read_only: true, io_uring: false }).ok()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().build().ok()?;
+        runtime.block_on(probe::content(device, &*opened)).ok()?.description().map(str::to_owned)
+    };
+    // The caller may be running in an async runtime, and runtimes cannot be nested on one thread.
+    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, identify).ok()?.join().ok()?)
 }
 
 /// As udev writes values in file names: what is not harmless becomes `\x` and two digits.

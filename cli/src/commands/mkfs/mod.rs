@@ -11,7 +11,8 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use block::device::Geometry;
-use block::vhdx::Kind;
+use block::probe::{self, Content};
+use block::vhdx::{self, Kind};
 use clap::Args;
 use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
@@ -36,6 +37,10 @@ pub(crate) const COMMAND: Command = Command { called: &[NAME], status_usage: 1, 
 const NAME: &str = "mkfs.lunfs";
 
 /// Create a lunfs volume, destroying all data on the device
+///
+/// If the device contains a filesystem, a partition table, a VM image or anything else that blkid(8) recognises, the
+/// command asks for confirmation on a terminal and otherwise requires -f. Without blkid, any non-zero data near the start
+/// or the end of the device counts. A mounted volume is never overwritten.
 ///
 /// Sizes are in bytes, or have a suffix K, M, G or T (powers of 1024). All options of mkfs.gfs2 are accepted,
 /// but SIZE is not a block count.
@@ -143,13 +148,20 @@ impl Mkfs {
 
     fn format_target(&self, target: &Target, out: &mut Printer) -> anyhow::Result<()> {
         let device = target.device();
-        let plan = self.plan(&device.geometry())?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .context("cannot start the async runtime")?;
-        let found = runtime.block_on(signature::find(&**device)).context("looking for what is on the device failed")?;
-        self.may_overwrite(&found)?;
+        let name = self.device.display();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        let runtime = runtime.context("cannot start the async runtime")?;
+        let probe_failed = || format!("{name}: cannot check the device for existing data");
+        let signatures = runtime.block_on(signature::find(&**device)).with_context(probe_failed)?;
+        let content = runtime.block_on(probe::content(&self.device, &**device)).with_context(probe_failed)?;
+        let plan = match (self.plan(&device.geometry()), &content) {
+            // The size of such a file says nothing about the size of its virtual disk.
+            (Err(_), Content::Image(image)) if !self.force => anyhow::bail!(
+                "{name}: contains {image}; lunfs can format only block devices, raw image files and .vhdx files"
+            ),
+            (plan, _) => plan?,
+        };
+        self.may_overwrite(&self.existing_data(&signatures, &content))?;
         // Also with -f: they would go on writing.
         match runtime.block_on(refuse_if_used(Arc::clone(device))) {
             Err(MountError::InUseElsewhere { nodes }) => {
@@ -209,13 +221,29 @@ impl Mkfs {
         })
     }
 
-    /// Whether what is on the device may go.
-    fn may_overwrite(&self, found: &[Signature]) -> anyhow::Result<()> {
+    /// Describes everything that formatting would destroy.
+    fn existing_data(&self, signatures: &[Signature], content: &Content) -> Vec<String> {
+        let mut found: Vec<String> = signatures.iter().map(|signature| signature.name.to_owned()).collect();
+        // blkid would only repeat the built-in table's result under another name.
+        if found.is_empty() || matches!(content, Content::Image(_)) {
+            found.extend(content.description().map(str::to_owned));
+        }
+        if vhdx::is_vhdx(&self.device) {
+            if !target::is_named_vhdx(&self.device) {
+                found.push("a VHDX image".to_owned());
+            }
+            let checkpoint = vhdx::checkpoint_of(&self.device);
+            found.extend(checkpoint.map(|file| format!("the parent disk of the checkpoint {}", file.display())));
+        }
+        found
+    }
+
+    /// Asks for confirmation, or requires `-f`, if any data was `found`.
+    fn may_overwrite(&self, found: &[String]) -> anyhow::Result<()> {
         if found.is_empty() || self.force {
             return Ok(());
         }
-        let names: Vec<&str> = found.iter().map(|signature| signature.name).collect();
-        let what = format!("{}: holds {}", self.device.display(), names.join(", "));
+        let what = format!("{}: contains {}", self.device.display(), found.join(", "));
         let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
         if !asks {
             anyhow::bail!("{what}; to overwrite it, add -f");

@@ -30,6 +30,7 @@ pub(super) fn expected_geometry(path: &Path, size: Option<u64>) -> anyhow::Resul
     if fs::symlink_metadata(path).is_ok() {
         return Ok(None);
     }
+    block::refuse_vhd_set(path)?;
     let name = path.display();
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let folder = fs::canonicalize(folder).with_context(|| format!("{name}: no such device or file"))?;
