@@ -45,7 +45,7 @@ pub enum Sharing {
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     /// Somebody on this host uses it.
-    #[error("{}: in use on this host (mounted, or opened exclusively by another program); unmount it or stop that program", path.display())]
+    #[error("{}: in use on this machine (mounted, or opened exclusively by another program); unmount it or stop that program", path.display())]
     InUse {
         /// The disk.
         path: PathBuf,

@@ -254,7 +254,7 @@ async fn recover_journals(
         }
         if !writable {
             return Err(FsError::NotMountable(format!(
-                "journal {} needs replay, but the device is open read-only; mount it read-write once, or use \
+                "journal {} must be replayed, but the device is open read-only; mount it read-write once, or use \
                  -o norecovery with -o single to read it without replay",
                 journal.jid()
             )));
@@ -313,7 +313,9 @@ async fn look_at_journals(
     }
     if !left.is_empty() {
         tracing::warn!(
-            journals = %left.join(", "), "journals not replayed; files and directories may be older than their last commit or appear corrupt until the volume is mounted without norecovery"
+            "not replayed: journal {}. Files and directories may be older than their last commit, or appear corrupt, \
+             until the volume is mounted without norecovery",
+            left.join(", ")
         );
     }
     Ok(Recovered { heads, checksums, orphans_likely: false, recount: false, foreign: false })

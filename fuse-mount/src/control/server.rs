@@ -235,8 +235,8 @@ impl Served {
     async fn thaw(&self) -> Result<(), Refusal> {
         if !self.fs.thaw() {
             let message = match (self.freezer().await, self.fs.is_frozen()) {
-                (Some(node), _) => format!("node {node} has frozen the volume; run 'lunfs thaw' on that node"),
-                (None, true) => "another node has frozen the volume; run 'lunfs thaw' on that node".to_owned(),
+                (Some(node), _) => format!("node {node} has frozen the volume: thaw it there with 'lunfs thaw'"),
+                (None, true) => "another node has frozen the volume: thaw it there with 'lunfs thaw'".to_owned(),
                 (None, false) => {
                     "the volume is not frozen. A freeze ends when the freezing node fails or unmounts, so a snapshot taken since may be inconsistent".to_owned()
                 }
