@@ -126,7 +126,7 @@ fn what_another_machine_has_mounted_is_left_alone() {
     }
     let said = lunfs("mkfs", ours, &["-f"]);
     assert_eq!(said.status, 1, "{}", said.text());
-    assert!(said.stderr.contains("other has it mounted; unmount it there first"), "{}", said.stderr);
+    assert!(said.stderr.contains("the volume is mounted on other; unmount it there first"), "{}", said.stderr);
     mount.umount();
     lunfs("label", ours, &["mine"]).ok();
     lunfs("quota", ours, &["sync"]).ok();
