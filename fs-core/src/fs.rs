@@ -476,6 +476,17 @@ impl Fs {
         Box::pin(async move { self.create(parent, name, 0o777, caller, New::Symlink(target)).await })
     }
 
+    /// A regular file without a name (`O_TMPFILE`).
+    ///
+    /// # Errors
+    /// As [`ops::create::tmpfile`].
+    pub fn tmpfile(&self, parent: InodeNo, mode: u32, caller: Caller) -> OpFuture<'_, Attr> {
+        Box::pin(async move {
+            let result = self.with_room(|| ops::create::tmpfile(&self.volume, parent, mode & 0o7777, caller)).await;
+            self.checked(result).await
+        })
+    }
+
     /// # Errors
     /// As [`ops::create::link`].
     pub fn link<'a>(&'a self, ino: InodeNo, parent: InodeNo, name: &'a [u8], caller: Caller) -> OpFuture<'a, Attr> {
@@ -512,6 +523,23 @@ impl Fs {
             let (from, to) = (Place { dir: parent, name }, Place { dir: new_parent, name: new_name });
             let result = self.with_room(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
             self.checked(result).await
+        })
+    }
+
+    /// A rename that leaves a whiteout (`RENAME_WHITEOUT`).
+    ///
+    /// # Errors
+    /// As [`ops::rename::rename_with_whiteout`].
+    pub fn rename_with_whiteout<'a>(
+        &'a self,
+        from: Place<'a>,
+        to: Place<'a>,
+        mode: RenameMode,
+        caller: Caller,
+    ) -> OpFuture<'a, ()> {
+        Box::pin(async move {
+            let rename = || ops::rename::rename_with_whiteout(&self.volume, from, to, mode, caller);
+            self.checked(self.with_room(rename).await).await
         })
     }
 

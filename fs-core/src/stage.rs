@@ -289,6 +289,11 @@ impl<'v> Stage<'v> {
         Ok((ino, promise.generation))
     }
 
+    /// Marks the inode that was just allocated as unlinked, so that recovery frees it.
+    pub(crate) fn allocated_unlinked(&mut self) {
+        self.bits.redirect_last(BlockState::Unlinked);
+    }
+
     /// Puts the block of an inode from state `from` to `to`.
     ///
     /// # Errors
@@ -444,7 +449,14 @@ impl Drop for Stage<'_> {
         }
         for run in self.bits.list() {
             // Promised runs gave their use of the group back just now.
-            if matches!(run.to, BlockState::Free | BlockState::Unlinked) {
+            let is_promised = match run.to {
+                BlockState::Free => false,
+                BlockState::Used => true,
+                BlockState::Dinode | BlockState::Unlinked => {
+                    self.promises.iter().any(|promise| (promise.group, promise.index) == (run.group, run.index))
+                }
+            };
+            if !is_promised {
                 self.volume.rgrps.leave(run);
             }
         }

@@ -32,6 +32,11 @@ impl Runs {
         false
     }
 
+    /// Changes the state that the last run leads to.
+    pub(crate) fn redirect_last(&mut self, to: BlockState) {
+        self.list.last_mut().into_iter().for_each(|run| run.to = to);
+    }
+
     /// The runs.
     #[must_use]
     pub fn list(&self) -> &[BitRun] {

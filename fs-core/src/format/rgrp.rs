@@ -119,7 +119,8 @@ impl BlockState {
     pub const fn may_become(self, next: Self) -> bool {
         matches!(
             (self, next),
-            (Self::Free, Self::Used | Self::Dinode)
+            (Self::Free, Self::Used | Self::Dinode | Self::Unlinked)
+                | (Self::Unlinked, Self::Dinode)
                 | (Self::Dinode, Self::Unlinked | Self::Free)
                 | (Self::Used | Self::Unlinked, Self::Free)
         )

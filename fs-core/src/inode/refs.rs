@@ -48,6 +48,8 @@ struct Held {
     unlinked: bool,
     /// The node has told the others that it uses the inode.
     is_told: bool,
+    /// It was created without a name, and may get its first one.
+    is_linkable: bool,
 }
 
 impl Refs {
@@ -95,6 +97,21 @@ impl Refs {
         inner.queue(ino);
         self.wake.notify_one();
         false
+    }
+
+    /// The inode, which has a reference, was created without a name.
+    pub(crate) fn created_unlinked(&self, ino: InodeNo) {
+        self.change(ino, |held| (held.unlinked, held.is_linkable) = (true, true));
+    }
+
+    /// Whether the inode was created without a name and has never had one.
+    pub(crate) fn is_linkable(&self, ino: InodeNo) -> bool {
+        self.inner.lock().held.get(&ino).is_some_and(|held| held.is_linkable)
+    }
+
+    /// Such an inode has its first name.
+    pub(crate) fn linked(&self, ino: InodeNo) {
+        self.change(ino, |held| (held.unlinked, held.is_linkable) = (false, false));
     }
 
     /// Whoever gives the last reference to `ino` back has to look whether it has names. Returns whether there is one.

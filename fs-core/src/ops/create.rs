@@ -9,6 +9,7 @@ use crate::dir::{self, Link};
 use crate::error::FsError;
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::meta::BlockKind;
+use crate::format::rgrp::BlockState;
 use crate::fs::NewOwner;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
@@ -138,25 +139,9 @@ pub async fn create(
         }
     }
     let (_guard, mut dir) = lock_for_name(volume, parent, name).await?;
-    let (uid, permissions) = owner(volume, &dir, new.kind(), permissions, caller);
-    let inherited = acls::inherit(volume, &dir, new.kind(), permissions, caller.umask).await?;
-    let Place { mut stage, ino, generation, new_guard } =
-        find_place(volume, parent, goal(volume, &dir, name, new.kind()), caller).await?;
-    let mut inode = new_dinode(&stage, &dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
-
-    stage.set_owner(ino);
-    let block = stage.create(ino.addr(), BlockKind::DINODE);
-    match new {
-        New::Directory => dir::new_directory(block, ino, generation, parent, dir.formal),
-        New::Symlink(target) => {
-            if let Some(to) = block.get_mut(dinode::HEADER_BYTES..dinode::HEADER_BYTES + target.len()) {
-                to.copy_from_slice(target);
-            }
-        }
-        New::Node { .. } => {}
-    }
-    acls::give(&mut stage, &mut inode, &inherited).await?;
-    inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    let Staged { mut stage, inode, new_guard } =
+        stage_inode(volume, &dir, Some(name), permissions, caller, new).await?;
+    let (ino, generation) = (inode.ino, inode.formal);
 
     stage.set_owner(parent);
     if inode.kind == FileKind::Directory {
@@ -168,6 +153,75 @@ pub async fn create(
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
     new_guard.iter().for_each(GlockGuard::is_of_new_inode);
     volume.settle(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
+    Ok(volume.attr(&inode))
+}
+
+/// A new inode in a transaction that is not committed yet.
+pub(super) struct Staged<'v> {
+    pub(super) stage: Stage<'v>,
+    pub(super) inode: Dinode,
+    /// The inode's glock on a shared volume, to be held until the commit.
+    pub(super) new_guard: Option<GlockGuard<'v>>,
+}
+
+/// Begins a transaction with a new inode for `dir`, which is locked. The caller adds `name`; without one the inode is
+/// unlinked.
+///
+/// # Errors
+/// `NoSpace`, `Contended`; errors of reading.
+pub(super) async fn stage_inode<'v>(
+    volume: &'v Volume,
+    dir: &Dinode,
+    name: Option<&[u8]>,
+    permissions: u32,
+    caller: Caller,
+    new: New<'_>,
+) -> Result<Staged<'v>, FsError> {
+    let (uid, permissions) = owner(volume, dir, new.kind(), permissions, caller);
+    let inherited = acls::inherit(volume, dir, new.kind(), permissions, caller.umask).await?;
+    let Place { mut stage, ino, generation, new_guard } =
+        find_place(volume, dir.ino, goal(volume, dir, name.unwrap_or_default(), new.kind()), caller).await?;
+    let mut inode = new_dinode(&stage, dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
+    if name.is_none() {
+        inode.nlink = 0;
+        stage.allocated_unlinked();
+    }
+
+    stage.set_owner(ino);
+    let block = stage.create(ino.addr(), BlockKind::DINODE);
+    match new {
+        New::Directory => dir::new_directory(block, ino, generation, dir.ino, dir.formal),
+        New::Symlink(target) => {
+            if let Some(to) = block.get_mut(dinode::HEADER_BYTES..dinode::HEADER_BYTES + target.len()) {
+                to.copy_from_slice(target);
+            }
+        }
+        New::Node { .. } => {}
+    }
+    acls::give(&mut stage, &mut inode, &inherited).await?;
+    inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    Ok(Staged { stage, inode, new_guard })
+}
+
+/// Makes a regular file without a name (`O_TMPFILE`), with one reference. It inherits from `parent`. It is freed with
+/// its last reference, or by recovery, unless [`link`] names it first.
+///
+/// # Errors
+/// As [`create`].
+pub async fn tmpfile(volume: &Volume, parent: InodeNo, permissions: u32, caller: Caller) -> Result<Attr, FsError> {
+    volume.check_writable()?;
+    let (_guard, dir) = volume.lock_inode(parent, Mode::Exclusive).await?;
+    check_directory(&dir)?;
+    if dir.nlink == 0 {
+        return Err(FsError::NotPermitted("the directory was removed"));
+    }
+    check_not_immutable(&dir)?;
+    let new = New::Node { kind: FileKind::Regular, rdev: (0, 0) };
+    let Staged { stage, inode, new_guard } = stage_inode(volume, &dir, None, permissions, caller, new).await?;
+    volume.refs.take(inode.ino);
+    stage.commit().await.inspect_err(|_| volume.refs.put(inode.ino, 1))?;
+    volume.refs.created_unlinked(inode.ino);
+    new_guard.iter().for_each(GlockGuard::is_of_new_inode);
     Ok(volume.attr(&inode))
 }
 
@@ -269,7 +323,7 @@ fn new_dinode(
 /// Gives an inode one more name. It has one more reference afterwards.
 ///
 /// # Errors
-/// As [`create`]; `NotPermitted` for directories, `NotFound` for an inode without names.
+/// As [`create`]; `NotPermitted` for directories, `NotFound` for an inode that has lost its last name.
 pub async fn link(
     volume: &Volume,
     ino: InodeNo,
@@ -286,7 +340,8 @@ pub async fn link(
     }
     let (_dir_guard, mut dir) = lock_for_name(volume, parent, name).await?;
     let (_guard, mut inode) = volume.lock_inode(ino, Mode::Exclusive).await?;
-    if inode.nlink == 0 {
+    let is_first_name = inode.nlink == 0;
+    if is_first_name && !volume.refs.is_linkable(ino) {
         return Err(FsError::NotFound);
     }
     check_changeable(&inode)?;
@@ -296,10 +351,16 @@ pub async fn link(
     let link = Link { ino, formal: inode.formal, kind: inode.kind };
     add_name(&mut stage, &mut dir, name, link).await?;
     stage.set_owner(ino);
+    if is_first_name {
+        stage.set_inode_state(ino, BlockState::Unlinked, BlockState::Dinode).await?;
+    }
     inode.ctime = stage.time();
     inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
     volume.refs.take(ino);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
+    if is_first_name {
+        volume.refs.linked(ino);
+    }
     volume.settle(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
     Ok(volume.attr(&inode))
 }

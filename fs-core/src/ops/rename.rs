@@ -13,6 +13,7 @@ use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::child::{Below, ancestors};
+use crate::ops::create::{New, Staged, stage_inode};
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
 use crate::stage::Stage;
@@ -83,11 +84,38 @@ pub async fn rename(
     mode: RenameMode,
     caller: Caller,
 ) -> Result<(), FsError> {
+    rename_as(volume, from, to, How { mode, whiteout: false }, caller).await
+}
+
+/// The same, and `from` becomes a whiteout for overlayfs (a character device 0:0) in that transaction.
+///
+/// # Errors
+/// As [`rename`]; `Invalid` for an exchange.
+pub async fn rename_with_whiteout(
+    volume: &Volume,
+    from: Place<'_>,
+    to: Place<'_>,
+    mode: RenameMode,
+    caller: Caller,
+) -> Result<(), FsError> {
+    if mode == RenameMode::Exchange {
+        return Err(FsError::Invalid("an exchange cannot leave a whiteout"));
+    }
+    rename_as(volume, from, to, How { mode, whiteout: true }, caller).await
+}
+
+#[derive(Clone, Copy)]
+struct How {
+    mode: RenameMode,
+    whiteout: bool,
+}
+
+async fn rename_as(volume: &Volume, from: Place<'_>, to: Place<'_>, how: How, caller: Caller) -> Result<(), FsError> {
     volume.check_writable()?;
     let mut below = Below::default();
     let mut excludes_others = from.dir != to.dir;
     loop {
-        match attempt(volume, from, to, mode, caller, (&below, excludes_others)).await? {
+        match attempt(volume, from, to, how, caller, (&below, excludes_others)).await? {
             Attempt::Done => return Ok(()),
             Attempt::Unchecked(place) => below.check(volume, place.dir, place.name).await?,
             Attempt::TwoDirectories => excludes_others = true,
@@ -109,7 +137,7 @@ async fn attempt<'a>(
     volume: &Volume,
     from: Place<'a>,
     to: Place<'a>,
-    mode: RenameMode,
+    How { mode, whiteout }: How,
     caller: Caller,
     (below, excludes_others): (&Below, bool),
 ) -> Result<Attempt<'a>, FsError> {
@@ -177,7 +205,7 @@ async fn attempt<'a>(
     }
     match (mode, target) {
         (RenameMode::Exchange, Some(target)) => exchange(locked, from, source, to, target).await?,
-        (_, target) => replace(locked, from, source, to, target).await?,
+        (_, target) => replace(locked, from, source, to, target, whiteout).await?,
     }
     Ok(Attempt::Done)
 }
@@ -232,6 +260,7 @@ async fn replace(
     source: Link,
     to: Place<'_>,
     target: Option<Link>,
+    whiteout: bool,
 ) -> Result<(), FsError> {
     if let Some(target) = &target
         && target.kind == FileKind::Directory
@@ -240,8 +269,19 @@ async fn replace(
         return Err(FsError::NotEmpty);
     }
     let volume = locked.volume;
-    let mut stage = Stage::new(volume, from.dir).on_behalf_of(locked.caller);
-    dir::remove(&mut stage, locked.get(from.dir)?, from.name).await?;
+    let (caller, dir) = (locked.caller, locked.get(from.dir)?);
+    let (mut stage, whiteout_guard) = if whiteout {
+        let new = New::Node { kind: FileKind::CharDevice, rdev: (0, 0) };
+        let Staged { mut stage, inode, new_guard } = stage_inode(volume, dir, Some(from.name), 0, caller, new).await?;
+        stage.set_owner(from.dir);
+        dir::replace(&mut stage, dir, from.name, Link { ino: inode.ino, formal: inode.formal, kind: inode.kind })
+            .await?;
+        (stage, new_guard)
+    } else {
+        let mut stage = Stage::new(volume, from.dir).on_behalf_of(caller);
+        dir::remove(&mut stage, dir, from.name).await?;
+        (stage, None)
+    };
     if mistake!(RenameInTwo) {
         write_back(&mut locked, &mut stage, &[from.dir]).await?;
         let number = std::mem::replace(&mut stage, Stage::new(volume, from.dir)).commit().await?;
@@ -267,6 +307,7 @@ async fn replace(
     touch(locked.get(to.dir)?, now);
     write_back(&mut locked, &mut stage, &[from.dir, to.dir, source.ino]).await?;
     stage.commit().await?;
+    whiteout_guard.iter().for_each(GlockGuard::is_of_new_inode);
     if let Some(ino) = orphan {
         volume.refs.unlinked(ino);
     }
