@@ -122,6 +122,7 @@ impl File {
         let (index, taken) = free.unwrap_or_else(|| (index, within(&self.lent[index])));
         let lent = self.lent.swap_remove(index);
         self.lent.extend([lent.start..taken.start, taken.end..lent.end].into_iter().filter(|rest| !rest.is_empty()));
+        self.join_many();
         self.on_its_way = Some(taken.clone());
         Some(taken)
     }
@@ -303,7 +304,10 @@ impl Pages {
 
     /// The kernel has nothing of `range` on return, and gets nothing until the result is dropped: for who writes past its pages.
     pub(crate) async fn set_aside(self: &Arc<Self>, number: u64, range: Range<u64>) -> Recall {
-        let recall = self.recall(number, range, false);
+        // The kernel invalidates whole pages. Keeping the rest of a page as lent would cost each write an invalidation.
+        let page_bytes = rustix::param::page_size() as u64;
+        let end = range.end.min(ALL.end).next_multiple_of(page_bytes).min(ALL.end);
+        let recall = self.recall(number, range.start - range.start % page_bytes..end, false);
         recall.all_taken_back().await;
         recall
     }
@@ -381,7 +385,10 @@ impl Pages {
             waited += stuck_after;
             if waited >= SAY_AFTER {
                 waited = Duration::ZERO;
-                tracing::warn!("inode {number} is wanted, and the kernel does not give its pages back yet");
+                tracing::warn!(
+                    inode = number,
+                    "glock demotion waits for the kernel to write back and invalidate pages"
+                );
             }
         }
         is_stuck
@@ -513,6 +520,19 @@ mod tests {
         assert!(
             file.lent.len() <= RANGES_MAX && (0..2000).all(|number| file.has_lent(&(number * 10..number * 10 + 1)))
         );
+    }
+
+    #[test]
+    fn scattered_invalidations_keep_the_range_list_bounded() {
+        let mut file = File::default();
+        file.lend(0..100_000);
+        for start in (0..100_000).step_by(10) {
+            while file.take(&(start..start + 1)).is_some() {
+                file.has_taken();
+            }
+            assert!(file.lent.len() <= RANGES_MAX && !file.has_lent(&(start..start + 1)));
+        }
+        assert!((0..10_000).all(|number| file.has_lent(&(number * 10 + 1..number * 10 + 2))));
     }
 
     #[test]
