@@ -19,6 +19,9 @@ impl Service for Handlers {
         if let Some(pages) = &self.pages {
             pages.tell_by(notifier.clone());
         }
+        if let Some(locks) = &self.file_locks {
+            locks.tell_by(notifier.clone());
+        }
         // Only the first call counts.
         self.kernel.set(notifier).ok();
     }

@@ -12,20 +12,23 @@ use dlm::{
     ResourceName,
 };
 use fs_core::interrupt;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex as Turn, OnceCell, oneshot};
 
 use crate::control::{FileLock, LockCall};
-use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId};
+use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId, Notifier};
 use crate::member::Member;
 use crate::share::gate::Gate;
+use crate::share::lock_releases::{self, Releases};
 
 /// Resources of flock(2) and of fcntl(2), after those of the filesystem; the numbers are those of the format's lock types.
 const FLOCK: Class = Class(6);
 const RANGES: Class = Class(7);
 
-/// How much later than the end of a process its node hears of that.
-const TOLD_WITHIN: Duration = Duration::from_millis(10);
+/// How many nodes one refused request for a range asks to finish their releases.
+const HOLDERS_MAX: usize = 16;
 /// How long somebody who gives up a range waits until the others can have it.
 const HEARD_MAX: Duration = Duration::from_secs(1);
 
@@ -36,6 +39,9 @@ pub(crate) struct FileLocks {
     /// The last wish for a range. Held until the wish is made: they have to be made in order.
     last_wish: Mutex<u64>,
     table: Mutex<Table>,
+    releases: Releases,
+    /// The lock through which other nodes reach [`Releases`].
+    beacon: OnceCell<LockId>,
 }
 
 #[derive(Default)]
@@ -86,11 +92,42 @@ fn refused(reason: Refusal) -> Errno {
 
 impl FileLocks {
     pub(super) fn new(member: Member, gate: Arc<Gate>) -> Self {
-        Self { member, gate, last_wish: Mutex::new(0), table: Mutex::default() }
+        let releases = Releases::new(member.clone());
+        Self { member, gate, last_wish: Mutex::new(0), table: Mutex::default(), releases, beacon: OnceCell::new() }
     }
 
-    /// What the lock manager has to say. What is not about locks of files means nothing here.
-    pub(super) fn hear(&self, news: &Output) {
+    /// How the kernel is told something.
+    pub(crate) fn tell_by(&self, notifier: Notifier) {
+        self.releases.tell_by(notifier);
+    }
+
+    /// Handles an event of the lock manager. True if it concerns file locks only.
+    pub(super) fn hear(self: &Arc<Self>, news: &Output, runtime: &Handle) -> bool {
+        match *news {
+            Output::Show { asker, glimpse, lock } if self.beacon.get() == Some(&lock) => {
+                let this = Arc::clone(self);
+                runtime.spawn(async move { this.releases.finish_for(asker, glimpse, this.open_files()).await });
+                true
+            }
+            Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.hear(news),
+            _ => {
+                self.hear_answer(news);
+                false
+            }
+        }
+    }
+
+    /// Files with locks, which the kernel knows unless their release is complete.
+    fn open_files(&self) -> Vec<NodeId> {
+        self.table.lock().files.keys().copied().map(NodeId).collect()
+    }
+
+    /// Returns when `holder` has released the locks of the descriptions that were closed there before this call.
+    async fn finish_releases(&self, holder: dlm::NodeId, file: NodeId) {
+        if self.is_here(holder) { self.releases.finish(vec![file]).await } else { self.releases.ask(holder).await }
+    }
+
+    fn hear_answer(&self, news: &Output) {
         let mut table = self.table.lock();
         let (lock, answer) = match news {
             Output::Granted { lock, .. } => (lock, Ok(())),
@@ -173,6 +210,10 @@ impl FileLocks {
         wait: Option<Interruption>,
     ) -> Result<(), Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
+        if lock.kind != LockKind::Unlock && !self.beacon.initialized() {
+            let me = self.member.look(|me| me.locks().map(|locks| locks.me())).ok_or(Errno::IO)?;
+            self.lock_once(&self.beacon, lock_releases::beacon(me), Mode::Exclusive, wait.as_ref()).await?;
+        }
         if lock.flock {
             self.flock(file, &entry, lock, wait.clone()).await?;
         } else {
@@ -200,7 +241,7 @@ impl FileLocks {
     /// GETLK: what is in the way.
     pub(crate) async fn get(&self, file: NodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
-        let answer = self.ask(file, &entry, lock, RangeManner::Test, None).await?;
+        let answer = self.test_after_releases(file, &entry, lock).await?;
         self.in_force(None).await?;
         match answer {
             RangeAnswer::InTheWay(found) => Ok(Some(Lock {
@@ -214,6 +255,22 @@ impl FileLocks {
             })),
             RangeAnswer::Refused(reason) => Err(refused(reason)),
             RangeAnswer::Granted | RangeAnswer::Free => Ok(None),
+        }
+    }
+
+    /// Tests a range, disregarding locks whose open file description is already closed.
+    async fn test_after_releases(&self, file: NodeId, entry: &File, lock: Lock) -> Result<RangeAnswer, Errno> {
+        let mut finished = Vec::new();
+        loop {
+            match self.ask(file, entry, lock, RangeManner::Test, None).await? {
+                RangeAnswer::InTheWay(found)
+                    if !finished.contains(&found.owner.node) && finished.len() < HOLDERS_MAX =>
+                {
+                    self.finish_releases(found.owner.node, file).await;
+                    finished.push(found.owner.node);
+                }
+                answer => return Ok(answer),
+            }
         }
     }
 
@@ -247,17 +304,24 @@ impl FileLocks {
         if let Some(mode) = mode {
             let mut lock = self.request(name, mode, wait.clone()).await;
             if lock == Err(Errno::AGAIN) {
-                // Who has it may have ended, and the kernel tells its node a moment later.
-                tokio::time::sleep(TOLD_WITHIN).await;
+                let holders = self.releases.holders(name).await;
+                let others = join_all(holders.into_iter().map(|holder| self.releases.ask(holder)));
+                tokio::join!(self.releases.finish(vec![file]), others);
                 lock = self.request(name, mode, wait).await;
             }
             let lock = lock?;
             *held = Some((lock, mode));
-        } else if let Ok(Ok(heard)) = tokio::time::timeout(HEARD_MAX, self.request(name, Mode::Null, None)).await {
+        } else {
+            self.flock_heard(name).await;
+        }
+        Ok(())
+    }
+
+    async fn flock_heard(&self, name: ResourceName) {
+        if let Ok(Ok(heard)) = tokio::time::timeout(HEARD_MAX, self.request(name, Mode::Null, None)).await {
             // The master has answered, so it knows of what came before, and refuses nobody for it.
             self.unlock(heard);
         }
-        Ok(())
     }
 
     /// The lock by which this node keeps a resource, whose first user asks for it. The others wait for him, and not longer than they want.
@@ -267,7 +331,17 @@ impl FileLocks {
         name: ResourceName,
         wait: Option<&Interruption>,
     ) -> Result<(), Errno> {
-        let asked = anchor.get_or_try_init(|| self.request(name, Mode::Null, wait.cloned()));
+        self.lock_once(anchor, name, Mode::Null, wait).await
+    }
+
+    async fn lock_once(
+        &self,
+        lock: &OnceCell<LockId>,
+        name: ResourceName,
+        mode: Mode,
+        wait: Option<&Interruption>,
+    ) -> Result<(), Errno> {
+        let asked = lock.get_or_try_init(|| self.request(name, mode, wait.cloned()));
         let Some(interruption) = wait else { return asked.await.map(|_| ()) };
         tokio::select! {
             biased;
@@ -332,7 +406,13 @@ impl FileLocks {
         }
         entry.owners.lock().ranges.entry(lock.owner).or_default().insert(handle);
         let manner = if wait.is_some() { RangeManner::Wait } else { RangeManner::Try };
-        match self.ask(file, entry, lock, manner, wait).await? {
+        let mut answer = self.ask(file, entry, lock, manner, wait).await?;
+        if answer == RangeAnswer::Refused(Refusal::WouldWait)
+            && !matches!(self.test_after_releases(file, entry, lock).await?, RangeAnswer::InTheWay(_))
+        {
+            answer = self.ask(file, entry, lock, manner, None).await?;
+        }
+        match answer {
             RangeAnswer::Refused(reason) => Err(refused(reason)),
             _ => Ok(()),
         }
@@ -391,6 +471,7 @@ impl FileLocks {
 
     /// The volume is unmounted: nobody has a lock any more. The kernel does not wait until the last descriptors are closed here as well.
     pub(super) fn give_all_back(&self) {
+        self.beacon.get().into_iter().for_each(|beacon| self.unlock(*beacon));
         let files = std::mem::take(&mut self.table.lock().files);
         for file in files.into_values() {
             let flocks: Vec<Arc<Flock>> = file.owners.lock().flocks.drain().map(|(_, flock)| flock).collect();
@@ -402,11 +483,13 @@ impl FileLocks {
     /// The last descriptor of an open file description is closed: its locks are gone.
     pub(crate) async fn released(&self, file: NodeId, handle: u64, flock: Option<u64>) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
+        let _releasing = self.releases.begin();
         let held = flock.and_then(|owner| entry.owners.lock().flocks.remove(&owner));
         if let Some(held) = held
             && let Some((lock, _)) = held.lock().await.take()
         {
             self.unlock(lock);
+            self.flock_heard(resource(FLOCK, file)).await;
         }
         let owners: Vec<u64> = {
             let ranges = &mut entry.owners.lock().ranges;
@@ -415,7 +498,10 @@ impl FileLocks {
                 .map(|(owner, _)| owner)
                 .collect()
         };
-        owners.into_iter().for_each(|owner| self.release_ranges(file, owner));
+        owners.iter().for_each(|owner| self.release_ranges(file, *owner));
+        if let Some(owner) = owners.last() {
+            self.heard(file, &entry, *owner).await;
+        }
         drop(entry);
         self.forget_unused(file);
     }

@@ -18,6 +18,7 @@ mod gate;
 mod glimpse_test;
 pub(crate) mod guarded;
 mod joining;
+mod lock_releases;
 mod locks;
 mod nodes;
 mod pages;
@@ -199,7 +200,7 @@ impl Sharing {
         self.member.tell(Input::Membership(membership::Input::Leave { clean }));
         let left = stage.wait_for(|stage| *stage == Stage::Over);
         if tokio::time::timeout(LEAVE_MAX, left).await.is_err() {
-            tracing::warn!("the other nodes have not confirmed that this node leaves: they will take it for dead");
+            tracing::warn!("the other nodes did not acknowledge that this node is leaving; they will evict it");
         }
     }
 }
@@ -223,7 +224,7 @@ impl Host {
             () = self.is_over() => return,
         }
         if !self.has_ended.load(Ordering::Relaxed) {
-            self.end("its disk is gone");
+            self.end("the device was removed");
             self.leave_to_others(&member);
         }
     }
@@ -249,9 +250,9 @@ impl Host {
         let names: Vec<String> = nodes.into_iter().map(|(node, name)| format!("{name} ({node})")).collect();
         if *self.stage.borrow() == Stage::Member {
             tracing::warn!(
-                "{} is gone without unmounting, and nothing proves that it is dead: what it had locked stays locked. Start it again, or \
-                 if it is switched off, say so: lunfs evict MOUNTPOINT NODE --confirm-dead",
-                names.join(", ")
+                node = names.join(", "),
+                "a node failed and cannot be fenced; requests for its locks block. Restart the node, or verify that it is \
+                 powered off and run: lunfs evict MOUNTPOINT NODE --confirm-dead"
             );
         }
         self.has_joined_as(Stage::Blocked(names));
@@ -287,8 +288,8 @@ impl Host {
     /// This node is no member any more: the volume answers with errors from now on.
     fn end(&self, why: &str) {
         tracing::error!(
-            "this node does not take part in the volume any more ({why}): what is open fails. If it does not mount it again by itself, \
-             unmount it, and mount it again"
+            "this node is no longer a cluster member ({why}); open files fail with EIO. If the volume is not remounted \
+             automatically, unmount it and mount it again"
         );
         if let Some(taken_back) = self.shut() {
             self.make_way(taken_back);
@@ -342,7 +343,7 @@ impl Host {
                     member.tell(Input::Membership(membership::Input::Leave { clean: true }));
                     return;
                 }
-                tracing::info!("node {node} of {} that have the volume mounted", epoch.members.len());
+                tracing::info!(%node, members = epoch.members.len(), "joined the cluster");
                 self.locks.are_of(member);
                 self.file_locks.set(Arc::new(FileLocks::new(member.clone(), Arc::clone(&self.gate)))).ok();
                 self.locks.enter(writer(node), &epoch);
@@ -357,7 +358,9 @@ impl Host {
             membership::Output::LeaseUntil { until } => self.gate.open_until(until),
             membership::Output::Frozen if *self.stage.borrow() == Stage::Member => {
                 if !self.has_ended.load(Ordering::Relaxed) {
-                    tracing::warn!("this node cannot renew its lease on the disk: everything waits until it can");
+                    tracing::warn!(
+                        "cannot renew the lease on the disk; I/O is suspended. Check the storage path (dmesg)"
+                    );
                 }
                 self.take_pages_back().detach_all();
                 let (member, gate, until) = (member.clone(), Arc::clone(&self.gate), self.gate.open_until_last());
@@ -367,7 +370,7 @@ impl Host {
                     member.rest(until);
                 });
             }
-            membership::Output::Thawed => tracing::info!("the lease is renewed: everything goes on"),
+            membership::Output::Thawed => tracing::info!("lease renewed; I/O resumed"),
             membership::Output::Expelled { reason, .. } => {
                 self.end(&format!("{reason:?}"));
                 let (member, gate) = (member.clone(), Arc::clone(&self.gate));
@@ -395,10 +398,9 @@ impl Client for Host {
         match news {
             Output::Membership(news) => self.hear_of_membership(member, news),
             Output::Locks(news) => {
-                if let Some(locks) = self.file_locks.get() {
-                    locks.hear(&news);
+                if !self.file_locks.get().is_some_and(|locks| locks.hear(&news, &self.runtime)) {
+                    self.locks.hear(news);
                 }
-                self.locks.hear(news);
             }
             Output::Scan { victim } => {
                 self.runtime.spawn(recovery::answer_scan(member.clone(), Arc::clone(&self.device), victim));

@@ -12,7 +12,7 @@ use super::abi::requests::{InitExtIn, InitIn};
 use super::abi::{MAJOR, MINOR, MINOR_OLDEST};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms};
-use super::late_writes::LateWrites;
+use super::readers::Readers;
 
 /// What is asked of the kernel, where it offers it. Why the others are left out: docs/decisions/0009.
 const WANTED: u64 = init::ASYNC_READ
@@ -39,7 +39,7 @@ const ACLS: u64 = init::POSIX_ACL | init::DONT_MASK | init::SETXATTR_EXT;
 const ALONE: u64 = init::CACHE_SYMLINKS | init::ASYNC_DIO | init::EXPLICIT_INVAL_DATA;
 
 /// From this version on (Linux 6.16), a mapped page that is being written back counts as such until that has arrived. Before, the kernel forgot it
-/// at once when another node wanted it, and what it had sent of it came later: see [`LateWrites`].
+/// at once when another node wanted it, and what it had sent of it came later: see [`super::late_writes`].
 const MINOR_WAITS_FOR_PAGES: u32 = 44;
 /// The oldest version (Linux 6.12) with which that has been tried.
 const MINOR_MAPS_SHARED: u32 = 41;
@@ -121,8 +121,8 @@ pub(super) fn agree(
     Err(unexpected("the kernel does not agree on a version of FUSE"))
 }
 
-fn wanted(options: &TransportOptions, has_locks: bool, minor: u32) -> u64 {
-    let maps = minor >= MINOR_WAITS_FOR_PAGES || minor >= MINOR_MAPS_SHARED && LateWrites::can_be_known();
+fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
+    let maps = minor >= MINOR_WAITS_FOR_PAGES || minor >= MINOR_MAPS_SHARED && Readers::can_be_known();
     let always = match options.shared {
         true if maps => WANTED & !ALONE,
         true => WANTED & !ALONE & !init::DIRECT_IO_ALLOW_MMAP,

@@ -10,23 +10,16 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use rustix::thread::Pid;
 
-use super::super::{NodeId, state_of};
+use super::super::NodeId;
 
-/// Until a thread that is just telling what it has read is looked at again.
-const PAUSE: Duration = Duration::from_micros(50);
-
-/// Copies under way, and the threads that read them.
+/// Copies under way.
 #[derive(Debug, Default)]
 pub(super) struct LateWrites {
     files: Mutex<HashMap<NodeId, File>>,
     ended: Condvar,
-    readers: Mutex<Vec<Arc<Reader>>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,11 +43,6 @@ pub(super) struct LateWrite {
 }
 
 impl LateWrites {
-    /// Whether they can be waited for: what threads do has to be seen from here.
-    pub(super) fn can_be_known() -> bool {
-        Reader::of_this_thread().look("syscall").is_some()
-    }
-
     /// One has arrived.
     pub(super) fn begin(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> LateWrite {
         let mut files = self.files.lock();
@@ -81,29 +69,12 @@ impl LateWrites {
         loop {
             self.ended.wait_while(&mut files, is_under_way);
             let (before, _) = come(&files, 0);
-            let has_passed = MutexGuard::unlocked(&mut files, || {
-                let has_passed = pass();
-                self.until_all_have_told();
-                has_passed
-            });
+            let has_passed = MutexGuard::unlocked(&mut files, &pass);
             if !has_passed || !come(&files, before).1 {
                 break;
             }
         }
         change(&mut files, node, |file| file.waiting -= 1);
-    }
-
-    /// The calling thread reads requests until the result is dropped.
-    pub(super) fn reader(&self) -> Reading<'_> {
-        let reader = Arc::new(Reader::of_this_thread());
-        self.readers.lock().push(Arc::clone(&reader));
-        Reading { all: self, reader }
-    }
-
-    /// Returns when each request that a thread had read is known.
-    fn until_all_have_told(&self) {
-        let readers = self.readers.lock().clone();
-        readers.iter().for_each(|reader| reader.until_told());
     }
 }
 
@@ -129,62 +100,10 @@ impl Drop for LateWrite {
     }
 }
 
-/// A thread that reads requests.
-#[derive(Debug)]
-struct Reader {
-    thread: Pid,
-    /// How often it was ready for the next one.
-    rounds: AtomicU64,
-}
-
-/// Such a thread, as it sees itself.
-pub(super) struct Reading<'a> {
-    all: &'a LateWrites,
-    reader: Arc<Reader>,
-}
-
-impl Reading<'_> {
-    /// Everything that it has read is known.
-    pub(super) fn is_ready(&self) {
-        self.reader.rounds.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
-impl Drop for Reading<'_> {
-    fn drop(&mut self) {
-        self.is_ready();
-        self.all.readers.lock().retain(|reader| !Arc::ptr_eq(reader, &self.reader));
-    }
-}
-
-impl Reader {
-    fn of_this_thread() -> Self {
-        Self { thread: rustix::thread::gettid(), rounds: AtomicU64::new(0) }
-    }
-
-    fn until_told(&self) {
-        let rounds = self.rounds.load(Ordering::SeqCst);
-        while self.rounds.load(Ordering::SeqCst) == rounds && !self.waits_for_requests() {
-            std::thread::sleep(PAUSE);
-        }
-    }
-
-    /// In this order: who slept elsewhere, with a request in its hands, has told it before it reads again.
-    fn waits_for_requests(&self) -> bool {
-        let sleeps = |stat: String| state_of(&stat) == Some('S');
-        let reads = |call: String| call.split(' ').next() == Some(&libc::SYS_readv.to_string());
-        self.look("stat").is_some_and(sleeps) && self.look("syscall").is_some_and(reads)
-    }
-
-    fn look(&self, file: &str) -> Option<String> {
-        std::fs::read_to_string(format!("/proc/self/task/{}/{file}", self.thread)).ok()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{IoSliceMut, Read, Write};
     use std::sync::mpsc;
+    use std::time::Duration;
 
     use super::*;
 
@@ -219,43 +138,5 @@ mod tests {
         assert!(all.files.lock().is_empty());
         let _another = all.begin(NodeId(8), 10..20);
         all.wait(NodeId(8), &(20..30), || false);
-    }
-
-    #[test]
-    fn a_thread_has_told_what_it_has_read_when_it_reads_again() {
-        assert!(LateWrites::can_be_known());
-        let all = Arc::new(LateWrites::default());
-        let (mut requests, mut kernel) = std::io::pipe().unwrap();
-        let (told, tell) = mpsc::channel::<()>();
-        let (has_read, read) = mpsc::channel();
-        let reads = std::thread::spawn({
-            let all = Arc::clone(&all);
-            move || {
-                let thread = all.reader();
-                let mut buffer = [0];
-                loop {
-                    thread.is_ready();
-                    if requests.read_vectored(&mut [IoSliceMut::new(&mut buffer)]).unwrap() == 0 {
-                        return;
-                    }
-                    has_read.send(()).unwrap();
-                    tell.recv().unwrap();
-                }
-            }
-        });
-        kernel.write_all(&[1]).unwrap();
-        read.recv().unwrap();
-        let waits = std::thread::spawn({
-            let all = Arc::clone(&all);
-            move || all.until_all_have_told()
-        });
-        std::thread::sleep(Duration::from_millis(20));
-        assert!(!waits.is_finished(), "it has a request that nobody knows");
-        told.send(()).unwrap();
-        waits.join().unwrap();
-        all.until_all_have_told();
-        drop(kernel);
-        reads.join().unwrap();
-        assert!(all.readers.lock().is_empty());
     }
 }

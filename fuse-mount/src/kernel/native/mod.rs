@@ -28,6 +28,7 @@ mod decode;
 mod init;
 mod late_writes;
 mod notify;
+mod readers;
 mod request;
 mod serve;
 
@@ -37,7 +38,7 @@ pub use notify::{Notifier, Pages};
 
 use answer::Reply;
 use channel::Buffer;
-use late_writes::LateWrites;
+use readers::Readers;
 use serve::{Next, Shared};
 
 /// A connection whose opening messages have been exchanged.
@@ -84,6 +85,7 @@ impl<S: Service> NativeSession<S> {
             requests: Arc::new(UnderWay::default()),
             retrievals: Arc::default(),
             late: (options.shared && forms.late_writes).then(Arc::default),
+            readers: (options.shared && Readers::can_be_known()).then(Arc::default),
             channels: vec![first],
             forms,
             data_max_bytes: options.write_max_bytes,
@@ -99,7 +101,8 @@ impl<S: Service> NativeSession<S> {
     /// For telling the kernel something without being asked.
     pub(super) fn notifier(&self) -> Option<Notifier> {
         let first = self.shared.channels.first()?;
-        Some(Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals)).with_late(self.shared.late.clone()))
+        let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
+        Some(notifier.with_order(self.shared.readers.clone(), self.shared.late.clone()))
     }
 
     /// Serves requests until the filesystem is not mounted any more, or the kernel waits for its end.
@@ -156,7 +159,7 @@ fn first_end(ends: &Receiver<io::Result<End>>) -> io::Result<Waiting> {
 fn read_requests<S: Service>(shared: &Shared<S>, number: usize, write_max_bytes: u32) -> io::Result<End> {
     let Some(channel) = shared.channels.get(number) else { return Ok(End::Unmounted) };
     let mut buffer = Buffer::new(write_max_bytes);
-    let reading = shared.late.as_deref().map(LateWrites::reader);
+    let reading = shared.readers.as_deref().map(Readers::reader);
     loop {
         reading.iter().for_each(|reading| reading.is_ready());
         let Some(len) = channel.receive(&mut buffer)? else { return Ok(End::Unmounted) };

@@ -22,6 +22,7 @@ use super::abi::answers::{
 use super::abi::flags::{inval_entry, notify};
 use super::channel::Channel;
 use super::late_writes::LateWrites;
+use super::readers::Readers;
 
 /// Notifications have no number of their own.
 const NO_REQUEST: u64 = 0;
@@ -65,18 +66,19 @@ impl Retrievals {
 pub struct Notifier {
     channel: Arc<Channel>,
     retrievals: Arc<Retrievals>,
+    readers: Option<Arc<Readers>>,
     late: Option<Arc<LateWrites>>,
 }
 
 #[allow(clippy::missing_errors_doc)] // All pass on what the kernel says; where that has a meaning, it is told.
 impl Notifier {
     pub(in super::super) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
-        Self { channel, retrievals, late: None }
+        Self { channel, retrievals, readers: None, late: None }
     }
 
-    /// The same, of a kernel that forgets pages before these have arrived.
-    pub(super) fn with_late(self, late: Option<Arc<LateWrites>>) -> Self {
-        Self { late, ..self }
+    /// The same, able to wait for queued requests, and for the `late` writes of a kernel that has those.
+    pub(super) fn with_order(self, readers: Option<Arc<Readers>>, late: Option<Arc<LateWrites>>) -> Self {
+        Self { readers, late, ..self }
     }
 
     /// Speaks through a descriptor of /dev/fuse that another process serves.
@@ -113,8 +115,15 @@ impl Notifier {
     /// Returns when nothing is on its way any more of a range of a file that the kernel has forgotten.
     pub(crate) fn wait_for_late_writes(&self, node: NodeId, range: &Range<u64>) {
         let Some(late) = &self.late else { return };
-        // An error: it does not know the file any more.
-        late.wait(node, range, || self.retrieve(node, 0, 0).is_ok_and(|mark| mark.recv().is_ok()));
+        late.wait(node, range, || self.wait_for_queued(node));
+    }
+
+    /// Returns when the handler of every request that the kernel had queued has started. `node` is any regular file:
+    /// the kernel's reply about it marks the end of the queue. False if the kernel does not know that file.
+    pub(crate) fn wait_for_queued(&self, node: NodeId) -> bool {
+        let has_passed = self.retrieve(node, 0, 0).is_ok_and(|mark| mark.recv().is_ok());
+        self.readers.iter().for_each(|readers| readers.until_all_have_told());
+        has_passed
     }
 
     /// Begins to forget attributes and all pages of many inodes. The result says so for each, and ends after the last one. Those that wait for a

@@ -19,6 +19,7 @@ use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms, Refused, Unusable};
 use super::late_writes::LateWrites;
 use super::notify::{Pages, Retrievals};
+use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request};
 
 /// What all threads of a session share.
@@ -30,6 +31,8 @@ pub(super) struct Shared<S> {
     pub(super) retrievals: Arc<Retrievals>,
     /// Where the kernel forgets pages of which it is still sending copies.
     pub(super) late: Option<Arc<LateWrites>>,
+    /// On a shared mount.
+    pub(super) readers: Option<Arc<Readers>>,
     pub(super) channels: Vec<Arc<Channel>>,
     pub(super) forms: Forms,
     /// Longest answer with data, in bytes: the kernel does not ask for more than it was told it can get.
