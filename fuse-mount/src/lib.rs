@@ -3,11 +3,13 @@
 //! Laws
 //! * [`kernel`] is the only module that knows a FUSE library. It turns what arrives into calls of [`handlers`], and
 //!   their answers into bytes.
-//! * A handler decodes, calls one operation of the filesystem, encodes. It decides nothing.
+//! * A handler calls the filesystem and tells `coherence` what the kernel is about to cache. Filesystem rules belong in
+//!   `fs-core`; a handler adds only what the kernel's behaviour requires.
 //! * A request that waits holds no FUSE thread.
 //! * A mount appears only when the filesystem behind it can answer, and the daemon ends only when all is on disk.
 
 pub mod adopt;
+mod coherence;
 pub mod control;
 pub mod daemon;
 pub mod error;

@@ -13,13 +13,38 @@ impl Handlers {
     /// GETATTR.
     pub async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
         let asked = Instant::now();
-        let attr = self.fs.getattr(self.inode(node)?).await.map_err(refused)?;
+        let attr = self.read_and_report(node).await?;
         self.until_none_is_spoilt(node).await?;
+        if self.inodes.as_ref().is_some_and(|inodes| inodes.serves_probe()) {
+            // The kernel marks attributes valid before it stores the size, and stat(2) reads both without a lock.
+            return Ok(Attributes { attr, valid: Duration::ZERO });
+        }
+        self.size_barrier(node).await?;
         Ok(self.attributes(attr, asked))
+    }
+
+    pub(super) async fn read_and_report(&self, node: NodeId) -> Result<Attr, Errno> {
+        let read = async { self.fs.getattr(self.inode(node)?).await.map_err(refused) };
+        match &self.inodes {
+            Some(inodes) => inodes.read_and_report(node, read).await,
+            None => read.await,
+        }
     }
 
     /// SETATTR.
     pub async fn setattr(&self, node: NodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
+        let updating = self.replacing(node);
+        let attributes = self.change_attributes(node, change, process).await?;
+        updating.into_iter().for_each(|updating| updating.replies_with(&attributes.attr));
+        Ok(attributes)
+    }
+
+    async fn change_attributes(
+        &self,
+        node: NodeId,
+        change: &SetAttr,
+        mut process: Process,
+    ) -> Result<Attributes, Errno> {
         let (ino, mut change) = (self.inode(node)?, *change);
         if self.failed_writes.are_why(node, &change, process).await {
             let attr = self.fs.getattr(ino).await.map_err(refused)?;
@@ -27,9 +52,16 @@ impl Handlers {
             let size_bytes = change.size_bytes.unwrap_or(attr.size_bytes);
             return Ok(Attributes { attr: Attr { size_bytes, ..attr }, valid: Duration::ZERO });
         }
+        change.counts_as = self.checked_owner(node);
         loop {
             match self.fs.setattr(ino, &change, process.caller).await {
-                Err(FsError::NotOwner(owner)) if process.counts_as(owner) => change.counts_as = Some(owner),
+                Err(FsError::NotOwner(owner)) => match process.identified() {
+                    Some(identified) => process = identified,
+                    None => {
+                        self.check_owner(node, process, owner).await?;
+                        change.counts_as = Some(owner);
+                    }
+                },
                 changed => {
                     let attr = changed.map_err(refused)?;
                     if change.size_bytes.is_none() {

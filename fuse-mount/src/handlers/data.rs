@@ -7,6 +7,7 @@ use fs_core::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
 use fs_core::fs::ReadData;
 
 use super::{Handlers, refused};
+use crate::coherence::Effect;
 use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
 use crate::share::{ALL, Recall};
 
@@ -17,6 +18,7 @@ impl Handlers {
         let Some(pages) = &self.pages else {
             return Opened { keep_cache: !self.refused_writes.is_forgetting(node), direct: false, handle: 0 };
         };
+        self.inodes.iter().for_each(|inodes| inodes.opened(node));
         if flags.write {
             pages.opened_to_write(node.0).await;
         }
@@ -31,6 +33,8 @@ impl Handlers {
         {
             pages.closed_by_writer(node.0);
         }
+        // Directories have handle 0.
+        self.inodes.iter().filter(|_| handle != 0).for_each(|inodes| inodes.closed(node));
     }
 
     /// For who changes content without the kernel's pages: it keeps none of `range` until the result is dropped.
@@ -43,8 +47,21 @@ impl Handlers {
 
     /// OPEN.
     pub async fn open(&self, node: NodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+        let opened = self.open_inode(node, flags, caller).await?;
+        self.size_barrier(node).await.inspect_err(|_| self.closed_file(node, opened.handle))?;
+        Ok(opened)
+    }
+
+    pub(super) async fn open_inode(&self, node: NodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         self.fs.open(self.inode(node)?, flags, caller).await.map_err(refused)?;
         Ok(self.opened(node, flags).await)
+    }
+
+    /// A file lock was granted: gives the kernel the file's current size before the process continues.
+    pub(super) async fn locked(&self, node: NodeId) -> Result<(), Errno> {
+        let Some(inodes) = &self.inodes else { return Ok(()) };
+        self.read_and_report(node).await?;
+        inodes.lock_barrier(node).await
     }
 
     /// READ.
@@ -60,7 +77,13 @@ impl Handlers {
             Some(pages) if reader == Reader::PageCache => {
                 let range = offset_bytes..offset_bytes.saturating_add(len_bytes.into());
                 let reading = pages.enter(node.0, range).await?;
-                self.fs.read_pages(ino, offset_bytes, len_bytes, reading.changes).await
+                let read = self.fs.read_pages(ino, offset_bytes, len_bytes, reading.changes).await;
+                if let (Some(inodes), Ok(data)) = (&self.inodes, &read)
+                    && (data.len() as u64) < u64::from(len_bytes)
+                {
+                    inodes.short_read(node, offset_bytes.saturating_add(data.len() as u64));
+                }
+                read
             }
             _ => self.fs.read(ino, offset_bytes, len_bytes).await,
         };
@@ -82,10 +105,17 @@ impl Handlers {
         if flags.from_cache {
             return self.write_back(node, offset_bytes..end, data, flags).await;
         }
+        let updating = self.extending(node, end).await;
         let _aside = self.set_aside(node, if flags.append { ALL } else { offset_bytes..end }).await;
         let before = self.fs.privileges_dropped();
         let written = self.fs.write(self.inode(node)?, offset_bytes, data, flags, process.caller).await;
         self.tell_of_privileges(node, before);
+        // The kernel counts from the offset that it sent, also for an append.
+        if let (Some(updating), Ok(len)) = (updating, &written)
+            && offset_bytes.saturating_add((*len).into()) == end
+        {
+            updating.succeeded(Effect::AtLeast(end));
+        }
         written.map_err(|error| {
             if self.is_shared {
                 self.failed_writes.note(node, process);
@@ -106,10 +136,7 @@ impl Handlers {
     ) -> Result<u32, Errno> {
         // Kernels before Linux 6.16 hold copies of pages back while a program sets the size of their file, and nobody can wait for these.
         if self.pages.as_ref().is_some_and(|pages| !pages.are_lent(node.0, &range)) {
-            tracing::warn!(
-                "inode {}: what a mapping has changed came when others could have the file, and is refused",
-                node.0
-            );
+            tracing::warn!(inode = node.0, "mmap writeback arrived after glock demotion; data not written (EIO)");
             return Err(Errno::IO);
         }
         let written = self.fs.write_back(self.inode(node)?, range.start, data, flags).await.map_err(refused)?;

@@ -67,7 +67,7 @@ impl Handlers {
             }
             is_full = is_full || !add(&name, &entry);
             if is_full && !name.is_special() {
-                self.fs.forget(attr.ino, 1);
+                self.forget(entry.node, 1);
             }
         }
         Ok(())

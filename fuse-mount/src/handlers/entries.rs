@@ -4,8 +4,10 @@ use std::time::Instant;
 
 use fs_core::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fs_core::error::FsError;
+use fs_core::ops::rename::Place;
 
 use super::{Handlers, refused};
+use crate::coherence::Effect;
 use crate::kernel::{Entry, Errno, Found, NO_NAME, NodeId, Opened};
 
 /// The type bits of a regular file, and all type bits.
@@ -51,6 +53,7 @@ impl Handlers {
                 self.fs.forget(ino, count);
                 !self.fs.is_known(ino)
             });
+            self.inodes.iter().for_each(|inodes| inodes.forget(node, || !self.fs.is_known(ino)));
         }
     }
 
@@ -102,9 +105,11 @@ impl Handlers {
     async fn open_as_made(&self, found: Attr, flags: OpenFlags, caller: Caller) -> Result<(Entry, Opened), Errno> {
         let node = NodeId(found.ino.get());
         let may_surely = caller.uid == 0 || (found.uid == caller.uid && found.permissions & 0o600 == 0o600);
+        self.report(node, &found);
         let opened = match found.kind {
             FileKind::Regular if may_surely => match self.until_none_is_spoilt(node).await {
-                Ok(()) => self.open(node, flags, caller).await,
+                // No size barrier: the kernel always applies the reply to CREATE.
+                Ok(()) => self.open_inode(node, flags, caller).await,
                 Err(error) => Err(error),
             },
             // Then it looks once more, and does what is right.
@@ -112,9 +117,26 @@ impl Handlers {
         };
         let opened = opened.inspect_err(|_| self.forget(node, 1))?;
         // Opening may have truncated it.
+        let updating = self.replacing(node);
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
         // The kernel does not look whether it was told to forget them meanwhile.
-        Ok((Entry { attr_valid: self.valid(), ..self.entry(attr, Instant::now()) }, opened))
+        let entry = Entry { attr_valid: self.valid(), ..self.entry(attr, Instant::now()) };
+        updating.into_iter().for_each(|updating| updating.succeeded(Effect::Exactly(attr.size_bytes)));
+        Ok((entry, opened))
+    }
+
+    /// TMPFILE: makes a regular file without a name, and opens it.
+    pub async fn tmpfile(
+        &self,
+        parent: NodeId,
+        mode: u32,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<(Entry, Opened), Errno> {
+        let asked = Instant::now();
+        let made = self.fs.tmpfile(self.inode(parent)?, mode, caller).await;
+        let entry = self.entry(made.map_err(refused)?, asked);
+        Ok((entry, self.opened(entry.node, flags).await))
     }
 
     /// MKDIR.
@@ -135,10 +157,12 @@ impl Handlers {
 
     /// LINK.
     pub async fn link(&self, node: NodeId, parent: NodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        let asked = Instant::now();
+        let (asked, updating) = (Instant::now(), self.replacing(node));
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(refused)?;
         self.until_none_is_spoilt(node).await.inspect_err(|_| self.forget(node, 1))?;
-        Ok(Entry { attr_valid: self.valid(), ..self.entry(linked, asked) })
+        let entry = Entry { attr_valid: self.valid(), ..self.entry(linked, asked) };
+        updating.into_iter().for_each(|updating| updating.replies_with(&linked));
+        Ok(entry)
     }
 
     /// UNLINK.
@@ -161,11 +185,28 @@ impl Handlers {
         mode: RenameMode,
         caller: Caller,
     ) -> Result<(), Errno> {
+        self.rename_as(source, target, (mode, false), caller).await
+    }
+
+    /// The same; with `whiteout`, the source becomes one.
+    pub(super) async fn rename_as(
+        &self,
+        source: (NodeId, &[u8]),
+        target: (NodeId, &[u8]),
+        (mode, whiteout): (RenameMode, bool),
+        caller: Caller,
+    ) -> Result<(), Errno> {
         let (from, to) = (self.inode(source.0)?, self.inode(target.0)?);
         if let Some(beliefs) = self.beliefs.as_ref().filter(|_| from != to) {
             beliefs.moves(from.get(), to.get());
         }
-        self.fs.rename(from, source.1, to, target.1, mode, caller).await.map_err(refused)?;
+        let renamed = if whiteout {
+            let (from, to) = (Place { dir: from, name: source.1 }, Place { dir: to, name: target.1 });
+            self.fs.rename_with_whiteout(from, to, mode, caller).await
+        } else {
+            self.fs.rename(from, source.1, to, target.1, mode, caller).await
+        };
+        renamed.map_err(refused)?;
         let place = |(parent, name): (NodeId, &[u8])| (parent, name.to_vec());
         self.places.renamed(place(source), place(target), mode == RenameMode::Exchange);
         Ok(())

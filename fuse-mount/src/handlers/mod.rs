@@ -7,14 +7,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, FileKind};
+use fs_core::attr::{Attr, FileKind, Ownership};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 
 use self::failed_writes::FailedWrites;
 use self::places::Places;
 use self::refused_writes::RefusedWrites;
-use crate::kernel::{Attributes, BELIEF_MAX, Entry, Errno, NodeId, Notifier};
+use crate::coherence::{Effect, KernelInodes, OwnerCheck, Updating};
+use crate::kernel::{Attributes, BELIEF_MAX, Entry, Errno, NodeId, Notifier, Process};
 use crate::mount::mountinfo::FsId;
 use crate::share::{Beliefs, FileLocks, Pages, Sharing};
 
@@ -52,6 +53,9 @@ pub struct Handlers {
     file_locks: Option<Arc<FileLocks>>,
     /// What the kernel believes all the same.
     beliefs: Option<Arc<Beliefs>>,
+    /// The sizes and owners that it holds.
+    inodes: Option<Arc<KernelInodes>>,
+    allows_idmap: bool,
     /// Where it believes directories to be.
     places: Places,
     /// What it has mapped of files, where other nodes may change them.
@@ -76,6 +80,8 @@ impl Handlers {
             fs,
             file_locks: None,
             beliefs: None,
+            inodes: None,
+            allows_idmap: true,
             places: Places::default(),
             pages: None,
             failed_writes: FailedWrites::default(),
@@ -88,8 +94,8 @@ impl Handlers {
     /// The same, where other nodes have the volume as well.
     #[must_use]
     pub(crate) fn with_others(self, sharing: &Sharing) -> Self {
-        let (beliefs, pages) = (Some(sharing.beliefs()), Some(sharing.pages()));
-        Self { file_locks: sharing.file_locks(), beliefs, pages, ..self }
+        let (inodes, beliefs) = (Some(sharing.beliefs().inodes()), Some(sharing.beliefs()));
+        Self { file_locks: sharing.file_locks(), beliefs, inodes, pages: Some(sharing.pages()), ..self }
     }
 
     /// The same, where others may have the volume when this node has lost its lease.
@@ -170,6 +176,50 @@ impl Handlers {
         }
     }
 
+    /// Returns when the kernel's `i_size` of an open file is at least as recent as the last size that was reported.
+    async fn size_barrier(&self, node: NodeId) -> Result<(), Errno> {
+        match &self.inodes {
+            Some(inodes) => inodes.size_barrier(node).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Begins a request that may make the file `end` bytes long.
+    async fn extending(&self, node: NodeId, end: u64) -> Option<Updating<'_>> {
+        let inodes = self.inodes.as_ref()?;
+        inodes.yield_to_barrier(node).await;
+        Some(inodes.update(node, Effect::AtLeast(end)))
+    }
+
+    /// Begins a request whose reply replaces the kernel's attributes.
+    fn replacing(&self, node: NodeId) -> Option<Updating<'_>> {
+        self.inodes.as_ref().map(|inodes| inodes.update(node, Effect::Unknown))
+    }
+
+    /// The owner against which the kernel has checked the running request, if that is certain.
+    fn checked_owner(&self, node: NodeId) -> Option<Ownership> {
+        self.inodes.as_ref()?.owner(node)
+    }
+
+    /// Authorises a request that the kernel may have checked against a previous owner.
+    async fn check_owner(&self, node: NodeId, process: Process, owner: Ownership) -> Result<(), Errno> {
+        if process.counts_as(owner) {
+            return Ok(());
+        }
+        // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. After ESTALE it
+        // checks and repeats a call that names a path.
+        match &self.inodes {
+            Some(inodes) if inodes.check_owner(node, owner).await == OwnerCheck::Repeat => Err(Errno::STALE),
+            _ => Err(Errno::PERM),
+        }
+    }
+
+    fn report(&self, node: NodeId, attr: &Attr) {
+        if let Some(inodes) = &self.inodes {
+            inodes.report(node, attr);
+        }
+    }
+
     fn inode(&self, node: NodeId) -> Result<InodeNo, Errno> {
         if node == NodeId::ROOT { Ok(self.fs.root()) } else { InodeNo::new(node.0).ok_or(Errno::STALE) }
     }
@@ -177,11 +227,13 @@ impl Handlers {
     /// Of an inode whose attributes were read after `asked`.
     fn entry(&self, attr: Attr, asked: Instant) -> Entry {
         let (valid, attr_valid) = (self.valid(), self.attr_valid(&attr, asked));
-        if attr.ino == self.fs.root() {
+        let node = if attr.ino == self.fs.root() { NodeId::ROOT } else { NodeId(attr.ino.get()) };
+        self.report(node, &attr);
+        if node == NodeId::ROOT {
             // The kernel knows its root as generation 0 from the start, and takes any other for another inode.
-            return Entry { node: NodeId::ROOT, attr: Attr { generation: 0, ..attr }, valid, attr_valid };
+            return Entry { node, attr: Attr { generation: 0, ..attr }, valid, attr_valid };
         }
-        Entry { node: NodeId(attr.ino.get()), attr, valid, attr_valid }
+        Entry { node, attr, valid, attr_valid }
     }
 
     fn attributes(&self, attr: Attr, asked: Instant) -> Attributes {

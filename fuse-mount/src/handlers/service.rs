@@ -2,11 +2,12 @@
 
 use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::fs::ReadData;
+use fs_core::quota;
 
 use super::{Handlers, refused};
 use crate::kernel::{
-    Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, NodeId, Notifier, Opened, Process,
-    Reader, Service, StatfsAnswer,
+    Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, LockKind, NodeId, Notifier, Opened,
+    Process, Reader, Service, StatfsAnswer,
 };
 
 impl Service for Handlers {
@@ -28,6 +29,14 @@ impl Service for Handlers {
 
     fn ending(&self) {
         self.end_freezing();
+    }
+
+    fn allows_idmap(&self) -> bool {
+        self.allows_idmap
+    }
+
+    fn enforces_quotas(&self) -> bool {
+        self.fs.quota_mode() == quota::Mode::On
     }
 
     fn forget(&self, node: NodeId, count: u64) {
@@ -101,6 +110,26 @@ impl Service for Handlers {
         caller: Caller,
     ) -> Result<(), Errno> {
         Self::rename(self, source, target, mode, caller).await
+    }
+
+    async fn rename_with_whiteout(
+        &self,
+        source: (NodeId, &[u8]),
+        target: (NodeId, &[u8]),
+        mode: RenameMode,
+        caller: Caller,
+    ) -> Result<(), Errno> {
+        self.rename_as(source, target, (mode, true), caller).await
+    }
+
+    async fn tmpfile(
+        &self,
+        parent: NodeId,
+        mode: u32,
+        flags: OpenFlags,
+        caller: Caller,
+    ) -> Result<(Entry, Opened), Errno> {
+        Self::tmpfile(self, parent, mode, flags, caller).await
     }
 
     async fn open(&self, node: NodeId, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
@@ -230,7 +259,8 @@ impl Service for Handlers {
     }
 
     async fn setlk(&self, node: NodeId, handle: u64, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
-        self.file_locks()?.set(node, handle, lock, wait).await
+        self.file_locks()?.set(node, handle, lock, wait).await?;
+        if lock.kind == LockKind::Unlock { Ok(()) } else { self.locked(node).await }
     }
 
     async fn closed(&self, node: NodeId, owner: u64) {
@@ -240,9 +270,9 @@ impl Service for Handlers {
     }
 
     async fn released(&self, node: NodeId, handle: u64, flock: Option<u64>) {
+        self.closed_file(node, handle);
         if let Some(locks) = &self.file_locks {
             locks.released(node, handle, flock).await;
         }
-        self.closed_file(node, handle);
     }
 }

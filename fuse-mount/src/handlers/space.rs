@@ -6,6 +6,9 @@ use fs_core::ops::copy::Spot;
 use super::{Handlers, refused};
 use crate::kernel::{Errno, Interruption, NodeId};
 
+/// The kernel accepts no new size while a copy extends a file, so stat(2) of that file waits for the end of the call.
+const SHARED_COPY_MAX_BYTES: u64 = 64 << 20;
+
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
 impl Handlers {
     /// FALLOCATE.
@@ -19,6 +22,7 @@ impl Handlers {
         interruption: Interruption,
     ) -> Result<(), Errno> {
         let go_on = move || !interruption.is_final();
+        let _updating = self.extending(node, offset_bytes.saturating_add(len_bytes)).await;
         let _aside = self.set_aside(node, offset_bytes..offset_bytes.saturating_add(len_bytes)).await;
         let before = self.fs.privileges_dropped();
         let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &go_on).await;
@@ -39,7 +43,9 @@ impl Handlers {
         caller: Caller,
         interruption: Interruption,
     ) -> Result<u64, Errno> {
+        let len_bytes = if self.is_shared { len_bytes.min(SHARED_COPY_MAX_BYTES) } else { len_bytes };
         self.check_pages(target, len_bytes).await?;
+        let _updating = self.extending(target.0, target.1.saturating_add(len_bytes)).await;
         let spot = |(node, offset)| Ok(Spot { ino: self.inode(node)?, offset });
         let go_on = move || !interruption.is_final();
         let _aside = self.set_aside(target.0, target.1..target.1.saturating_add(len_bytes)).await;

@@ -34,10 +34,13 @@ impl Handlers {
         how: &SetXattr,
         process: Process,
     ) -> Result<(), Errno> {
-        let (ino, mut how) = (self.inode(node)?, how.clone());
+        let (ino, mut how) = (self.inode(node)?, SetXattr { counts_as: self.checked_owner(node), ..how.clone() });
         loop {
             match self.fs.setxattr(ino, name, value, &how, process.caller).await {
-                Err(FsError::NotOwner(owner)) if process.counts_as(owner) => how.counts_as = Some(owner),
+                Err(FsError::NotOwner(owner)) => {
+                    self.check_owner(node, process, owner).await?;
+                    how.counts_as = Some(owner);
+                }
                 set => return set.map_err(refused),
             }
         }
@@ -45,6 +48,10 @@ impl Handlers {
 
     /// REMOVEXATTR.
     pub async fn removexattr(&self, node: NodeId, name: &[u8], process: Process) -> Result<(), Errno> {
+        if self.inodes.as_ref().is_some_and(|inodes| inodes.serves_probe()) {
+            // The probe only wanted the inode lock.
+            return Err(Errno::OPNOTSUPP);
+        }
         if name.starts_with(LISTS) {
             // Who may do that depends on whose the file is, as for a list without entries.
             return self.setxattr(node, name, &[], &SetXattr::default(), process).await;

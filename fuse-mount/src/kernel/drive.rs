@@ -59,7 +59,7 @@ impl Driver {
         let mut count = self.underway.count.lock();
         while *count > 0 {
             if self.underway.none_left.wait_for(&mut count, REMINDER).timed_out() && *count > 0 {
-                tracing::warn!(operations = *count, "unmounted; waiting for operations that are still under way");
+                tracing::warn!(operations = *count, "unmounted; waiting for operations in flight");
             }
         }
     }
@@ -84,7 +84,7 @@ impl Driver {
             Ok(std::task::Poll::Ready(())) => {}
             Ok(std::task::Poll::Pending) => drop(self.runtime.spawn(operation)),
             // The panic hook has told. Dropping the operation answers the request with an error, and the thread lives on.
-            Err(_) => tracing::error!("an operation ended by a defect of lunfs; its caller got an I/O error"),
+            Err(_) => tracing::error!("internal error: an operation panicked and failed with EIO; please report this"),
         }
     }
 }

@@ -14,6 +14,7 @@ const O_DSYNC: u32 = 0o10000;
 
 const RENAME_NOREPLACE: u32 = 1;
 const RENAME_EXCHANGE: u32 = 2;
+pub(super) const RENAME_WHITEOUT: u32 = 4;
 
 /// Flags of setxattr(2).
 const XATTR_CREATE: u32 = 1;
@@ -47,7 +48,7 @@ pub(super) fn write_flags(of_file: u32, from_cache: bool, drop_privileges: bool)
     }
 }
 
-/// Whiteouts, and what is not known, are refused.
+/// Unknown flags are refused. A transport that supports [`RENAME_WHITEOUT`] removes that flag first.
 pub(super) fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
     match flags {
         0 => Ok(RenameMode::Replace),
@@ -128,9 +129,8 @@ mod tests {
 
     #[test]
     fn whiteouts_and_unknown_rename_flags_are_refused() {
-        const WHITEOUT: u32 = 4;
         assert_eq!(rename_mode(0), Ok(RenameMode::Replace));
-        assert_eq!(rename_mode(WHITEOUT), Err(Errno::INVAL));
+        assert_eq!(rename_mode(RENAME_WHITEOUT), Err(Errno::INVAL));
         assert_eq!(rename_mode(RENAME_NOREPLACE | RENAME_EXCHANGE), Err(Errno::INVAL));
     }
 }

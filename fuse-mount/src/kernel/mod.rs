@@ -17,6 +17,7 @@ mod linux;
 mod lock;
 mod native;
 mod patience;
+pub(crate) mod requester;
 mod service;
 mod session;
 
@@ -87,6 +88,12 @@ pub struct Process {
 }
 
 impl Process {
+    /// The same with its credentials, if the kernel omitted them and they can be found.
+    pub(crate) fn identified(self) -> Option<Self> {
+        let caller = requester::identify(self.caller, self.pid);
+        (caller != self.caller).then_some(Self { caller, ..self })
+    }
+
     /// It belongs to the group, as far as that can be found out.
     #[must_use]
     pub fn is_member(&self, gid: u32) -> bool {

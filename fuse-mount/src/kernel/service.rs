@@ -27,6 +27,17 @@ pub trait Service: Send + Sync + 'static {
     /// The mount is gone. What is under way is waited for after this call, so it must not wait for a user any more.
     fn ending(&self) {}
 
+    /// Whether idmapped mounts are allowed. The kernel then sends credentials only with requests that create an inode.
+    /// The transport restores them where they matter; other requests have the user `u32::MAX`.
+    fn allows_idmap(&self) -> bool {
+        false
+    }
+
+    /// Whether every request that allocates blocks needs to know if it comes from root.
+    fn enforces_quotas(&self) -> bool {
+        false
+    }
+
     /// LOOKUP.
     fn lookup(&self, parent: NodeId, name: &[u8]) -> impl Future<Output = Result<Found, Errno>> + Send;
     /// FORGET: `count` references are given back.
@@ -97,6 +108,26 @@ pub trait Service: Send + Sync + 'static {
         mode: RenameMode,
         caller: Caller,
     ) -> impl Future<Output = Result<(), Errno>> + Send;
+    /// RENAME2 with `RENAME_WHITEOUT`.
+    fn rename_with_whiteout(
+        &self,
+        _source: (NodeId, &[u8]),
+        _target: (NodeId, &[u8]),
+        _mode: RenameMode,
+        _caller: Caller,
+    ) -> impl Future<Output = Result<(), Errno>> + Send {
+        async { Err(Errno::INVAL) }
+    }
+    /// TMPFILE: makes a file without a name, and opens it. [`Errno::NOSYS`]: the kernel does not ask again.
+    fn tmpfile(
+        &self,
+        _parent: NodeId,
+        _mode: u32,
+        _flags: OpenFlags,
+        _caller: Caller,
+    ) -> impl Future<Output = Result<(Entry, Opened), Errno>> + Send {
+        async { Err(Errno::NOSYS) }
+    }
     /// OPEN.
     fn open(
         &self,

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use super::gate::Gate;
 use super::remembered::Remembered;
+use crate::coherence::KernelInodes;
 use crate::kernel::{BELIEF_MAX, NO_NAME, NodeId, Notifier, TICK_MAX};
 use crate::mount::mountinfo::FsId;
 
@@ -40,6 +41,7 @@ pub(crate) struct Beliefs {
     kernel: OnceLock<Kernel>,
     state: Mutex<State>,
     remembered: Arc<Remembered>,
+    inodes: Arc<KernelInodes>,
     /// How many names it is being made to forget, and when that was asked for last.
     dropping: Arc<watch::Sender<(usize, Option<Instant>)>>,
 }
@@ -111,6 +113,7 @@ impl Beliefs {
             kernel: OnceLock::new(),
             state: Mutex::default(),
             remembered: Arc::default(),
+            inodes: Arc::default(),
             dropping: Arc::default(),
         }
     }
@@ -162,6 +165,12 @@ impl Beliefs {
     /// As what the kernel knows the filesystem.
     pub(crate) fn mounted_as(&self, fs: FsId) {
         self.remembered.mounted_as(fs);
+        self.inodes.mounted_as(fs);
+    }
+
+    /// The sizes and owners that the kernel holds.
+    pub(crate) fn inodes(&self) -> Arc<KernelInodes> {
+        Arc::clone(&self.inodes)
     }
 
     /// Makes the kernel let go of an inode that it only remembers.
@@ -210,6 +219,7 @@ impl Beliefs {
     /// Another node wants the lock of an inode. When this returns the kernel believes nothing any more that it covers.
     pub(super) async fn lose(&self, number: u64) {
         let Some(kernel) = self.kernel.get() else { return };
+        self.inodes.yield_to_barrier(NodeId(number)).await;
         let (attributes, names) = {
             let mut state = self.state.lock();
             state.names.refuse_until(number, Instant::now() + CONTENDED);

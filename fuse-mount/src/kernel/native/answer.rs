@@ -184,7 +184,7 @@ impl Reply {
             Some(rustix::io::Errno::NOENT | rustix::io::Errno::NODEV) => {}
             // Whoever waits must not wait for ever.
             _ => {
-                tracing::error!(error = %failed, "the kernel refused an answer");
+                tracing::error!(error = %failed, "the kernel rejected a FUSE reply; the request fails with EIO");
                 self.channel.send(self.unique, -Errno::IO.0, &[]).ok();
             }
         }

@@ -4,7 +4,7 @@ use std::io;
 
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::super::{Errno, TransportOptions};
+use super::super::{Errno, Service, TransportOptions};
 use super::abi::answers::InitOut;
 use super::abi::flags::init;
 use super::abi::opcode::Opcode;
@@ -70,6 +70,11 @@ enum Response {
     TooOld,
 }
 
+/// The capabilities that depend on the service.
+pub(super) fn optional(service: &impl Service) -> u64 {
+    (if service.has_locks() { LOCKS } else { 0 }) | if service.allows_idmap() { init::ALLOW_IDMAP } else { 0 }
+}
+
 /// Agrees with the kernel on what both can do.
 ///
 /// # Errors
@@ -78,7 +83,7 @@ pub(super) fn agree(
     channel: &Channel,
     buffer: &mut Buffer,
     options: &TransportOptions,
-    has_locks: bool,
+    optional: u64,
 ) -> io::Result<Forms> {
     let unexpected = |what| io::Error::new(io::ErrorKind::InvalidData, what);
     for _ in 0..ATTEMPTS_MAX {
@@ -94,7 +99,7 @@ pub(super) fn agree(
             channel.send(header.unique, -Errno::IO.0, &[])?;
             return Err(unexpected("the kernel's INIT is too short"));
         };
-        match respond(&offer, options, has_locks) {
+        match respond(&offer, options, optional) {
             Response::AskAgain(answer) => channel.send(header.unique, 0, &[answer.as_bytes()])?,
             Response::TooOld => {
                 channel.send(header.unique, -Errno::PROTO.0, &[])?;
@@ -108,7 +113,7 @@ pub(super) fn agree(
                 channel.send(header.unique, 0, &[answer.as_bytes()])?;
                 tracing::debug!(
                     version = format!("{MAJOR}.{}", answer.minor),
-                    missing = ?init::names(wanted(options, has_locks, offer.minor) & !offer.flags),
+                    missing = ?init::names(wanted(options, optional, offer.minor) & !offer.flags),
                     "connected to the kernel"
                 );
                 return Ok(Forms {
@@ -128,7 +133,7 @@ fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
         true => WANTED & !ALONE & !init::DIRECT_IO_ALLOW_MMAP,
         false => WANTED,
     };
-    always | if options.acl { ACLS } else { 0 } | if has_locks { LOCKS } else { 0 }
+    always | if options.acl { ACLS } else { 0 } | optional
 }
 
 /// Reads the arguments of INIT; those that came with later versions may be missing.
@@ -143,14 +148,14 @@ fn offer(body: &[u8]) -> Option<Offer> {
     Some(Offer { major: raw.major, minor: raw.minor, max_readahead: raw.max_readahead, flags })
 }
 
-fn respond(offer: &Offer, options: &TransportOptions, has_locks: bool) -> Response {
+fn respond(offer: &Offer, options: &TransportOptions, optional: u64) -> Response {
     if offer.major > MAJOR {
         return Response::AskAgain(answer(offer, options, MINOR, 0));
     }
     if offer.major < MAJOR || offer.minor < MINOR_OLDEST {
         return Response::TooOld;
     }
-    let flags = offer.flags & wanted(options, has_locks, offer.minor);
+    let flags = offer.flags & wanted(options, optional, offer.minor);
     Response::Agreed { answer: answer(offer, options, offer.minor.min(MINOR), flags), flags }
 }
 

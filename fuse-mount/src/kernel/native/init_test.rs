@@ -9,7 +9,7 @@ fn offer_of(major: u32, minor: u32, flags: u64) -> Offer {
 }
 
 fn agreed(offer: &Offer, has_locks: bool) -> (InitOut, u64) {
-    match respond(offer, &options(), has_locks) {
+    match respond(offer, &options(), if has_locks { LOCKS } else { 0 }) {
         Response::Agreed { answer, flags } => (answer, flags),
         other => panic!("{other:?}"),
     }
@@ -37,14 +37,14 @@ fn what_would_be_wrong_is_never_asked_for() {
         | init::SECURITY_CTX;
     assert_eq!(init::names(flags & never), [""; 0]);
     let without = TransportOptions { acl: false, ..options() };
-    assert_eq!(wanted(&without, false, MINOR) & ACLS, 0, "lists only where they are honoured");
+    assert_eq!(wanted(&without, 0, MINOR) & ACLS, 0, "lists only where they are honoured");
     assert_eq!(flags & LOCKS, LOCKS, "locks only where they are kept here");
 }
 
 #[test]
 fn where_others_write_pages_are_mapped_only_if_what_is_left_of_them_can_be_waited_for() {
     let shared = TransportOptions { shared: true, ..options() };
-    let maps = |options, minor| wanted(options, true, minor) & init::DIRECT_IO_ALLOW_MMAP != 0;
+    let maps = |options, minor| wanted(options, LOCKS, minor) & init::DIRECT_IO_ALLOW_MMAP != 0;
     assert!(maps(&shared, 41) && !maps(&shared, 40) && maps(&options(), 40));
 }
 
@@ -58,13 +58,13 @@ fn what_is_not_offered_is_not_asked_for() {
 
 #[test]
 fn other_versions_are_asked_again_or_refused() {
-    let answer = match respond(&offer_of(8, 0, u64::MAX), &options(), false) {
+    let answer = match respond(&offer_of(8, 0, u64::MAX), &options(), 0) {
         Response::AskAgain(answer) => answer,
         other => panic!("{other:?}"),
     };
     assert_eq!((answer.major, answer.flags), (7, 0));
     for (major, minor) in [(7, 30), (7, 0), (6, 99), (0, 0)] {
-        assert_eq!(respond(&offer_of(major, minor, u64::MAX), &options(), false), Response::TooOld);
+        assert_eq!(respond(&offer_of(major, minor, u64::MAX), &options(), 0), Response::TooOld);
     }
 }
 

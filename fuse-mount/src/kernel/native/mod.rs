@@ -78,7 +78,7 @@ impl<S: Service> NativeSession<S> {
     pub(super) fn open(fuse: OwnedFd, service: Arc<S>, driver: Driver, options: TransportOptions) -> io::Result<Self> {
         let first = Arc::new(Channel::new(fuse));
         let mut buffer = Buffer::new(options.write_max_bytes);
-        let forms = init::agree(&first, &mut buffer, &options, service.has_locks())?;
+        let forms = init::agree(&first, &mut buffer, &options, init::optional(&*service))?;
         let shared = Shared {
             service,
             driver,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fs_core::attr::{Capabilities, SetXattr, Setgid};
+use fs_core::attr::{Caller, Capabilities, SetXattr, Setgid};
 use fs_core::interrupt::interruptible;
 
 use super::super::drive::Driver;
@@ -10,7 +10,7 @@ use super::super::interruption::{Interruption, UnderWay, Wish};
 use super::super::ioctl::{Asker, Ioctl};
 use super::super::patience::Waiting;
 use super::super::service::Service;
-use super::super::{Entry, Errno, Found, Opened, Reader, capabilities, groups, linux};
+use super::super::{Entry, Errno, Found, Opened, Reader, capabilities, groups, linux, requester};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
@@ -53,7 +53,7 @@ impl<S: Service> Shared<S> {
     /// # Errors
     /// [`Unusable`]
     pub(super) fn serve(&self, channel: &Arc<Channel>, buffer: &mut Buffer, len: usize) -> Result<Next, Unusable> {
-        let header = decode::header(buffer.head(), len)?;
+        let mut header = decode::header(buffer.head(), len)?;
         let decoded = if header.opcode == Opcode::WRITE {
             let data_len = buffer.data_len();
             decode::request(&header, buffer.body_of_write(), data_len, self.forms)
@@ -63,6 +63,9 @@ impl<S: Service> Shared<S> {
         if header.opcode.is_unanswered() || header.opcode == Opcode::INTERRUPT {
             self.note(&header, decoded);
             return Ok(Next::Continue);
+        }
+        if let Ok(request) = &decoded {
+            header.caller = self.caller(&header, request);
         }
         let wish = Wish { call: header.opcode.name(), node: header.node, pid: header.pid };
         let reply = Reply::new(channel, &self.requests, header.unique, wish);
@@ -79,6 +82,30 @@ impl<S: Service> Shared<S> {
             }
         }
         Ok(Next::Continue)
+    }
+
+    /// The credentials of a request. Where the kernel omits them, they are read from /proc only for the requests that
+    /// depend on them: that takes as long as a whole request.
+    fn caller(&self, header: &Header, request: &Request) -> Caller {
+        let caller = header.caller;
+        if caller.uid != requester::UNKNOWN_ID {
+            return caller;
+        }
+        let is_needed = match request {
+            // The kernel sets this flag unless the writer has CAP_FSETID.
+            Request::Write(write) if write.write_flags & (write::KILL_SUIDGID | write::CACHE) != 0 => false,
+            Request::Write(_) if !self.service.enforces_quotas() => return Caller { uid: 0, gid: 0, ..caller },
+            Request::Setattr(setattr) => setattr.change.size_bytes.is_some() || self.service.enforces_quotas(),
+            Request::Link { .. } | Request::Rename { .. } => self.service.enforces_quotas(),
+            Request::Write(_)
+            | Request::Setxattr { .. }
+            | Request::Listxattr { .. }
+            | Request::Ioctl { .. }
+            | Request::Fallocate { .. }
+            | Request::CopyFileRange(_) => true,
+            _ => false,
+        };
+        if is_needed { requester::identify(caller, header.pid) } else { caller }
     }
 
     /// What is not answered.
@@ -138,6 +165,7 @@ impl<S: Service> Shared<S> {
 
     /// Starts an operation. If it waits for long, its process can be killed.
     fn drive(&self, header: &Header, operation: impl Future<Output = ()> + Send + 'static) {
+        let operation = requester::scope(header.pid, operation);
         if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
             self.driver.drive(interruptible(Box::new(waiting), operation));
@@ -188,12 +216,23 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
             let created = service.create(node, &name, mode, exclusive, flags, header.maker(umask)).await;
             reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
         }
+        Request::Tmpfile { mode, umask, flags, .. } => {
+            let created = service.tmpfile(node, mode, linux::open_flags(flags), header.maker(umask)).await;
+            reply.result(created, |reply, (entry, opened)| reply.created(&entry, opened));
+        }
         Request::Unlink { name } => reply.empty(service.unlink(node, &name).await),
         Request::Rmdir { name } => reply.empty(service.rmdir(node, &name).await),
-        Request::Rename { name, new_parent, new_name, flags } => match linux::rename_mode(flags) {
-            Ok(mode) => reply.empty(service.rename((node, &name), (new_parent, &new_name), mode, caller).await),
-            Err(errno) => reply.error(errno),
-        },
+        Request::Rename { name, new_parent, new_name, flags } => {
+            match linux::rename_mode(flags & !linux::RENAME_WHITEOUT) {
+                Ok(mode) if flags & linux::RENAME_WHITEOUT != 0 => {
+                    reply.empty(
+                        service.rename_with_whiteout((node, &name), (new_parent, &new_name), mode, caller).await,
+                    );
+                }
+                Ok(mode) => reply.empty(service.rename((node, &name), (new_parent, &new_name), mode, caller).await),
+                Err(errno) => reply.error(errno),
+            }
+        }
         Request::Open { flags, .. } => {
             reply.result(service.open(node, linux::open_flags(flags), caller).await, Reply::opened);
         }
@@ -270,11 +309,9 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
         // The kernel does these by itself after the first refusal, or tells the process that there is no such thing. A birth
         // time is all that STATX could add to GETATTR, and there is none. FLUSH: nothing is kept back until a file is
         // closed.
-        Request::Flush { .. }
-        | Request::Access { .. }
-        | Request::Poll { .. }
-        | Request::Tmpfile { .. }
-        | Request::Statx { .. } => reply.error(Errno::NOSYS),
+        Request::Flush { .. } | Request::Access { .. } | Request::Poll { .. } | Request::Statx { .. } => {
+            reply.error(Errno::NOSYS)
+        }
         // Served elsewhere.
         Request::Forget(_)
         | Request::Write(_)

@@ -1,0 +1,158 @@
+//! What the daemon can prove about the kernel's `i_size` of one file. A state machine without I/O.
+//!
+//! The kernel changes `i_size` in two ways, both in the caller's thread and at an unknown time after the daemon's reply:
+//! * A *report* (a reply to GETATTR, LOOKUP or READDIRPLUS) is discarded if the inode was updated or invalidated after
+//!   the request was issued.
+//! * An *update* (a reply to WRITE, SETATTR, FALLOCATE, COPY_FILE_RANGE or LINK) is always applied, and so discards
+//!   the reports in flight. The caller holds the inode lock until then, so a file has one update at a time.
+
+use std::time::{Duration, Instant};
+
+/// An update counts as applied this long after its reply, if no earlier event proves it.
+const APPLIED_WITHIN: Duration = Duration::from_secs(10);
+
+/// What an update does to `i_size`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Raises it to this value, through an open file.
+    AtLeast(u64),
+    /// Sets it.
+    Exactly(u64),
+    /// Sets it to a value that the daemon has not read yet.
+    Unknown,
+}
+
+/// An update that the kernel may not have applied yet.
+#[derive(Debug, Clone, Copy)]
+struct Update {
+    id: u64,
+    /// The calling thread; 0 if the daemon cannot see it.
+    thread: u32,
+    effect: Effect,
+    /// [`SizeState::version`] when the effect became known.
+    version: u64,
+    replied: Option<Instant>,
+}
+
+/// The kernel's `i_size`, not counting the pending update.
+#[derive(Debug)]
+pub(super) struct SizeState {
+    size: u64,
+    /// The kernel holds `size`, and no report in flight carries another value.
+    is_exact: bool,
+    /// Advances whenever `size` changes or is put in doubt.
+    version: u64,
+    update: Option<Update>,
+    updates: u64,
+}
+
+impl SizeState {
+    /// The state of an inode that the kernel instantiates with `size`.
+    pub(super) const fn new(size: u64) -> Self {
+        Self { size, is_exact: true, version: 0, update: None, updates: 0 }
+    }
+
+    /// Whether the kernel holds the size that was last reported, and will keep it.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_exact && self.pending_change().is_none()
+    }
+
+    /// The pending update, if applying it could change the size.
+    pub(super) fn pending_change(&self) -> Option<u64> {
+        let changes = |update: &Update| match update.effect {
+            Effect::AtLeast(end) => end > self.size,
+            Effect::Exactly(size) => size != self.size,
+            Effect::Unknown => true,
+        };
+        self.update.filter(changes).map(|update| update.id)
+    }
+
+    /// The value to pass to [`SizeState::confirm`].
+    pub(super) const fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// A probe that started at `version` found its own report in the kernel.
+    pub(super) const fn confirm(&mut self, version: u64) {
+        self.is_exact |= self.version == version;
+    }
+
+    /// The kernel may hold any size.
+    pub(super) const fn doubt(&mut self) {
+        self.is_exact = false;
+        self.version += 1;
+    }
+
+    /// `thread` sent a request from a new system call, so its earlier update is applied.
+    pub(super) fn returned(&mut self, thread: u32, now: Instant) {
+        self.apply_if(|update| {
+            update.replied.is_some_and(|replied| {
+                (thread != 0 && update.thread == thread) || now.saturating_duration_since(replied) >= APPLIED_WITHIN
+            })
+        });
+    }
+
+    /// The file has no open description left, so no write is in progress.
+    pub(super) fn closed(&mut self) {
+        self.apply_if(|update| matches!(update.effect, Effect::AtLeast(_)));
+    }
+
+    /// The inode lock was free at some time after update `id` began.
+    pub(super) fn unlocked(&mut self, id: u64) {
+        self.apply_if(|update| update.id == id);
+    }
+
+    /// The daemon is about to report `size`.
+    pub(super) fn report(&mut self, size: u64) {
+        if size != self.size || self.pending_change().is_some() {
+            self.size = size;
+            self.doubt();
+        }
+    }
+
+    /// A page cache read returns fewer bytes than requested, ending at `end`. The kernel may lower `i_size` to that.
+    pub(super) fn short_read(&mut self, end: u64) {
+        if end < self.size || self.pending_change().is_some() {
+            self.doubt();
+        }
+    }
+
+    /// An update begins, which proves that the previous one is applied. Returns its id.
+    pub(super) fn begin(&mut self, thread: u32, effect: Effect) -> u64 {
+        self.apply_if(|_| true);
+        self.updates += 1;
+        self.update = Some(Update { id: self.updates, thread, effect, version: self.version, replied: None });
+        self.updates
+    }
+
+    /// The daemon is about to reply to update `id`. `effect` is `None` if the request failed or did less than planned.
+    pub(super) fn reply(&mut self, id: u64, effect: Option<Effect>, now: Instant) {
+        let Some(mut update) = self.update.filter(|update| update.id == id) else { return self.doubt() };
+        update.replied = Some(now);
+        match (effect, update.effect) {
+            (Some(effect @ Effect::Exactly(_)), _) => (update.effect, update.version) = (effect, self.version),
+            (Some(_), _) => {}
+            // A failed SETATTR or LINK leaves `i_size` alone.
+            (None, Effect::Unknown) => return self.update = None,
+            (None, _) => self.doubt(),
+        }
+        self.update = Some(update);
+    }
+
+    fn apply_if(&mut self, is_applied: impl FnOnce(&Update) -> bool) {
+        let changes = self.pending_change().is_some();
+        let Some(update) = self.update.take_if(|update| is_applied(update)) else { return };
+        // After a report in between, the order in which the kernel applied the two is unknown.
+        let is_ordered = update.version == self.version;
+        match update.effect {
+            Effect::Exactly(size) if is_ordered => (self.size, self.is_exact) = (size, true),
+            Effect::AtLeast(end) if is_ordered => self.size = self.size.max(end),
+            _ => self.is_exact &= !changes,
+        }
+        self.version += u64::from(changes);
+    }
+}
+
+#[cfg(test)]
+#[path = "size_test.rs"]
+mod tests;

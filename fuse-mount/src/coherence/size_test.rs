@@ -1,0 +1,172 @@
+//! [`SizeState`] against a model of the kernel, under seeded interleavings.
+
+use super::*;
+
+/// A request between the moment the kernel issues it and the moment the kernel applies the reply.
+#[derive(Debug, Clone, Copy)]
+enum Call {
+    /// The kernel sampled its attribute version.
+    Issued {
+        started: u64,
+        probe: Option<u64>,
+    },
+    /// The daemon read the size.
+    Read {
+        started: u64,
+        probe: Option<u64>,
+        size: u64,
+    },
+    Reported {
+        started: u64,
+        probe: Option<u64>,
+        size: u64,
+    },
+    /// The probe is about to compare the kernel's size with its report.
+    Probed {
+        version: u64,
+        size: u64,
+    },
+    Updating {
+        id: u64,
+        effect: Effect,
+    },
+    Executed {
+        id: u64,
+        effect: Effect,
+    },
+    Replied {
+        effect: Effect,
+    },
+}
+
+struct Model {
+    state: SizeState,
+    disk: u64,
+    kernel: u64,
+    attr_version: u64,
+    threads: [Option<Call>; 4],
+    now: Instant,
+}
+
+impl Model {
+    fn is_locked(&self) -> bool {
+        let holds = |call: &Call| matches!(call, Call::Updating { .. } | Call::Executed { .. } | Call::Replied { .. });
+        self.threads.iter().flatten().any(holds)
+    }
+
+    fn start(&mut self, thread: u32, choice: u64, size: u64) -> Option<Call> {
+        let effect = match choice {
+            0..=2 => return Some(Call::Issued { started: self.attr_version, probe: None }),
+            3..=4 => return Some(Call::Issued { started: self.attr_version, probe: Some(self.state.version()) }),
+            5 => Effect::AtLeast(size),
+            6 => Effect::Unknown,
+            7 => {
+                self.disk = size;
+                return None;
+            }
+            _ => {
+                self.attr_version += 1;
+                return None;
+            }
+        };
+        (!self.is_locked()).then(|| Call::Updating { id: self.state.begin(thread, effect), effect })
+    }
+
+    fn advance(&mut self, thread: u32, call: Call, new_size: u64) -> Option<Call> {
+        match call {
+            Call::Issued { started, probe } => Some(Call::Read { started, probe, size: self.disk }),
+            Call::Read { started, probe, size } => {
+                self.state.returned(thread, self.now);
+                self.state.report(size);
+                Some(Call::Reported { started, probe, size })
+            }
+            Call::Reported { started, probe, size } => {
+                if started == self.attr_version {
+                    (self.kernel, self.attr_version) = (size, self.attr_version + 1);
+                }
+                probe.map(|version| Call::Probed { version, size })
+            }
+            Call::Probed { version, size } => {
+                if self.kernel == size {
+                    self.state.confirm(version);
+                }
+                None
+            }
+            Call::Updating { id, effect: Effect::AtLeast(end) } => {
+                self.disk = self.disk.max(end);
+                Some(Call::Executed { id, effect: Effect::AtLeast(end) })
+            }
+            Call::Updating { id, .. } => {
+                self.disk = new_size;
+                Some(Call::Executed { id, effect: Effect::Exactly(new_size) })
+            }
+            Call::Executed { id, effect } => {
+                self.state.reply(id, Some(effect), self.now);
+                Some(Call::Replied { effect })
+            }
+            Call::Replied { effect } => {
+                self.kernel = match effect {
+                    Effect::AtLeast(end) => self.kernel.max(end),
+                    Effect::Exactly(size) => size,
+                    Effect::Unknown => unreachable!(),
+                };
+                self.attr_version += 1;
+                None
+            }
+        }
+    }
+}
+
+#[test]
+fn a_settled_size_is_the_size_in_the_kernel() {
+    let mut settled = 0;
+    for seed in 1..=3000_u64 {
+        let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut below = |limit: u64| {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (random >> 33) % limit
+        };
+        let (state, now) = (SizeState::new(1), Instant::now());
+        let mut model = Model { state, disk: 1, kernel: 1, attr_version: 0, threads: [None; 4], now };
+        for step in 0..300 {
+            // Few sizes, so that a file often returns to a size that it had before.
+            let (thread, size) = (u32::try_from(below(4)).unwrap(), below(3));
+            let slot = thread as usize;
+            model.threads[slot] = match model.threads[slot].take() {
+                Some(call) => model.advance(thread + 1, call, size),
+                None => model.start(thread + 1, below(9), size),
+            };
+            if model.state.is_settled() {
+                settled += 1;
+                assert_eq!(model.kernel, model.state.size, "seed {seed}, step {step}: {:?}", model.state);
+            }
+        }
+    }
+    assert!(settled > 50_000, "only {settled} settled states were checked");
+}
+
+#[test]
+fn a_writer_that_checks_its_own_appends_needs_no_probe() {
+    let (mut state, now) = (SizeState::new(0), Instant::now());
+    for end in [10, 20, 30] {
+        let id = state.begin(7, Effect::AtLeast(end));
+        state.reply(id, Some(Effect::AtLeast(end)), now);
+        assert!(!state.is_settled());
+        state.returned(7, now);
+        state.report(end);
+        assert!(state.is_settled());
+    }
+}
+
+#[test]
+fn an_update_of_an_idle_thread_expires() {
+    let (mut state, now) = (SizeState::new(5), Instant::now());
+    let id = state.begin(7, Effect::Unknown);
+    state.returned(8, now + APPLIED_WITHIN);
+    assert_eq!(state.pending_change(), Some(id), "a request without a reply never expires");
+    state.reply(id, Some(Effect::Exactly(0)), now);
+    state.returned(8, now);
+    assert!(!state.is_settled());
+    state.returned(8, now + APPLIED_WITHIN);
+    assert!(state.is_settled());
+}

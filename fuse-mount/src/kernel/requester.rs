@@ -1,0 +1,57 @@
+//! The thread behind the request that is being served, and its credentials where the kernel omits them.
+
+use fs_core::attr::Caller;
+
+use super::capabilities;
+
+/// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
+pub(super) const UNKNOWN_ID: u32 = u32::MAX;
+
+tokio::task_local! {
+    static THREAD: u32;
+}
+
+/// Serves `request` on behalf of `thread`.
+pub(super) fn scope<F: Future>(thread: u32, request: F) -> impl Future<Output = F::Output> {
+    THREAD.scope(thread, request)
+}
+
+/// The thread that waits for the running request; 0 if that is the kernel itself, or is in another PID namespace.
+pub(crate) fn thread() -> u32 {
+    THREAD.try_with(|thread| *thread).unwrap_or(0)
+}
+
+/// Fills in omitted credentials from /proc. They stay unknown, and so unprivileged, for a thread that the daemon cannot
+/// see, and for a kernel thread: nfsd acts with its client's credentials, which /proc does not show.
+pub(super) fn identify(caller: Caller, thread: u32) -> Caller {
+    if caller.uid != UNKNOWN_ID {
+        return caller;
+    }
+    let ids = capabilities::status(thread).and_then(|status| filesystem_ids(&status));
+    ids.map_or(caller, |(uid, gid)| Caller { uid, gid, ..caller })
+}
+
+fn filesystem_ids(status: &str) -> Option<(u32, u32)> {
+    let field = |name: &str, index: usize| -> Option<u32> {
+        status.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().nth(index)?.parse().ok()
+    };
+    if field("Kthread:", 0) == Some(1) { None } else { field("Uid:", 3).zip(field("Gid:", 3)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn omitted_credentials_come_from_the_status_of_a_user_thread() {
+        let status = "Name:\tUid: 0 0 0 0\nUid:\t1\t2\t3\t4\nGid:\t5\t6\t7\t8\n";
+        assert_eq!(filesystem_ids(status), Some((4, 8)));
+        assert_eq!(filesystem_ids(&format!("{status}Kthread:\t1\n")), None);
+        assert_eq!(filesystem_ids("Uid:\t1\nGid:\n"), None);
+        let unknown = Caller { uid: UNKNOWN_ID, gid: UNKNOWN_ID, umask: 0 };
+        assert_eq!(identify(unknown, std::process::id()).uid, rustix::process::geteuid().as_raw());
+        assert_eq!(identify(unknown, 0), unknown);
+        let known = Caller { uid: 7, gid: 8, umask: 0 };
+        assert_eq!(identify(known, std::process::id()), known);
+    }
+}
