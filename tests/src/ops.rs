@@ -405,7 +405,6 @@ fn what_is_not_there(dir: &Path) {
     let path = dir.join("f");
     let file = File::options().read(true).write(true).create_new(true).open(&path).unwrap();
     fails!(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::COLLAPSE_RANGE, 0, 4096), OPNOTSUPP);
-    fails!(rustix::fs::open(dir, OFlags::TMPFILE | OFlags::WRONLY, Mode::from(0o600)), OPNOTSUPP);
     fails!(rustix::fs::ioctl_ficlone(&file, &file), OPNOTSUPP);
 }
 

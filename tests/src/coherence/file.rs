@@ -3,10 +3,11 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use rustix::fs::{Timespec, Timestamps, XattrFlags};
+use rustix::fs::{FlockOperation, Timespec, Timestamps, XattrFlags};
 
+use super::end::SizeUser;
 use super::order::Operation;
 use crate::mapping::Mapping;
 use crate::need;
@@ -30,10 +31,12 @@ pub(super) enum Part {
     Appended,
     /// A number at some place, which is read and written, or looked at and changed in memory.
     Mapped,
+    /// Its length in pages, which is set and measured under a file lock.
+    LockedEnd,
 }
 
 /// All of them; each is a file of its own.
-pub(super) const PARTS: [Part; 9] = [
+pub(super) const PARTS: [Part; 10] = [
     Part::Record(0),
     Part::Record(1),
     Part::Record(2),
@@ -43,6 +46,7 @@ pub(super) const PARTS: [Part; 9] = [
     Part::Attribute,
     Part::Appended,
     Part::Mapped,
+    Part::LockedEnd,
 ];
 
 /// What was done, and what was seen.
@@ -54,7 +58,12 @@ pub enum FileOp {
     Seen(u64),
     /// It is one more.
     Added,
+    /// It was a value with this remainder modulo [`LENGTHS`]. The search needs each value to be set only once.
+    SeenRemainder(u64),
 }
+
+/// How many lengths [`Part::LockedEnd`] can have.
+const LENGTHS: u64 = 13;
 
 impl Operation for FileOp {
     type State = u64;
@@ -64,6 +73,7 @@ impl Operation for FileOp {
             Self::Set(value) => Some(value),
             Self::Seen(value) => (value == *state).then_some(value),
             Self::Added => Some(state + 1),
+            Self::SeenRemainder(remainder) => (remainder == state % LENGTHS).then_some(*state),
         }
     }
 }
@@ -83,7 +93,7 @@ pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
         Part::Time => Ok(rustix::fs::futimens(&file, &times(0))?),
         Part::Attribute => Ok(rustix::fs::fsetxattr(&file, ATTRIBUTE, b"0", XattrFlags::empty())?),
         Part::Mapped => file.set_len(MAPPED.0 as u64),
-        Part::Size | Part::Appended => Ok(()),
+        Part::Size | Part::Appended | Part::LockedEnd => Ok(()),
     }
 }
 
@@ -92,6 +102,7 @@ pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
 pub(super) struct Open {
     file: File,
     mapping: Option<Mapping>,
+    path: PathBuf,
 }
 
 impl Open {
@@ -104,11 +115,22 @@ impl Open {
             true => Mapping::to_read(&file, MAPPED.0),
             false => Mapping::shared(&file, MAPPED.0),
         });
-        Ok(Self { file, mapping })
+        Ok(Self { file, mapping, path: path.to_owned() })
     }
 
-    /// Sets it to `id`, which is new, or looks.
-    pub(super) fn act(&self, part: Part, rng: &mut Rng, id: u64, may_write: bool) -> io::Result<FileOp> {
+    /// Sets it to `id`, which is new, or looks. `scratch` is the worker's own file.
+    pub(super) fn act(
+        &self,
+        part: Part,
+        rng: &mut Rng,
+        id: u64,
+        may_write: bool,
+        scratch: &File,
+    ) -> io::Result<FileOp> {
+        let call = SizeUser::ALL[rng.below(SizeUser::ALL.len() as u64) as usize];
+        if part == Part::LockedEnd {
+            return self.act_locked((may_write && rng.chance(40)).then_some(id), call, scratch);
+        }
         // Through its mapping, if it has one, or past it.
         let mapping = self.mapping.as_ref().filter(|_| rng.chance(60));
         match (may_write && rng.chance(40), mapping) {
@@ -118,8 +140,40 @@ impl Open {
             }
             (false, Some(mapping)) => Ok(FileOp::Seen(mapping.load(MAPPED.1))),
             (true, None) => self.set(part, id),
+            (false, None) if part == Part::Appended && rng.chance(60) => {
+                self.count_appends(call, rng.chance(50), scratch).map(FileOp::Seen)
+            }
+            (false, None) if part == Part::Size && rng.chance(30) => {
+                SizeUser::SeekEnd.end_of(&self.file, 0, scratch).map(FileOp::Seen)
+            }
             (false, None) => self.see(part).map(FileOp::Seen),
         }
+    }
+
+    /// Under a lock: sets the length by `id`, or measures it with `call`.
+    fn act_locked(&self, id: Option<u64>, call: SizeUser, scratch: &File) -> io::Result<FileOp> {
+        let page_bytes = rustix::param::page_size() as u64;
+        let mode = if id.is_some() { FlockOperation::LockExclusive } else { FlockOperation::LockShared };
+        rustix::fs::flock(&self.file, mode)?;
+        let done = match id {
+            Some(id) => self.file.set_len(id % LENGTHS * page_bytes).map(|()| FileOp::Set(id)),
+            None => call.end_of(&self.file, 0, scratch).map(|end| FileOp::SeenRemainder(end / page_bytes)),
+        };
+        rustix::fs::flock(&self.file, FlockOperation::Unlock)?;
+        done
+    }
+
+    /// Counts the appends with `call`, after fstat(2) or on a new descriptor.
+    fn count_appends(&self, call: SizeUser, reopens: bool, scratch: &File) -> io::Result<u64> {
+        let page_bytes = rustix::param::page_size() as u64;
+        let len = if reopens { self.path.metadata()?.len() } else { self.file.metadata()?.len() };
+        let reopened = reopens.then(|| File::open(&self.path)).transpose()?;
+        let from = len.saturating_sub(1) / page_bytes * page_bytes;
+        let end = call.end_of(reopened.as_ref().unwrap_or(&self.file), from, scratch)?;
+        assert!(end >= len, "{call:?} ends at {end} after a size of {len}");
+        let end = if call == SizeUser::Fault { len } else { end };
+        assert_eq!(end % APPENDED_BYTES as u64, 0, "{call:?} ends inside an append");
+        Ok(end / APPENDED_BYTES as u64)
     }
 
     fn set(&self, part: Part, id: u64) -> io::Result<FileOp> {
@@ -130,7 +184,7 @@ impl Open {
                 assert_eq!(count, len, "written at once");
             }
             Part::Mapped => self.file.write_all_at(&id.to_le_bytes(), MAPPED.1 as u64)?,
-            Part::Size => self.file.set_len(id)?,
+            Part::Size | Part::LockedEnd => self.file.set_len(id)?,
             Part::Time => rustix::fs::futimens(&self.file, &times(id))?,
             Part::Attribute => {
                 rustix::fs::fsetxattr(&self.file, ATTRIBUTE, id.to_string().as_bytes(), XattrFlags::empty())?;
@@ -160,7 +214,7 @@ impl Open {
                 self.file.read_exact_at(&mut number, MAPPED.1 as u64)?;
                 u64::from_le_bytes(number)
             }
-            Part::Size => self.file.metadata()?.len(),
+            Part::Size | Part::LockedEnd => self.file.metadata()?.len(),
             Part::Time => self.file.metadata()?.mtime() as u64,
             Part::Attribute => {
                 let mut text = [0; 32];

@@ -4,11 +4,13 @@
 use std::path::Path;
 use std::time::Instant;
 
+mod end;
 mod file;
 mod names;
 mod order;
 mod player;
 
+pub use end::SizeUser;
 pub use file::FileOp;
 pub use names::NamesOp;
 pub use order::{Event, Operation, check};

@@ -6,11 +6,10 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use super::file::{self, FileOp, Open, PARTS, Part};
+use super::file::{self, FileOp, Open, PARTS};
 use super::names::{Hand, NamesOp};
 use super::order::{Event, check};
 use super::{Clock, Node};
-use crate::need;
 use crate::rng::{Rng, mix};
 use crate::watchdog;
 
@@ -81,36 +80,13 @@ fn judge(all: &[Seen]) -> Result<usize, String> {
         }
     }
     for (index, part) in PARTS.iter().enumerate() {
-        let mut events: Vec<_> = all.iter().flat_map(|seen| seen.files[index].clone()).collect();
+        let events: Vec<_> = all.iter().flat_map(|seen| seen.files[index].clone()).collect();
         count += events.len();
-        if *part == Part::Size && mixes_sizes() {
-            events = without_mixed(&events);
-        }
         if let Err(report) = check(&events) {
             writeln!(wrong, "{part:?} of a file: {report}").unwrap();
         }
     }
     if wrong.is_empty() { Ok(count) } else { Err(wrong) }
-}
-
-/// While a program sets the size of a file, Linux tells others on the same node the smaller one of what the filesystem answers and what it knew
-/// before, which may be from before another node's change. 7.3 does, 6.18 does not.
-fn mixes_sizes() -> bool {
-    need::linux() > (6, 18)
-}
-
-/// All but looks that crossed a change of the same node.
-fn without_mixed(events: &[Event<FileOp>]) -> Vec<Event<FileOp>> {
-    let crosses = |look: &Event<FileOp>, other: &Event<FileOp>| {
-        matches!(other.operation, FileOp::Set(_))
-            && other.node == look.node
-            && other.began <= look.ended
-            && look.began <= other.ended
-    };
-    let is_mixed = |event: &&Event<FileOp>| {
-        matches!(event.operation, FileOp::Seen(_)) && events.iter().any(|other| crosses(event, other))
-    };
-    events.iter().filter(|event| !is_mixed(event)).cloned().collect()
 }
 
 fn work(
@@ -124,6 +100,7 @@ fn work(
     let mut seen = Seen::new();
     let mut hands: Vec<Hand> = (0..DIRS).map(|dir| Hand::new(home.join(format!("dir{dir}")), worker)).collect();
     let mut open: Vec<Option<(Open, bool)>> = PARTS.iter().map(|_| None).collect();
+    let scratch = std::fs::File::create(home.join(format!("scratch{worker}"))).unwrap();
     for _ in 0..operations {
         let id = ids.fetch_add(1, Ordering::Relaxed);
         if rng.chance(40) {
@@ -149,7 +126,7 @@ fn work(
         }
         let (file, may_write) = open[index].as_ref().unwrap();
         let began = clock.now();
-        let done = file.act(part, &mut rng, id, *may_write).inspect_err(check);
+        let done = file.act(part, &mut rng, id, *may_write, &scratch).inspect_err(check);
         let ended = clock.now();
         seen.files[index].push(Event { node: node.0, began, ended, operation: done.unwrap() });
     }

@@ -1,0 +1,181 @@
+//! After a lock grant, open(2) or fstat(2), every call that uses the kernel's `i_size` sees the end of the file.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use lunfs_tests::coherence::SizeUser;
+use lunfs_tests::command::{run, until};
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::need;
+use lunfs_tests::watchdog::Watchdog;
+use rustix::fs::{FlockOperation, fcntl_lock, flock};
+
+fn open(path: &Path) -> File {
+    File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
+}
+
+fn pages(count: u64) -> u64 {
+    count * rustix::param::page_size() as u64
+}
+
+/// Sets the flag when dropped, so that the other threads of a scope also end after a failed assertion.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn a_size_set_on_another_node_is_used_after_lock_open_and_fstat() {
+    let _watchdog = Watchdog::minutes("sizes after a barrier", 5);
+    let Some(nodes) = Mounts::new("end-of-file", 2) else { return };
+    let path = nodes.dir(0).join("file");
+    let (here, there, scratch) = (open(&path), open(&nodes.dir(1).join("file")), open(&nodes.dir(0).join("scratch")));
+    for barrier in ["flock", "fcntl", "open", "fstat"] {
+        for call in SizeUser::ALL {
+            for size in [pages(5), pages(2), pages(7), 0] {
+                there.set_len(size).unwrap();
+                match barrier {
+                    "flock" => flock(&here, FlockOperation::LockExclusive).unwrap(),
+                    "fcntl" => fcntl_lock(&here, FlockOperation::LockShared).unwrap(),
+                    "open" => drop(open(&path)),
+                    _ => assert_eq!(here.metadata().unwrap().len(), size),
+                }
+                assert_eq!(call.end_of(&here, 0, &scratch).unwrap(), size, "{call:?} after {barrier}");
+                flock(&here, FlockOperation::Unlock).unwrap();
+            }
+        }
+    }
+    drop((here, there, scratch));
+    nodes.end();
+}
+
+#[test]
+fn a_lock_refreshes_the_size_on_a_covered_mount() {
+    let _watchdog = Watchdog::minutes("sizes on a covered mount", 5);
+    let Some(nodes) = Mounts::new("end-covered", 2) else { return };
+    let dir = nodes.dir(0);
+    let (here, there, scratch) =
+        (open(&dir.join("file")), open(&nodes.dir(1).join("file")), open(&dir.join("scratch")));
+    run("mount", ["-t".as_ref(), "tmpfs".as_ref(), "cover".as_ref(), dir.as_os_str()]).ok();
+    there.set_len(pages(3)).unwrap();
+    flock(&here, FlockOperation::LockExclusive).unwrap();
+    let end = SizeUser::CopyFileRange.end_of(&here, 0, &scratch).unwrap();
+    run("umount", [&dir]).ok();
+    assert_eq!(end, pages(3));
+    drop((here, there, scratch));
+    nodes.end();
+}
+
+#[test]
+fn locked_writers_find_the_end_while_others_watch_and_touch_the_file() {
+    let _watchdog = Watchdog::minutes("appends under a lock", need::amount(5, 60));
+    let Some(nodes) = Mounts::new("end-locked", 3) else { return };
+    drop(open(&nodes.dir(0).join("log")));
+    let (end, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _stop = Stop(&done);
+        for node in 0..3 {
+            let (path, done) = (nodes.dir(node).join("log"), &done);
+            scope.spawn(move || {
+                let file = File::open(&path).unwrap();
+                for turn in (0..).take_while(|_| !done.load(Ordering::SeqCst)) {
+                    match turn % 8 {
+                        0 => file.set_modified(std::time::SystemTime::now()).unwrap(),
+                        1..=3 => drop(path.metadata().unwrap()),
+                        4..=5 => drop(file.metadata().unwrap()),
+                        _ => drop(file.read_at(&mut [0; 64], 0).unwrap()),
+                    }
+                    thread::sleep(Duration::from_millis(1));
+                }
+            });
+        }
+        nodes.all(|node, dir| {
+            let (mut file, scratch) = (open(&dir.join("log")), open(&dir.join(format!("scratch{node}"))));
+            for turn in 0..need::amount(100, 10_000) {
+                flock(&file, FlockOperation::LockExclusive).unwrap();
+                let call = [SizeUser::CopyFileRange, SizeUser::SeekEnd, SizeUser::Sendfile, SizeUser::Aio][turn % 4];
+                let found = call.end_of(&file, 0, &scratch).unwrap();
+                assert_eq!(found, end.load(Ordering::SeqCst), "{call:?} on node {node}, turn {turn}");
+                if turn % 5 == node {
+                    file.set_len(found / 2).unwrap();
+                    end.store(found / 2, Ordering::SeqCst);
+                } else {
+                    file.seek(SeekFrom::Start(found)).unwrap();
+                    file.write_all(&[b'x'; 16]).unwrap();
+                    end.store(found + 16, Ordering::SeqCst);
+                }
+                flock(&file, FlockOperation::Unlock).unwrap();
+            }
+        });
+    });
+    nodes.end();
+}
+
+#[test]
+fn a_growing_file_never_ends_before_the_size_that_fstat_returned() {
+    let _watchdog = Watchdog::minutes("fstat beside appends", need::amount(5, 60));
+    let Some(nodes) = Mounts::new("end-growing", 2) else { return };
+    let mut log = File::options().append(true).create(true).open(nodes.dir(0).join("log")).unwrap();
+    let (done, checks) = (AtomicBool::new(false), AtomicU64::new(0));
+    thread::scope(|scope| {
+        let _stop = Stop(&done);
+        for watcher in 0..4 {
+            let (dir, done, checks) = (nodes.dir(watcher % 2), &done, &checks);
+            scope.spawn(move || {
+                let _stop = Stop(done);
+                let (file, scratch) = (File::open(dir.join("log")).unwrap(), open(&dir.join(format!("s{watcher}"))));
+                let mut last = 0;
+                for call in SizeUser::ALL.into_iter().cycle().take_while(|_| !done.load(Ordering::SeqCst)) {
+                    for _ in 0..4 {
+                        let size = file.metadata().unwrap().len();
+                        assert!(size >= last, "the size went from {last} back to {size}");
+                        last = size;
+                    }
+                    let end = call.end_of(&file, last.saturating_sub(1) / pages(1) * pages(1), &scratch).unwrap();
+                    assert!(end >= last, "{call:?} ends at {end} after fstat returned {last}");
+                    checks.fetch_add(1, Ordering::SeqCst);
+                }
+            });
+        }
+        while checks.load(Ordering::SeqCst) < need::amount(600, 100_000) && !done.load(Ordering::SeqCst) {
+            log.write_all(&[b'r'; 333]).unwrap();
+            thread::sleep(Duration::from_millis(1));
+        }
+    });
+    drop(log);
+    nodes.end();
+}
+
+/// The daemon waits for itself during a probe. Its death at that moment must not leave a thread that cannot exit.
+#[test]
+fn a_daemon_that_is_killed_during_size_probes_ends_and_is_recovered() {
+    let _watchdog = Watchdog::minutes("kills during probes", need::amount(5, 60));
+    let Some(mut nodes) = Mounts::new("end-killed", 2) else { return };
+    for _ in 0..need::amount(3, 50) {
+        let (there, here) = (open(&nodes.dir(0).join("file")), open(&nodes.dir(1).join("file")));
+        let (done, checks) = (AtomicBool::new(false), AtomicU64::new(0));
+        thread::scope(|scope| {
+            let _stop = Stop(&done);
+            scope.spawn(|| (0..).take_while(|_| !done.load(Ordering::SeqCst)).for_each(|n| there.set_len(n).unwrap()));
+            scope.spawn(|| {
+                while here.metadata().is_ok() && !done.load(Ordering::SeqCst) {
+                    checks.fetch_add(1, Ordering::SeqCst);
+                }
+            });
+            until("the watcher runs", Duration::from_secs(60), || checks.load(Ordering::SeqCst) > 100);
+            nodes.mounts.pop().unwrap().kill();
+        });
+        drop((there, here));
+        nodes.mounts.push(nodes.mount(1));
+    }
+    nodes.end();
+}
