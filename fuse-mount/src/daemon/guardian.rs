@@ -27,14 +27,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
 use super::{MountRequest, again};
+use crate::coherence::Pages;
+use crate::coherence::guarded::{Line, Word};
 use crate::error::status;
 use crate::kernel::{NodeId, Notifier, state_of};
 use crate::member::clock::now;
 use crate::member::under_way::Notes;
 use crate::mount::connection;
 use crate::mount::mountinfo::FsId;
-use crate::share::Pages;
-use crate::share::guarded::{Line, Word};
 
 /// What makes this program a guardian, after the arguments of its daemon.
 pub const GUARD: &str = "--guard";

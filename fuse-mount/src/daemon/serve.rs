@@ -22,6 +22,7 @@ use super::guardian::{Guardian, Well};
 use super::registry::{Record, Registration, State};
 use super::superblock::{self, DestroyReply};
 use super::{Places, again};
+use crate::coherence::Pages;
 use crate::control::server::{Served, Socket};
 use crate::error::{MountError, one_line, status};
 use crate::handlers::Handlers;
@@ -30,7 +31,7 @@ use crate::mount::mountinfo::FsId;
 use crate::mount::options::{Options, flags_of};
 use crate::mount::syscall::{self, FsType};
 use crate::mount::{connection, leftover, settings, utab};
-use crate::share::{Alone, Neighbourhood, Pages};
+use crate::share::{Alone, Neighbourhood};
 
 /// How long the kernel may take to forget a file: it waits for requests that may wait for the disk.
 const FORGET_MAX: Duration = Duration::from_secs(5);

@@ -7,9 +7,8 @@ use fs_core::attr::{Caller, OpenFlags, SeekTarget, WriteFlags};
 use fs_core::fs::ReadData;
 
 use super::{Handlers, refused};
-use crate::coherence::Effect;
+use crate::coherence::{ALL, Effect, Recall};
 use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
-use crate::share::{ALL, Recall};
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
 impl Handlers {

@@ -11,23 +11,19 @@ use fs_core::attr::{Attr, FileKind, Ownership};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 
-use self::failed_writes::FailedWrites;
-use self::places::Places;
-use self::refused_writes::RefusedWrites;
-use crate::coherence::{Effect, KernelInodes, OwnerCheck, Updating};
+use crate::coherence::{
+    Beliefs, Effect, FailedWrites, KernelInodes, OwnerCheck, Pages, Places, RefusedWrites, Updating,
+};
 use crate::kernel::{Attributes, BELIEF_MAX, Entry, Errno, NodeId, Notifier, Process};
 use crate::mount::mountinfo::FsId;
-use crate::share::{Beliefs, FileLocks, Pages, Sharing};
+use crate::share::{FileLocks, Sharing};
 
 mod attrs;
 mod data;
 mod dirs;
 mod entries;
-mod failed_writes;
 mod ioctl;
-mod places;
 mod quotas;
-mod refused_writes;
 mod service;
 mod space;
 mod statfs;

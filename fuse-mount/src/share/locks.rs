@@ -18,10 +18,9 @@ use node::bridge;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::beliefs::Beliefs;
 use super::gate::Gate;
-use super::pages::{self, Pages};
 use super::questions::Questions;
+use crate::coherence::{self, Beliefs, LeaseClock, Pages};
 use crate::member::Member;
 
 /// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.
@@ -30,6 +29,12 @@ const SAY_AFTER: Duration = Duration::from_secs(10);
 /// A node as the journals name it.
 pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
     Writer { slot: u32::from(node.slot.0), generation: node.generation.0 }
+}
+
+impl LeaseClock for Gate {
+    fn remaining(&self) -> Duration {
+        self.rest()
+    }
 }
 
 /// The locks of this node.
@@ -71,7 +76,7 @@ impl Asked {
 impl Locks {
     /// Nobody asks for a lock before [`Locks::are_of`].
     pub(super) fn new(gate: Arc<Gate>) -> Self {
-        let beliefs = Arc::new(Beliefs::new(Arc::clone(&gate)));
+        let beliefs = Arc::new(Beliefs::new(Arc::<Gate>::clone(&gate)));
         let (member, demands) = (OnceLock::new(), OnceLock::new());
         Self {
             member,
@@ -332,7 +337,7 @@ impl LockService for Locks {
     }
 
     fn is_lent(&self, name: Name) -> bool {
-        name.kind == Kind::Inode && self.pages.are_lent(name.number, &pages::ALL)
+        name.kind == Kind::Inode && self.pages.are_lent(name.number, &coherence::ALL)
     }
 
     fn recall(&self, name: Name, keep: Mode) -> Box<dyn Recall + '_> {
@@ -344,7 +349,7 @@ impl LockService for Locks {
             return Box::new(NothingOutside);
         }
         let is_shared = keep == Mode::Shared;
-        let pages = self.pages.recall(name.number, pages::ALL, is_shared);
+        let pages = self.pages.recall(name.number, coherence::ALL, is_shared);
         Box::new(Outside { beliefs: (!is_shared).then_some(&*self.beliefs), number: name.number, pages })
     }
 
@@ -379,7 +384,7 @@ struct Outside<'a> {
     /// Not if this node may go on looking at the inode.
     beliefs: Option<&'a Beliefs>,
     number: u64,
-    pages: pages::Recall,
+    pages: coherence::Recall,
 }
 
 impl Recall for Outside<'_> {

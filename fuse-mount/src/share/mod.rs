@@ -9,23 +9,19 @@
 //! ```
 
 mod alone;
-mod beliefs;
 mod bystander;
 mod disk_gone;
 mod file_locks;
 mod gate;
 #[cfg(test)]
 mod glimpse_test;
-pub(crate) mod guarded;
 mod joining;
 mod lock_releases;
 mod locks;
 mod nodes;
-mod pages;
 pub(crate) mod place;
 mod questions;
 mod recovery;
-mod remembered;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,19 +38,18 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::coherence::guarded::Word;
+use crate::coherence::{Beliefs, Pages};
 use crate::member::{Client, Member};
 pub(crate) use alone::Alone;
-pub(crate) use beliefs::Beliefs;
 pub(crate) use bystander::others_come;
 pub use bystander::refuse_if_used;
 pub(crate) use disk_gone::Listed;
 pub(crate) use file_locks::FileLocks;
 use gate::Gate;
-use guarded::Word;
 pub use joining::Identity;
 use locks::{Locks, writer};
 pub(crate) use nodes::Neighbourhood;
-pub(crate) use pages::{ALL, Pages, Recall};
 pub(crate) use place::area_of;
 
 /// How long a node that leaves waits until the others have heard of it. It ends without them then, and they take it for dead.

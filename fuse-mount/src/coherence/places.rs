@@ -14,7 +14,7 @@ type Place = (NodeId, Vec<u8>);
 
 /// The directories that the kernel knows, as far as it was told of them by name.
 #[derive(Debug, Default)]
-pub(super) struct Places(Mutex<Known>);
+pub(crate) struct Places(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
@@ -39,7 +39,7 @@ impl Known {
 
 impl Places {
     /// The kernel is about to be told that `dir` is `name` in `parent`. Returns the place that it has to forget before.
-    pub(super) fn found(&self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<Place> {
+    pub(crate) fn found(&self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<Place> {
         let mut known = self.0.lock();
         let before = known.of.get(&dir);
         if before.is_some_and(|(before, called)| *before == parent && called == name) {
@@ -55,7 +55,7 @@ impl Places {
     }
 
     /// The kernel is about to see `dir` in a listing, and believes that only if it has no other place for it.
-    pub(super) fn listed(&self, dir: NodeId, parent: NodeId, name: &[u8]) {
+    pub(crate) fn listed(&self, dir: NodeId, parent: NodeId, name: &[u8]) {
         let mut known = self.0.lock();
         if !known.of.contains_key(&dir) {
             known.put(dir, (parent, name.to_vec()));
@@ -63,7 +63,7 @@ impl Places {
     }
 
     /// A program of this node has renamed something, or exchanged two names.
-    pub(super) fn renamed(&self, source: Place, target: Place, is_exchange: bool) {
+    pub(crate) fn renamed(&self, source: Place, target: Place, is_exchange: bool) {
         let mut known = self.0.lock();
         let (moved, replaced) = (known.clear(&source), known.clear(&target));
         if let Some(dir) = replaced.filter(|_| is_exchange) {
@@ -75,13 +75,13 @@ impl Places {
     }
 
     /// A program of this node has removed what was there.
-    pub(super) fn removed(&self, place: &Place) {
+    pub(crate) fn removed(&self, place: &Place) {
         self.0.lock().clear(place);
     }
 
     /// The kernel gives references to a directory back, as `is_last` does and says. Only with the last one it forgets where that is; it also gives
     /// back those that it could not use.
-    pub(super) fn forget(&self, node: NodeId, is_last: impl FnOnce() -> bool) {
+    pub(crate) fn forget(&self, node: NodeId, is_last: impl FnOnce() -> bool) {
         // Who names the directory once more comes before or after both.
         let mut known = self.0.lock();
         if is_last()

@@ -9,11 +9,11 @@ use crate::kernel::{NodeId, Notifier};
 
 /// Files of which the kernel is forgetting something, once for each time.
 #[derive(Debug, Default)]
-pub(super) struct RefusedWrites(Arc<Mutex<Vec<NodeId>>>);
+pub(crate) struct RefusedWrites(Arc<Mutex<Vec<NodeId>>>);
 
 impl RefusedWrites {
     /// To be called before the answer. The kernel has the pages locked until it has that, and forgets them then.
-    pub(super) fn forget(&self, kernel: Notifier, node: NodeId, range: Range<u64>) {
+    pub(crate) fn forget(&self, kernel: Notifier, node: NodeId, range: Range<u64>) {
         let files = Arc::clone(&self.0);
         files.lock().push(node);
         tokio::task::spawn_blocking(move || {
@@ -27,7 +27,7 @@ impl RefusedWrites {
     }
 
     /// Whoever opens the file now may be faster than that.
-    pub(super) fn is_forgetting(&self, node: NodeId) -> bool {
+    pub(crate) fn is_forgetting(&self, node: NodeId) -> bool {
         self.0.lock().contains(&node)
     }
 }

@@ -10,13 +10,13 @@ use crate::kernel::{NodeId, Process};
 
 /// Processes whose last write has failed, the newest last.
 #[derive(Debug, Default)]
-pub(super) struct FailedWrites(Mutex<VecDeque<(u32, NodeId)>>);
+pub(crate) struct FailedWrites(Mutex<VecDeque<(u32, NodeId)>>);
 
 /// The kernel sets the size at once, so no more are needed than threads whose writes fail at the same time.
 const NOTED_MAX: usize = 256;
 
 impl FailedWrites {
-    pub(super) fn note(&self, node: NodeId, process: Process) {
+    pub(crate) fn note(&self, node: NodeId, process: Process) {
         let mut noted = self.0.lock();
         noted.retain(|(pid, _)| *pid != process.pid);
         noted.push_back((process.pid, node));
@@ -26,7 +26,7 @@ impl FailedWrites {
     }
 
     /// It is the kernel that wants this, and not the process, which may cut a file after such an error as well.
-    pub(super) async fn are_why(&self, node: NodeId, change: &SetAttr, process: Process) -> bool {
+    pub(crate) async fn are_why(&self, node: NodeId, change: &SetAttr, process: Process) -> bool {
         let has_failed = {
             let mut noted = self.0.lock();
             let index = noted.iter().position(|noted| *noted == (process.pid, node));

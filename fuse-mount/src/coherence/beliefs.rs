@@ -17,9 +17,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::gate::Gate;
+use super::inodes::KernelInodes;
 use super::remembered::Remembered;
-use crate::coherence::KernelInodes;
 use crate::kernel::{BELIEF_MAX, NO_NAME, NodeId, Notifier, TICK_MAX};
 use crate::mount::mountinfo::FsId;
 
@@ -34,10 +33,16 @@ const AGAIN_AFTER: Duration = Duration::from_millis(5);
 /// Those that are over are thrown away when there are so many more.
 const SWEEP_MIN: usize = 4096;
 
+/// The node's lease, which no cache timeout may outlast.
+pub(crate) trait LeaseClock: std::fmt::Debug + Send + Sync {
+    /// How long the lease still lasts.
+    fn remaining(&self) -> Duration;
+}
+
 /// All that is believed, by the number of the inode that covers it.
 #[derive(Debug)]
 pub(crate) struct Beliefs {
-    gate: Arc<Gate>,
+    lease: Arc<dyn LeaseClock>,
     kernel: OnceLock<Kernel>,
     state: Mutex<State>,
     remembered: Arc<Remembered>,
@@ -107,9 +112,9 @@ impl Ending {
 }
 
 impl Beliefs {
-    pub(super) fn new(gate: Arc<Gate>) -> Self {
+    pub(crate) fn new(lease: Arc<dyn LeaseClock>) -> Self {
         Self {
-            gate,
+            lease,
             kernel: OnceLock::new(),
             state: Mutex::default(),
             remembered: Arc::default(),
@@ -149,7 +154,7 @@ impl Beliefs {
     }
 
     fn believe(&self, number: u64, asked: Instant, which: impl Fn(&mut State) -> &mut Believed) -> Duration {
-        let valid = self.gate.rest().min(BELIEF_MAX).saturating_sub(TICK_MAX);
+        let valid = self.lease.remaining().min(BELIEF_MAX).saturating_sub(TICK_MAX);
         if valid.is_zero() || asked.elapsed() > CONTENDED / 2 || self.kernel.get().is_none() {
             return Duration::ZERO;
         }
@@ -174,7 +179,7 @@ impl Beliefs {
     }
 
     /// Makes the kernel let go of an inode that it only remembers.
-    pub(super) fn prune(&self, number: u64) {
+    pub(crate) fn prune(&self, number: u64) {
         if let Some(kernel) = self.kernel.get() {
             self.remembered.prune(kernel.notifier.clone(), number);
         }
@@ -206,7 +211,7 @@ impl Beliefs {
 
     /// The lock of an inode goes to another node, unless the kernel has been given something to believe since [`Beliefs::lose`]: false. No
     /// operation has the lock; an answer that is still on its way is not believed any more.
-    pub(super) fn is_over(&self, number: u64) -> bool {
+    pub(crate) fn is_over(&self, number: u64) -> bool {
         let mut state = self.state.lock();
         let is_over =
             [&state.attributes, &state.names].iter().all(|believed| !believed.now.until.contains_key(&number));
@@ -217,7 +222,7 @@ impl Beliefs {
     }
 
     /// Another node wants the lock of an inode. When this returns the kernel believes nothing any more that it covers.
-    pub(super) async fn lose(&self, number: u64) {
+    pub(crate) async fn lose(&self, number: u64) {
         let Some(kernel) = self.kernel.get() else { return };
         self.inodes.yield_to_barrier(NodeId(number)).await;
         let (attributes, names) = {

@@ -227,7 +227,7 @@ impl Pages {
     }
 
     /// Takes back all pages that can be changed. Whoever wants to change one waits from now on until a thaw.
-    pub(super) async fn freeze(self: &Arc<Self>) {
+    pub(crate) async fn freeze(self: &Arc<Self>) {
         let numbers: Vec<u64> = {
             let files = self.files.lock();
             self.is_frozen.store(true, Ordering::Relaxed);
@@ -237,7 +237,7 @@ impl Pages {
         futures_util::future::join_all(recalls.iter().map(Recall::all_taken_back)).await;
     }
 
-    pub(super) fn thaw(&self) {
+    pub(crate) fn thaw(&self) {
         let waiting: Vec<_> = {
             let mut files = self.files.lock();
             self.is_frozen.store(false, Ordering::Relaxed);
@@ -274,7 +274,7 @@ impl Pages {
     }
 
     /// A request for pages gets this range. It holds the lock.
-    pub(super) fn lend(&self, number: u64, range: Range<u64>) {
+    pub(crate) fn lend(&self, number: u64, range: Range<u64>) {
         self.with(number, |file| file.lend(range));
     }
 
@@ -342,13 +342,13 @@ impl Pages {
     }
 
     /// Begins to take back what is lent of a file; `keeps_readable`: only if it can be changed.
-    pub(super) fn recall(self: &Arc<Self>, number: u64, range: Range<u64>, keeps_readable: bool) -> Recall {
+    pub(crate) fn recall(self: &Arc<Self>, number: u64, range: Range<u64>, keeps_readable: bool) -> Recall {
         self.with(number, |file| file.recalls += 1);
         Recall { pages: Arc::clone(self), number, range, keeps_readable }
     }
 
     /// The same for all files: this node has no lease.
-    pub(super) fn recall_all(self: &Arc<Self>) -> Vec<Recall> {
+    pub(crate) fn recall_all(self: &Arc<Self>) -> Vec<Recall> {
         let numbers: Vec<u64> = self.files.lock().by_number.keys().copied().collect();
         numbers.into_iter().map(|number| self.recall(number, ALL, false)).collect()
     }
@@ -426,7 +426,7 @@ impl Recall {
     }
 
     /// Returns when it is back.
-    pub(super) async fn taken_back(&self) {
+    pub(crate) async fn taken_back(&self) {
         let mut stuck_after = STUCK_AFTER;
         loop {
             let changed = self.pages.changed.notified();
@@ -463,7 +463,7 @@ impl Recall {
     }
 
     /// Nothing was lent since.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.pages.files.lock().by_number.get(&self.number).is_none_or(|file| self.is_back(file))
     }
 }
