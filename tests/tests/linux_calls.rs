@@ -110,7 +110,7 @@ fn overlayfs_keeps_its_upper_directory_on_the_volume() {
 }
 
 /// Mounts `source` on `target` so that user N of the volume is user 100000 + N.
-fn mount_idmapped(source: &Path, target: &Path) {
+fn mount_idmapped(source: &Path, target: &Path) -> io::Result<()> {
     let mut holder = Command::new("unshare").args(["--user", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
     let file = |name: &str| format!("/proc/{}/{name}", holder.id());
     let own = fs::read_link("/proc/self/ns/user").unwrap();
@@ -129,8 +129,10 @@ fn mount_idmapped(source: &Path, target: &Path) {
         let empty = c"".as_ptr();
         libc::syscall(libc::SYS_mount_setattr, tree.as_raw_fd(), empty, libc::AT_EMPTY_PATH, &attr, size_of_val(&attr))
     };
-    assert_eq!(result, 0, "mount_setattr: {}", io::Error::last_os_error());
-    rustix::mount::move_mount(&tree, c"", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).unwrap();
+    if result != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(rustix::mount::move_mount(&tree, c"", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
 #[test]
@@ -138,11 +140,14 @@ fn an_idmapped_mount_maps_owners_and_their_rights() {
     need::linux_at_least((6, 12), "idmapped FUSE mounts");
     need::tools(&["setpriv", "setfacl", "unshare"]);
     let _watchdog = Watchdog::minutes("idmap", 5);
-    let Some(nodes) = Mounts::new("idmap", 2) else { return };
+    let Some(mut nodes) = Mounts::new("idmap", 2) else { return };
     let (mapped, there) = (nodes.path("mapped"), nodes.dir(1).join("f"));
     fs::create_dir(&mapped).unwrap();
     fs::set_permissions(nodes.dir(0), Permissions::from_mode(0o777)).unwrap();
-    mount_idmapped(&nodes.dir(0), &mapped);
+    nodes.mounts.pop().unwrap().umount();
+    nodes.mounts.push(nodes.mount_with(1, "noidmap"));
+    assert_eq!(mount_idmapped(&nodes.dir(1), &mapped).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    mount_idmapped(&nodes.dir(0), &mapped).unwrap();
     let owns = as_user(101_000, &mapped, "echo x >f; chmod 4766 f; touch -d 2001-01-01 f; setfacl -m u:101002:r f");
     let created_for = fs::metadata(&there).map(|file| (file.uid(), file.gid())).ok();
     let stranger = (as_user(101_001, &mapped, "chmod 777 f"), as_user(101_001, &mapped, "echo y >>f"));

@@ -121,6 +121,8 @@ Filesystem:
 
 Daemon:
   cache=SIZE         size of the block cache (default: 256M)
+  noidmap            refuse idmapped mounts; needed if the daemon cannot see
+                     its callers in /proc (separate PID namespace)
   no_io_uring        read with a thread pool instead of io_uring
   transport=native|fuser
                      FUSE implementation (default: native; fuser requires

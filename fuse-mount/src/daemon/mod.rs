@@ -372,7 +372,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
             resign(comes_back);
         });
     }
-    let handlers = Handlers::new(Arc::clone(&fs));
+    let handlers = Handlers::new(Arc::clone(&fs)).with_idmap(options.allows_idmap());
     let handlers = Arc::new(match &sharing {
         Some(sharing) if !options.single => handlers.with_others(sharing),
         _ if outdated.is_some() => handlers.unseen(),

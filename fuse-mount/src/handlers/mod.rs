@@ -94,6 +94,11 @@ impl Handlers {
         Self { file_locks: sharing.file_locks(), beliefs, inodes, pages: Some(sharing.pages()), ..self }
     }
 
+    /// The same, allowing idmapped mounts or not.
+    pub(crate) fn with_idmap(self, allows_idmap: bool) -> Self {
+        Self { allows_idmap, ..self }
+    }
+
     /// The same, where others may have the volume when this node has lost its lease.
     pub(crate) fn leased(self) -> Self {
         Self { is_leased: true, ..self }

@@ -204,6 +204,8 @@ impl Options {
             ("lease", Some(value)) => self.identity.lease = Some(lease(option, value)?),
             ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
             ("remount", None) => self.remount = true,
+            // Recorded in `mentioned`.
+            ("noidmap", None) => {}
             ("io_uring", None) => self.io_uring = true,
             ("no_io_uring", None) => self.io_uring = false,
             ("transport", Some(value)) => self.transport = transport(option, value)?,
@@ -216,6 +218,11 @@ impl Options {
             _ => return self.apply_flag_or_refuse(option, name),
         }
         Ok(())
+    }
+
+    /// Whether idmapped mounts of the volume are allowed.
+    pub(crate) fn allows_idmap(&self) -> bool {
+        !self.mentioned.contains("noidmap")
     }
 
     fn apply_flag_or_refuse(&mut self, option: &str, name: &str) -> Result<(), MountError> {

@@ -29,6 +29,7 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("io_uring", &["io_uring", "no_io_uring"]),
     ("lease", &["lease"]),
     ("node", &["node"]),
+    ("noidmap", &["noidmap"]),
     ("port", &["port"]),
     ("quota", &["quota", "noquota"]),
     ("quota_quantum", &["quota_quantum"]),
@@ -68,6 +69,7 @@ pub fn of(options: &Options) -> Settings {
         // With `sync` the kernel shows both, if both were given.
         ("dirsync", options.flags.contains(MountFlags::DIRSYNC) || fs.synchronous == Synchronous::Names, "dirsync"),
         ("foreground", options.foreground, "foreground"),
+        ("noidmap", !options.allows_idmap(), "noidmap"),
         ("replay", fs.replay == Replay::Never, "norecovery"),
         ("single", options.single, "single"),
     ] {
