@@ -120,15 +120,6 @@ pub enum OpenError {
         /// What was to be opened.
         path: PathBuf,
     },
-    /// A file named .vhds: the metadata of a Hyper-V VHD Set.
-    #[error(
-        "{}: Hyper-V VHD Sets (.vhds) are not supported: the data is in separate .avhdx files that Hyper-V manages; attach the set to the VMs and use its block device there, or convert it to a fixed .vhdx (Convert-VHD)",
-        path.display()
-    )]
-    VhdSet {
-        /// What was to be opened.
-        path: PathBuf,
-    },
     /// A .vhdx file that cannot be used.
     #[error("{}: cannot open the VHDX image", path.display())]
     Vhdx {
@@ -192,11 +183,15 @@ pub fn open_to_fill(path: &Path, options: OpenOptions) -> Result<Arc<dyn BlockDe
 /// Checks that the name of an image file is not that of a Hyper-V VHD Set.
 ///
 /// # Errors
-/// `VhdSet`.
+/// `Io`, with the explanation.
 pub fn refuse_vhd_set(path: &Path) -> Result<(), OpenError> {
     let is_set = |path: &Path| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("vhds"));
     if is_set(path) || std::fs::canonicalize(path).is_ok_and(|target| is_set(&target)) {
-        return Err(OpenError::VhdSet { path: path.to_owned() });
+        let why = "Hyper-V VHD Sets (.vhds) are not supported: the data is in separate .avhdx files that Hyper-V manages; \
+                   attach the set to the VMs and use its block device there, or convert it to a fixed .vhdx (Convert-VHD). \
+                   If this is a raw image, rename it";
+        let source = io::Error::new(io::ErrorKind::Unsupported, why);
+        return Err(OpenError::Io { path: path.to_owned(), doing: "opening", source });
     }
     Ok(())
 }

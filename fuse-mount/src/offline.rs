@@ -14,7 +14,7 @@ use fs_core::quota;
 use tokio::runtime::Runtime;
 
 use crate::daemon::clock::Clock;
-use crate::daemon::{keep_out, not_mounted, runtime, vhdx};
+use crate::daemon::{keep_out, not_mounted, runtime};
 use crate::error::MountError;
 use crate::share::{self, Identity};
 
@@ -137,7 +137,7 @@ pub fn open_raw(path: &Path, access: Access) -> Result<(Kept, Arc<dyn BlockDevic
 pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn BlockDevice>), MountError> {
     let open = |read_only| block::open(path, OpenOptions { read_only, io_uring: false });
     match Claim::take(path, Sharing::Exclusive) {
-        Ok(claim) => match open(access == Access::Look && vhdx::is_vhdx(path)) {
+        Ok(claim) => match open(access == Access::Look && block::vhdx::is_vhdx(path)) {
             // Most of them can be opened for writing all the same.
             Err(refused) if access == Access::Look && refused.is_read_only_medium() => Ok((claim, open(true)?)),
             opened => Ok((claim, opened?)),

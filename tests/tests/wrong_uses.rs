@@ -127,7 +127,7 @@ fn prepare(dir: &Path) {
         cp good.img head.img; truncate -s 100K head.img
         cp good.img mounted.img; cp good.img busy.img; cp good.img readonly.img
         cp good.img not.vhdx
-        bin/mkfs.lunfs -q grows.vhdx 200M
+        bin/mkfs.lunfs -q --dynamic grows.vhdx 200M
         truncate -s 64M zeroes.img; : > empty.img
         truncate -s 64M ext4.img; mkfs.ext4 -q -F ext4.img
         cp ext4.img ext4mounted.img

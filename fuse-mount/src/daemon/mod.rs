@@ -37,7 +37,7 @@ pub mod registry;
 mod serve;
 mod session;
 mod superblock;
-pub(crate) mod vhdx;
+mod vhdx;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
@@ -132,7 +132,7 @@ impl Places {
         } else {
             spec::resolve(&request.spec)?
         };
-        vhdx::refuse_set(&device)?;
+        block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
         if again::is_asked_for() {
             // The dead mount goes when the new one can take its place.
@@ -209,7 +209,8 @@ impl Places {
             return Ok((claim_shared(&self.device)?, open(true)?));
         }
         // What only looks does not get the means to write.
-        let never_writes = options.fs.replay == Replay::Never || options.fs.read_only && vhdx::is_vhdx(&self.device);
+        let never_writes =
+            options.fs.replay == Replay::Never || options.fs.read_only && block::vhdx::is_vhdx(&self.device);
         let open_claimed = || match open(never_writes) {
             Err(error) if options.fs.read_only && error.is_read_only_medium() => open(true),
             opened => opened,
@@ -287,7 +288,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     let defers_joining = places.is_shareable
         && request.options.fs.read_only
         && !again::is_asked_for()
-        && vhdx::is_vhdx(&places.device)
+        && block::vhdx::is_vhdx(&places.device)
         && !vhdx::has_live_nodes(&places.device)?;
     let options = &Options { single: request.options.single || defers_joining, ..request.options.clone() };
     for option in &options.ignored {
