@@ -1,8 +1,7 @@
 //! Whether another process of this machine uses the same disk.
 //!
 //! A copy of a volume that was mounted, made for a backup, names the processes that use the original. They are not to be killed. Such a
-//! process goes on beating on its own disk, and what it has written there is not on the copy. In a `.vhdx` file beats are not found: nothing
-//! is certain there.
+//! process goes on beating on its own disk, and what it has written there is not on the copy.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
@@ -34,6 +33,7 @@ fn beat_seen_by(pid: &str, area: &Area, node: NodeId) -> Option<u64> {
             }
             // Past the caches: each path to a disk has one of its own.
             let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).ok()?;
+            let place = block::vhdx::file_offset(&file, place).unwrap_or(place);
             let mut bytes = IoBuf::zeroed(usize::try_from(SECTOR_BYTES).ok()?);
             file.read_exact_at(&mut bytes, place).ok()?;
             Beat::decode(&seal, sector, &bytes).ok().filter(|beat| beat.nonce == node.nonce).map(|beat| beat.sequence)
