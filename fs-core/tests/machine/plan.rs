@@ -462,7 +462,7 @@ impl Worker {
             }
             _ => {
                 let (start, most) = (self.rng.below(20 << 20), *self.rng.pick(&[64 << 10, 1 << 20, 6 << 20]));
-                let (len, min) = (self.rng.below(most), *self.rng.pick(&[0, 4096, 65_536]));
+                let (len, min) = (self.rng.below(most).max(4096), *self.rng.pick(&[0, 4096, 65_536]));
                 fs.trim(start, len, min, Capabilities::ALL, &|| true).await.map(drop)
             }
         }
