@@ -12,8 +12,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use lunfs_tests::command::{bash, run, until};
+use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
+use lunfs_tests::scratch::Scratch;
+use lunfs_tests::volume::{LoopDevice, Volume};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
@@ -194,4 +197,27 @@ fn a_lock_is_free_on_every_node_when_close_returns() {
     }
     drop(held);
     nodes.end();
+}
+
+/// The kernel would write swap pages past the glocks and the fencing, or to an anchor.
+#[test]
+fn swapon_refuses_a_file_of_a_default_mount() {
+    need::root_and_fuse();
+    need::tools(&["losetup", "mkswap", "swapon"]);
+    let _watchdog = Watchdog::minutes("swapon", 5);
+    let scratch = Scratch::new("swap");
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let device = LoopDevice::attach(volume.image(), &[]);
+    let on_device = Volume::existing(device.path().to_owned());
+    for (volume, options) in [(&on_device, "rw"), (&volume, "single")] {
+        let mount = Mount::foreground(volume, &scratch.path("mnt"), options);
+        let file = mount.path("swap");
+        bash("head -c 4M /dev/zero >\"$1\" && chmod 600 \"$1\" && mkswap \"$1\"", [&file]).ok();
+        let is_active = run("swapon", [&file]).status == 0;
+        if is_active {
+            run("swapoff", [&file]).ok();
+        }
+        assert!(!is_active, "{options}");
+        mount.umount();
+    }
 }

@@ -180,6 +180,11 @@ fn attach(
     }
     let opened = syscall::mounted_at(target).and_then(|mount| {
         handlers.mounted_as(mount.fs);
+        let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
+        if !rustix::fs::stat(&places.device).is_ok_and(|device| device.st_rdev == number) {
+            // The superblock is on an anchor.
+            handlers.hide_blocks();
+        }
         let options = TransportOptions {
             transport: options.transport,
             acl: options.fs.acl,

@@ -2,7 +2,7 @@
 //!
 //! One file per group of requests. Nothing here knows how requests arrive.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -52,6 +52,8 @@ pub struct Handlers {
     /// The sizes and owners that it holds.
     inodes: Option<Arc<KernelInodes>>,
     allows_idmap: bool,
+    /// The kernel must not learn where files are on the device.
+    hides_blocks: AtomicBool,
     /// Where it believes directories to be.
     places: Places,
     /// What it has mapped of files, where other nodes may change them.
@@ -73,6 +75,7 @@ impl Handlers {
             is_shared: fs.is_shared(),
             is_unseen: false,
             is_leased: fs.is_shared(),
+            hides_blocks: AtomicBool::new(fs.is_shared()),
             fs,
             file_locks: None,
             beliefs: None,
@@ -114,6 +117,11 @@ impl Handlers {
         if let Some(beliefs) = &self.beliefs {
             beliefs.mounted_as(fs);
         }
+    }
+
+    /// Refuses BMAP, and so swapon(2), which would write to the superblock's device directly.
+    pub(crate) fn hide_blocks(&self) {
+        self.hides_blocks.store(true, Ordering::Relaxed);
     }
 
     fn file_locks(&self) -> Result<&FileLocks, Errno> {

@@ -1,5 +1,7 @@
 //! The handlers as a transport calls them: each request has one.
 
+use std::sync::atomic::Ordering;
+
 use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::fs::ReadData;
 use fs_core::quota;
@@ -183,6 +185,9 @@ impl Service for Handlers {
     }
 
     async fn bmap(&self, node: NodeId, offset_bytes: u64) -> Result<Option<u64>, Errno> {
+        if self.hides_blocks.load(Ordering::Relaxed) {
+            return Err(Errno::NOSYS);
+        }
         self.fs.place(self.inode(node)?, offset_bytes).await.map_err(refused)
     }
 
