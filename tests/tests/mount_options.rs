@@ -72,6 +72,10 @@ fn a_synchronous_mount_keeps_what_it_has_said() {
             ("dirsync", "./d 755\n./d/g 644\n./h 644\n"),
             ("sync", "./d 755\n./d/g 600\n./h 600\ntwo\nb"),
         ] {
+            // Where sync(2) cannot arrive, the idle commit may save what `async` would lose.
+            if option == "async" && (transport.contains("fuser") || need::linux() < (6, 18)) {
+                continue;
+            }
             let scratch = Scratch::new("sync");
             let (volume, dir) = (small(&scratch), scratch.path("mnt"));
             let mount = Mount::foreground(&volume, &dir, &format!("{transport},{option},commit=3600"));
