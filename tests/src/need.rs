@@ -1,7 +1,26 @@
-//! What a suite needs from the machine. What is missing fails the test with a line that says how to get it.
+//! Requirements of a test. `tests/run` reports a test with an unmet requirement as skipped; `cargo test`, which cannot
+//! skip at run time, reports it as failed.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+
+/// Ends the test without running it. The line `not run: REASON` is what `tests/run` reports.
+#[track_caller]
+pub fn skip(reason: &str) -> ! {
+    // Set by tests/run, which gives each test its own process.
+    assert!(std::env::var_os("LUNFS_REPORTS_SKIPS").is_some(), "not run: {reason}");
+    println!("\nnot run: {reason}");
+    crate::scratch::clean_up_everything();
+    std::process::exit(0)
+}
+
+/// Linux `version` or later, for the sake of `feature`.
+#[track_caller]
+pub fn linux_at_least(version: (u32, u32), feature: &str) {
+    if linux() < version {
+        skip(&format!("needs Linux {}.{} for {feature}", version.0, version.1));
+    }
+}
 
 /// Whether the long versions were asked for (`tests/run --full`).
 #[must_use]
@@ -9,7 +28,8 @@ pub fn full() -> bool {
     std::env::var_os("LUNFS_FULL").is_some_and(|value| value == "1")
 }
 
-/// What takes too long for CI, or needs what CI does not install, begins with this: `if need::left_out() { return; }`.
+/// Whether a test that runs only with `--full` has to return; prints the reason if so. Prefer `#[ignore = "…"]`, which
+/// `cargo test` reports too.
 #[must_use]
 pub fn left_out() -> bool {
     if !full() {
@@ -27,7 +47,7 @@ pub fn amount<T>(in_ci: T, in_full: T) -> T {
 pub fn root_and_fuse() {
     root();
     if let Err(error) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
-        panic!("this test mounts a volume and needs /dev/fuse, which cannot be opened: {error}. Try `modprobe fuse`.");
+        skip(&format!("cannot open /dev/fuse: {error}; try `modprobe fuse`"));
     }
     // Where tests see who waits in a mount, and free them. systemd mounts it; a bare machine has to be told.
     static CONNECTIONS: std::sync::Once = std::sync::Once::new();
@@ -40,13 +60,25 @@ pub fn root_and_fuse() {
 
 /// Root.
 pub fn root() {
-    assert!(rustix::process::geteuid().is_root(), "this test mounts a volume and has to be run as root");
+    if !rustix::process::geteuid().is_root() {
+        skip("needs root");
+    }
 }
 
 /// Programs that the suite runs.
 pub fn tools(names: &[&str]) {
     for name in names {
+        if on_path(name).is_none() {
+            wait_for_installation();
+        }
         assert!(on_path(name).is_some(), "this test needs {name}; `tests/run` installs it");
+    }
+}
+
+/// `tests/run` builds fsx and pjdfstest while the first tests run, and holds a lock on this file until it is done.
+fn wait_for_installation() {
+    if let Some(path) = std::env::var_os("LUNFS_INSTALL_LOCK") {
+        std::fs::File::open(path).unwrap().lock_shared().unwrap();
     }
 }
 
@@ -80,8 +112,8 @@ fn build(package: &str, binary: &str) -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = std::process::Command::new(cargo);
     command.args(["build", "-p", package, "--bin", binary]).current_dir(repository());
-    if profile_dir.ends_with("release") {
-        command.arg("--release");
+    if !profile_dir.ends_with("debug") {
+        command.arg("--profile").arg(profile_dir.file_name().unwrap());
     }
     let status = command.status().expect("cargo can be run");
     assert!(status.success(), "building {binary} failed");

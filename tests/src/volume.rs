@@ -48,8 +48,10 @@ pub fn called(name: &str) -> PathBuf {
             if std::fs::read_link(&link).is_ok_and(|target| target == binary) {
                 continue;
             }
-            let _ = std::fs::remove_file(&link);
-            symlink(binary, &link).unwrap_or_else(|error| panic!("cannot make {}: {error}", link.display()));
+            // Replaced atomically: other test processes use the same folder.
+            let new = folder.join(format!("{name}.{}", std::process::id()));
+            symlink(binary, &new).unwrap_or_else(|error| panic!("cannot make {}: {error}", new.display()));
+            std::fs::rename(&new, &link).unwrap();
         }
         folder
     });
