@@ -54,7 +54,7 @@ impl Load {
     pub fn wait_for(&self, operations: u64) {
         let _step = watchdog::step(&format!("waiting for {operations} operations of the load"));
         while self.counts().0 < operations && !self.threads.iter().any(JoinHandle::is_finished) {
-            std::thread::yield_now();
+            std::thread::sleep(std::time::Duration::from_micros(200));
         }
     }
 
