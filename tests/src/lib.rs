@@ -25,6 +25,7 @@ pub mod quota;
 pub mod refusal;
 pub mod rng;
 pub mod scratch;
+pub mod site;
 pub mod tree;
 pub mod unanswered;
 pub mod volume;

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use lunfs_tests::command::until;
 use lunfs_tests::files::{assert_data, space, write_data};
-use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::rng::Rng;
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 use lunfs_tests::{data, tree};
@@ -30,16 +30,16 @@ fn a_big_file_is_read_back_as_it_was_written() {
     let _watchdog = Watchdog::minutes("big_file", need::amount(10, 60));
     let len: u64 = need::amount(600 << 20, 8 << 30);
     let scratch = Scratch::new("big-file");
-    let volume = Volume::make(scratch.path("volume.img"), need::amount("1G", "10G"), &["-j", "1", "-J", "64M"]);
+    let volume = Volume::make(scratch.path("volume.img"), need::amount("1G", "10G"), &["-j", "2", "-J", "64M"]);
+    let site = Site::new(Mode::usual(), &volume, &scratch);
     let dir = scratch.path("mnt");
-    let mount = Mount::new(&volume, &dir, "single");
+    let mount = site.mount();
     let started = Instant::now();
     write_data(&dir.join("big"), 1, len, 1 << 20).unwrap();
     println!("written: {:.0} MiB/s", (len >> 20) as f64 / started.elapsed().as_secs_f64());
     assert_eq!(dir.join("big").metadata().unwrap().len(), len);
-    mount.umount();
-    volume.assert_clean();
-    let mount = Mount::new(&volume, &dir, "single");
+    site.umount(mount);
+    let mount = site.mount();
     let started = Instant::now();
     assert_data(&mut File::open(dir.join("big")).unwrap(), 1, 0, len);
     println!("read back: {:.0} MiB/s", (len >> 20) as f64 / started.elapsed().as_secs_f64());
@@ -47,8 +47,7 @@ fn a_big_file_is_read_back_as_it_was_written() {
         assert!(peak < 600 << 20, "a big file took {} MiB of the daemon's memory", peak >> 20);
     }
     std::fs::remove_file(dir.join("big")).unwrap();
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
 }
 
 #[test]
@@ -56,9 +55,10 @@ fn a_sparse_file_has_data_at_three_tebibytes() {
     needs();
     let _watchdog = Watchdog::minutes("sparse_file", 5);
     let scratch = Scratch::new("sparse");
-    let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "1", "-J", "16M"]);
+    let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "2", "-J", "16M"]);
+    let site = Site::new(Mode::usual(), &volume, &scratch);
     let dir = scratch.path("mnt");
-    let mount = Mount::new(&volume, &dir, "single");
+    let mount = site.mount();
     let path = dir.join("sparse");
     // Where the data is: at the start, in the middle of nowhere, across a boundary of tree heights, at 3 TiB.
     let pieces: [(u64, usize); 4] = [(0, 100), (5 << 30, 10_000), ((1 << 40) - 777, 2000), (3 << 40, 100_000)];
@@ -86,14 +86,12 @@ fn a_sparse_file_has_data_at_three_tebibytes() {
         }
     };
     check(&dir);
-    mount.umount();
-    volume.assert_clean();
-    let mount = Mount::new(&volume, &dir, "single");
+    site.umount(mount);
+    let mount = site.mount();
     check(&dir);
     File::options().write(true).open(&path).unwrap().set_len(50).unwrap();
     assert_eq!(std::fs::read(&path).unwrap(), data::bytes(9, 0, 50));
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
 }
 
 /// Fills the volume with files of all sizes from one thread, until nothing more fits. Gives (id, length) of what was
@@ -135,9 +133,10 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     needs();
     let _watchdog = Watchdog::minutes("fill", need::amount(10, 30));
     let scratch = Scratch::new("fill");
-    let volume = Volume::make(scratch.path("volume.img"), need::amount("256M", "2G"), &["-j", "1", "-J", "16M"]);
+    let volume = Volume::make(scratch.path("volume.img"), need::amount("256M", "2G"), &["-j", "2", "-J", "16M"]);
+    let site = Site::new(Mode::usual(), &volume, &scratch);
     let dir = scratch.path("mnt");
-    let mount = Mount::new(&volume, &dir, "single");
+    let mount = site.mount();
     std::fs::write(dir.join("before"), data::bytes(77, 0, 30_000)).unwrap();
     let before = space(&dir);
 
@@ -173,10 +172,9 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
         assert_eq!(std::fs::read(dir.join("before")).unwrap(), data::bytes(77, 0, 30_000));
     };
     check();
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
 
-    let mount = Mount::new(&volume, &dir, "single");
+    let mount = site.mount();
     check();
     let tree_full = tree::read(&dir);
     assert!(tree_full.len() > kept.len());
@@ -185,9 +183,8 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     }
     assert_eq!(std::fs::read_dir(&dir).unwrap().filter(|e| e.as_ref().unwrap().file_name() != "lost+found").count(), 1);
     until("df says what it said before", Duration::from_secs(60), || space(&dir) == before);
-    mount.umount();
-    volume.assert_clean();
-    let mount = Mount::new(&volume, &dir, "single");
+    site.umount(mount);
+    let mount = site.mount();
     assert_eq!(space(&dir), before, "df after a remount");
-    mount.umount();
+    site.umount(mount);
 }

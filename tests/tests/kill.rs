@@ -6,6 +6,7 @@ use lunfs_tests::mount::{Mount, detach};
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::tree;
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
@@ -14,10 +15,20 @@ const THREADS: u64 = 4;
 
 #[test]
 fn what_fsync_acknowledged_survives_every_kill() {
+    kill_under_load(Mode::usual(), need::amount(12, 200));
+}
+
+#[test]
+fn fsynced_data_survives_kills_in_single_node_mode() {
+    kill_under_load(Mode::Single, need::amount(4, 200));
+}
+
+/// On a default mount, the second node recovers the journal in even rounds. In odd rounds it is killed too, and the
+/// next mount recovers both journals.
+fn kill_under_load(mode: Mode, rounds: u64) {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "cp"]);
     let _watchdog = Watchdog::minutes("kill", need::amount(15, 120));
-    let rounds = need::amount(12, 200);
     let seed = seed();
     println!("{rounds} rounds; repeat with LUNFS_SEED={seed}");
     let mut rng = Rng::new(seed);
@@ -26,14 +37,15 @@ fn what_fsync_acknowledged_survives_every_kill() {
     let scratch = Scratch::new("kill");
     let volume = Volume::make(scratch.path("volume.img"), "512M", &["-j", "2", "-J", "16M"]);
     let (dir, copy_dir) = (scratch.path("mnt"), scratch.path("copy"));
-    let mount = Mount::foreground(&volume, &dir, "single");
+    let site = Site::new(mode, &volume, &scratch);
+    let mount = site.mount();
     let mut histories = skeleton(&dir, THREADS);
-    mount.umount();
+    site.umount(mount);
 
     let (mut operations, mut syncs, mut twice) = (0, 0, 0);
     for round in 0..rounds {
         let _step = step(&format!("round {round} of seed {seed}"));
-        let mount = Mount::foreground(&volume, &dir, "single");
+        let mount = site.mount();
         // Sometimes right after the mount, sometimes after the journal has wrapped around.
         let target = match rng.below(4) {
             0 => rng.below(50),
@@ -48,14 +60,23 @@ fn what_fsync_acknowledged_survives_every_kill() {
         }
         load.expect_crash();
         mount.kill();
+        let survivor = site.peer_dir().filter(|_| round % 2 == 0);
+        if survivor.is_none() {
+            site.kill_peer();
+        }
         let counts = load.counts();
         histories = load.join();
         (operations, syncs) = (operations + counts.0, syncs + counts.1);
 
-        let copy = rng.chance(50).then(|| volume.copy(scratch.path("copy.img")));
+        if let Some(survivor) = survivor {
+            adopt(&mut histories, &read_found(survivor), rules);
+        }
+
+        // An image that a node still writes cannot be copied.
+        let copy = (survivor.is_none() && rng.chance(50)).then(|| volume.copy(scratch.path("copy.img")));
         if rng.chance(30) && volume.kind() == Kind::Lunfs {
             // Killed once more, while it replays or soon after.
-            let again = Mount::start(&volume, &dir, "single");
+            let again = Mount::start(&volume, &dir, mode.options());
             std::thread::sleep(std::time::Duration::from_micros(rng.below(40_000)));
             again.kill();
             twice += 1;
@@ -64,11 +85,10 @@ fn what_fsync_acknowledged_survives_every_kill() {
         if rng.chance(50) {
             detach(&dir);
         }
-        let mount = Mount::foreground(&volume, &dir, "single");
+        let mount = Mount::foreground(&volume, &dir, mode.options());
         adopt(&mut histories, &read_found(&dir), rules);
         let ours = copy.as_ref().map(|_| tree::read(&dir));
-        mount.umount();
-        volume.assert_clean();
+        site.umount(mount);
 
         if let (Some(copy), Some(ours)) = (copy, ours) {
             copy.repair();

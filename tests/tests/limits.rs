@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::Permissions;
+use std::ops::Range;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::quota::{quota, used};
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::{Watchdog, step};
 
@@ -97,14 +99,15 @@ fn fill(mount: &Mount, left: u64) {
 const IN_PARTS: [&str; 4] = ["fallocate", "fallocate keep size", "zero range", "copy"];
 
 #[track_caller]
-fn nothing_but_refusals(limit: Limit, left: u64) {
+fn nothing_but_refusals(mode: Mode, limit: Limit, left: u64) {
     let _step = step(&format!("{limit:?}, {left} blocks left"));
     let scratch = Scratch::new("limits");
     std::fs::set_permissions(scratch.dir(), Permissions::from_mode(0o755)).unwrap();
     let script = scratch.path("grow.py");
     std::fs::copy(need::repository().join("tests/tests/limits/grow.py"), &script).unwrap();
-    let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
-    let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,quota=on");
+    let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "2", "-J", "8M"]);
+    let site = Site::new(mode, &volume, &scratch);
+    let mount = site.mount_with("quota=on");
     let place = Place { script, dir: mount.path("of a user") };
     std::fs::create_dir(&place.dir).unwrap();
     chown(&place.dir, Some(1000), Some(1000)).unwrap();
@@ -143,19 +146,27 @@ fn nothing_but_refusals(limit: Limit, left: u64) {
     quota(mount.dir(), "set --group 1000 --limit 0").ok();
     until("what the user had is free again", Duration::from_secs(60), || used(mount.dir(), "--user 1000") == owned);
     until(&format!("{free} bytes are free again"), Duration::from_secs(60), || space(mount.dir()).free == free);
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
     assert!(quota(volume.image(), "check --json").ok().stdout.contains("\"differing\":0"), "a recount differs");
+}
+
+fn every_limit(mode: Mode, blocks_left: Range<u64>) {
+    need::root_and_fuse();
+    need::tools(&["fsck.gfs2", "setpriv", "python3"]);
+    let _watchdog = Watchdog::minutes("limits", need::amount(15, 60));
+    for left in blocks_left {
+        for limit in [Limit::Volume, Limit::User, Limit::Group] {
+            nothing_but_refusals(mode, limit, left);
+        }
+    }
 }
 
 #[test]
 fn who_is_out_of_space_is_told_so_and_nothing_else_happens() {
-    need::root_and_fuse();
-    need::tools(&["fsck.gfs2", "setpriv", "python3"]);
-    let _watchdog = Watchdog::minutes("who_is_out_of_space_is_told_so", need::amount(15, 60));
-    for left in 0..need::amount(4, 30) {
-        for limit in [Limit::Volume, Limit::User, Limit::Group] {
-            nothing_but_refusals(limit, left);
-        }
-    }
+    every_limit(Mode::usual(), 0..need::amount(4, 30));
+}
+
+#[test]
+fn refused_operations_change_nothing_in_single_node_mode() {
+    every_limit(Mode::Single, 0..need::amount(1, 30));
 }

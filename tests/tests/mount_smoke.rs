@@ -5,10 +5,10 @@
 use std::path::{Path, PathBuf};
 
 use lunfs_tests::command::{bash, run};
-use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::ops::every_operation;
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::tree;
 use lunfs_tests::volume::{Kind, Volume, assert_fsck_clean, kind, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
@@ -19,21 +19,21 @@ fn needs() {
 }
 
 /// Operations, a look at the whole tree, a remount, the same look.
-fn operations_on(volume: &Volume, dir: &Path) {
-    let mount = Mount::foreground(volume, dir, "single");
+fn operations_on(site: &Site) {
+    let dir = site.dir();
+    let mount = site.mount();
     every_operation(dir);
     let before = tree::read(dir);
-    mount.umount();
-    volume.assert_clean();
-    let mount = Mount::foreground(volume, dir, "single");
+    site.umount(mount);
+    let mount = site.mount();
     tree::assert_same("before and after a remount", &before, &tree::read(dir));
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
 }
 
 #[test]
 fn every_operation_in_every_block_size() {
     needs();
+    Mode::usual().need_writable_mappings();
     let _watchdog = Watchdog::minutes("every_operation_in_every_block_size", 10);
     let scratch = Scratch::new("operations");
     for size in ["4096", "2048", "1024", "512"] {
@@ -41,8 +41,8 @@ fn every_operation_in_every_block_size() {
             continue;
         }
         println!("blocks of {size} bytes");
-        let volume = Volume::make(scratch.path(&format!("{size}.img")), "300M", &["-b", size, "-j", "1", "-J", "8M"]);
-        operations_on(&volume, &scratch.path("mnt"));
+        let volume = Volume::make(scratch.path(&format!("{size}.img")), "300M", &["-b", size, "-j", "2", "-J", "8M"]);
+        operations_on(&Site::new(Mode::usual(), &volume, &scratch));
     }
 }
 
@@ -51,7 +51,7 @@ fn every_operation_on_a_volume_of_mkfs_gfs2() {
     needs();
     let _watchdog = Watchdog::minutes("every_operation_on_a_volume_of_mkfs_gfs2", 10);
     let scratch = Scratch::new("foreign");
-    operations_on(&made_by_gfs2(&scratch.path("foreign.img"), "300M"), &scratch.path("mnt"));
+    operations_on(&Site::new(Mode::Single, &made_by_gfs2(&scratch.path("foreign.img"), "300M"), &scratch));
 }
 
 /// A volume that `mkfs.gfs2` made.
@@ -78,8 +78,9 @@ fn fewer_sources() -> Vec<PathBuf> {
 }
 
 /// Copies, compares, remounts, compares. `check` looks at the image once it is unmounted.
-fn copy_of_a_tree(volume: &Volume, dir: &Path, sources: &[PathBuf], check: impl Fn()) {
-    let mount = Mount::foreground(volume, dir, "single");
+fn copy_of_a_tree(site: &Site, sources: &[PathBuf], check: impl Fn()) {
+    let dir = site.dir();
+    let mount = site.mount();
     for source in sources {
         let target = dir.join(source.strip_prefix("/").unwrap());
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
@@ -90,14 +91,14 @@ fn copy_of_a_tree(volume: &Volume, dir: &Path, sources: &[PathBuf], check: impl 
     for (source, target) in pairs() {
         run("diff", ["-r".as_ref(), "--no-dereference".as_ref(), source.as_os_str(), target.as_os_str()]).ok();
     }
-    mount.umount();
+    site.umount_unchecked(mount);
     check();
-    let mount = Mount::foreground(volume, dir, "single");
+    let mount = site.mount();
     for (source, target) in pairs() {
         let said = bash("rsync -aHAXn --checksum --delete --itemize-changes \"$1/\" \"$2/\"", [source, &target]).ok();
         assert!(said.stdout.trim().is_empty(), "rsync sees differences:\n{}", said.stdout);
     }
-    mount.umount();
+    site.umount_unchecked(mount);
     check();
 }
 
@@ -106,8 +107,8 @@ fn a_copied_tree_is_the_same_after_a_remount() {
     needs();
     let _watchdog = Watchdog::minutes("a_copied_tree", need::amount(15, 60));
     let scratch = Scratch::new("copy");
-    let volume = Volume::make(scratch.path("volume.img"), need::amount("1G", "16G"), &["-j", "1", "-J", "64M"]);
-    copy_of_a_tree(&volume, &scratch.path("mnt"), &sources(), || volume.assert_clean());
+    let volume = Volume::make(scratch.path("volume.img"), need::amount("1G", "16G"), &["-j", "2", "-J", "64M"]);
+    copy_of_a_tree(&Site::new(Mode::usual(), &volume, &scratch), &sources(), || volume.assert_clean());
 }
 
 #[test]
@@ -116,7 +117,7 @@ fn a_copied_tree_on_a_volume_of_mkfs_gfs2() {
     let _watchdog = Watchdog::minutes("a_copied_tree_on_a_volume_of_mkfs_gfs2", need::amount(15, 60));
     let scratch = Scratch::new("copy-foreign");
     let volume = made_by_gfs2(&scratch.path("foreign.img"), need::amount("1G", "16G"));
-    copy_of_a_tree(&volume, &scratch.path("mnt"), &fewer_sources(), || volume.assert_clean());
+    copy_of_a_tree(&Site::new(Mode::Single, &volume, &scratch), &fewer_sources(), || volume.assert_clean());
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn a_copied_tree_on_fixed_and_dynamic_vhdx() {
         run(lunfs_tests::volume::called("mkfs.lunfs"), ["-q".as_ref(), "-j".as_ref(), "1".as_ref(), image.as_os_str()])
             .ok();
         let volume = Volume::existing(image.clone());
-        copy_of_a_tree(&volume, &scratch.path("mnt"), &fewer_sources(), || {
+        copy_of_a_tree(&Site::new(Mode::Single, &volume, &scratch), &fewer_sources(), || {
             // The judge reads raw images, and what reads ours is not us.
             bash("qemu-img check -q \"$1\" && qemu-img convert -O raw \"$1\" \"$2\"", [&image, &raw]).ok();
             assert_fsck_clean(&raw);

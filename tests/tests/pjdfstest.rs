@@ -7,6 +7,7 @@ use lunfs_tests::command::Outcome;
 use lunfs_tests::installed::in_a_copy_of_the_system;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::volume::assert_fsck_clean;
 use lunfs_tests::watchdog::Watchdog;
 
 const CONFIG: &str = r#"
@@ -33,8 +34,13 @@ chmod 755 .
 mkdir ext4 second
 truncate -s 200M ext4.img; mkfs.ext4 -q -F ext4.img; mount -o loop ext4.img ext4
 mount -t tmpfs second second
-mkfs.lunfs -q -j 1 -J 8M MKFS volume.img 300M
-mount -t lunfs -o single,OPTIONS volume.img mnt
+mkfs.lunfs -q -j 2 -J 8M MKFS volume.img 300M
+options=OPTIONS
+if [[ $options != single* ]]; then
+    mkdir peer
+    mount -t lunfs -o node=peer volume.img peer
+fi
+mount -t lunfs -o $options volume.img mnt
 for fs in ext4 mnt; do
     for config in plain remount; do
         which=; [ $config = plain ] || which=erofs
@@ -43,7 +49,7 @@ for fs in ext4 mnt; do
     done
 done
 umount mnt
-fsck.gfs2 -n volume.img
+[[ $options == single* ]] || umount peer
 "#;
 
 /// `module::test   ok`, for each.
@@ -77,21 +83,40 @@ fn compare(scratch: &Scratch, what: &str, said: &Outcome) -> usize {
     done
 }
 
-#[test]
-fn what_ext4_does_lunfs_does() {
+/// Unless `options` begins with `single`, a second node has the volume mounted.
+fn conforms(mkfs: &str, options: &str) {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "mkfs.ext4", "pjdfstest"]);
-    let _watchdog = Watchdog::minutes("what_ext4_does_lunfs_does", 15);
-    for (mkfs, options) in [("", "relatime"), ("-b 512", "relatime"), ("", "transport=fuser")] {
-        let what = format!("{mkfs} {options}");
-        let scratch = Scratch::new("pjdfstest");
-        for (name, remount) in [("plain", "false"), ("remount", "true")] {
-            std::fs::write(scratch.path(&format!("{name}.toml")), CONFIG.replace("REMOUNT", remount)).unwrap();
-        }
-        let said = in_a_copy_of_the_system(&scratch, &SCRIPT.replace("MKFS", mkfs).replace("OPTIONS", options)).ok();
-        let done = compare(&scratch, &what, &said);
-        // 384 without remounts, 13 with them.
-        assert!(done >= 397, "{what}: only {done} tests passed");
-        println!("{what}: {done} tests passed");
+    let _watchdog = Watchdog::minutes("pjdfstest", 15);
+    let what = format!("{mkfs} {options}");
+    let scratch = Scratch::new("pjdfstest");
+    for (name, remount) in [("plain", "false"), ("remount", "true")] {
+        std::fs::write(scratch.path(&format!("{name}.toml")), CONFIG.replace("REMOUNT", remount)).unwrap();
     }
+    let said = in_a_copy_of_the_system(&scratch, &SCRIPT.replace("MKFS", mkfs).replace("OPTIONS", options)).ok();
+    let done = compare(&scratch, &what, &said);
+    // 384 without remounts, 13 with them.
+    assert!(done >= 397, "{what}: only {done} tests passed");
+    assert_fsck_clean(&scratch.path("volume.img"));
+    println!("{what}: {done} tests passed");
+}
+
+#[test]
+fn what_ext4_does_lunfs_does() {
+    conforms("", "defaults");
+}
+
+#[test]
+fn results_match_ext4_with_512_byte_blocks() {
+    conforms("-b 512", "defaults");
+}
+
+#[test]
+fn results_match_ext4_in_single_node_mode() {
+    conforms("", "single");
+}
+
+#[test]
+fn results_match_ext4_over_fuser() {
+    conforms("", "single,transport=fuser");
 }

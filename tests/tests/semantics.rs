@@ -8,6 +8,7 @@ use lunfs_tests::command::bash;
 use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 
@@ -21,7 +22,11 @@ fn sources(suite: &str) -> Vec<PathBuf> {
 }
 
 fn is_there(suite: &str, test: &str) -> bool {
-    let has = |path: &PathBuf| std::fs::read_to_string(path).unwrap().contains(&format!("#[test]\nfn {test}()"));
+    let has = |path: &PathBuf| {
+        let source = std::fs::read_to_string(path).unwrap();
+        let Some((before, _)) = source.split_once(&format!("\nfn {test}()")) else { return false };
+        before.lines().rev().take_while(|line| line.starts_with("#[")).any(|line| line == "#[test]")
+    };
     sources(suite).iter().any(has)
 }
 
@@ -42,15 +47,21 @@ fn every_promise_names_a_test_that_is_there() {
     assert!(named > 20, "only {named} tests are named");
 }
 
-fn on_a_volume(name: &'static str, options: &str, act: impl Fn(&Path)) {
+/// Mount modes and options that take different paths through the daemon.
+fn io_paths() -> [(Mode, &'static str); 3] {
+    [(Mode::usual(), ""), (Mode::Single, ""), (Mode::Single, "transport=fuser")]
+}
+
+fn on_a_volume(name: &'static str, mode: Mode, options: &str, act: impl Fn(&Path)) {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2", "python3"]);
     let _watchdog = Watchdog::minutes(name, 5);
     let scratch = Scratch::new(name);
-    let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "1", "-J", "8M"]);
-    let mount = Mount::new(&volume, &scratch.path("mnt"), options);
+    let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "2", "-J", "8M"]);
+    let site = Site::new(mode, &volume, &scratch);
+    let mount = site.mount_with(options);
     act(mount.dir());
-    mount.umount();
+    site.umount_unchecked(mount);
     volume.assert_sound();
 }
 
@@ -90,8 +101,8 @@ for writer in range(4):
     assert own == [b"%d %d %s" % (writer, line, b"x" * (line % 97)) for line in range(500)], writer
 print(len(lines))
 END"#;
-    for options in ["single", "single,transport=fuser"] {
-        on_a_volume("appends", options, |dir| assert_eq!(bash(SCRIPT, [dir]).ok().stdout, "2000\n"));
+    for (mode, options) in io_paths() {
+        on_a_volume("appends", mode, options, |dir| assert_eq!(bash(SCRIPT, [dir]).ok().stdout, "2000\n"));
     }
 }
 
@@ -126,8 +137,9 @@ for step in range(600):
     assert aligned[:] == model[at:at + BLOCK], (step, how, "direct")
 print("the same")
 END"#;
-    for options in ["single", "single,transport=fuser"] {
-        on_a_volume("ways", options, |dir| assert_eq!(bash(SCRIPT, [dir]).ok().stdout, "the same\n"));
+    Mode::usual().need_writable_mappings();
+    for (mode, options) in io_paths() {
+        on_a_volume("ways", mode, options, |dir| assert_eq!(bash(SCRIPT, [dir]).ok().stdout, "the same\n"));
     }
 }
 
@@ -188,14 +200,14 @@ ranged(one, fcntl.F_WRLCK, F_OFD_SETLK, 50)
 assert refused(lambda: ranged(two, fcntl.F_WRLCK, F_OFD_SETLK, 50))
 print("kept out")
 END"#;
-    for options in ["single", "single,transport=fuser"] {
-        on_a_volume("locks", options, |dir| assert_eq!(bash(SCRIPT, [dir]).ok().stdout, "kept out\n"));
+    for (mode, options) in io_paths() {
+        on_a_volume("locks", mode, options, |dir| assert_eq!(bash(SCRIPT, [dir]).ok().stdout, "kept out\n"));
     }
 }
 
 #[test]
 fn limits_are_where_they_are_said_to_be() {
-    on_a_volume("limits-said", "single", |dir| {
+    on_a_volume("limits-said", Mode::usual(), "", |dir| {
         let errno = |result: std::io::Result<()>| result.err().and_then(|error| error.raw_os_error());
         let name = |length: usize| dir.join("n".repeat(length));
         assert_eq!(errno(std::fs::write(name(255), "")), None);

@@ -4,11 +4,12 @@
 
 use std::path::{Path, PathBuf};
 
-use lunfs_tests::command::{bash, run};
+use lunfs_tests::command::bash;
 use lunfs_tests::ext4::{Ext4, assert_same_lines, same_on_ext4};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
+use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::{Volume, make_by_gfs2};
 use lunfs_tests::watchdog::Watchdog;
 
@@ -38,11 +39,21 @@ fn script(name: &str) -> PathBuf {
 
 #[test]
 fn what_is_allowed_is_what_ext4_allows() {
+    errors_match_ext4(Mode::usual());
+}
+
+#[test]
+fn errors_match_ext4_in_single_node_mode() {
+    errors_match_ext4(Mode::Single);
+}
+
+fn errors_match_ext4(mode: Mode) {
     needs();
     let _watchdog = Watchdog::minutes("what_is_allowed_is_what_ext4_allows", 10);
     let scratch = Scratch::new("xattr-errors");
-    let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
-    let mount = Mount::new(&volume, &scratch.path("mnt"), "single");
+    let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "2", "-J", "8M"]);
+    let site = Site::new(mode, &volume, &scratch);
+    let mount = site.mount();
     let ext4 = Ext4::new(&scratch);
     let errors = script("errors.py");
     let dir = mount.dir().to_owned();
@@ -60,8 +71,7 @@ fn what_is_allowed_is_what_ext4_allows() {
         assert!(said.lines().any(|found| found == line), "{line} is missing in\n{said}");
     }
     drop(ext4);
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
 }
 
 #[test]
@@ -69,8 +79,9 @@ fn access_control_lists_are_those_of_ext4() {
     needs();
     let _watchdog = Watchdog::minutes("access_control_lists_are_those_of_ext4", 20);
     let scratch = Scratch::new("acl");
-    let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
-    let mount = Mount::new(&volume, &scratch.path("mnt"), "single");
+    let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "2", "-J", "8M"]);
+    let site = Site::new(Mode::usual(), &volume, &scratch);
+    let mount = site.mount();
     let ext4 = Ext4::new(&scratch);
     let dir = mount.dir().to_owned();
     for base in [scratch.dir(), dir.as_path(), ext4.dir()] {
@@ -82,24 +93,22 @@ fn access_control_lists_are_those_of_ext4() {
     drop(ext4);
     let list = |dir: &Path| bash("cd \"$1\"; getfacl -n -R -P .; getfattr -R -h -d -m - .", [dir]).ok().stdout;
     let before = list(&dir);
-    mount.umount();
-    volume.assert_clean();
-    let mount = Mount::new(&volume, &scratch.path("mnt"), "single");
+    site.umount(mount);
+    let mount = site.mount();
     assert_same_lines("before and after a remount", &before, &list(&dir));
-    mount.umount();
+    site.umount(mount);
 
     // Without the option, lists mean nothing and cannot be set, and what is stored stays.
-    let mount = Mount::new(&volume, &scratch.path("mnt"), "single,noacl");
+    let mount = site.mount_with("noacl");
     let denied = bash("cd \"$1/lists\"; touch x; setfacl -m u:5:r x", [&dir]).status_is(&[1]);
     assert!(denied.stderr.contains("Operation not supported"), "{}", denied.stderr);
     let masked =
         bash("umask 027; cd \"$1/lists/in-000-u..rwx_g..rx_o..-\"; touch new; stat -c %a new; rm new ../x", [&dir]);
     assert_eq!(masked.ok().stdout.trim(), "640");
-    mount.umount();
-    let mount = Mount::new(&volume, &scratch.path("mnt"), "single,acl");
+    site.umount(mount);
+    let mount = site.mount_with("acl");
     assert_same_lines("before and after a mount without lists", &before, &list(&dir));
-    mount.umount();
-    volume.assert_clean();
+    site.umount(mount);
 }
 
 /// Attributes of many sizes and namespaces on files, directories and a link.
@@ -132,15 +141,15 @@ fn attributes_survive_remounts_and_copies() {
     for (size, limit) in [("4096", "65536"), ("1024", "65536"), ("512", "20000")] {
         println!("blocks of {size} bytes");
         let image = scratch.path(&format!("{size}.img"));
-        let volume = Volume::make(image, "300M", &["-b", size, "-j", "1", "-J", "8M"]);
+        let volume = Volume::make(image, "300M", &["-b", size, "-j", "2", "-J", "8M"]);
+        let site = Site::new(Mode::usual(), &volume, &scratch);
         let dir = scratch.path("mnt");
-        let mount = Mount::new(&volume, &dir, "single");
+        let mount = site.mount();
         bash(&format!("export LIMIT={limit}; {FILL}"), [&dir]).ok();
         let list = |name: &str| bash(LIST, [dir.join(name)]).ok().stdout;
         let before = list("tree");
-        mount.umount();
-        volume.assert_clean();
-        let mount = Mount::new(&volume, &dir, "single");
+        site.umount(mount);
+        let mount = site.mount();
         assert_same_lines("before and after a remount", &before, &list("tree"));
         let copy = r#"cd "$1"; cp -a tree by-cp; mkdir by-tar by-rsync
             tar -C tree --xattrs --xattrs-include='*' --acls -cf ../t.tar . && tar -C by-tar --xattrs --xattrs-include='*' --acls -xpf ../t.tar
@@ -151,13 +160,11 @@ fn attributes_survive_remounts_and_copies() {
         }
         // Everything goes again.
         bash(r#"cd "$1"; rm -r by-cp by-tar; setfattr -x user.many-7 tree/file; setfattr -n user.many-8 -v new tree/file"#, [&dir]).ok();
-        mount.umount();
-        volume.assert_clean();
-        let mount = Mount::new(&volume, &dir, "single");
+        site.umount(mount);
+        let mount = site.mount();
         let left = bash(r#"cd "$1"; rm -r tree by-rsync; ls -A"#, [&dir]).ok();
         assert_eq!(left.stdout, "");
-        mount.umount();
-        volume.assert_clean();
+        site.umount(mount);
         std::fs::remove_file(volume.image()).unwrap();
     }
 }
@@ -177,5 +184,4 @@ fn a_volume_of_the_older_format_has_no_trusted_attributes() {
     assert!(said.stderr.contains("Operation not supported"), "{}", said.stderr);
     mount.umount();
     volume.assert_clean();
-    assert_eq!(run("getfattr", ["--version"]).status, 0);
 }

@@ -7,7 +7,7 @@ use lunfs_tests::ext4::{Ext4, assert_same_lines};
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 
-use crate::place::Place;
+use super::place::Place;
 
 /// One of each kind, with attributes, lists, links, holes, times before 1970, and names of all sorts.
 const ODD_TREE: &str = r#"

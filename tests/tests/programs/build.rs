@@ -7,7 +7,7 @@ use lunfs_tests::command::{Outcome, bash, finish, run};
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
 
-use crate::place::Place;
+use super::place::Place;
 
 #[track_caller]
 fn cargo(dir: &Path, args: &[&str]) -> Outcome {
@@ -61,10 +61,8 @@ fn cargo_builds_on_it() {
 
 /// This project, from a clone on the mount. What is built there works.
 #[test]
+#[ignore = "only with --full"]
 fn cargo_builds_this_project() {
-    if need::left_out() {
-        return;
-    }
     let _watchdog = Watchdog::minutes("cargo_builds_this_project", 120);
     let place = Place::new("project", "8G", &["cargo", "cc", "git"]);
     let mount = place.mount();

@@ -12,8 +12,8 @@ use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, mix, seed};
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use crate::place::Place;
-use crate::process::Process;
+use super::place::Place;
+use super::process::Process;
 
 #[track_caller]
 fn run(dir: &Path, args: &[&str]) -> Outcome {

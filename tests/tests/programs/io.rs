@@ -8,9 +8,10 @@ use std::path::Path;
 use lunfs_tests::command::{Outcome, bash, run};
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
+use lunfs_tests::site::Mode;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use crate::place::Place;
+use super::place::Place;
 
 /// What fsx does how often, without mappings and with them.
 const BUFFERED: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n[weights]\nclose_open = 0.2\ninvalidate = 0\nmapread = 0\n\
@@ -20,27 +21,40 @@ const MAPPED: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n[weigh
     mapwrite = 10\nread = 10\nwrite = 10\ntruncate = 4\nfsync = 0.3\nfdatasync = 0.3\nposix_fallocate = 1\npunch_hole = 2\n\
     sendfile = 1\nposix_fadvise = 1\ncopy_file_range = 2\n";
 
+fn fsx(mode: Mode, config: &str, seeds: u32) {
+    let _watchdog = Watchdog::minutes("fsx", need::amount(15, 120));
+    let operations = need::amount("4000", "100000");
+    let place = Place::in_mode(mode, "fsx", "512M", &["fsx"]);
+    let mut rng = Rng::new(seed());
+    let config_path = place.scratch.path("fsx.toml");
+    std::fs::write(&config_path, config).unwrap();
+    let mount = place.mount();
+    for _ in 0..seeds {
+        let seed = rng.below(u64::from(u32::MAX)).to_string();
+        let file = place.path(&format!("fsx-{seed}"));
+        let _step = step(&format!("fsx, seed {seed}"));
+        let args = ["-q", "-N", operations, "-S", &seed].map(OsStr::new);
+        let more = ["-f".as_ref(), config_path.as_os_str(), "-P".as_ref(), place.scratch.dir().as_os_str()];
+        run("fsx", args.into_iter().chain(more).chain([file.as_os_str()])).ok();
+    }
+    println!("fsx: {seeds} seeds, {operations} operations each");
+    place.umount(mount);
+}
+
 #[test]
 fn fsx_reads_what_it_wrote() {
-    let _watchdog = Watchdog::minutes("fsx_reads_what_it_wrote", need::amount(15, 120));
-    let (seeds, operations) = (need::amount(2, 20), need::amount("4000", "100000"));
-    let place = Place::new("fsx", "512M", &["fsx"]);
-    let mut rng = Rng::new(seed());
-    for (name, config) in [("buffered", BUFFERED), ("mapped", MAPPED)] {
-        let config_path = place.scratch.path(name);
-        std::fs::write(&config_path, config).unwrap();
-        let mount = place.mount();
-        for _ in 0..seeds {
-            let seed = rng.below(u64::from(u32::MAX)).to_string();
-            let file = place.path(&format!("{name}-{seed}"));
-            let _step = step(&format!("fsx, {name}, seed {seed}"));
-            let args = ["-q", "-N", operations, "-S", &seed].map(OsStr::new);
-            let more = ["-f".as_ref(), config_path.as_os_str(), "-P".as_ref(), place.scratch.dir().as_os_str()];
-            run("fsx", args.into_iter().chain(more).chain([file.as_os_str()])).ok();
-        }
-        println!("fsx, {name}: {seeds} seeds, {operations} operations each");
-        place.umount(mount);
-    }
+    fsx(Mode::usual(), BUFFERED, need::amount(2, 20));
+}
+
+#[test]
+fn fsx_reads_what_it_wrote_through_mappings() {
+    Mode::usual().need_writable_mappings();
+    fsx(Mode::usual(), MAPPED, need::amount(2, 20));
+}
+
+#[test]
+fn fsx_reads_what_it_wrote_in_single_node_mode() {
+    fsx(Mode::Single, MAPPED, need::amount(1, 20));
 }
 
 /// Runs fio; what it wrote before when it only reads and compares (`--verify_only`) is given by the seed.
@@ -84,5 +98,20 @@ fn fio_finds_its_checksums() {
     fio_here_and_after_a_remount(&place, "io_uring", &["--direct=1", "--iodepth=16"]);
     fio_here_and_after_a_remount(&place, "io_uring", &["--direct=0", "--iodepth=16"]);
     fio_here_and_after_a_remount(&place, "psync", &["--direct=0", "--fsync=50"]);
+}
+
+#[test]
+fn fio_finds_its_checksums_through_mappings() {
+    Mode::usual().need_writable_mappings();
+    let _watchdog = Watchdog::minutes("fio_finds_its_checksums_through_mappings", need::amount(15, 90));
+    let place = Place::new("fio-mapped", need::amount("512M", "4G"), &["fio"]);
     fio_here_and_after_a_remount(&place, "mmap", &["--direct=0", "--bsrange=4k-4k"]);
+}
+
+#[test]
+fn fio_finds_its_checksums_in_single_node_mode() {
+    let _watchdog = Watchdog::minutes("fio_finds_its_checksums_in_single_node_mode", need::amount(15, 90));
+    let place = Place::in_mode(Mode::Single, "fio-single", need::amount("512M", "4G"), &["fio"]);
+    fio_here_and_after_a_remount(&place, "libaio", &["--direct=1", "--iodepth=16"]);
+    fio_here_and_after_a_remount(&place, "psync", &["--direct=0", "--fsync=50"]);
 }

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use lunfs_tests::command::bash;
 use lunfs_tests::need;
+use lunfs_tests::site::Mode;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use crate::place::Place;
-use crate::process::Process;
+use super::place::Place;
+use super::process::Process;
 
 /// What each does, again and again, in a folder of its own, on the files of `$2` where it needs some.
 const PROGRAMS: [(&str, &str); 8] = [
@@ -86,6 +87,7 @@ fn start(place: &Place, name: &str, work: &str, files: &Path, config: &Path) -> 
 
 #[test]
 fn eight_programs_side_by_side() {
+    Mode::usual().need_writable_mappings();
     let _watchdog = Watchdog::minutes("eight_programs_side_by_side", need::amount(20, 120));
     let place = Place::new(
         "mixed",

@@ -10,12 +10,11 @@ use std::time::Duration;
 use lunfs_tests::command::until;
 use lunfs_tests::data;
 use lunfs_tests::files::write_data;
-use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, mix, seed};
 use lunfs_tests::watchdog::Watchdog;
 
-use crate::place::Place;
-use crate::process::Process;
+use super::place::Place;
+use super::process::Process;
 
 const FILES: u64 = 40;
 
@@ -63,10 +62,8 @@ fn version_of(body: &[u8]) -> u64 {
 }
 
 #[test]
+#[ignore = "only with --full"]
 fn nginx_serves_whole_files_while_they_change() {
-    if need::left_out() {
-        return;
-    }
     let _watchdog = Watchdog::minutes("nginx_serves_whole_files_while_they_change", 60);
     let place = Place::new("nginx", "1G", &["nginx"]);
     let mount = place.mount();

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use lunfs_tests::command::{Outcome, finish, until};
 use lunfs_tests::mount::process_state;
-use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
 use lunfs_tests::scratch::kill;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use crate::place::Place;
-use crate::process::Process;
+use super::place::Place;
+use super::process::Process;
 
 const CLIENTS: usize = 4;
 /// The transaction of pgbench, and a line of one's own for each that is committed.
@@ -108,10 +107,8 @@ fn folder_for_postgres(dir: &Path) {
 }
 
 #[test]
+#[ignore = "only with --full"]
 fn postgresql_keeps_every_commit() {
-    if need::left_out() {
-        return;
-    }
     let _watchdog = Watchdog::minutes("postgresql_keeps_every_commit", 120);
     let rounds = 10;
     let place = Place::new("postgres", "4G", &["setpriv", "chown"]);

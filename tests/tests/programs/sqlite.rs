@@ -6,10 +6,11 @@ use std::process::Command;
 use lunfs_tests::command::run;
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
+use lunfs_tests::site::Mode;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use crate::place::Place;
-use crate::process::Process;
+use super::place::Place;
+use super::process::Process;
 
 const SCRIPT: &str = include_str!("sqlite.py");
 const WRITERS: usize = 2;
@@ -72,6 +73,7 @@ impl Database<'_> {
 
 #[test]
 fn sqlite_keeps_every_commit() {
+    Mode::usual().need_writable_mappings();
     let rounds = need::amount(2, 30);
     let _watchdog = Watchdog::minutes("sqlite_keeps_every_commit", need::amount(15, 90));
     let place = Place::new("sqlite", "512M", &["python3"]);

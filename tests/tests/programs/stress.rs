@@ -5,10 +5,9 @@ use std::path::Path;
 
 use lunfs_tests::command::{Outcome, run};
 use lunfs_tests::ext4::Ext4;
-use lunfs_tests::need;
 use lunfs_tests::watchdog::{Watchdog, step};
 
-use crate::place::Place;
+use super::place::Place;
 
 /// Not about the filesystem below the folder that they are given.
 const ELSEWHERE: [&str; 5] = ["bind-mount", "binderfs", "eventfd", "procfs", "dup"];
@@ -31,10 +30,8 @@ fn stress(stressor: &str, dir: &Path) -> Outcome {
 }
 
 #[test]
+#[ignore = "only with --full"]
 fn stress_ng_fails_no_more_than_on_ext4() {
-    if need::left_out() {
-        return;
-    }
     let _watchdog = Watchdog::minutes("stress_ng_fails_no_more_than_on_ext4", 60);
     let place = Place::new("stress", "2G", &["stress-ng", "mkfs.ext4"]);
     let ext4 = Ext4::of_size(&place.scratch, "2G");
