@@ -70,7 +70,21 @@ impl Mount {
             return Self::new(volume, dir, options);
         }
         std::fs::create_dir_all(dir).or_else(ignore_dead).unwrap();
-        let mut mount = Self::start(volume, dir, options);
+        Self::start(volume, dir, options).wait_until_mounted(volume, dir)
+    }
+
+    /// The same with another `lunfs` binary than the one under test.
+    #[track_caller]
+    pub fn foreground_of(program: &Path, volume: &Volume, dir: &Path, options: &str) -> Self {
+        std::fs::create_dir_all(dir).or_else(ignore_dead).unwrap();
+        let mut command = Command::new(program);
+        command.arg("mount");
+        Self::spawn(command, volume, dir, options).wait_until_mounted(volume, dir)
+    }
+
+    #[track_caller]
+    fn wait_until_mounted(self, volume: &Volume, dir: &Path) -> Self {
+        let mut mount = self;
         let _step = watchdog::step(&format!("mounting {}", volume.image().display()));
         let started = std::time::Instant::now();
         while !answers(dir) {
@@ -87,7 +101,10 @@ impl Mount {
     /// Starts the daemon in the foreground and does not wait for the mount.
     #[must_use]
     pub fn start(volume: &Volume, dir: &Path, options: &str) -> Self {
-        let mut command = Command::new(called("mount.lunfs"));
+        Self::spawn(Command::new(called("mount.lunfs")), volume, dir, options)
+    }
+
+    fn spawn(mut command: Command, volume: &Volume, dir: &Path, options: &str) -> Self {
         command.arg(volume.image()).arg(dir).arg("-o").arg(format!("{},foreground", with_more(options)));
         let mut child = command
             .stdin(Stdio::null())
