@@ -1,0 +1,14 @@
+//! The test files of this package as one program, which `tests/run` builds in a fraction of the time of the separate
+//! ones. Each file remains a test target of its own. `tests/run` builds a file that is not listed here separately.
+#![allow(missing_docs, dead_code, unused_imports, unfulfilled_lint_expectations)] // Checked in the separate targets.
+
+#[path = "../late_answers.rs"]
+mod late_answers;
+#[path = "../lock_fuzz.rs"]
+mod lock_fuzz;
+#[path = "../lock_simulation.rs"]
+mod lock_simulation;
+#[path = "../lock_wire.rs"]
+mod lock_wire;
+#[path = "../range_locks.rs"]
+mod range_locks;

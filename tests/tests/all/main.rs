@@ -1,0 +1,98 @@
+//! The test files of this package as one program, which `tests/run` builds in a fraction of the time of the separate
+//! ones. Each file remains a test target of its own. `tests/run` builds a file that is not listed here separately.
+#![allow(missing_docs, dead_code, unused_imports, unfulfilled_lint_expectations)] // Checked in the separate targets.
+
+// Not listed: `nodes_harness`, which starts its own program with the exact name of a test.
+
+// `format_golden` refers to these from the crate root.
+#[path = "../format_golden/made.rs"]
+mod made;
+#[path = "../format_golden/walk.rs"]
+mod walk;
+
+#[path = "../adopting.rs"]
+mod adopting;
+#[path = "../big_directory.rs"]
+mod big_directory;
+#[path = "../big_files.rs"]
+mod big_files;
+#[path = "../coherence.rs"]
+mod coherence;
+#[path = "../compatibility.rs"]
+mod compatibility;
+#[path = "../control.rs"]
+mod control;
+#[path = "../dead_nodes.rs"]
+mod dead_nodes;
+#[path = "../demo.rs"]
+mod demo;
+#[path = "../endings.rs"]
+mod endings;
+#[path = "../file_handles.rs"]
+mod file_handles;
+#[path = "../file_locks.rs"]
+mod file_locks;
+#[path = "../file_ranges.rs"]
+mod file_ranges;
+#[path = "../five_nodes.rs"]
+mod five_nodes;
+#[path = "../format_golden.rs"]
+mod format_golden;
+#[path = "../gfs2_edit.rs"]
+mod gfs2_edit;
+#[path = "../growing.rs"]
+mod growing;
+#[path = "../guardian.rs"]
+mod guardian;
+#[path = "../inode_flags.rs"]
+mod inode_flags;
+#[path = "../install.rs"]
+mod install;
+#[path = "../kernel_volumes.rs"]
+mod kernel_volumes;
+#[path = "../kill.rs"]
+mod kill;
+#[path = "../label_and_trim.rs"]
+mod label_and_trim;
+#[path = "../limits.rs"]
+mod limits;
+#[path = "../mkfs_command.rs"]
+mod mkfs_command;
+#[path = "../mount_options.rs"]
+mod mount_options;
+#[path = "../mount_smoke.rs"]
+mod mount_smoke;
+#[path = "../nodes_apart.rs"]
+mod nodes_apart;
+#[path = "../notifications.rs"]
+mod notifications;
+#[path = "../open_files.rs"]
+mod open_files;
+#[path = "../pjdfstest.rs"]
+mod pjdfstest;
+#[path = "../posix_model.rs"]
+mod posix_model;
+#[path = "../privileges.rs"]
+mod privileges;
+#[path = "../programs.rs"]
+mod programs;
+#[path = "../quotas.rs"]
+mod quotas;
+#[path = "../removed_elsewhere.rs"]
+mod removed_elsewhere;
+#[path = "../semantics.rs"]
+mod semantics;
+#[path = "../several_nodes.rs"]
+mod several_nodes;
+#[path = "../shared_load.rs"]
+mod shared_load;
+#[path = "../shared_programs.rs"]
+mod shared_programs;
+#[path = "../transports.rs"]
+mod transports;
+#[path = "../trim.rs"]
+mod trim;
+#[path = "../wrong_uses.rs"]
+mod wrong_uses;
+#[path = "../xattrs.rs"]
+mod xattrs;
