@@ -1,0 +1,82 @@
+"""Test results: reads the JUnit report of cargo-nextest, and prints the summary."""
+
+import json
+import re
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from xml.etree import ElementTree
+
+PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
+
+# Rust's test harness cannot skip a test at run time, so such a test prints its reason and returns. New tests use the
+# first form, through `need::skip`.
+NOT_RUN = re.compile(r"^(?:not run: (.+)|(.+), nothing tested.*|(only lunfs .+))$", re.MULTILINE)
+# A test that ran, but left out one of its checks.
+NOT_CHECKED = re.compile(r"^not checked: (.+)$", re.MULTILINE)
+
+
+@dataclass
+class Result:
+    suite: str
+    test: str
+    outcome: str
+    seconds: float = 0.0
+    # The reason for a skip, an excerpt of a failure, or the checks that a passed test left out.
+    detail: str = ""
+
+
+def suite_and_test(binary_id, name):
+    """Names a test the same way, whether it ran in its own program or in its package's program `all`."""
+    package, _, program = binary_id.partition("::")
+    if program == "all":
+        return tuple(name.split("::", 1))
+    return (program if program and not program.startswith("bin/") else f"{package} (unit)"), name
+
+
+def excerpt(output):
+    lines = output.splitlines()
+    start = next((n for n, line in enumerate(lines) if " panicked at " in line), max(len(lines) - 12, 0))
+    return "\n".join(line[:300] for line in lines[start : start + 12])
+
+
+def read_junit(path):
+    for case in ElementTree.parse(path).iter("testcase"):
+        if case.find("skipped") is not None:
+            continue
+        output = "\n".join(case.findtext(stream, "") for stream in ("system-out", "system-err"))
+        if case.find("failure") is not None or case.find("error") is not None:
+            outcome, detail = FAILED, excerpt(output)
+        elif reason := NOT_RUN.search(output):
+            outcome, detail = SKIPPED, reason[reason.lastindex]
+        else:
+            outcome, detail = PASSED, "; ".join(sorted(set(NOT_CHECKED.findall(output))))
+        yield Result(*suite_and_test(case.get("classname"), case.get("name")), outcome, float(case.get("time")), detail)
+
+
+def counts_line(counts):
+    return ", ".join(f"{counts[outcome]} {outcome}" for outcome in (PASSED, FAILED, SKIPPED))
+
+
+def print_summary(results, totals_path=None):
+    """The last line includes the counts stored in `totals_path`, which is then updated."""
+    suites, skips = defaultdict(list), defaultdict(list)
+    for result in results:
+        suites[result.suite].append(result)
+        if result.outcome == SKIPPED:
+            skips[result.detail].append(f"{result.suite}: {result.test}")
+    for suite, own in sorted(suites.items(), key=lambda item: -sum(result.seconds for result in item[1])):
+        seconds = sum(result.seconds for result in own)
+        print(f"{seconds:6.0f} s  {suite}: {counts_line(Counter(result.outcome for result in own))}")
+    for reason, tests in sorted(skips.items()):
+        print(f"\nskipped, {reason}:", *tests, sep="\n  ")
+    for outcome, heading in ((PASSED, "passed in part"), (FAILED, "FAILED")):
+        for result in results:
+            if result.outcome == outcome and (result.detail or outcome == FAILED):
+                print(f"\n{heading}: {result.suite}: {result.test}\n{result.detail}")
+
+    counts = Counter(result.outcome for result in results)
+    if totals_path:
+        if totals_path.exists():
+            counts.update(json.loads(totals_path.read_text() or "{}"))
+        totals_path.write_text(json.dumps(counts))
+    print(f"\n{counts_line(counts)}")

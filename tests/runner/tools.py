@@ -1,0 +1,80 @@
+"""Installs the programs that the tests and the linters need."""
+
+import fcntl
+import glob
+import os
+import shutil
+import subprocess
+import sys
+
+# Program, or pattern of a file: Debian package.
+PACKAGES = {
+    "blkid": "util-linux",
+    "cc": "gcc",
+    "chattr": "e2fsprogs",
+    "diff": "diffutils",
+    "fio": "fio",
+    "fsck.gfs2": "gfs2-utils",
+    "fusermount3": "fuse3",
+    "getfacl": "acl",
+    "getfattr": "attr",
+    "git": "git",
+    "ip": "iproute2",
+    "losetup": "mount",
+    "pgrep": "procps",
+    "qemu-img": "qemu-utils",
+    "rsync": "rsync",
+    "setcap": "libcap2-bin",
+    "xz": "xz-utils",
+    "zstd": "zstd",
+}
+FULL_PACKAGES = {
+    "/usr/lib/postgresql/*/bin/initdb": "postgresql",
+    "/usr/src/linux-source-*.tar.xz": "linux-source",
+    "nginx": "nginx-light",
+    "stress-ng": "stress-ng",
+}
+CRATES = {"cargo-nextest": "0.9.143", "fsx": "0.3.2", "pjdfstest": "0.2.2"}
+RUFF = "ruff==0.17.8"
+
+
+def absent(names):
+    return [name for name in names if not (glob.glob(name) if "/" in name else shutil.which(name))]
+
+
+def install_packages(wanted):
+    """Returns the names that are still missing, which happens only for a user other than root or without apt-get."""
+    missing = absent(wanted)
+    if not missing or os.geteuid() != 0 or not shutil.which("apt-get"):
+        return missing
+    packages = sorted({wanted[name] for name in missing})
+    print("installing", *packages)
+    install = ["apt-get", "install", "-y", "-q", "--no-install-recommends", *packages]
+    options = {"env": os.environ | {"DEBIAN_FRONTEND": "noninteractive"}, "stdout": subprocess.DEVNULL}
+    if subprocess.call(install, stderr=subprocess.DEVNULL, **options) != 0:
+        subprocess.call(["apt-get", "update", "-q"], **options)
+        if subprocess.call(install, **options) != 0:
+            sys.exit(f"tests/run: apt-get could not install {' '.join(packages)}")
+    return []
+
+
+def start_crate_installation(names, root):
+    """Builds crates into `root`/bin in the background. The process holds a lock on `root`/lock until it ends."""
+    root.mkdir(parents=True, exist_ok=True)
+    print("installing", *names)
+    command = ["cargo", "install", "--quiet", "--locked", "--debug", "--root", root, "--target-dir", root / "build"]
+    command += ["--config", "profile.dev.debug=false", *(f"{name}@{CRATES[name]}" for name in names)]
+    with open(root / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return subprocess.Popen(command, pass_fds=[lock.fileno()], env=os.environ | {"CARGO_INCREMENTAL": "0"})
+
+
+def install_ruff(root):
+    """Installs the pinned version below `root`, and returns the program's path."""
+    target = root / RUFF.replace("==", "-")
+    if not (target / "bin/ruff").exists():
+        pip = [sys.executable, "-m", "pip"]
+        if subprocess.call([*pip, "--version"], stdout=subprocess.DEVNULL) != 0:
+            install_packages({"/usr/bin/pip3": "python3-pip"})
+        subprocess.call([*pip, "install", "--quiet", "--disable-pip-version-check", "--target", target, RUFF])
+    return target / "bin/ruff"
