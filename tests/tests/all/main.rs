@@ -26,6 +26,10 @@ mod control;
 mod dead_nodes;
 #[path = "../demo.rs"]
 mod demo;
+#[path = "../device_protection.rs"]
+mod device_protection;
+#[path = "../durable_sync.rs"]
+mod durable_sync;
 #[path = "../endings.rs"]
 mod endings;
 #[path = "../file_handles.rs"]
