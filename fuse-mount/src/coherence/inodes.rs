@@ -200,6 +200,12 @@ impl KernelInodes {
         Ok(attr)
     }
 
+    /// Whether a reply may change the `i_size` of an open file. It then needs a timeout of zero: the kernel marks
+    /// attributes valid before it stores the size, and stat(2) reads both without a lock.
+    pub(crate) fn may_resize(&self, node: NodeId) -> bool {
+        self.with(node, |inode| inode.opens > 0 && !inode.size.is_settled()) == Some(true)
+    }
+
     /// Drops the record of an inode if `is_forgotten` says that the kernel has no reference left.
     pub(crate) fn forget(&self, node: NodeId, is_forgotten: impl FnOnce() -> bool) {
         // Under the lock, so that the report of a concurrent lookup is not lost.

@@ -15,10 +15,6 @@ impl Handlers {
         let asked = Instant::now();
         let attr = self.read_and_report(node).await?;
         self.until_none_is_spoilt(node).await?;
-        if self.inodes.as_ref().is_some_and(|inodes| inodes.serves_probe()) {
-            // The kernel marks attributes valid before it stores the size, and stat(2) reads both without a lock.
-            return Ok(Attributes { attr, valid: Duration::ZERO });
-        }
         self.size_barrier(node).await?;
         Ok(self.attributes(attr, asked))
     }

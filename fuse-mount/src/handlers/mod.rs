@@ -142,6 +142,7 @@ impl Handlers {
     fn attr_valid(&self, attr: &Attr, asked: Instant) -> Duration {
         match &self.beliefs {
             _ if attr.is_passing => NEVER,
+            _ if self.inodes.as_ref().is_some_and(|inodes| inodes.may_resize(NodeId(attr.ino.get()))) => NEVER,
             Some(beliefs) => beliefs.of_attributes(attr.ino.get(), asked),
             None => self.valid(),
         }
@@ -235,9 +236,9 @@ impl Handlers {
 
     /// Of an inode whose attributes were read after `asked`.
     fn entry(&self, attr: Attr, asked: Instant) -> Entry {
-        let (valid, attr_valid) = (self.valid(), self.attr_valid(&attr, asked));
         let node = if attr.ino == self.fs.root() { NodeId::ROOT } else { NodeId(attr.ino.get()) };
         self.report(node, &attr);
+        let (valid, attr_valid) = (self.valid(), self.attr_valid(&attr, asked));
         if node == NodeId::ROOT {
             // The kernel knows its root as generation 0 from the start, and takes any other for another inode.
             return Entry { node, attr: Attr { generation: 0, ..attr }, valid, attr_valid };
