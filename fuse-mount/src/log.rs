@@ -5,10 +5,13 @@
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 
-use tracing::{Level, Metadata};
+use tracing::field::Value;
+use tracing::{Event, Level, Metadata, Subscriber, span};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// The variable that chooses what is logged.
@@ -21,7 +24,7 @@ pub fn start(foreground: bool) {
         let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(terminal).with_target(false);
         tracing_subscriber::registry().with(filter("info")).with(layer).try_init().ok();
     } else if let Ok(journal) = tracing_journald::layer() {
-        let journal = journal.with_syslog_identifier("lunfs".to_owned());
+        let journal = FieldsInMessage(journal.with_syslog_identifier("lunfs".to_owned()));
         tracing_subscriber::registry().with(filter("info")).with(journal).try_init().ok();
     } else {
         let layer = tracing_subscriber::fmt::layer()
@@ -37,6 +40,31 @@ pub fn start(foreground: bool) {
 
 fn filter(default: &str) -> EnvFilter {
     EnvFilter::try_from_env(FILTER_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default))
+}
+
+/// Appends an event's fields to its message. journalctl shows only the message by default, which would hide the node,
+/// inode or error that a line is about.
+struct FieldsInMessage<L>(L);
+
+impl<S: Subscriber, L: Layer<S>> Layer<S> for FieldsInMessage<L> {
+    fn on_new_span(&self, attributes: &span::Attributes<'_>, id: &span::Id, context: Context<'_, S>) {
+        self.0.on_new_span(attributes, id, context);
+    }
+
+    fn on_record(&self, id: &span::Id, values: &span::Record<'_>, context: Context<'_, S>) {
+        self.0.on_record(id, values, context);
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        let (metadata, mut text) = (event.metadata(), String::new());
+        let formatted = DefaultFields::new().format_fields(Writer::new(&mut text), event);
+        let (Ok(()), Some(message)) = (formatted, metadata.fields().field("message")) else {
+            return self.0.on_event(event, context);
+        };
+        let text: &dyn Value = &text;
+        let values = [(&message, Some(text))];
+        self.0.on_event(&Event::new(metadata, &metadata.fields().value_set(&values)), context);
+    }
 }
 
 /// Writes lines to /dev/kmsg.
