@@ -94,7 +94,7 @@ fn somebody_says_that_a_node_is_dead() {
     lunfs(&[&"evict", &near.dir(), &"far", &"--confirm-dead"]).ok();
     assert_eq!(std::fs::read_to_string(near.path("far")).unwrap(), "first\n");
     until("the recovery is logged", Duration::from_secs(60), || {
-        lunfs(&[&"events", &near.dir()]).ok().text().contains("node far recovered by near")
+        lunfs(&[&"events", &near.dir()]).ok().text().contains("journal 1 of node far recovered by near")
     });
     near.umount();
 

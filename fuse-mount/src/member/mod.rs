@@ -279,6 +279,11 @@ impl Member {
         boot::OTHERS_COME_WITHIN.checked_sub(self.0.began.elapsed()).filter(|_| boot::is_recent())
     }
 
+    /// Tells the event log which journal was replayed for `victim`.
+    pub(crate) fn note_journal(&self, victim: cluster::id::NodeId, journal: u32) {
+        self.0.state.lock().node.note_journal(victim, journal);
+    }
+
     /// Looks at the node.
     pub fn look<T>(&self, look: impl FnOnce(&Node) -> T) -> T {
         look(&self.0.state.lock().node)

@@ -64,16 +64,18 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
     Ok(subjects)
 }
 
-async fn replay(device: Arc<dyn BlockDevice>, victim: NodeId, drain: Duration) -> Result<(), FsError> {
+/// Replays the journal of `victim` and returns its number, or `None` if there was nothing to replay.
+async fn replay(device: Arc<dyn BlockDevice>, victim: NodeId, drain: Duration) -> Result<Option<u32>, FsError> {
     let journals = patiently(victim, drain, || Journals::find(Arc::clone(&device))).await?;
     let Some(dead) = patiently(victim, drain, || journals.inspect(writer(victim))).await? else {
         tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
-        return Ok(());
+        return Ok(None);
     };
     // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.
     let replayed = patiently(victim, drain, || journals.replay(&dead, Clock.now())).await?;
-    tracing::warn!(node = %victim, journal = dead.jid(), blocks = replayed.blocks, "failed node recovered; its journal was replayed");
-    Ok(())
+    let (journal, blocks) = (dead.jid(), replayed.blocks);
+    tracing::warn!(node = %victim, journal, blocks, "failed node recovered; its journal was replayed");
+    Ok(Some(journal))
 }
 
 fn drain_of(member: &Member) -> Duration {
@@ -92,7 +94,12 @@ pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, vi
 /// Replays the journal, and tells the member.
 pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
     match replay(device, victim, drain_of(&member)).await {
-        Ok(()) => member.tell(Input::Replayed { victim }),
+        Ok(journal) => {
+            if let Some(journal) = journal {
+                member.note_journal(victim, journal);
+            }
+            member.tell(Input::Replayed { victim });
+        }
         Err(error) => not_recovered(victim, &error),
     }
 }
