@@ -296,7 +296,7 @@ impl Fs {
             };
             if AssertUnwindSafe(share).catch_unwind().await.is_err() {
                 // The others would wait for ever: they go on when this node is gone.
-                self.volume.disk.health.withdraw(&FsError::Bug("giving locks back has panicked"));
+                self.volume.disk.health.withdraw(&FsError::Bug("the glock demotion task panicked"));
             }
         })
     }
@@ -308,7 +308,7 @@ impl Fs {
     pub fn unmount(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
             if *self.volume.frozen_elsewhere.borrow() {
-                tracing::warn!("another node has frozen the volume: unmounting waits until it is thawed there");
+                tracing::warn!("volume frozen by another node; the unmount blocks until 'lunfs thaw' is run there");
                 self.volume.frozen_elsewhere.subscribe().wait_for(|frozen| !frozen).await.ok();
             }
             self.end_freezing();
@@ -450,7 +450,7 @@ impl Fs {
         Box::pin(async move {
             let kind = match FileKind::from_mode(mode) {
                 Some(FileKind::Directory | FileKind::Symlink) | None => {
-                    return Err(FsError::Invalid("a file type that mknod does not make"));
+                    return Err(FsError::Invalid("mknod cannot create this file type"));
                 }
                 Some(kind) => kind,
             };
@@ -687,7 +687,7 @@ impl Fs {
             let listed = ops::list::readdirplus(&self.volume, ino, after, &mut emit).await;
             match self.checked(listed).await {
                 Err(error) if has_some && !matches!(error, FsError::Withdrawn) => {
-                    tracing::debug!(%error, "a listing stopped in the middle");
+                    tracing::debug!(%error, "readdir ended early");
                     Ok(())
                 }
                 listed => listed,

@@ -148,7 +148,7 @@ pub enum MountError {
     },
     /// Somebody wants for himself what others use.
     #[error(
-        "{nodes} has the volume mounted; run the command there or unmount it there first (to share the volume, \
+        "the volume is mounted on {nodes}; run the command there or unmount it there first (to share the volume, \
          mount without '-o single')"
     )]
     InUseElsewhere {
@@ -236,7 +236,7 @@ pub enum MountError {
         pid: u32,
     },
     /// A living daemon has the device.
-    #[error("{} is mounted already on {} (process {pid}); unmount it there first",
+    #[error("{} is already mounted on {} (process {pid}); unmount it there first",
         device.display(), mounted_on.display())]
     MountedAlready {
         /// The device.

@@ -122,7 +122,7 @@ fn what_another_machine_has_mounted_is_left_alone() {
     {
         let said = lunfs(command, ours, words);
         assert_eq!(said.status, 1, "{}: {}", said.line, said.text());
-        assert!(said.stderr.contains("other has the volume mounted"), "{}: {}", said.line, said.stderr);
+        assert!(said.stderr.contains("the volume is mounted on other"), "{}: {}", said.line, said.stderr);
     }
     let said = lunfs("mkfs", ours, &["-f"]);
     assert_eq!(said.status, 1, "{}", said.text());

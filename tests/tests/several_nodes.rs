@@ -292,7 +292,7 @@ fn a_mount_is_not_covered_by_one_more_of_the_same_volume() {
     let _watchdog = Watchdog::minutes("mounting twice", 5);
     let Some(nodes) = Mounts::new("nodes-covered", 1) else { return };
     let said = mount_lunfs(nodes.volume().image(), &nodes.dir(0), "node=again").status_is(&[32]).text();
-    assert!(said.contains("mounted already on") && said.contains("unmount it there first"), "{said}");
+    assert!(said.contains("already mounted on") && said.contains("unmount it there first"), "{said}");
     nodes.end();
 }
 

@@ -140,7 +140,7 @@ fn a_device_is_mounted_as_one_where_the_transport_can() {
         a_file(&dir, transport);
         // A second mount is refused: the kernel would take it for the first one.
         let second = mount_lunfs(volume.image(), &scratch.path("mnt"), &options);
-        assert!(second.status == 32 && second.stderr.contains("mounted already"), "{}", second.text());
+        assert!(second.status == 32 && second.stderr.contains("already mounted"), "{}", second.text());
         // Nor does anybody else get the device.
         let said = run("mkfs.ext4", ["-q".as_ref(), volume.image().as_os_str()]);
         assert_ne!(said.status, 0, "mkfs on a mounted device");

@@ -54,7 +54,7 @@ const MOUNT: &[Case] = &[
         &["grows.vhdx", "-o single", "qemu-img convert -O vhdx -o subformat=fixed,block_state_zero=off"],
     ),
     ("mount.lunfs $READONLY mnt -o single", 32, &["read-only"]),
-    ("mount.lunfs mounted.img mnt -o single", 32, &["mounted.img", "mounted already"]),
+    ("mount.lunfs mounted.img mnt -o single", 32, &["mounted.img", "already mounted"]),
     ("mount.lunfs repaired.img mnt -o single", 32, &["fsck"]),
     ("umount.lunfs mnt", 32, &["mnt", "not a mounted"]),
     ("umount.lunfs none.img", 32, &["none.img"]),

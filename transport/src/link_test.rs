@@ -165,7 +165,7 @@ fn no_common_version_is_refused_in_words_on_both_sides() {
     let (mut a, mut b) = (Link::new(with_versions(1..=2), 1, B), Link::new(with_versions(3..=9), 1, A));
     let (said_a, said_b) = connect(&mut a, &mut b, START);
     assert!(refusal(&said_b).contains("supports 3 to 9, node 1 (generation 5) supports 1 to 2"));
-    assert!(refusal(&said_a).contains("speaks versions 1 to 2"));
+    assert!(refusal(&said_a).contains("supports 1 to 2"));
 }
 
 #[test]

@@ -332,11 +332,11 @@ pub async fn link(
     caller: Caller,
 ) -> Result<Attr, FsError> {
     if ino == parent {
-        return Err(FsError::NotPermitted("directories have one name"));
+        return Err(FsError::NotPermitted("directories cannot have hard links"));
     }
     // Before the directory is locked: one that is to get a name might be above it.
     if volume.lock_inode(ino, Mode::Shared).await?.1.kind == FileKind::Directory {
-        return Err(FsError::NotPermitted("directories have one name"));
+        return Err(FsError::NotPermitted("directories cannot have hard links"));
     }
     let (_dir_guard, mut dir) = lock_for_name(volume, parent, name).await?;
     let (_guard, mut inode) = volume.lock_inode(ino, Mode::Exclusive).await?;

@@ -57,7 +57,7 @@ impl<'v> Locked<'v> {
     }
 
     fn get(&mut self, ino: InodeNo) -> Result<&mut Dinode, FsError> {
-        self.dinodes.get_mut(&ino).ok_or(FsError::Invalid("an inode that is not locked"))
+        self.dinodes.get_mut(&ino).ok_or(FsError::Invalid("the inode is not locked"))
     }
 
     /// Checks a directory in which names change, and finds `name` in it.

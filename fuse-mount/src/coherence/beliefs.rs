@@ -193,7 +193,7 @@ impl Beliefs {
         dropping.send_modify(|(count, asked)| (*count, *asked) = (*count + 1, Some(Instant::now())));
         tokio::task::spawn_blocking(move || {
             if let Err(error) = notifier.invalidate_entry(parent, &name) {
-                tracing::debug!(%error, "the kernel does not know the old place of a directory");
+                tracing::debug!(%error, "cannot invalidate the old dentry of a moved directory");
             }
             dropping.send_modify(|(count, _)| *count -= 1);
         });

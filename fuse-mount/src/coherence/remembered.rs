@@ -70,7 +70,7 @@ impl Remembered {
                 pruned => pruned,
             };
             if let Err(error) = pruned {
-                tracing::debug!(%error, "the kernel was not told that inode {number} is wanted");
+                tracing::debug!(inode = number, %error, "cannot invalidate the inode in the kernel");
             }
         });
     }

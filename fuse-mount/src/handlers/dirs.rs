@@ -26,7 +26,7 @@ impl Handlers {
         match self.fs.readdir(self.inode(node)?, after, &mut note).await {
             // The next request meets it again. A node that was expelled knows nothing for certain.
             Err(error) if has_some && !matches!(error, FsError::Withdrawn) => {
-                tracing::debug!(%error, "a listing stopped in the middle");
+                tracing::debug!(%error, "readdir ended early");
                 Ok(())
             }
             listed => listed.map_err(refused),

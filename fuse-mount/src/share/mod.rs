@@ -367,7 +367,7 @@ impl Host {
             }
             membership::Output::Thawed => tracing::info!("lease renewed; I/O resumed"),
             membership::Output::Expelled { reason, .. } => {
-                self.end(&format!("{reason:?}"));
+                self.end(&reason.to_string());
                 let (member, gate) = (member.clone(), Arc::clone(&self.gate));
                 let lease = member.look(|node| node.membership().epoch().lease);
                 self.runtime.spawn(async move {
@@ -406,7 +406,7 @@ impl Client for Host {
             // The others go as well.
             Output::StreamLost { .. } if matches!(*self.stage.borrow(), Stage::Leaving | Stage::Over) => {}
             Output::StreamLost { peer } => {
-                self.end(&format!("messages of node {peer} were lost"));
+                self.end(&format!("messages to or from node {peer} were lost"));
                 self.leave_to_others(member);
             }
             // The member has said it.

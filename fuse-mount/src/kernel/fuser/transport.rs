@@ -74,13 +74,13 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         let offered = config.capabilities();
         let wanted = if self.options.acl { WANTED | WANTED_FOR_ACLS } else { WANTED };
         if let Err(missing) = config.add_capabilities(wanted & offered) {
-            tracing::debug!(?missing, "capabilities that the kernel offered and then did not");
+            tracing::debug!(?missing, "the kernel rejected capabilities that it had offered");
         }
         if let Err(nearest) = config.set_max_write(self.options.write_max_bytes) {
-            tracing::debug!(nearest, "the largest write was not accepted");
+            tracing::debug!(nearest, "the kernel rejected max_write");
         }
         if let Err(nearest) = config.set_max_background(self.options.background_max) {
-            tracing::debug!(nearest, "the number of background requests was not accepted");
+            tracing::debug!(nearest, "the kernel rejected max_background");
         }
         tracing::debug!(abi = ?config.kernel_abi(), missing = ?(wanted - offered), "connected to the kernel");
         Ok(())

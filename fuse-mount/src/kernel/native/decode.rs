@@ -31,7 +31,7 @@ pub(super) struct Forms {
 
 /// The header cannot be right, so nothing more that arrives can be understood.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the kernel sent {arrived} bytes as a request of {said}")]
+#[error("FUSE request length mismatch: read {arrived} bytes, but the header says {said}")]
 pub(super) struct Unusable {
     arrived: usize,
     said: usize,

@@ -88,16 +88,16 @@ pub(super) fn agree(
     let unexpected = |what| io::Error::new(io::ErrorKind::InvalidData, what);
     for _ in 0..ATTEMPTS_MAX {
         let Some(len) = channel.receive(buffer)? else {
-            return Err(io::Error::new(io::ErrorKind::NotConnected, "unmounted before it could be used"));
+            return Err(io::Error::new(io::ErrorKind::NotConnected, "unmounted before the FUSE handshake"));
         };
         let header = decode::header(buffer.head(), len).map_err(io::Error::other)?;
         if header.opcode != Opcode::INIT {
             channel.send(header.unique, -Errno::IO.0, &[])?;
-            return Err(unexpected("the kernel's first request is not INIT"));
+            return Err(unexpected("the kernel's first request is not FUSE_INIT"));
         }
         let Some(offer) = offer(buffer.body()) else {
             channel.send(header.unique, -Errno::IO.0, &[])?;
-            return Err(unexpected("the kernel's INIT is too short"));
+            return Err(unexpected("the kernel's FUSE_INIT request is truncated"));
         };
         match respond(&offer, options, optional) {
             Response::AskAgain(answer) => channel.send(header.unique, 0, &[answer.as_bytes()])?,
@@ -105,7 +105,8 @@ pub(super) fn agree(
                 channel.send(header.unique, -Errno::PROTO.0, &[])?;
                 let Offer { major, minor, .. } = offer;
                 let text = format!(
-                    "this kernel speaks version {major}.{minor} of FUSE, and lunfs needs {MAJOR}.{MINOR_OLDEST} (Linux 5.4) or later"
+                    "this kernel supports FUSE {major}.{minor}, but lunfs requires {MAJOR}.{MINOR_OLDEST} (Linux \
+                     5.4) or later"
                 );
                 return Err(io::Error::new(io::ErrorKind::Unsupported, text));
             }
@@ -123,7 +124,7 @@ pub(super) fn agree(
             }
         }
     }
-    Err(unexpected("the kernel does not agree on a version of FUSE"))
+    Err(unexpected("FUSE version negotiation with the kernel failed"))
 }
 
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {

@@ -137,7 +137,7 @@ impl<S> Shared<S> {
             self.channels.push(match first.of_same_connection() {
                 Ok(channel) => Arc::new(channel),
                 Err(error) => {
-                    tracing::debug!(%error, "threads have to share a descriptor of /dev/fuse");
+                    tracing::debug!(%error, "cannot clone /dev/fuse; threads share one descriptor");
                     Arc::clone(&first)
                 }
             });

@@ -74,7 +74,7 @@ impl<S: Service> Shared<S> {
             Ok(Request::Write(write)) => self.write(&header, write, buffer.take_data(), reply),
             Ok(request) => self.answer(header, request, reply),
             Err(refused) => {
-                tracing::debug!(opcode = header.opcode.name(), ?refused, "a request that is not served");
+                tracing::debug!(opcode = header.opcode.name(), ?refused, "FUSE request rejected");
                 reply.error(match refused {
                     Refused::Malformed => Errno::INVAL,
                     Refused::Unknown => Errno::NOSYS,
@@ -120,7 +120,7 @@ impl<S: Service> Shared<S> {
             Ok(Request::NotifyReply { offset_bytes, data }) => {
                 self.retrievals.arrived(header.unique, Pages { offset_bytes, data });
             }
-            other => tracing::debug!(opcode = header.opcode.name(), ?other, "a message that says nothing"),
+            other => tracing::debug!(opcode = header.opcode.name(), ?other, "FUSE message ignored"),
         }
     }
 
