@@ -111,17 +111,20 @@ fn eight_programs_side_by_side() {
     // At least so often, and in the long run for an hour.
     let mut rounds = need::amount(1_u32, 10);
     while rounds > 0 || started.elapsed() < work {
-        for (name, program) in &mut programs {
+        let targets: Vec<_> = programs.iter().map(|(_, program)| program.lines() + 1).collect();
+        for ((name, program), target) in programs.iter_mut().zip(targets) {
             // Nobody is stuck: each has done its work once more, or has ended with an error.
             let _step = step(&format!("{name} works"));
-            program.wait_for_lines(program.lines() + 1);
+            program.wait_for_lines(target);
         }
         samples.push(mount.memory().unwrap());
         rounds = rounds.saturating_sub(1);
     }
     let counts: Vec<_> = programs.iter().map(|(name, program)| format!("{name} {}", program.lines())).collect();
-    for (name, program) in programs {
+    for (name, _) in &programs {
         std::fs::write(place.path(&format!("{name}.stop")), "").unwrap();
+    }
+    for (_, program) in programs {
         program.wait();
     }
     let peak = mount.peak_memory().unwrap();
