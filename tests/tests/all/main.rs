@@ -30,6 +30,8 @@ mod demo;
 mod device_protection;
 #[path = "../durable_sync.rs"]
 mod durable_sync;
+#[path = "../end_of_file.rs"]
+mod end_of_file;
 #[path = "../endings.rs"]
 mod endings;
 #[path = "../file_handles.rs"]
@@ -52,6 +54,8 @@ mod guardian;
 mod inode_flags;
 #[path = "../install.rs"]
 mod install;
+#[path = "../journal_log.rs"]
+mod journal_log;
 #[path = "../kernel_volumes.rs"]
 mod kernel_volumes;
 #[path = "../kill.rs"]
@@ -60,6 +64,8 @@ mod kill;
 mod label_and_trim;
 #[path = "../limits.rs"]
 mod limits;
+#[path = "../linux_calls.rs"]
+mod linux_calls;
 #[path = "../mkfs_command.rs"]
 mod mkfs_command;
 #[path = "../mount_options.rs"]
