@@ -155,6 +155,24 @@ fn a_growing_file_never_ends_before_the_size_that_fstat_returned() {
     nodes.end();
 }
 
+#[test]
+fn a_lock_is_granted_while_an_append_waits_for_a_thaw() {
+    let _watchdog = Watchdog::minutes("a lock on a frozen volume", 2);
+    let Some(nodes) = Mounts::new("end-frozen", 2) else { return };
+    let dir = nodes.dir(0);
+    let (mut writer, reader) = (open(&dir.join("file")), File::open(dir.join("file")).unwrap());
+    run(need::lunfs(), ["freeze".as_ref(), dir.as_os_str()]).ok();
+    let append = thread::spawn(move || writer.write_all(b"more").unwrap());
+    let waits = || run(need::lunfs(), ["locks".as_ref(), "--json".as_ref(), dir.as_os_str()]).stdout.contains("WRITE");
+    until("the append waits", Duration::from_secs(30), waits);
+    flock(&reader, FlockOperation::NonBlockingLockShared).unwrap();
+    assert!(!append.is_finished());
+    run(need::lunfs(), ["thaw".as_ref(), dir.as_os_str()]).ok();
+    append.join().unwrap();
+    drop(reader);
+    nodes.end();
+}
+
 /// The daemon waits for itself during a probe. Its death at that moment must not leave a thread that cannot exit.
 #[test]
 fn a_daemon_that_is_killed_during_size_probes_ends_and_is_recovered() {

@@ -11,7 +11,8 @@ use std::sync::{Arc, OnceLock};
 
 use fs_core::attr::Ownership;
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
+use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
 use crate::kernel::NodeId;
@@ -171,9 +172,13 @@ fn act(inode: &OwnedFd, action: Action) -> io::Result<()> {
     match action {
         Action::Nothing => {}
         Action::Refresh => drop(stat(inode, AtFlags::STATX_FORCE_SYNC)?),
-        // The call takes the lock and then fails: no file has an attribute of that namespace.
         Action::PassInodeLock => {
-            rustix::fs::removexattr(format!("/proc/thread-self/fd/{}", inode.as_raw_fd()), "lunfs.probe").ok();
+            let path = format!("/proc/thread-self/fd/{}", inode.as_raw_fd());
+            // This takes the lock and then fails, without opening the file. A read-only mount refuses it too early.
+            if rustix::fs::removexattr(&path, "lunfs.probe") == Err(Errno::ROFS) {
+                let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+                rustix::fs::seek(file, SeekFrom::End(0))?;
+            }
         }
     }
     Ok(())

@@ -60,7 +60,8 @@ impl Handlers {
     pub(super) async fn locked(&self, node: NodeId) -> Result<(), Errno> {
         let Some(inodes) = &self.inodes else { return Ok(()) };
         self.read_and_report(node).await?;
-        inodes.lock_barrier(node).await
+        // On a frozen volume, a pending update waits for the thaw with the inode lock held.
+        if self.fs.is_frozen() { inodes.size_barrier(node).await } else { inodes.lock_barrier(node).await }
     }
 
     /// READ.

@@ -1,9 +1,11 @@
 //! The handlers as a transport calls them: each request has one.
 
+use std::pin::Pin;
 use std::sync::atomic::Ordering;
 
 use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::fs::ReadData;
+use fs_core::interrupt::{Interrupt, interruptible};
 use fs_core::quota;
 
 use super::{Handlers, refused};
@@ -11,6 +13,15 @@ use crate::kernel::{
     Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, LockKind, NodeId, Notifier, Opened,
     Process, Reader, Service, StatfsAnswer,
 };
+
+/// Ends the waits of a blocking lock request, which any signal may interrupt.
+struct AnySignal(Interruption);
+
+impl Interrupt for AnySignal {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(self.0.wait())
+    }
+}
 
 impl Service for Handlers {
     type Data = ReadData;
@@ -264,8 +275,15 @@ impl Service for Handlers {
     }
 
     async fn setlk(&self, node: NodeId, handle: u64, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
-        self.file_locks()?.set(node, handle, lock, wait).await?;
-        if lock.kind == LockKind::Unlock { Ok(()) } else { self.locked(node).await }
+        self.file_locks()?.set(node, handle, lock, wait.clone()).await?;
+        if lock.kind == LockKind::Unlock {
+            return Ok(());
+        }
+        // A process that is interrupted here keeps the lock until it unlocks or closes the file.
+        match wait {
+            Some(interruption) => interruptible(Box::new(AnySignal(interruption)), self.locked(node)).await,
+            None => self.locked(node).await,
+        }
     }
 
     async fn closed(&self, node: NodeId, owner: u64) {
