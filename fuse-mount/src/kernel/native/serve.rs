@@ -99,6 +99,7 @@ impl<S: Service> Shared<S> {
             Request::Link { .. } | Request::Rename { .. } => self.service.enforces_quotas(),
             Request::Write(_)
             | Request::Setxattr { .. }
+            | Request::Removexattr { .. }
             | Request::Listxattr { .. }
             | Request::Ioctl { .. }
             | Request::Fallocate { .. }
