@@ -110,7 +110,7 @@ impl Claim {
     ///
     /// # Errors
     /// `InUse`, `NotFound`, `Io`.
-    pub fn beside_holder(path: &Path) -> Result<Self, ClaimError> {
+    pub fn shared_with_holder(path: &Path) -> Result<Self, ClaimError> {
         let mut claim = Self::locked(path, Sharing::Shared)?;
         claim.keep_exclusive();
         Ok(claim)

@@ -120,15 +120,6 @@ impl Drop for Updating<'_> {
     }
 }
 
-/// Whether the kernel's ownership check of a request used the current owner.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OwnerCheck {
-    /// Probably, and certainly if the request is repeated.
-    Repeat,
-    /// It used a previous owner, or there is no telling.
-    Outdated,
-}
-
 const fn owner_of(attr: &Attr) -> Ownership {
     Ownership { uid: attr.uid, gid: attr.gid }
 }
@@ -331,15 +322,16 @@ impl KernelInodes {
         self.with(node, |inode| inode.is_owner_exact.then_some(inode.owner)).flatten()
     }
 
-    /// Finds out whether the kernel holds `current`, for a request that holds the inode lock.
-    pub(crate) async fn check_owner(&self, node: NodeId, current: Ownership) -> OwnerCheck {
+    /// Whether the kernel now holds the owner `current`, for a request that holds the inode lock. The kernel may still
+    /// have checked that request against the previous owner.
+    pub(crate) async fn confirm_owner(&self, node: NodeId, current: Ownership) -> bool {
         let found = unless_killed(self.probe(node, Action::Nothing)).await;
         let is_held = matches!(found, Ok(Some(found)) if found.owner == current);
         let confirm = |inode: &mut Inode| {
             inode.is_owner_exact |= is_held && inode.owner == current;
             inode.is_owner_exact && inode.owner == current
         };
-        if self.with(node, confirm) == Some(true) { OwnerCheck::Repeat } else { OwnerCheck::Outdated }
+        self.with(node, confirm) == Some(true)
     }
 
     /// `None`: the daemon cannot reach the inode, and the request proceeds without its guarantee.

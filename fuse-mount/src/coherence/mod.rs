@@ -22,7 +22,7 @@ mod size;
 
 pub(crate) use beliefs::{Beliefs, LeaseClock};
 pub(crate) use failed_writes::FailedWrites;
-pub(crate) use inodes::{KernelInodes, OwnerCheck, Updating};
+pub(crate) use inodes::{KernelInodes, Updating};
 pub(crate) use pages::{ALL, Pages, Recall};
 pub(crate) use places::Places;
 pub(crate) use refused_writes::RefusedWrites;

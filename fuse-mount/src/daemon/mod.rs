@@ -258,7 +258,7 @@ impl Places {
 /// Takes a shared claim, even if the superblock of a dead mount still holds the device.
 fn claim_shared(device: &Path) -> Result<Claim, ClaimError> {
     match Claim::take(device, Sharing::Shared) {
-        Err(ClaimError::InUse { .. }) if leftover::is_held(device) => Claim::beside_holder(device),
+        Err(ClaimError::InUse { .. }) if leftover::is_held(device) => Claim::shared_with_holder(device),
         // That superblock may have been destroyed just now.
         Err(ClaimError::InUse { .. }) => Claim::take(device, Sharing::Shared),
         claim => claim,

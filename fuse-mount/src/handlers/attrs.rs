@@ -31,7 +31,9 @@ impl Handlers {
     pub async fn setattr(&self, node: NodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
         let updating = self.replacing(node);
         let attributes = self.change_attributes(node, change, process).await?;
-        updating.into_iter().for_each(|updating| updating.replies_with(&attributes.attr));
+        if let Some(updating) = updating {
+            updating.replies_with(&attributes.attr);
+        }
         Ok(attributes)
     }
 

@@ -17,7 +17,9 @@ impl Handlers {
         let Some(pages) = &self.pages else {
             return Opened { keep_cache: !self.refused_writes.is_forgetting(node), direct: false, handle: 0 };
         };
-        self.inodes.iter().for_each(|inodes| inodes.opened(node));
+        if let Some(inodes) = &self.inodes {
+            inodes.opened(node);
+        }
         if flags.write {
             pages.opened_to_write(node.0).await;
         }
@@ -33,7 +35,11 @@ impl Handlers {
             pages.closed_by_writer(node.0);
         }
         // Directories have handle 0.
-        self.inodes.iter().filter(|_| handle != 0).for_each(|inodes| inodes.closed(node));
+        if let Some(inodes) = &self.inodes
+            && handle != 0
+        {
+            inodes.closed(node);
+        }
     }
 
     /// For who changes content without the kernel's pages: it keeps none of `range` until the result is dropped.

@@ -53,7 +53,9 @@ impl Handlers {
                 self.fs.forget(ino, count);
                 !self.fs.is_known(ino)
             });
-            self.inodes.iter().for_each(|inodes| inodes.forget(node, || !self.fs.is_known(ino)));
+            if let Some(inodes) = &self.inodes {
+                inodes.forget(node, || !self.fs.is_known(ino));
+            }
         }
     }
 
@@ -121,7 +123,9 @@ impl Handlers {
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
         // The kernel does not look whether it was told to forget them meanwhile.
         let entry = Entry { attr_valid: self.valid(), ..self.entry(attr, Instant::now()) };
-        updating.into_iter().for_each(|updating| updating.succeeded(Effect::Exactly(attr.size_bytes)));
+        if let Some(updating) = updating {
+            updating.succeeded(Effect::Exactly(attr.size_bytes));
+        }
         Ok((entry, opened))
     }
 
@@ -161,7 +165,9 @@ impl Handlers {
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(refused)?;
         self.until_none_is_spoilt(node).await.inspect_err(|_| self.forget(node, 1))?;
         let entry = Entry { attr_valid: self.valid(), ..self.entry(linked, asked) };
-        updating.into_iter().for_each(|updating| updating.replies_with(&linked));
+        if let Some(updating) = updating {
+            updating.replies_with(&linked);
+        }
         Ok(entry)
     }
 

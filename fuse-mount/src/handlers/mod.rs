@@ -11,9 +11,7 @@ use fs_core::attr::{Attr, FileKind, Ownership};
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 
-use crate::coherence::{
-    Beliefs, Effect, FailedWrites, KernelInodes, OwnerCheck, Pages, Places, RefusedWrites, Updating,
-};
+use crate::coherence::{Beliefs, Effect, FailedWrites, KernelInodes, Pages, Places, RefusedWrites, Updating};
 use crate::kernel::{Attributes, BELIEF_MAX, Entry, Errno, NodeId, Notifier, Process};
 use crate::mount::mountinfo::FsId;
 use crate::share::{FileLocks, Sharing};
@@ -219,7 +217,7 @@ impl Handlers {
         // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. After ESTALE it
         // checks and repeats a call that names a path.
         match &self.inodes {
-            Some(inodes) if inodes.check_owner(node, owner).await == OwnerCheck::Repeat => Err(Errno::STALE),
+            Some(inodes) if inodes.confirm_owner(node, owner).await => Err(Errno::STALE),
             _ => Err(Errno::PERM),
         }
     }

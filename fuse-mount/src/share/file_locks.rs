@@ -96,7 +96,7 @@ impl FileLocks {
         Self { member, gate, last_wish: Mutex::new(0), table: Mutex::default(), releases, beacon: OnceCell::new() }
     }
 
-    /// How the kernel is told something.
+    /// Sets the kernel notifier.
     pub(crate) fn tell_by(&self, notifier: Notifier) {
         self.releases.tell_by(notifier);
     }
@@ -111,7 +111,7 @@ impl FileLocks {
             }
             Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.hear(news),
             _ => {
-                self.hear_answer(news);
+                self.handle_reply(news);
                 false
             }
         }
@@ -127,7 +127,7 @@ impl FileLocks {
         if self.is_here(holder) { self.releases.finish(vec![file]).await } else { self.releases.ask(holder).await }
     }
 
-    fn hear_answer(&self, news: &Output) {
+    fn handle_reply(&self, news: &Output) {
         let mut table = self.table.lock();
         let (lock, answer) = match news {
             Output::Granted { lock, .. } => (lock, Ok(())),
