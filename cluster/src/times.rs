@@ -1,6 +1,6 @@
 //! All times of membership, from the one value `lease`.
 //!
-//! The formulas are the table of `docs/cluster.md`, which a test compares with this file.
+//! The formulas are the table of `docs/internals/membership.md`, which a test compares with this file.
 
 use crate::id::Span;
 
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn the_document_has_the_times_of_the_code() {
         let times = Lease::DEFAULT.times();
-        let document = include_str!("../../docs/cluster.md");
+        let document = include_str!("../../docs/internals/membership.md");
         for (name, span) in [
             ("beat", times.beat()),
             ("keepalive", times.keepalive()),

@@ -546,7 +546,7 @@ fn who_cannot_hand_over_goes_like_one_that_was_evicted() {
     script.until("its journal is looked at", |script| anybody_recovers(script, old).is_some());
 }
 
-/// The limit that docs/cluster.md names, for a small volume.
+/// The limit that docs/internals/membership.md names, for a small volume.
 #[test]
 fn eight_nodes_that_die_together_eight_times_before_anything_is_recovered_can_begin_again() {
     let mut script = Script::new();

@@ -1,6 +1,6 @@
 //! The cluster area: where the nodes of a volume meet on its disk.
 //!
-//! Bytes are described in `docs/on-disk-format.md`. One file for each kind of record; [`seal`] is what they share,
+//! Bytes are described in `docs/internals/format.md`. One file for each kind of record; [`seal`] is what they share,
 //! [`Layout`] says where they are.
 
 pub mod beat;

@@ -1,5 +1,5 @@
 //! A node is evicted while locks, wishes and changes in its journal exist: what the lock manager may grant, and when
-//! (`docs/lock-protocol.md`).
+//! (`docs/internals/lock-protocol.md`).
 //!
 //! Three nodes and two resources, which each node wants once, alone; only the heir does not want `KEPT`, which would add
 //! nothing but states. The master of `KEPT` survives. That of `LOST` is the victim, and who inherits it learns from the others

@@ -1,4 +1,4 @@
-//! What nodes tell each other. Read this enum first; `docs/lock-protocol.md` shows who answers what.
+//! What nodes tell each other. Read this enum first; `docs/internals/lock-protocol.md` shows who answers what.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
 //! The transport that speaks through fuser 0.18: a second reader of the same protocol, against which the native one is
-//! checked. What it cannot do is listed in docs/testing.md.
+//! checked. What it cannot do is listed in docs/internals/testing.md.
 
 use std::io;
 use std::os::fd::OwnedFd;

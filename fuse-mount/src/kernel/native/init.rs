@@ -14,7 +14,7 @@ use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms};
 use super::readers::Readers;
 
-/// What is asked of the kernel, where it offers it. Why the others are left out: docs/decisions/0009.
+/// What is asked of the kernel, where it offers it. Reasons: docs/internals/filesystem.md.
 const WANTED: u64 = init::ASYNC_READ
     | init::ASYNC_DIO
     | init::EXPORT_SUPPORT
