@@ -14,7 +14,7 @@ pub(super) enum Source {
     /// Mounted, by us.
     Mount { mounted: Mounted, block_bytes: u64, mode: Mode },
     /// Not mounted: ours until it is closed.
-    Device { volume: Offline, block_bytes: u64 },
+    Device { volume: Box<Offline>, block_bytes: u64 },
 }
 
 /// The device of `spec`, if it is not a directory, and the mount point, if it is mounted.
@@ -47,7 +47,7 @@ impl Source {
         // What is freed on the way counts.
         let volume = Offline::open(path, access, Mode::Account)?;
         let block_bytes = volume.run(async |fs| fs.statfs().await)?.block_size_bytes.into();
-        Ok(Self::Device { volume, block_bytes })
+        Ok(Self::Device { volume: Box::new(volume), block_bytes })
     }
 
     /// Size of a block, in bytes.
