@@ -43,6 +43,7 @@ fn another_implementation_replays_the_same_log_to_the_same_disk() {
     let Ok(output) =
         std::process::Command::new("qemu-img").args(["check", "-r", "all", "-f", "vhdx"]).arg(&path).output()
     else {
+        println!("not run: needs qemu-img");
         return;
     };
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

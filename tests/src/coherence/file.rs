@@ -92,7 +92,12 @@ pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
         Part::Record(record) => file.write_all_at(&bytes(0, RECORDS[record].1), RECORDS[record].0),
         Part::Time => Ok(rustix::fs::futimens(&file, &times(0))?),
         Part::Attribute => Ok(rustix::fs::fsetxattr(&file, ATTRIBUTE, b"0", XattrFlags::empty())?),
-        Part::Mapped => file.set_len(MAPPED.0 as u64),
+        Part::Mapped => {
+            if need::linux() < (6, 12) {
+                println!("not checked: shared mappings need Linux 6.12");
+            }
+            file.set_len(MAPPED.0 as u64)
+        }
         Part::Size | Part::Appended | Part::LockedEnd => Ok(()),
     }
 }
