@@ -10,8 +10,7 @@ use clap::Args;
 use cluster::area::Area;
 use cluster::area::ring::Event;
 use fs_core::attr::Timestamp;
-use fuse_mount::control::client::{ControlError, Daemon};
-use fuse_mount::mount::spec;
+use fuse_mount::control::client::Place;
 
 use super::time::date;
 use super::{Command, Run};
@@ -35,10 +34,9 @@ pub(crate) struct Events {
 
 impl Run for Events {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let device = match Daemon::of(&self.spec) {
-            Ok(daemon) => daemon.device().to_owned(),
-            Err(ControlError::NotMounted { .. }) => spec::resolve(&self.spec)?,
-            Err(error) => return Err(error.into()),
+        let device = match Place::find(&self.spec)? {
+            Place::Mounted(daemon) => daemon.device().to_owned(),
+            Place::Device(device) => device,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (events, beats) = runtime.block_on(async {

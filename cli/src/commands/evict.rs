@@ -5,9 +5,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use fuse_mount::control::Command as Request;
-use fuse_mount::control::client::{ControlError, Daemon};
+use fuse_mount::control::client::Place;
 use fuse_mount::daemon;
-use fuse_mount::mount::spec;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -37,14 +36,13 @@ pub(crate) struct Evict {
 
 impl Run for Evict {
     fn run(self) -> anyhow::Result<ExitCode> {
-        match Daemon::of(&self.spec) {
-            Ok(daemon) => {
+        match Place::find(&self.spec)? {
+            Place::Mounted(daemon) => {
                 for node in &self.nodes {
                     daemon.call(Request::Bury { node: node.clone() })?;
                 }
             }
-            Err(ControlError::NotMounted { .. }) => daemon::bury(&spec::resolve(&self.spec)?, &self.nodes)?,
-            Err(error) => return Err(error.into()),
+            Place::Device(device) => daemon::bury(&device, &self.nodes)?,
         }
         let mut out = Printer::new(self.format);
         out.lines("evicted", self.nodes.iter().map(|node| escape(node.as_bytes())))?;

@@ -41,7 +41,8 @@ enum Action {
 
 impl Run for Journals {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let Answer { journals, journal_bytes } = self.ask().with_context(|| self.spec.display().to_string())?;
+        let place = Place::find(&self.spec)?;
+        let Answer { journals, journal_bytes } = self.ask(place).with_context(|| self.spec.display().to_string())?;
         let mut out = Printer::new(self.format);
         out.field("journals", journals)?;
         out.field("journal_bytes", Explained(journal_bytes, human_bytes(journal_bytes)))?;
@@ -50,9 +51,9 @@ impl Run for Journals {
 }
 
 impl Journals {
-    fn ask(&self) -> anyhow::Result<Answer> {
+    fn ask(&self, place: Place) -> anyhow::Result<Answer> {
         let add = if self.action.is_some() { self.count } else { 0 };
-        let device = match Place::find(&self.spec)? {
+        let device = match place {
             Place::Mounted(daemon) => return Ok(serde_json::from_value(daemon.call(Request::Journals { add })?)?),
             Place::Device(device) => device,
         };

@@ -65,7 +65,7 @@ impl FromStr for Method {
 fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
     let (program, options) = text.split_once(',').unwrap_or((text, ""));
     if program.is_empty() {
-        return Err("expected a program name, for example agent:fence_ipmilan");
+        return Err("expected a program name, for example agent:fence_virsh");
     }
     let mut agent =
         AgentFence { program: found(program), options: Vec::new(), plugs: Vec::new(), timeout: AGENT_TIMEOUT };
