@@ -174,3 +174,22 @@ fn who_leaves_after_its_last_program_takes_no_lock_along() {
     assert!(!log.contains("fenced"), "{log}");
     nodes.end();
 }
+
+#[test]
+fn a_waiting_flock_is_listed_with_its_mode_and_process() {
+    let _watchdog = Watchdog::minutes("a waiting flock", 5);
+    let Some(nodes) = Mounts::new("flock-listed", 2) else { return };
+    let held = File::create(nodes.dir(0).join("file")).unwrap();
+    flock(&held, FlockOperation::LockShared).unwrap();
+    let mut waiter = Command::new("flock").arg(nodes.dir(1).join("file")).arg("true").spawn().unwrap();
+    let mut listed = serde_json::Value::Null;
+    until("the request is listed", Duration::from_secs(30), || {
+        let locks = run(need::lunfs(), ["locks".as_ref(), "--json".as_ref(), nodes.dir(1).as_os_str()]).ok().stdout;
+        listed = serde_json::from_str::<serde_json::Value>(&locks).unwrap()["files"][0].take();
+        !listed.is_null()
+    });
+    drop(held);
+    assert!(waiter.wait().unwrap().success());
+    assert_eq!((listed["mode"].as_str(), &listed["process"]), (Some("exclusive"), &waiter.id().into()), "{listed}");
+    nodes.end();
+}

@@ -3,7 +3,7 @@
 //! An open file description has one lock of flock(2). Ranges are kept by the master of the file's resource; a node that has any holds a
 //! lock on that resource which excludes nobody.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +74,8 @@ impl File {
 struct Owners {
     /// By open file description.
     flocks: HashMap<u64, Arc<Flock>>,
+    /// The last request of each of them, for `lunfs locks`.
+    flock_requests: BTreeMap<u64, Lock>,
     /// Who has ranges, each with the open file descriptions by which it has asked.
     ranges: HashMap<u64, BTreeSet<u64>>,
 }
@@ -158,14 +160,15 @@ impl FileLocks {
         let files: Vec<_> = self.table.lock().files.iter().map(|(number, file)| (*number, Arc::clone(file))).collect();
         let mut found = Vec::new();
         for (inode, file) in files {
-            let flocks: Vec<Arc<Flock>> = file.owners.lock().flocks.values().cloned().collect();
-            for flock in flocks {
+            let owners = file.owners.lock();
+            for (owner, request) in &owners.flock_requests {
+                let Some(flock) = owners.flocks.get(owner) else { continue };
                 // Who has it asks for something now.
                 let held = flock.try_lock().map(|held| *held);
                 let (exclusive, waits) = match held {
                     Ok(Some((_, mode))) => (mode == Mode::Exclusive, false),
                     Ok(None) => continue,
-                    Err(_) => (false, true),
+                    Err(_) => (request.kind == LockKind::Exclusive, true),
                 };
                 found.push(FileLock {
                     inode,
@@ -173,7 +176,7 @@ impl FileLocks {
                     exclusive,
                     first: 0,
                     last: None,
-                    process: 0,
+                    process: request.pid,
                     waits,
                 });
             }
@@ -279,6 +282,7 @@ impl FileLocks {
     }
 
     async fn flock(&self, file: NodeId, entry: &File, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
+        entry.owners.lock().flock_requests.insert(lock.owner, lock);
         let owner = Arc::clone(entry.owners.lock().flocks.entry(lock.owner).or_default());
         let mode = match lock.kind {
             LockKind::Shared => Some(Mode::ProtectedRead),
@@ -484,7 +488,11 @@ impl FileLocks {
     pub(crate) async fn released(&self, file: NodeId, handle: u64, flock: Option<u64>) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         let _releasing = self.releases.begin();
-        let held = flock.and_then(|owner| entry.owners.lock().flocks.remove(&owner));
+        let held = flock.and_then(|owner| {
+            let mut owners = entry.owners.lock();
+            owners.flock_requests.remove(&owner);
+            owners.flocks.remove(&owner)
+        });
         if let Some(held) = held
             && let Some((lock, _)) = held.lock().await.take()
         {
