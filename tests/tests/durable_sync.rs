@@ -145,6 +145,7 @@ fn lunfs_sync_fails_without_a_live_mount() {
         refused "$device" "no lunfs volume is mounted"
         refused missing missing
         mount.lunfs "$image" "$PWD/a" -o single
+        mkdir a/sub; lunfs sync a/sub
         lunfs sync a --json | grep -q '"synced"'
         pid=$(daemon a); kill -KILL "$pid"
         eventually test ! -e "/proc/$pid/fd/0"

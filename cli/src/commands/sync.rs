@@ -20,7 +20,7 @@ pub(crate) const COMMAND: Command = Command::new::<SyncVolume>("sync");
 /// Exit status: 0 if all earlier changes are on disk, 1 if they may not be, 2 for a usage error.
 #[derive(Debug, Args)]
 pub(crate) struct SyncVolume {
-    /// Mount point or device; a device means all its mounts on this host
+    /// Directory on the volume, or device; a device means all its mounts on this host
     spec: PathBuf,
     #[command(flatten)]
     format: Format,

@@ -36,7 +36,7 @@ pub enum SyncError {
     Commit(ControlError),
 }
 
-/// Syncs the mount at `spec`, or every mount on this host of the device `spec`.
+/// Syncs the mount that contains the directory `spec`, or every mount on this host of the device `spec`.
 ///
 /// # Errors
 /// The first failure. The other mounts have been synced nevertheless.
@@ -45,7 +45,7 @@ pub fn sync(spec: &Path) -> Result<(), SyncError> {
     let path = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
     let mut mounts: Vec<&Mount> = match mountinfo::at(&all, &path) {
         Some(mount) => vec![mount],
-        None if path.is_dir() => Vec::new(),
+        None if path.is_dir() => path.ancestors().find_map(|dir| mountinfo::at(&all, dir)).into_iter().collect(),
         None => {
             let device = spec::resolve(spec)?;
             all.iter().filter(|mount| mount.source == device).collect()
