@@ -36,6 +36,9 @@ pub(crate) struct Grow {
 impl Run for Grow {
     fn run(self) -> anyhow::Result<ExitCode> {
         let grown = self.grow().with_context(|| self.spec.display().to_string())?;
+        if grown.added_bytes == 0 {
+            eprintln!("lunfs grow: the device has no new space; enlarge it and rescan it on every node first");
+        }
         let mut out = Printer::new(self.format);
         out.field("added_bytes", Explained(grown.added_bytes, human_bytes(grown.added_bytes)))?;
         out.field("size_bytes", Explained(grown.size_bytes, human_bytes(grown.size_bytes)))?;
