@@ -57,7 +57,7 @@ fn a_volume_becomes_as_large_as_its_image() {
     assert!(grow(&image) > 190 * MIB);
     volume.assert_clean();
     assert_eq!(number("journals", &image, &[], "journals"), 1);
-    assert!(lunfs("journals", &image, &["add", "200"]).status_is(&[1]).stderr.contains("no space"));
+    assert!(lunfs("journals", &image, &["add", "100"]).status_is(&[1]).stderr.contains("no space"));
     assert_eq!(number("journals", &image, &["add", "2"], "journals"), 3);
     volume.assert_clean();
 
