@@ -85,7 +85,7 @@ fn each_wrong_use_has_its_message_and_status_1() {
         (&["-J", "2G"], &file, None, "choose 8 to 1024 MiB"),
         (&["-J", "1G"], &file, None, "the minimum is"),
         (&["-r", "16"], &file, None, "choose 32 to 2048 MiB"),
-        (&["-L", &long], &file, None, "at most 63 fit"),
+        (&["-L", &long], &file, None, "at most 63 are allowed"),
         (&["-L", "a/b"], &file, None, "the label contains '/'"),
         (&["-U", "five"], &file, None, "expected a non-zero UUID"),
         (&["-U", "00000000-0000-0000-0000-000000000000"], &file, None, "expected a non-zero UUID"),

@@ -289,7 +289,7 @@ fn wrong_uses_say_what_is_wrong() {
         ("set --user 5", 2, "required"),
         ("set --limit 5M", 2, "required"),
         ("set --user 5 --group 6 --limit 5M", 2, "cannot be used"),
-        ("set --user 5 --limit much", 2, "no size"),
+        ("set --user 5 --limit much", 2, "invalid size"),
         ("set --user nobody-of-that-name --limit 5M", 1, "no user 'nobody-of-that-name'"),
         ("get", 2, "required"),
         ("get --group 4294967296", 1, "no group '4294967296'"),
