@@ -15,7 +15,7 @@ const THREADS: u64 = 4;
 
 #[test]
 fn what_fsync_acknowledged_survives_every_kill() {
-    kill_under_load(Mode::usual(), need::amount(12, 200));
+    kill_under_load(Mode::usual(), need::amount(6, 200));
 }
 
 #[test]

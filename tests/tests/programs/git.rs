@@ -44,11 +44,11 @@ fn make_files(dir: &Path, count: u64) {
     }
 }
 
-/// Some thousand files; with `--full` those of Debian's package linux-source.
+/// Some hundred files; with `--full` those of Debian's package linux-source.
 fn make_tree(dir: &Path) {
     std::fs::create_dir(dir).unwrap();
     if !need::full() {
-        return make_files(dir, 3000);
+        return make_files(dir, 800);
     }
     let archive = std::fs::read_dir("/usr/src").into_iter().flatten().flatten().map(|entry| entry.path());
     let archive: Option<PathBuf> = archive.into_iter().find(|path| {

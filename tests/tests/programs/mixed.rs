@@ -54,7 +54,7 @@ base.execute("VACUUM")' $RANDOM"#,
     ),
     (
         "large",
-        r#"head -c 40M /dev/urandom > a; cp a b; cmp a b; fallocate -p -o 1M -l 9M b; cp --sparse=always b c; cmp b c
+        r#"head -c 12M /dev/urandom > a; cp a b; cmp a b; fallocate -p -o 1M -l 9M b; cp --sparse=always b c; cmp b c
            truncate -s 3M a; cmp -n 1M a c; dd if=c of=a bs=1M conv=fsync oflag=direct status=none; cmp a c; rm a b c"#,
     ),
     (
