@@ -1,11 +1,12 @@
 """Installs what the tests need, builds them, and runs them with cargo-nextest.
 
-Without a name: the unit tests, short simulations, and every suite that mounts a volume. Tests that need root or
-/dev/fuse are skipped without them. The last line is "N passed, N failed, N skipped".
+Without a name: the unit tests, the conformance suites and most other suites that mount a volume. Tests that need root
+or /dev/fuse are skipped without them. The last line is "N passed, N failed, N skipped".
 
 A NAME is a file in the `tests` folder of a package without `.rs` (kill, crash, operations, ...), or one of:
   unit         the tests of all product crates, and the examples in their documentation
   doc          only the examples in the documentation
+  extended     the suites that a run without names leaves out, including the simulations
   simulations  the randomised simulations, at their normal length
   mutants      checks that the simulations detect deliberately wrong code
   baseline     one cluster of commit f1ef123 and the current code
@@ -26,22 +27,16 @@ from pathlib import Path
 
 import lint
 import tools
-from results import FAILED, PASSED, SKIPPED, Result, print_summary, read_junit, suite_and_test
+from results import FAILED, MERGED_PROGRAMS, PASSED, SKIPPED, Result, print_summary, read_junit, suite_and_test
 
-GROUPS = ["unit", "doc", "simulations", "mutants", "baseline", "lint", "links"]
+GROUPS = ["unit", "doc", "extended", "simulations", "mutants", "baseline", "lint", "links"]
 SUITES_PACKAGE = "lunfs-tests"
 MUTANT_SUFFIX = "-with-mistakes"
 SIMULATIONS = "check_fsck cluster_models cluster_sim common_world crash damaged lock_simulation reference_model".split()
-# Not in a run without names: they have no short form.
-LONG_SIMULATIONS = ["cluster_models", "reference_model"]
-SHORT = {
-    "LUNFS_CHECKED": 100,
-    "LUNFS_CLUSTER_SEEDS": 200,
-    "LUNFS_CRASH_IMAGES": 3000,
-    "LUNFS_DAMAGED": 500,
-    "LUNFS_LOCK_SEEDS": 300,
-    "LUNFS_NODE_SEEDS": 100,
-}
+# Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
+EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "node"]
+EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes mount_smoke
+    removed_elsewhere trim vhdx_qemu""".split()
 FULL = {
     "LUNFS_FULL": 1,
     "LUNFS_CHECKED": 10_000,
@@ -62,22 +57,26 @@ class Suite:
 
     package: str
     name: str
-    # Whether it is also a module of its package's program `all`.
-    merged: bool
+    # The program of its package of which it is also a module.
+    merged: str | None
+
+    def is_extended(self):
+        return self.package in EXTENDED_PACKAGES or self.name in EXTENDED_SUITES
 
     def selector(self, use_merged):
         """Returns the program to build, and the nextest filter that selects this suite in it."""
         if use_merged and self.merged:
-            return "all", f"(binary_id(={self.package}::all) & test(/^{self.name}::/))"
+            return self.merged, f"(binary_id(={self.package}::{self.merged}) & test(/^{self.name}::/))"
         return self.name, f"binary_id(={self.package}::{self.name})"
 
 
 def find_suites(metadata):
     for package in metadata["packages"]:
         targets = {target["name"]: target for target in package["targets"] if target["kind"] == ["test"]}
-        merged = Path(targets.pop("all")["src_path"]).read_text() if "all" in targets else ""
+        program = next((name for name in MERGED_PROGRAMS if name in targets), None)
+        modules = Path(targets.pop(program)["src_path"]).read_text() if program else ""
         for name in targets:
-            yield Suite(package["name"], name, f"\nmod {name};" in merged)
+            yield Suite(package["name"], name, program if f"\nmod {name};" in modules else None)
 
 
 def ignored_tests(listing):
@@ -132,12 +131,12 @@ class Run:
         command = ["cargo", "test", "--quiet", "--profile", "quick", "--workspace", "--doc"]
         self.step("doc", [*command, "--exclude", f"*{MUTANT_SUFFIX}"], self.build_environment("quick"))
 
-    def nextest(self, title, suites, *, libraries=False, merged=True, settings=None, only=None, profile="quick"):
+    def nextest(self, title, suites, *, libraries=False, merged=True, only=None, profile="quick"):
         """Builds and runs suites. `libraries` adds the tests in `src`; `only` is a filter for one ignored test."""
         env = self.build_environment(profile)
         # Selecting fewer packages would change the features of shared dependencies, and cargo would rebuild those.
         packages = ["--workspace"]
-        for name, value in (FULL if self.full else settings or {}).items():
+        for name, value in (FULL if self.full else {}).items():
             env.setdefault(name, str(value))
         if not any(suite.package.endswith(MUTANT_SUFFIX) for suite in suites):
             packages += ["--exclude", f"*{MUTANT_SUFFIX}"]
@@ -234,8 +233,9 @@ def run_selection(run, suites, names):
     if not names or set(names) - {"lint", "links", "doc"}:
         prepare(run, run.full and any(suite.name == "programs" for suite in named))
     if not names:
-        short = [suite for suite in unit if suite.name not in LONG_SIMULATIONS]
-        run.nextest("tests", short + mounting, libraries=True, settings=SHORT)
+        run.nextest("tests", [suite for suite in unit + mounting if not suite.is_extended()], libraries=True)
+    if "extended" in names:
+        run.nextest("extended", [suite for suite in unit + mounting if suite.is_extended()])
     if "unit" in names:
         run.nextest("unit", unit, libraries=True)
     elif "simulations" in names:
@@ -286,7 +286,7 @@ def main():
     minutes, seconds = divmod(int(time.monotonic() - started), 60)
     print(f"\n=== summary after {minutes} min {seconds} s")
     if not arguments.names and not arguments.full:
-        print("(.ci/run adds: tests/run lint links doc mutants simulations)")
+        print("(.ci/run adds: tests/run lint links doc extended mutants)")
     print_summary(run.results, arguments.totals)
     return int(any(result.outcome == FAILED for result in run.results))
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from xml.etree import ElementTree
 
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
+# The names of programs that contain several test files of a package.
+MERGED_PROGRAMS = ("all", "extended")
 
 # Rust's test harness cannot skip a test at run time, so such a test prints its reason and returns. New tests use the
 # first form, through `need::skip`.
@@ -26,9 +28,9 @@ class Result:
 
 
 def suite_and_test(binary_id, name):
-    """Names a test the same way, whether it ran in its own program or in its package's program `all`."""
+    """Names a test the same way, whether it ran in its own program or in its package's merged program."""
     package, _, program = binary_id.partition("::")
-    if program == "all":
+    if program in MERGED_PROGRAMS:
         return tuple(name.split("::", 1))
     return (program if program and not program.startswith("bin/") else f"{package} (unit)"), name
 
