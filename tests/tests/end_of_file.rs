@@ -157,6 +157,8 @@ fn a_growing_file_never_ends_before_the_size_that_fstat_returned() {
 
 #[test]
 fn a_lock_is_granted_while_an_append_waits_for_a_thaw() {
+    // The commands below close inherited descriptors of the file.
+    need::linux_at_least((6, 16), "a close(2) that does not wait for a blocked write");
     let _watchdog = Watchdog::minutes("a lock on a frozen volume", 2);
     let Some(nodes) = Mounts::new("end-frozen", 2) else { return };
     let dir = nodes.dir(0);
