@@ -98,6 +98,7 @@ fn a_handle_of_what_is_gone_is_stale_also_when_its_block_is_used_again() {
 #[test]
 fn a_handle_of_what_a_crash_has_undone_opens_nothing_else() {
     needs();
+    need::linux_at_least((6, 18), "a mount without the idle commit");
     let _watchdog = Watchdog::minutes("a handle of what a crash has undone", 10);
     let scratch = Scratch::new("undone");
     let volume = Volume::make(scratch.path("volume.img"), "64M", &["-j", "1", "-J", "8M"]);
