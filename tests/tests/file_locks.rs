@@ -185,7 +185,7 @@ fn a_waiting_flock_is_listed_with_its_mode_and_process() {
     let mut listed = serde_json::Value::Null;
     until("the request is listed", Duration::from_secs(30), || {
         let locks = run(need::lunfs(), ["locks".as_ref(), "--json".as_ref(), nodes.dir(1).as_os_str()]).ok().stdout;
-        listed = serde_json::from_str::<serde_json::Value>(&locks).unwrap()["files"][0].take();
+        listed = serde_json::from_str::<serde_json::Value>(&locks).unwrap()["files"][0].clone();
         !listed.is_null()
     });
     drop(held);

@@ -127,11 +127,14 @@ async fn who_waits_is_told_for_whom() {
         async move { fs.lookup(root, b"dir").await }
     });
     let waits = async || waiter.sharing.neighbourhood().locks(Vec::new()).await.waits;
-    while waits().await.is_empty() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    let wait = waits().await.remove(0);
-    assert_eq!((wait.number, wait.held_by), (root.get(), vec!["holder".to_owned()]));
+    // The background work may be waiting for another lock.
+    let wait = loop {
+        match waits().await.into_iter().find(|wait| wait.number == root.get()) {
+            Some(wait) => break wait,
+            None => tokio::time::sleep(Duration::from_millis(10)).await,
+        }
+    };
+    assert_eq!(wait.held_by, ["holder"]);
     tokio::spawn(Arc::clone(&holder.fs).share());
     waiting.await.unwrap().unwrap();
     waiter.end().await;
