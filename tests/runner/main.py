@@ -35,8 +35,8 @@ MUTANT_SUFFIX = "-with-mistakes"
 SIMULATIONS = "check_fsck cluster_models cluster_sim common_world crash damaged lock_simulation reference_model".split()
 # Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
 EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "node"]
-EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes mount_smoke
-    removed_elsewhere trim vhdx_qemu""".split()
+EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes
+    mount_smoke removed_elsewhere trim vhdx_qemu""".split()
 FULL = {
     "LUNFS_FULL": 1,
     "LUNFS_CHECKED": 10_000,
