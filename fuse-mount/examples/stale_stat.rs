@@ -69,6 +69,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     rustix::mount::mount("stale_stat", path, "fuse", MountFlags::empty(), options.as_c_str())?;
     let server = fuse.try_clone()?;
     thread::spawn(move || serve(&server, timeout_seconds));
+    // The kernel refuses notifications until INIT is answered.
+    std::fs::metadata(path)?;
     let stale = thread::scope(|scope| -> io::Result<u64> {
         let readers = [(); 2].map(|()| scope.spawn(|| count_stale(path, end)));
         while Instant::now() < end {
