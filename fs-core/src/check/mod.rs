@@ -25,7 +25,7 @@ mod leaks;
 mod links;
 mod map;
 mod names;
-mod read;
+pub mod read;
 pub mod report;
 mod rgrps;
 pub mod rule;

@@ -25,7 +25,7 @@ pub(super) const BATCH_BLOCKS: usize = 64;
 
 /// A block that was read.
 #[derive(Clone)]
-pub(super) struct Image {
+pub struct Image {
     buf: Arc<IoBuf>,
     at: usize,
     len: usize,
@@ -39,7 +39,7 @@ impl Deref for Image {
 }
 
 /// The device in blocks.
-pub(super) struct Reader {
+pub struct Reader {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
     block_count: u64,
@@ -48,7 +48,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(device: Arc<dyn BlockDevice>, block_size: BlockSize) -> Self {
+    /// A reader that does not verify checksums.
+    pub fn new(device: Arc<dyn BlockDevice>, block_size: BlockSize) -> Self {
         let block_count = device.geometry().size_bytes >> block_size.shift();
         Self { device, block_size, block_count, checksums: AtomicBool::new(false) }
     }
@@ -101,7 +102,7 @@ impl Reader {
     }
 
     /// One block, if it is on the device and can be read.
-    pub(super) async fn one(&self, addr: BlockAddr) -> Option<Image> {
+    pub async fn one(&self, addr: BlockAddr) -> Option<Image> {
         if addr.0 >= self.block_count {
             return None;
         }
@@ -109,7 +110,7 @@ impl Reader {
     }
 
     /// The blocks at `addrs`, in that order; `None` for what cannot be read.
-    pub(super) async fn many(&self, addrs: &[BlockAddr]) -> Vec<Option<Image>> {
+    pub async fn many(&self, addrs: &[BlockAddr]) -> Vec<Option<Image>> {
         let mut order: Vec<(BlockAddr, usize)> = addrs.iter().copied().zip(0..).collect();
         order.sort_unstable();
         let gap = (GAP_BYTES_MAX >> self.block_size.shift()).max(1);
