@@ -10,6 +10,8 @@ mod directories;
 mod files;
 #[path = "check_rules/lab.rs"]
 mod lab;
+#[path = "check_rules/owners.rs"]
+mod owners;
 #[path = "check_rules/structure.rs"]
 mod structure;
 #[path = "check_rules/system.rs"]

@@ -2,6 +2,7 @@
 
 use super::entries::{self, Area, Entry, Names, Visit};
 use super::read::{BATCH_BLOCKS, Image};
+use super::report::Role;
 use super::rule::Rule;
 use super::walk::Walk;
 use crate::addr::{BlockAddr, InodeNo};
@@ -54,12 +55,12 @@ pub(super) async fn check(walk: &mut Walk<'_>, visit: &mut Visit<'_>) -> Dots {
 /// Claims the leaves of a directory that is being freed: what is left of it follows no other rule.
 pub(super) async fn claim_rest(walk: &mut Walk<'_>) {
     for run in table(walk, false).await {
-        let mut next = walk.claim(run.leaf, walk.dinode.ino.addr()).then_some(run.leaf);
+        let mut next = walk.claim(run.leaf, walk.dinode.ino.addr(), Role::Leaf).then_some(run.leaf);
         while let Some(addr) = next.take() {
             let image = walk.reader().one(addr).await;
             let Some(image) = walk.checked(addr, image, BlockKind::LEAF) else { break };
             let behind = Leaf::parse(addr, &image).ok().and_then(|leaf| leaf.next);
-            next = behind.filter(|behind| walk.claim(*behind, addr));
+            next = behind.filter(|behind| walk.claim(*behind, addr, Role::Leaf));
         }
     }
 }
@@ -81,7 +82,7 @@ async fn hashed(walk: &mut Walk<'_>, visit: &mut Visit<'_>) -> u32 {
         }
         let mut wanted = Vec::new();
         for run in batch {
-            if walk.claim(run.leaf, walk.dinode.ino.addr()) {
+            if walk.claim(run.leaf, walk.dinode.ino.addr(), Role::Leaf) {
                 wanted.push(*run);
             }
         }
@@ -212,7 +213,7 @@ async fn chain(walk: &mut Walk<'_>, run: Run, first: Option<Image>, visit: &mut 
         count = count.saturating_add(found);
         let Some(next) = leaf.next else { return count };
         leaf_chain(walk, addr, &leaf);
-        if circle.closes(next) || !walk.claim(next, addr) {
+        if circle.closes(next) || !walk.claim(next, addr, Role::Leaf) {
             walk.broken = true;
             return count;
         }

@@ -25,6 +25,7 @@ mod leaks;
 mod links;
 mod map;
 mod names;
+mod paths;
 pub mod read;
 pub mod report;
 mod rgrps;
@@ -48,8 +49,9 @@ use parking_lot::Mutex;
 
 use self::links::Directory;
 use self::map::BlockMap;
+pub use self::paths::paths;
 use self::read::{BATCH_BLOCKS, Image, Reader, kind_of};
-use self::report::{Report, Stage, Tally, Watch};
+use self::report::{Report, Role, Stage, Tally, Watch};
 use self::rgrps::Group;
 use self::rule::{Finding, Rule};
 use self::shared::Shared;
@@ -119,23 +121,26 @@ async fn examine(device: Arc<dyn BlockDevice>, options: Options, watch: &dyn Wat
         tally.incomplete();
         return tally.finish();
     };
-    let reader = Reader::new(device, superblock.block_size);
-    let mut checker = Checker {
-        reader,
-        tally,
-        superblock,
-        map: BlockMap::default(),
-        igenerations: Vec::new(),
-        directories: Mutex::default(),
-        shared: Shared::default(),
-        usage: options.quotas.then(|| Usage::new(options.quota_ids_max)),
-        threads: options.threads,
-    };
+    let mut checker = Checker::new(device, superblock, tally, options);
     checker.run().await;
     checker.finish()
 }
 
-impl Checker<'_> {
+impl<'a> Checker<'a> {
+    fn new(device: Arc<dyn BlockDevice>, superblock: Superblock, tally: Tally<'a>, options: Options) -> Self {
+        Self {
+            reader: Reader::new(device, superblock.block_size),
+            tally,
+            superblock,
+            map: BlockMap::default(),
+            igenerations: Vec::new(),
+            directories: Mutex::default(),
+            shared: Shared::default(),
+            usage: options.quotas.then(|| Usage::new(options.quota_ids_max)),
+            threads: options.threads,
+        }
+    }
+
     /// The root or the master directory, which nobody names.
     fn is_top(&self, ino: InodeNo) -> bool {
         ino == self.superblock.root || ino == self.superblock.master
@@ -263,6 +268,7 @@ impl Checker<'_> {
     async fn inode(&self, addr: BlockAddr, state: BlockState, image: Option<Image>, igeneration: u64) {
         let Some(ino) = InodeNo::new(addr.0) else { return };
         self.tally.count_inode();
+        self.tally.block(addr, ino, Role::Dinode);
         let report = |rule| self.tally.report(&Finding::new(rule, addr).of(ino));
         let Some(image) = image else { return report(Rule::Unreadable) };
         if let Err(kind) = self.reader.check(addr, &image, BlockKind::DINODE) {

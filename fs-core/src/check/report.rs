@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::rule::{Finding, Rule, Severity};
-use crate::addr::BlockAddr;
+use crate::addr::{BlockAddr, InodeNo};
 
 /// What a check is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +32,31 @@ pub struct Progress {
     pub total: u64,
 }
 
+/// The use that an inode makes of a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// The dinode. It also holds stuffed data, stuffed directory entries or a stuffed hash table.
+    Dinode,
+    /// File data. This includes the content of journals and other system files.
+    Data {
+        /// Block number within the file.
+        logical: u64,
+    },
+    /// An indirect block of the pointer tree.
+    Indirect,
+    /// A directory leaf.
+    Leaf,
+    /// A block of a directory's hash table.
+    HashTable,
+    /// The indirect block that lists extended attribute blocks.
+    XattrIndirect,
+    /// A block of extended attribute records.
+    Xattr,
+    /// A block of an extended attribute value that does not fit its record.
+    XattrValue,
+}
+
 /// Who watches a check. Called from within it, so calls should return soon.
 pub trait Watch: Sync {
     /// A rule is broken.
@@ -39,6 +64,15 @@ pub trait Watch: Sync {
 
     /// It has come further.
     fn progress(&self, _progress: Progress) {}
+
+    /// Inode `owner` refers to the block at `addr`, which is on the device. The block's content may be corrupt.
+    ///
+    /// Called once per reference, from any thread of the check: a block with two references is reported twice. Every
+    /// block that a bitmap marks as a dinode is reported as [`Role::Dinode`], before the other blocks of that inode.
+    fn block(&self, _addr: BlockAddr, _owner: InodeNo, _role: Role) {}
+
+    /// The resource index lists a resource group whose header and bitmaps are the `blocks` blocks from `addr` on.
+    fn resource_group(&self, _addr: BlockAddr, _blocks: u32) {}
 
     /// It should end: asked between blocks, so it ends soon.
     fn cancelled(&self) -> bool {
@@ -130,6 +164,17 @@ impl<'a> Tally<'a> {
     /// Keeps findings to itself, and counts nothing, while all is looked at once more.
     pub(super) fn mute(&self, on: bool) {
         self.muted.store(on, Ordering::Relaxed);
+    }
+
+    /// Reports a reference to [`Watch::block`].
+    pub(super) fn block(&self, addr: BlockAddr, owner: InodeNo, role: Role) {
+        if !self.muted.load(Ordering::Relaxed) {
+            self.watch.block(addr, owner, role);
+        }
+    }
+
+    pub(super) fn resource_group(&self, addr: BlockAddr, blocks: u32) {
+        self.watch.resource_group(addr, blocks);
     }
 
     /// An inode was examined.

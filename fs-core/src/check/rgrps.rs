@@ -104,6 +104,7 @@ pub(super) async fn read_all(reader: &Reader, places: &[RgrpPlace], tally: &Tall
 
 async fn read_one(reader: &Reader, place: &RgrpPlace, next: Option<&RgrpPlace>, tally: &Tally<'_>) -> Group {
     let mut group = Group { map: GroupMap::new(*place), igeneration: u64::MAX, counts: StatfsDelta::default() };
+    tally.resource_group(place.addr, place.length);
     let mut number = 0;
     let mut index = 0;
     let mut known = true;

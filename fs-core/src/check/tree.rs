@@ -1,30 +1,42 @@
 //! Rules of pointer trees: each pointer leads to a block that is the inode's alone, of the right kind.
 
 use super::read::BATCH_BLOCKS;
+use super::report::Role;
 use super::walk::Walk;
 use crate::addr::BlockAddr;
+use crate::attr::FileKind;
 use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 
 /// Blocks of a tree that are in memory at once: what they point to has to be remembered as well.
 const TREE_BATCH: usize = BATCH_BLOCKS / 4;
 
+/// A block that holds an array of pointers.
+#[derive(Clone, Copy)]
+struct Array {
+    addr: BlockAddr,
+    /// Levels below the array: 1 when it points to data.
+    levels: u16,
+    /// The first logical block that it maps.
+    logical: u64,
+}
+
 /// Walks the tree behind the dinode and claims all its blocks. The height is possible. Ends on any disk: the levels are
 /// counted down, and no block is followed twice.
 pub(super) async fn check(walk: &mut Walk<'_>) {
-    let height = walk.dinode.height;
-    let root = walk.image.clone();
-    // Indirect blocks to be read, with the number of levels below them: 1 when they point to data.
-    let mut open: Vec<(BlockAddr, u16)> = Vec::new();
-    claim_all(walk, walk.dinode.ino.addr(), &root, FIRST_IN_DINODE, height, &mut open);
+    let root = walk.image;
+    // Indirect blocks to be read.
+    let mut open: Vec<Array> = Vec::new();
+    let top = Array { addr: walk.dinode.ino.addr(), levels: walk.dinode.height, logical: 0 };
+    claim_all(walk, top, root, FIRST_IN_DINODE, &mut open);
     while !open.is_empty() && !walk.checker.tally.is_cancelled() {
         // From the end, so that not more than the way down is open at once.
         let batch = open.split_off(open.len().saturating_sub(TREE_BATCH));
-        let addrs: Vec<BlockAddr> = batch.iter().map(|(addr, _)| *addr).collect();
+        let addrs: Vec<BlockAddr> = batch.iter().map(|array| array.addr).collect();
         let images = walk.reader().many(&addrs).await;
-        for ((addr, levels), image) in batch.into_iter().zip(images) {
-            if let Some(image) = walk.checked(addr, image, BlockKind::INDIRECT) {
-                claim_all(walk, addr, &image, FIRST_IN_INDIRECT, levels, &mut open);
+        for (array, image) in batch.into_iter().zip(images) {
+            if let Some(image) = walk.checked(array.addr, image, BlockKind::INDIRECT) {
+                claim_all(walk, array, &image, FIRST_IN_INDIRECT, &mut open);
             }
         }
     }
@@ -32,19 +44,20 @@ pub(super) async fn check(walk: &mut Walk<'_>) {
     walk.broken |= !open.is_empty();
 }
 
-/// Claims what an array of pointers, `levels` above the data, leads to.
-fn claim_all(
-    walk: &mut Walk<'_>,
-    addr: BlockAddr,
-    image: &[u8],
-    first: usize,
-    levels: u16,
-    open: &mut Vec<(BlockAddr, u16)>,
-) {
-    let Some(below) = levels.checked_sub(1) else { return };
-    for pointer in (0..indirect::count(image, first)).filter_map(|index| indirect::pointer(image, first, index)) {
-        if walk.claim(pointer, addr) && below > 0 {
-            open.push((pointer, below));
+/// Claims the blocks that `array` points to. Its pointers start at byte `first` of `image`.
+fn claim_all(walk: &mut Walk<'_>, array: Array, image: &[u8], first: usize, open: &mut Vec<Array>) {
+    let Some(levels) = array.levels.checked_sub(1) else { return };
+    let span = (walk.reader().size().indirect_pointers() as u64).saturating_pow(u32::from(levels));
+    for index in 0..indirect::count(image, first) {
+        let Some(addr) = indirect::pointer(image, first, index) else { continue };
+        let logical = array.logical.saturating_add(span.saturating_mul(index as u64));
+        let role = match (levels, walk.dinode.kind) {
+            (1.., _) => Role::Indirect,
+            (0, FileKind::Directory) => Role::HashTable,
+            (0, _) => Role::Data { logical },
+        };
+        if walk.claim(addr, array.addr, role) && levels > 0 {
+            open.push(Array { addr, levels, logical });
         }
     }
 }

@@ -3,6 +3,7 @@
 use super::Checker;
 use super::map::Claim;
 use super::read::{Image, Reader};
+use super::report::Role;
 use super::rule::{Finding, Rule};
 use crate::addr::BlockAddr;
 use crate::error::CorruptKind;
@@ -55,7 +56,7 @@ impl<'a> Walk<'a> {
     }
 
     /// The inode refers to `addr` in its block `from`. True when that can be followed.
-    pub(super) fn claim(&mut self, addr: BlockAddr, from: BlockAddr) -> bool {
+    pub(super) fn claim(&mut self, addr: BlockAddr, from: BlockAddr, role: Role) -> bool {
         self.blocks = self.blocks.saturating_add(1);
         if !self.reader().is_inside(addr) {
             self.broken = true;
@@ -65,6 +66,7 @@ impl<'a> Walk<'a> {
         if self.quiet {
             return true;
         }
+        self.checker.tally.block(addr, self.dinode.ino, role);
         let claim = self.checker.map.claim(addr);
         if self.checker.shared.refer(addr, self.dinode.ino, claim == Claim::Twice) {
             self.broken |= claim == Claim::Twice;

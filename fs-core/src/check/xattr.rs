@@ -3,6 +3,7 @@
 use zerocopy::FromBytes;
 
 use super::read::BATCH_BLOCKS;
+use super::report::Role;
 use super::rule::Rule;
 use super::walk::Walk;
 use crate::addr::BlockAddr;
@@ -26,10 +27,11 @@ const TRUSTED_FORMAT: u32 = 1802;
 pub(super) async fn check(walk: &mut Walk<'_>) {
     let own = walk.dinode.ino.addr();
     let Some(addr) = walk.dinode.eattr else { return };
-    if !walk.claim(addr, own) {
+    let is_indirect = walk.dinode.flags & flags::EA_INDIRECT != 0;
+    if !walk.claim(addr, own, if is_indirect { Role::XattrIndirect } else { Role::Xattr }) {
         return;
     }
-    if walk.dinode.flags & flags::EA_INDIRECT == 0 {
+    if !is_indirect {
         return blocks(walk, &[addr]).await;
     }
     let image = walk.reader().one(addr).await;
@@ -40,7 +42,7 @@ pub(super) async fn check(walk: &mut Walk<'_>) {
     list(walk, addr, &pointers);
     let mut found = Vec::new();
     for pointer in pointers.into_iter().flatten() {
-        if walk.claim(pointer, addr) {
+        if walk.claim(pointer, addr, Role::Xattr) {
             found.push(pointer);
         }
     }
@@ -69,7 +71,7 @@ async fn blocks(walk: &mut Walk<'_>, addrs: &[BlockAddr]) {
 async fn value_blocks(walk: &mut Walk<'_>, from: BlockAddr, pointers: &[BlockAddr]) {
     let mut found = Vec::new();
     for pointer in pointers {
-        if walk.claim(*pointer, from) {
+        if walk.claim(*pointer, from, Role::XattrValue) {
             found.push(*pointer);
         }
     }
