@@ -162,5 +162,7 @@ fn kind(walk: &Walk<'_>, area: &Area<'_>, offset: usize, raw: &RawDirent, name: 
     let kind = raw.kind.get();
     if FileKind::from_dirent(u32::from(kind)).is_none() {
         walk.report_name(area.block, name, CorruptKind::DirentKind { offset, kind });
+    } else if name == DOT && kind != FileKind::Directory.dirent_number() {
+        walk.report_name(area.block, name, CorruptKind::DirentTarget);
     }
 }

@@ -46,6 +46,7 @@ pub(super) async fn check(checker: &Checker<'_>, journals: &[InodeNo]) -> Verdic
 
 async fn check_one(checker: &Checker<'_>, jid: u32, ino: InodeNo) -> Option<Head> {
     let (dinode, _) = system::inode(checker, ino).await?;
+    system::is_regular(checker, &dinode, "journal");
     let map = match journal_map(checker, jid, &dinode).await {
         Ok(map) => map,
         Err(error) => {

@@ -25,7 +25,9 @@ fn identity(target: u64, formal: u64, kind: u16) -> u64 {
 /// An inode counts its names.
 pub(super) fn add_inode(checker: &Checker<'_>, dinode: &Dinode) {
     let own = identity(dinode.ino.get(), dinode.formal, dinode.kind.dirent_number());
-    checker.map.add_name(dinode.ino.addr(), own.wrapping_mul(u64::from(dinode.nlink)));
+    // An inode without links must be marked unlinked. This one is not, so it adds a count that no entries cancel.
+    let links = if dinode.nlink == 0 { u64::MAX } else { u64::from(dinode.nlink) };
+    checker.map.add_name(dinode.ino.addr(), own.wrapping_mul(links));
 }
 
 /// An entry of directory `dir`. `.` has been compared with the directory itself, and counts as what it should be.

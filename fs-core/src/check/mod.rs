@@ -208,6 +208,7 @@ impl<'a> Checker<'a> {
             missing();
             return None;
         };
+        system::is_regular(self, &rindex, "rindex");
         let places = rgrps::index(&self.reader, &rindex, &self.tally).await?;
         Some(rgrps::read_all(&self.reader, &places, &self.tally).await)
     }

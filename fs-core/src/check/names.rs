@@ -160,7 +160,7 @@ impl Table {
         if suspect.kind != FileKind::Directory {
             return;
         }
-        if suspect.named_by.is_none() {
+        if suspect.named_by.is_none() && !InodeNo::new(entry.target).is_some_and(|ino| checker.is_top(ino)) {
             suspect.named_by = Some(dir.ino);
         } else if let Some(ino) = InodeNo::new(entry.target) {
             checker.tally.report(&Finding::new(Rule::DirectoryTwice { parent: dir.ino }, ino.addr()).of(ino));

@@ -63,8 +63,8 @@ pub enum Rule {
     /// The device does not give the block.
     #[error("the block cannot be read")]
     Unreadable,
-    /// `fsck.gfs2` marks a volume while it repairs it.
-    #[error("the lock protocol field shows that an fsck.gfs2 repair is running or was interrupted")]
+    /// `fsck.lunfs` and `fsck.gfs2` mark the lock protocol field while they repair a volume.
+    #[error("a repair is running or was interrupted; if none is running, run fsck.lunfs to complete it")]
     RepairInterrupted,
     /// A marker of lunfs that is not valid for this volume.
     #[error("the lunfs marker is corrupt or belongs to another volume; checksums are not verified")]
@@ -299,6 +299,9 @@ pub enum Rule {
     /// The list of extended attribute blocks goes on behind its end.
     #[error("the list of extended attribute blocks has a hole")]
     XattrListHole,
+    /// The dinode has `EA_INDIRECT` but no `di_eattr`. The next attribute block would be read as an indirect block.
+    #[error("the dinode has the flag for indirect extended attributes, but no extended attribute block")]
+    XattrFlag,
 
     /// A system file without the flag that says so.
     #[error("system file {name} lacks the system flag")]
@@ -367,7 +370,7 @@ pub enum Rule {
     },
 
     /// A journal was not closed.
-    #[error("journal {jid} is dirty; mount and unmount the volume to replay it, then check again")]
+    #[error("journal {jid} is dirty: its node did not unmount; fsck.lunfs or the next mount replays it")]
     JournalDirty {
         /// Number of the journal.
         jid: u32,

@@ -28,7 +28,7 @@ pub(super) async fn read(device: &dyn BlockDevice, tally: &Tally<'_>) -> Option<
     }
 }
 
-/// `fsck.gfs2` changes the first letters of the protocol while it repairs.
+/// A repair changes the first letters of the protocol until it ends.
 fn lock_protocol(superblock: &Superblock, tally: &Tally<'_>) {
     if superblock.lock_proto.starts_with("fsck_") {
         tally.at(Superblock::addr(superblock.block_size), Rule::RepairInterrupted);

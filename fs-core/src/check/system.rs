@@ -16,6 +16,7 @@ use crate::error::CorruptKind;
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::log::StatfsDelta;
 use crate::format::meta::BlockKind;
+use crate::format::rgrp::BlockState;
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawInumRange, RawQuota, RawStatfs};
 use crate::inode::map;
 use crate::quota::{QuotaId, leftover};
@@ -106,7 +107,7 @@ impl System {
                 return None;
             }
         };
-        found.filter(|(dinode, _)| dinode.kind == FileKind::Regular)
+        found.filter(|(dinode, _)| is_regular(checker, dinode, name))
     }
 
     /// The directories at the top are directories; the others are there.
@@ -126,6 +127,8 @@ impl System {
             let found = inode(checker, ino).await;
             if found.is_none_or(|(dinode, _)| dinode.kind != FileKind::Directory) {
                 checker.tally.report(&Finding::new(CorruptKind::SystemFileShape { name }.into(), ino.addr()).of(ino));
+            } else if checker.is_top(ino) {
+                top_state(checker, ino);
             }
         }
         self.file(checker, &self.master, "inum", "inum").await;
@@ -284,6 +287,26 @@ fn quota_change_block(
             report(Rule::QuotaChangeTwice { id: slot.id });
         }
     }
+}
+
+/// Whether a system file is a regular file. Reports it if not.
+pub(super) fn is_regular(checker: &Checker<'_>, dinode: &Dinode, name: &'static str) -> bool {
+    let is_regular = dinode.kind == FileKind::Regular;
+    if !is_regular {
+        shape(checker, dinode, name);
+    }
+    is_regular
+}
+
+/// No entry leads to the root or the master directory, so the check of entries does not cover their bitmap state.
+fn top_state(checker: &Checker<'_>, ino: InodeNo) {
+    let rule = match checker.map.look(ino.addr()) {
+        Some((BlockState::Dinode, _)) => return,
+        Some((state, _)) => Rule::ReferencedState { state },
+        None if checker.map.find(ino.addr()).is_some() => return,
+        None => Rule::ReferencedOutside,
+    };
+    checker.tally.report(&Finding::new(rule, ino.addr()).of(ino));
 }
 
 fn shape(checker: &Checker<'_>, dinode: &Dinode, name: &'static str) {

@@ -2,16 +2,17 @@
 
 use zerocopy::FromBytes;
 
-use super::read::BATCH_BLOCKS;
+use super::read::{BATCH_BLOCKS, Image};
 use super::report::Role;
 use super::rule::Rule;
 use super::walk::Walk;
+use crate::acl::{self, Acl};
 use crate::addr::BlockAddr;
 use crate::error::CorruptKind;
 use crate::format::dinode::flags;
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
-use crate::format::xattr::RawXattrHeader;
+use crate::format::xattr::{Namespace, RawXattrHeader, VALUE_BYTES_MAX};
 
 /// Size of a record's header, in bytes.
 const HEADER_BYTES: usize = size_of::<RawXattrHeader>();
@@ -26,8 +27,13 @@ const TRUSTED_FORMAT: u32 = 1802;
 /// Checks what `di_eattr` leads to.
 pub(super) async fn check(walk: &mut Walk<'_>) {
     let own = walk.dinode.ino.addr();
-    let Some(addr) = walk.dinode.eattr else { return };
     let is_indirect = walk.dinode.flags & flags::EA_INDIRECT != 0;
+    let Some(addr) = walk.dinode.eattr else {
+        if is_indirect {
+            walk.report(Rule::XattrFlag);
+        }
+        return;
+    };
     if !walk.claim(addr, own, if is_indirect { Role::XattrIndirect } else { Role::Xattr }) {
         return;
     }
@@ -61,50 +67,61 @@ async fn blocks(walk: &mut Walk<'_>, addrs: &[BlockAddr]) {
         let images = walk.reader().many(batch).await;
         for (addr, image) in batch.iter().zip(images) {
             if let Some(image) = walk.checked(*addr, image, BlockKind::XATTR) {
-                let values = records(walk, *addr, &image);
-                value_blocks(walk, *addr, &values).await;
+                records(walk, *addr, &image).await;
             }
         }
     }
 }
 
-async fn value_blocks(walk: &mut Walk<'_>, from: BlockAddr, pointers: &[BlockAddr]) {
+/// Claims and checks the value blocks of a record. Returns them, unless one is unusable.
+async fn value_blocks(walk: &mut Walk<'_>, from: BlockAddr, raw: &RawXattrHeader, record: &[u8]) -> Option<Vec<Image>> {
+    let claimed: Vec<BlockAddr> =
+        pointers(raw, record).filter(|pointer| walk.claim(*pointer, from, Role::XattrValue)).collect();
     let mut found = Vec::new();
-    for pointer in pointers {
-        if walk.claim(*pointer, from, Role::XattrValue) {
-            found.push(*pointer);
-        }
-    }
-    for batch in found.chunks(BATCH_BLOCKS) {
+    for batch in claimed.chunks(BATCH_BLOCKS) {
         let images = walk.reader().many(batch).await;
         for (addr, image) in batch.iter().zip(images) {
-            walk.checked(*addr, image, BlockKind::XATTR_DATA);
+            found.extend(walk.checked(*addr, image, BlockKind::XATTR_DATA));
         }
     }
+    (found.len() == usize::from(raw.num_ptrs)).then_some(found)
 }
 
-/// Checks the records of a block. Returns the blocks of their values: at most as many as a block has pointers.
-fn records(walk: &mut Walk<'_>, addr: BlockAddr, block: &[u8]) -> Vec<BlockAddr> {
-    let mut values = Vec::new();
+/// Checks the records of a block, and their values.
+async fn records(walk: &mut Walk<'_>, addr: BlockAddr, block: &[u8]) {
     let mut offset = meta::HEADER_BYTES;
     while offset < block.len() {
         let Some((raw, record)) = record(block, offset) else {
             walk.broken = true;
-            walk.report_at(addr, CorruptKind::XattrChain { offset });
-            return values;
+            return walk.report_at(addr, CorruptKind::XattrChain { offset });
         };
         let end = offset.saturating_add(record.len());
         let is_last = end >= block.len();
         if (raw.flags & LAST != 0) != is_last {
             walk.report_at(addr, Rule::XattrLast { offset });
         }
-        if raw.kind != UNUSED {
-            in_use(walk, addr, offset, raw, record);
-            values.extend(pointers(raw, record));
+        let has_value = raw.kind != UNUSED && in_use(walk, addr, offset, raw, record);
+        // A free record still owns the blocks that it points to: deleting the inode frees them.
+        if raw.kind == UNUSED && raw.num_ptrs > 0 && pointers_start(raw) + 8 * usize::from(raw.num_ptrs) > record.len()
+        {
+            walk.report_at(addr, CorruptKind::XattrFit { offset });
+        }
+        if let Some(blocks) = value_blocks(walk, addr, raw, record).await
+            && has_value
+            && is_acl(raw, record)
+            && Acl::parse(&value_bytes(raw, record, &blocks)).is_err()
+        {
+            walk.report_at(addr, CorruptKind::AccessList);
         }
         offset = end;
     }
-    values
+}
+
+/// The value of a record: in `blocks`, or after the name if there are none.
+fn value_bytes(raw: &RawXattrHeader, record: &[u8], blocks: &[Image]) -> Vec<u8> {
+    let inline = record.get(HEADER_BYTES + usize::from(raw.name_len)..).filter(|_| blocks.is_empty());
+    let parts = inline.into_iter().chain(blocks.iter().filter_map(|block| block.get(meta::HEADER_BYTES..)));
+    parts.flatten().copied().take(raw.data_len.get() as usize).collect()
 }
 
 fn record(block: &[u8], offset: usize) -> Option<(&RawXattrHeader, &[u8])> {
@@ -124,12 +141,25 @@ fn pointers_start(raw: &RawXattrHeader) -> usize {
     HEADER_BYTES + usize::from(raw.name_len).next_multiple_of(8)
 }
 
-fn in_use(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) {
+fn name<'a>(raw: &RawXattrHeader, record: &'a [u8]) -> &'a [u8] {
+    record.get(HEADER_BYTES..HEADER_BYTES + usize::from(raw.name_len)).unwrap_or_default()
+}
+
+fn is_acl(raw: &RawXattrHeader, record: &[u8]) -> bool {
+    raw.kind == Namespace::System.number() && [acl::ACCESS, acl::DEFAULT].contains(&name(raw, record))
+}
+
+/// Checks a record that is in use. Returns whether its value can be read.
+fn in_use(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) -> bool {
     kind(walk, addr, offset, raw);
     if raw.name_len == 0 {
         walk.report_at(addr, Rule::XattrName { offset });
     }
-    value(walk, addr, offset, raw, record);
+    let fits = value(walk, addr, offset, raw, record);
+    if fits && name(raw, record).contains(&0) {
+        walk.report_at(addr, CorruptKind::XattrName { offset });
+    }
+    fits
 }
 
 fn kind(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
@@ -140,7 +170,7 @@ fn kind(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader) {
 }
 
 /// A value stands behind the name, or in as many blocks as it needs.
-fn value(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) {
+fn value(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, record: &[u8]) -> bool {
     let len = raw.data_len.get();
     let bytes = usize::try_from(len).unwrap_or(usize::MAX);
     let count = usize::from(raw.num_ptrs);
@@ -153,5 +183,8 @@ fn value(walk: &Walk<'_>, addr: BlockAddr, offset: usize, raw: &RawXattrHeader, 
     };
     if !fits {
         walk.report_at(addr, Rule::XattrValue { offset, pointers: raw.num_ptrs, len });
+    } else if bytes > VALUE_BYTES_MAX {
+        walk.report_at(addr, CorruptKind::XattrValue { offset });
     }
+    fits && bytes <= VALUE_BYTES_MAX
 }

@@ -6,6 +6,12 @@ use super::Case;
 use crate::lab::PAYLOAD;
 
 pub(crate) const CASES: &[Case] = &[
+    (&["dirent-target"], |lab, disk| lab.put(disk, lab.dir, lab.entry(disk, lab.dir, ".").offset + 24, 2, 8)),
+    // An entry that leads to the root, which counts it as a link.
+    (&["directory-twice", "unnamed"], |lab, disk| {
+        lab.retarget(disk, lab.dir, "empty", lab.root);
+        lab.add(disk, lab.root, 52, 4, 1);
+    }),
     (&["entry-count"], |lab, disk| lab.add(disk, lab.dir, 148, 4, 1)),
     (&["entry-count"], |lab, disk| lab.add(disk, lab.many, 148, 4, -1)),
     (&["leaf-entry-count"], |lab, disk| lab.add(disk, lab.leaf, 26, 2, 1)),

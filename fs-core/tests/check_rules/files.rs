@@ -21,6 +21,11 @@ pub(crate) const CASES: &[Case] = &[
         lab.remove(disk, lab.sub, "file");
         lab.set_state(disk, lab.file, BlockState::Unlinked);
     }),
+    (&["unnamed"], |lab, disk| {
+        lab.remove(disk, lab.sub, "file");
+        lab.put(disk, lab.file, 52, 4, 0);
+    }),
+    (&["entry-state", "referenced-state", "unnamed"], |lab, disk| lab.set_state(disk, lab.root, BlockState::Free)),
     (&["truncation-unfinished"], |lab, disk| lab.put(disk, lab.file, 128, 4, 0x2000_0000)),
     (&["block-count"], |lab, disk| lab.add(disk, lab.file, 64, 8, 1)),
     (&["block-count"], |lab, disk| lab.add(disk, lab.many, 64, 8, -1)),

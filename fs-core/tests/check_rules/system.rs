@@ -70,6 +70,12 @@ fn clear(lab: &Lab, disk: &ForkDisk, position: usize) {
     disk.poke(log_block(lab, disk, position) << lab.size.shift(), &vec![0; lab.size.bytes()]);
 }
 
+/// Makes a system file and its entry in `dir` a FIFO.
+fn make_fifo(lab: &Lab, disk: &ForkDisk, dir: &str, name: &str) {
+    lab.put(disk, lab.system[name], 40, 4, 0o010_600);
+    lab.retarget(disk, lab.system[dir], name, lab.system[name]);
+}
+
 pub(crate) const CASES: &[Case] = &[
     (&["system-file-missing"], |lab, disk| lab.rename(disk, lab.system["master"], "inum", "inux")),
     (&["system-file-missing"], |lab, disk| lab.rename(disk, lab.system["master"], "rindex", "rindes")),
@@ -82,6 +88,11 @@ pub(crate) const CASES: &[Case] = &[
         let indirect = lab.pointer(disk, lab.system["quota_change0"], PAYLOAD, 0);
         lab.put(disk, lab.pointer(disk, indirect, 24, 3), 0, 4, 0);
     }),
+    (&["system-file-shape"], |lab, disk| make_fifo(lab, disk, "master", "quota")),
+    (&["system-file-shape"], |lab, disk| make_fifo(lab, disk, "master", "statfs")),
+    (&["system-file-shape"], |lab, disk| make_fifo(lab, disk, "master", "rindex")),
+    (&["system-file-shape"], |lab, disk| make_fifo(lab, disk, "jindex", "journal0")),
+    (&["system-file-shape"], |lab, disk| make_fifo(lab, disk, "per_node", "quota_change0")),
     (&["system-flag"], |lab, disk| lab.put(disk, lab.system["quota"], 128, 4, 1)),
     (&["system-flag"], |lab, disk| lab.put(disk, lab.system["master"], 128, 4, 1)),
     (&["per-node-count", "system-file-missing", "unnamed"], |lab, disk| {

@@ -1,6 +1,7 @@
 //! Extended attributes, made by hand: the blocks of a file become blocks of its attributes.
 
 use fs_core::format::meta::{self, BlockKind};
+use fs_core::format::rgrp::BlockState;
 
 use super::Case;
 use crate::common::ForkDisk;
@@ -44,6 +45,46 @@ fn make(lab: &Lab, disk: &ForkDisk) -> [u64; 3] {
     blocks
 }
 
+/// Makes the second attribute an access ACL of `version`, stored in the record or in its value block.
+fn make_acl(lab: &Lab, disk: &ForkDisk, version: u8, inline: bool) {
+    let [_, records, value] = make(lab, disk);
+    let at = FIRST + FIRST_LEN;
+    let mut acl = vec![version, 0, 0, 0];
+    for tag in [0x01, 0x04, 0x10, 0x20] {
+        acl.extend([tag, 0, 4, 0, 255, 255, 255, 255]);
+    }
+    let mut block = disk.block(records, lab.size);
+    put(&mut block, at + 4, 4, acl.len() as u64);
+    block[at + 8..at + 12].copy_from_slice(&[16, 2, 1, u8::from(!inline)]);
+    block[at + 16..at + 32].copy_from_slice(b"posix_acl_access");
+    if inline {
+        block[at + 32..][..acl.len()].copy_from_slice(&acl);
+        lab.set_state(disk, value, BlockState::Free);
+        lab.add(disk, lab.file, 64, 8, -1);
+    } else {
+        put(&mut block, at + 32, 8, value);
+        let mut image = disk.block(value, lab.size);
+        image[24..][..acl.len()].copy_from_slice(&acl);
+        disk.poke(value << lab.size.shift(), &image);
+    }
+    disk.poke(records << lab.size.shift(), &block);
+}
+
+/// Gives the second attribute a value of 66,000 bytes, with all the blocks that it needs.
+fn make_oversized(lab: &Lab, disk: &ForkDisk) {
+    let [_, records, value] = make(lab, disk);
+    let at = FIRST + FIRST_LEN;
+    for index in 1..66 {
+        let addr = lab.free - index as u64;
+        lab.set_state(disk, addr, BlockState::Used);
+        disk.poke(addr << lab.size.shift(), &disk.block(value, lab.size));
+        lab.put(disk, records, at + 24 + 8 * index, 8, addr);
+    }
+    lab.put(disk, records, at + 4, 4, 66_000);
+    lab.put(disk, records, at + 11, 1, 66);
+    lab.add(disk, lab.file, 64, 8, 65);
+}
+
 pub(crate) const CASES: &[Case] = &[
     (&[], |lab, disk| {
         make(lab, disk);
@@ -61,6 +102,20 @@ pub(crate) const CASES: &[Case] = &[
     (&["xattr-name"], |lab, disk| lab.put(disk, make(lab, disk)[1], FIRST + 8, 1, 0)),
     (&["xattr-value"], |lab, disk| lab.put(disk, make(lab, disk)[1], FIRST + 4, 4, 8)),
     (&["xattr-value"], |lab, disk| lab.put(disk, make(lab, disk)[1], FIRST + FIRST_LEN + 11, 1, 2)),
+    (&["xattr-name"], |lab, disk| lab.put(disk, make(lab, disk)[1], FIRST + 16, 1, 0)),
+    (&["xattr-value"], make_oversized),
+    (&[], |lab, disk| make_acl(lab, disk, 2, true)),
+    (&[], |lab, disk| make_acl(lab, disk, 2, false)),
+    (&["access-list"], |lab, disk| make_acl(lab, disk, 3, true)),
+    (&["access-list"], |lab, disk| make_acl(lab, disk, 3, false)),
+    // A free record owns its value blocks, and its pointers must fit.
+    (&[], |lab, disk| lab.put(disk, make(lab, disk)[1], FIRST + FIRST_LEN + 9, 1, 0)),
+    (&["xattr-fit"], |lab, disk| {
+        let [_, records, _] = make(lab, disk);
+        lab.put(disk, records, FIRST + 9, 1, 0);
+        lab.put(disk, records, FIRST + 11, 1, 1);
+    }),
+    (&["xattr-flag"], |lab, disk| lab.put(disk, lab.empty, 128, 4, 8)),
     (&["xattr-list-hole"], |lab, disk| {
         let [list, records, _] = make(lab, disk);
         lab.put(disk, list, 24, 8, 0);
