@@ -1,6 +1,9 @@
 //! Rules of journals: their shape, that they were closed, and that their blocks can be told apart.
 
+use futures_util::{StreamExt, stream};
+
 use super::Checker;
+use super::report::Stage;
 use super::rule::Rule;
 use super::system;
 use crate::addr::{BlockAddr, InodeNo};
@@ -16,8 +19,12 @@ use crate::journal::extents::{Extent, JournalMap, SIZE_BYTES_MAX};
 use crate::journal::head::{self, Head};
 use crate::journal::recover::Recovery;
 
-/// How much of a journal is read at once, in bytes.
-const READ_BYTES: u32 = 1 << 20;
+/// Size of a read request, in bytes.
+const READ_BYTES: u32 = 256 << 10;
+/// Requests in flight for one journal.
+const READS_AT_ONCE: usize = 4;
+/// Journals that are checked concurrently. One keeps the device busy while another is mapped or searched for its head.
+const JOURNALS_AT_ONCE: usize = 3;
 /// Fewest headers of a journal that was formatted: what is not in use is full of them.
 const HEADERS_MIN: u32 = 2;
 
@@ -33,8 +40,11 @@ pub(super) struct Verdict {
 /// Checks the journals with these inodes, in the order of their numbers.
 pub(super) async fn check(checker: &Checker<'_>, journals: &[InodeNo]) -> Verdict {
     let mut verdict = Verdict { clean: true, stamped: true };
-    for (jid, ino) in (0..).zip(journals) {
-        let Some(head) = check_one(checker, jid, *ino).await else {
+    let checks = (0..).zip(journals).map(|(jid, ino)| check_one(checker, jid, *ino));
+    let mut heads = stream::iter(checks).buffer_unordered(JOURNALS_AT_ONCE);
+    while let Some(head) = heads.next().await {
+        checker.tally.step(Stage::Journals, 1, journals.len() as u64);
+        let Some(head) = head else {
             verdict.clean = false;
             continue;
         };
@@ -97,17 +107,20 @@ async fn journal_map(checker: &Checker<'_>, jid: u32, dinode: &Dinode) -> Result
 async fn headers(checker: &Checker<'_>, map: &JournalMap) {
     let mut order = Order::default();
     let step = READ_BYTES >> map.block_size().shift();
-    let mut position = 0;
-    while position < map.blocks() && !checker.tally.is_cancelled() {
-        let count = step.min(map.blocks() - position);
-        let Ok(blocks) = map.read(checker.reader.device(), position, count).await else {
+    let reads = (0..map.blocks()).step_by(step as usize).map(|position| async move {
+        (position, map.read(checker.reader.device(), position, step.min(map.blocks() - position)).await)
+    });
+    let mut reads = stream::iter(reads).buffered(READS_AT_ONCE);
+    while let Some((position, blocks)) = reads.next().await
+        && !checker.tally.is_cancelled()
+    {
+        let Ok(blocks) = blocks else {
             checker.tally.at(map.addr(position).unwrap_or_default(), Rule::Unreadable);
             return;
         };
         for (at, block) in (position..).zip(blocks.chunks_exact(map.block_size().bytes())) {
             header(checker, map, at, block, &mut order);
         }
-        position += count;
     }
     if checker.tally.is_cancelled() {
         return;

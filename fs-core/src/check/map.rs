@@ -1,20 +1,29 @@
-//! What is known of each block that a bitmap describes: four bits for each, and two sums for each few thousand.
+//! The state of each block that a bitmap describes, stored sparsely.
 //!
-//! The low two bits are the block's state in the bitmap, as read. The others say what was found: somebody refers to
-//! the block, or it is a dinode that was read and is one.
+//! A resource group is divided into buckets of 4,096 blocks. A bucket holds four bits per block (two for the bitmap
+//! state, one for "referenced", one for "valid dinode") and two sums. It is allocated when one of those becomes
+//! nonzero, so free space costs no memory. Scans skip absent buckets and examine the others a word at a time.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::addr::BlockAddr;
 use crate::format::rgrp::{BlockState, RgrpPlace};
 
-/// Somebody refers to the block.
-const CLAIMED: u8 = 4;
-/// The block is a dinode.
-const SOUND: u8 = 8;
-
-/// Binary logarithm of the blocks that share a [`Sums`].
+/// Binary logarithm of the blocks in a [`Bucket`].
 const BUCKET_SHIFT: u32 = 12;
+const BUCKET_BLOCKS: u32 = 1 << BUCKET_SHIFT;
+/// Blocks in a word of 64 bits. As in the on-disk bitmap, each has two bits, and the first block has the lowest.
+const WORD_BLOCKS: u32 = 32;
+const BUCKET_WORDS: usize = (BUCKET_BLOCKS / WORD_BLOCKS) as usize;
+/// The low bit of each block in a word.
+const LOW_BITS: u64 = 0x5555_5555_5555_5555;
+
+/// Mark: an inode refers to the block.
+const CLAIMED: u64 = 1;
+/// Mark: the block is a valid dinode.
+const SOUND: u64 = 2;
 
 /// Sums that are zero when the names of the inodes in some blocks are right: the method of a fingerprint. Each dinode
 /// adds a number, made of all that its entries have to say, as often as it counts names; each entry takes away the
@@ -28,14 +37,60 @@ pub(super) struct Sums {
     parents: AtomicU64,
 }
 
+/// 32 blocks.
+#[derive(Default)]
+struct Word {
+    /// Their states in the bitmap.
+    states: AtomicU64,
+    /// [`CLAIMED`] and [`SOUND`].
+    marks: AtomicU64,
+}
+
+impl Word {
+    /// The low bit of each block in state dinode or unlinked. Those states are 3 and 2.
+    fn dinodes(&self) -> u64 {
+        self.states.load(Ordering::Relaxed) >> 1 & LOW_BITS
+    }
+
+    /// The low bit of each block that is not free.
+    fn allocated(&self) -> u64 {
+        self.states.load(Ordering::Relaxed) & LOW_BITS | self.dinodes()
+    }
+
+    /// The low bit of each referenced block.
+    fn claimed(&self) -> u64 {
+        self.marks.load(Ordering::Relaxed) & LOW_BITS
+    }
+}
+
+struct Bucket {
+    words: [Word; BUCKET_WORDS],
+    sums: Sums,
+}
+
+impl Bucket {
+    fn new() -> Box<Self> {
+        Box::new(Self { words: std::array::from_fn(|_| Word::default()), sums: Sums::default() })
+    }
+
+    /// The word of the block at `index` of the group.
+    fn word(&self, index: u32) -> &Word {
+        &self.words[(index / WORD_BLOCKS) as usize % BUCKET_WORDS]
+    }
+}
+
+/// Position of the two bits of the block at `index` in its word.
+const fn shift(index: u32) -> u32 {
+    index % WORD_BLOCKS * 2
+}
+
 /// A resource group.
 pub(super) struct GroupMap {
     pub(super) place: RgrpPlace,
     /// Its bitmap could be read. If not, nothing can be said about its blocks.
     pub(super) known: bool,
-    /// Two blocks in each.
-    cells: Vec<AtomicU8>,
-    sums: Vec<Sums>,
+    /// The table is allocated with the first bucket.
+    buckets: OnceLock<Box<[OnceLock<Box<Bucket>>]>>,
 }
 
 /// What a reference met.
@@ -52,70 +107,130 @@ pub(super) enum Claim {
 }
 
 impl GroupMap {
-    pub(super) fn new(place: RgrpPlace) -> Self {
-        let blocks = place.data as usize;
-        let buckets = (place.data >> BUCKET_SHIFT) as usize + 1;
-        Self {
-            place,
-            known: false,
-            cells: (0..blocks.div_ceil(2)).map(|_| AtomicU8::new(0)).collect(),
-            sums: (0..buckets).map(|_| Sums::default()).collect(),
+    pub(super) const fn new(place: RgrpPlace) -> Self {
+        Self { place, known: false, buckets: OnceLock::new() }
+    }
+
+    fn table(&self) -> &[OnceLock<Box<Bucket>>] {
+        self.buckets.get().map_or(&[], |table| table)
+    }
+
+    fn bucket(&self, number: usize) -> Option<&Bucket> {
+        self.table().get(number)?.get().map(Box::as_ref)
+    }
+
+    /// The bucket of the block at `index`, allocated if absent. `None` beyond the group.
+    fn allocate(&self, index: u32) -> Option<&Bucket> {
+        let len = self.place.data.div_ceil(BUCKET_BLOCKS);
+        let table = self.buckets.get_or_init(|| (0..len).map(|_| OnceLock::new()).collect());
+        Some(table.get((index >> BUCKET_SHIFT) as usize)?.get_or_init(Bucket::new))
+    }
+
+    fn word(&self, index: u32) -> Option<&Word> {
+        Some(self.bucket((index >> BUCKET_SHIFT) as usize)?.word(index))
+    }
+
+    /// The words of a bucket, each with the index of its first block. None if the bucket is absent.
+    fn bucket_words(&self, number: usize) -> impl Iterator<Item = (u32, &Word)> {
+        let words = self.bucket(number).map_or(&[][..], |bucket| &bucket.words);
+        self.bucket_range(number).step_by(WORD_BLOCKS as usize).zip(words)
+    }
+
+    fn words(&self) -> impl Iterator<Item = (u32, &Word)> {
+        (0..self.buckets()).flat_map(|number| self.bucket_words(number))
+    }
+
+    /// Stores part of the on-disk bitmap: whole words, for the blocks from index `first` on. Ignores bits beyond the
+    /// group.
+    pub(super) fn load(&self, first: u32, bitmap: &[u8]) {
+        if bitmap.iter().fold(0, |bits, byte| bits | byte) == 0 {
+            return;
         }
-    }
-
-    fn bits(&self, index: u32) -> u8 {
-        let cell = self.cells.get((index / 2) as usize).map_or(0, |cell| cell.load(Ordering::Relaxed));
-        cell >> ((index % 2) * 4) & 15
-    }
-
-    fn set(&self, index: u32, bits: u8) -> u8 {
-        let shift = (index % 2) * 4;
-        let old =
-            self.cells.get((index / 2) as usize).map_or(0, |cell| cell.fetch_or(bits << shift, Ordering::Relaxed));
-        old >> shift & 15
-    }
-
-    /// Takes a byte of the bitmap: the states of four blocks from `index` on.
-    pub(super) fn load(&self, index: u32, byte: u8) {
-        for step in 0..4 {
-            self.set(index + step, byte >> (2 * step) & 3);
+        let (words, _) = bitmap.as_chunks::<8>();
+        for (index, word) in (first..self.place.data).step_by(WORD_BLOCKS as usize).zip(words) {
+            let blocks = WORD_BLOCKS.min(self.place.data - index);
+            let states = u64::from_le_bytes(*word) & u64::MAX >> (2 * (WORD_BLOCKS - blocks));
+            if states != 0
+                && let Some(bucket) = self.allocate(index)
+            {
+                bucket.word(index).states.store(states, Ordering::Relaxed);
+            }
         }
     }
 
     pub(super) fn state(&self, index: u32) -> BlockState {
-        BlockState::from_bits(self.bits(index))
+        let states = self.word(index).map_or(0, |word| word.states.load(Ordering::Relaxed));
+        BlockState::from_bits((states >> shift(index) & 3) as u8)
     }
 
-    pub(super) fn is_claimed(&self, index: u32) -> bool {
-        self.bits(index) & CLAIMED != 0
+    /// Sets a mark. Returns whether it was set before.
+    fn mark(&self, index: u32, mark: u64) -> bool {
+        let bit = mark << shift(index);
+        self.allocate(index).is_some_and(|bucket| bucket.word(index).marks.fetch_or(bit, Ordering::Relaxed) & bit != 0)
     }
 
     pub(super) fn is_sound(&self, index: u32) -> bool {
-        self.bits(index) & SOUND != 0
+        self.word(index).is_some_and(|word| word.marks.load(Ordering::Relaxed) & SOUND << shift(index) != 0)
     }
 
     /// The block at `index` is a dinode.
     pub(super) fn set_sound(&self, index: u32) {
-        self.set(index, SOUND);
+        self.mark(index, SOUND);
     }
 
-    /// Number of buckets.
+    fn count(&self, select: impl Fn(&Word) -> u64) -> u32 {
+        self.words().map(|(_, word)| select(word).count_ones()).sum()
+    }
+
+    pub(super) fn free_count(&self) -> u32 {
+        self.place.data.saturating_sub(self.count(Word::allocated))
+    }
+
+    /// Includes unlinked dinodes.
+    pub(super) fn dinode_count(&self) -> u32 {
+        self.count(Word::dinodes)
+    }
+
+    pub(super) fn claimed_count(&self) -> u32 {
+        self.count(Word::claimed)
+    }
+
+    /// Indices of the blocks of a bucket in state dinode or unlinked, ascending.
+    pub(super) fn dinodes(&self, bucket: usize) -> impl Iterator<Item = u32> {
+        self.bucket_words(bucket).flat_map(|(first, word)| indices(first, word.dinodes()))
+    }
+
+    /// Indices of the unreferenced blocks in state used, ascending.
+    pub(super) fn leaked(&self) -> impl Iterator<Item = u32> {
+        self.words().flat_map(|(first, word)| indices(first, word.allocated() & !word.dinodes() & !word.claimed()))
+    }
+
+    /// Number of buckets; zero while none is allocated.
     pub(super) fn buckets(&self) -> usize {
-        self.sums.len()
+        self.table().len()
     }
 
     /// The names of the inodes in a bucket, or their parents, are not what they should be.
     pub(super) fn is_wrong(&self, bucket: usize) -> bool {
-        self.sums
-            .get(bucket)
-            .is_some_and(|sums| sums.names.load(Ordering::Relaxed) != 0 || sums.parents.load(Ordering::Relaxed) != 0)
+        self.bucket(bucket).is_some_and(|Bucket { sums, .. }| {
+            sums.names.load(Ordering::Relaxed) != 0 || sums.parents.load(Ordering::Relaxed) != 0
+        })
     }
 
     /// The blocks of a bucket.
-    pub(super) fn bucket_range(&self, bucket: usize) -> std::ops::Range<u32> {
+    pub(super) fn bucket_range(&self, bucket: usize) -> Range<u32> {
         let start = u32::try_from(bucket << BUCKET_SHIFT).unwrap_or(u32::MAX);
-        start.min(self.place.data)..start.saturating_add(1 << BUCKET_SHIFT).min(self.place.data)
+        start.min(self.place.data)..start.saturating_add(BUCKET_BLOCKS).min(self.place.data)
     }
+}
+
+/// Indices of the blocks whose low bit is set in `bits`, for a word that starts at index `first`.
+fn indices(first: u32, mut bits: u64) -> impl Iterator<Item = u32> {
+    std::iter::from_fn(move || {
+        let index = (bits != 0).then(|| first + bits.trailing_zeros() / 2)?;
+        bits &= bits - 1;
+        Some(index)
+    })
 }
 
 /// All resource groups, by address.
@@ -138,11 +253,16 @@ impl BlockMap {
         Some((self.groups.get(number)?, index))
     }
 
-    /// Somebody refers to `addr` as a block in state used.
-    pub(super) fn claim(&self, addr: BlockAddr) -> Claim {
-        let Some((group, index)) = self.group(addr) else { return Claim::Outside };
+    /// Records a reference to `addr`, which must be in state used. `hint` is the group of the caller's previous
+    /// reference, which usually saves the search.
+    pub(super) fn claim(&self, addr: BlockAddr, hint: &mut usize) -> Claim {
+        if self.groups.get(*hint).is_none_or(|group| group.place.index_of(addr).is_none()) {
+            *hint = self.find(addr).map_or(*hint, |(number, _)| number);
+        }
+        let Some(group) = self.groups.get(*hint) else { return Claim::Outside };
+        let Some(index) = group.place.index_of(addr) else { return Claim::Outside };
         // Also where the state is wrong: whoever follows a reference relies on being the only one.
-        if group.set(index, CLAIMED) & CLAIMED != 0 {
+        if group.mark(index, CLAIMED) {
             return Claim::Twice;
         }
         match group.state(index) {
@@ -153,8 +273,8 @@ impl BlockMap {
 
     /// Forgets who refers to what, for another look at all references.
     pub(super) fn forget_claims(&self) {
-        for cell in self.groups.iter().flat_map(|group| &group.cells) {
-            cell.fetch_and(!(CLAIMED | CLAIMED << 4), Ordering::Relaxed);
+        for (_, word) in self.groups.iter().flat_map(GroupMap::words) {
+            word.marks.fetch_and(!LOW_BITS, Ordering::Relaxed);
         }
     }
 
@@ -178,7 +298,7 @@ impl BlockMap {
 
     fn sums(&self, addr: BlockAddr) -> Option<&Sums> {
         let (group, index) = self.group(addr)?;
-        group.sums.get((index >> BUCKET_SHIFT) as usize)
+        Some(&group.allocate(index)?.sums)
     }
 
     /// Number of the bucket of `addr` in its group.
@@ -202,4 +322,34 @@ pub(super) fn mix(a: u64, b: u64, c: u64) -> u64 {
         number ^ (number >> 31)
     };
     step(step(step(0, a), b), c)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn word_scans_agree_with_single_states_and_ignore_bits_beyond_the_group() {
+        let data = 3 * BUCKET_BLOCKS + 36;
+        let group = GroupMap::new(RgrpPlace { addr: BlockAddr(17), length: 1, data0: BlockAddr(18), data });
+        let mut bitmap: Vec<u8> = (0..4000).map(|index| mix(index, 0, 0).to_le_bytes()[0]).collect();
+        bitmap[1024..2048].fill(0);
+        group.load(0, &bitmap[..488]);
+        group.load(488 * 4, &bitmap[488..]);
+        assert!(group.bucket(1).is_none());
+        let with = |states: &[BlockState]| -> Vec<u32> {
+            let state = |index: u32| BlockState::from_bits(bitmap[index as usize / 4] >> (index % 4 * 2));
+            (0..data)
+                .inspect(|index| assert_eq!(group.state(*index), state(*index)))
+                .filter(|index| states.contains(&state(*index)))
+                .collect()
+        };
+        let dinodes: Vec<u32> = (0..group.buckets()).flat_map(|bucket| group.dinodes(bucket)).collect();
+        assert_eq!(dinodes, with(&[BlockState::Dinode, BlockState::Unlinked]));
+        assert_eq!(group.dinode_count() as usize, dinodes.len());
+        assert_eq!(group.free_count() as usize, with(&[BlockState::Free]).len());
+        let used = with(&[BlockState::Used]);
+        assert!(!group.mark(used[0], CLAIMED) && group.mark(used[0], CLAIMED));
+        assert_eq!(group.leaked().collect::<Vec<_>>(), used[1..]);
+    }
 }

@@ -11,9 +11,11 @@
 //!   and the report says so.
 //! * Whatever the device contains, it ends, without a panic: trees count their levels down, and no block is followed
 //!   twice.
-//! * Memory is four bits for each block that a bitmap describes (128 MiB for each TiB with blocks of 4 KiB), 16 bytes for
-//!   each directory, and buffers of a fixed size. There is no table of inodes: names are compared by sums, and only
-//!   where a sum is wrong are the inodes in question looked at one by one, a limited number at a time.
+//! * Memory follows the space in use. It is four bits per block in each bucket of 4,096 blocks that is not entirely
+//!   free (about 130 MiB per TiB in use with 4 KiB blocks), about 150 bytes per resource group, 16 bytes per directory,
+//!   and buffers of a fixed size. There is no table of inodes: directory entries are compared with inodes by sums, and
+//!   only inodes in a bucket with a wrong sum are examined individually, a limited number at a time.
+//! * Time follows the metadata: each stage keeps several reads in flight, and no loop visits free blocks one by one.
 //! * One function for each rule; a rule that follows from another that is broken is left out where that can be known.
 //!   Where a resource group cannot be read, nothing is said about its blocks.
 
@@ -41,7 +43,6 @@ mod xattr;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use block::device::BlockDevice;
 use futures_util::StreamExt;
@@ -67,8 +68,8 @@ use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::format::superblock::Superblock;
 
-/// Resource groups whose inodes are examined at once.
-const GROUPS_AT_ONCE: usize = 16;
+/// Buckets of the block map whose inodes are examined concurrently, by all threads together.
+const BUCKETS_AT_ONCE: usize = 16;
 
 /// How to check.
 #[derive(Debug, Clone, Copy)]
@@ -228,42 +229,38 @@ impl<'a> Checker<'a> {
     async fn inodes(&self) {
         let total = self.map.blocks_total();
         self.tally.begin(Stage::Inodes, total);
-        let next = AtomicUsize::new(0);
+        // A group without buckets is one unit of work, which only advances the progress.
+        let units = self.map.groups.iter().enumerate();
+        let units = Mutex::new(
+            units.flat_map(|(number, group)| (0..group.buckets().max(1)).map(move |bucket| (number, bucket))),
+        );
         let examine = async || {
-            let left = std::iter::from_fn(|| {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                (number < self.map.groups.len()).then(|| self.group_inodes(number))
-            });
-            let at_once = GROUPS_AT_ONCE.checked_div(self.threads).unwrap_or(0).max(1);
-            let mut groups = futures_util::stream::iter(left).buffer_unordered(at_once);
-            while let Some(blocks) = groups.next().await {
+            let left =
+                std::iter::from_fn(|| units.lock().next()).map(|(number, bucket)| self.bucket_inodes(number, bucket));
+            let at_once = BUCKETS_AT_ONCE.checked_div(self.threads).unwrap_or(0).max(1);
+            let mut buckets = futures_util::stream::iter(left).buffer_unordered(at_once);
+            while let Some(blocks) = buckets.next().await {
                 self.tally.step(Stage::Inodes, blocks, total);
             }
         };
         threads::run(self.threads, examine).await;
     }
 
-    /// Examines every inode that the bitmap of a group names. Returns the group's size, in blocks.
-    async fn group_inodes(&self, number: usize) -> u64 {
+    /// Examines the inodes that the bitmap lists in a bucket of group `number`. Returns how many blocks that covers.
+    async fn bucket_inodes(&self, number: usize, bucket: usize) -> u64 {
         let Some(group) = self.map.groups.get(number).filter(|group| group.known) else { return 0 };
+        if group.buckets() == 0 {
+            return u64::from(group.place.data);
+        }
         let igeneration = self.igenerations.get(number).copied().unwrap_or(u64::MAX);
-        let mut index = 0;
-        while index < group.place.data && !self.tally.is_cancelled() {
-            let mut batch = Vec::new();
-            while index < group.place.data && batch.len() < BATCH_BLOCKS {
-                let state = group.state(index);
-                if matches!(state, BlockState::Dinode | BlockState::Unlinked) {
-                    batch.push((group.place.block_at(index), state));
-                }
-                index += 1;
-            }
-            let addrs: Vec<BlockAddr> = batch.iter().map(|(addr, _)| *addr).collect();
-            let images = self.reader.many(&addrs).await;
-            for ((addr, state), image) in batch.into_iter().zip(images) {
-                self.inode(addr, state, image, igeneration).await;
+        let indices: Vec<u32> = group.dinodes(bucket).collect();
+        for batch in indices.chunks(BATCH_BLOCKS).take_while(|_| !self.tally.is_cancelled()) {
+            let addrs: Vec<BlockAddr> = batch.iter().map(|index| group.place.block_at(*index)).collect();
+            for (index, image) in batch.iter().zip(self.reader.many(&addrs).await) {
+                self.inode(group.place.block_at(*index), group.state(*index), image, igeneration).await;
             }
         }
-        u64::from(group.place.data)
+        group.bucket_range(bucket).len() as u64
     }
 
     async fn inode(&self, addr: BlockAddr, state: BlockState, image: Option<Image>, igeneration: u64) {
@@ -305,8 +302,7 @@ impl<'a> Checker<'a> {
 
     fn finish(self) -> Report {
         let directories = self.directories.into_inner().len() as u64;
-        let used = |group: &map::GroupMap| (0..group.place.data).filter(|index| group.is_claimed(*index)).count();
-        let blocks_used = self.map.groups.iter().map(|group| used(group) as u64).sum();
+        let blocks_used = self.map.groups.iter().map(|group| u64::from(group.claimed_count())).sum();
         let blocks_total = self.map.blocks_total();
         Report { directories, blocks_used, blocks_total, ..self.tally.finish() }
     }

@@ -89,7 +89,7 @@ impl Table {
             let Some(group) = checker.map.groups.get(*number) else { continue };
             let is_inode = |index: &u32| group.is_sound(*index) && group.state(*index) == BlockState::Dinode;
             let addrs: Vec<BlockAddr> =
-                group.bucket_range(*bucket).filter(is_inode).map(|index| group.place.block_at(index)).collect();
+                group.dinodes(*bucket).filter(is_inode).map(|index| group.place.block_at(index)).collect();
             for batch in addrs.chunks(BATCH_BLOCKS) {
                 let images = checker.reader.many(batch).await;
                 for (addr, image) in batch.iter().zip(images) {
@@ -106,7 +106,7 @@ impl Table {
     async fn read_directories(&self, checker: &Checker<'_>, directories: &[Directory]) {
         let total = directories.len() as u64;
         checker.tally.begin(Stage::Names, total);
-        let reads: Vec<_> = directories.iter().map(|directory| self.read_directory(checker, directory.ino)).collect();
+        let reads = directories.iter().map(|directory| self.read_directory(checker, directory.ino));
         let mut reads = futures_util::stream::iter(reads).buffer_unordered(DIRECTORIES_AT_ONCE);
         while reads.next().await.is_some() {
             checker.tally.step(Stage::Names, 1, total);

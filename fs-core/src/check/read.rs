@@ -43,6 +43,8 @@ pub struct Reader {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
     block_count: u64,
+    /// Cached, because querying the geometry is a system call.
+    sector_bytes: u64,
     /// Block checksums are believed.
     checksums: AtomicBool,
 }
@@ -50,8 +52,10 @@ pub struct Reader {
 impl Reader {
     /// A reader that does not verify checksums.
     pub fn new(device: Arc<dyn BlockDevice>, block_size: BlockSize) -> Self {
-        let block_count = device.geometry().size_bytes >> block_size.shift();
-        Self { device, block_size, block_count, checksums: AtomicBool::new(false) }
+        let geometry = device.geometry();
+        let block_count = geometry.size_bytes >> block_size.shift();
+        let sector_bytes = u64::from(geometry.logical_sector_bytes.max(1));
+        Self { device, block_size, block_count, sector_bytes, checksums: AtomicBool::new(false) }
     }
 
     pub(super) fn device(&self) -> &dyn BlockDevice {
@@ -84,7 +88,7 @@ impl Reader {
 
     /// Reads bytes; the range is widened to the device's sectors. Gives the offset of the first byte in the buffer.
     async fn bytes(&self, start: u64, len: u64) -> Result<(IoBuf, usize), DeviceError> {
-        let sector = u64::from(self.device.geometry().logical_sector_bytes.max(1));
+        let sector = self.sector_bytes;
         let from = start - start % sector;
         let end = start.saturating_add(len).div_ceil(sector).saturating_mul(sector);
         let wanted = usize::try_from(end.saturating_sub(from)).unwrap_or(usize::MAX);

@@ -11,7 +11,7 @@ use crate::addr::{BlockAddr, InodeNo};
 /// What a check is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Journals are read.
+    /// Journals are read. Unit: journals.
     Journals,
     /// Bitmaps are read. Unit: resource groups.
     Bitmaps,

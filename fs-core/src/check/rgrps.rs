@@ -12,10 +12,8 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::{self, BlockKind};
-use crate::format::rgrp::{
-    self, BLOCKS_PER_BYTE, BlockState, RINDEX_ENTRY_BYTES, RawRgrpHeader, RawRindexEntry, RgrpHeader, RgrpPlace,
-};
-use crate::inode::content;
+use crate::format::rgrp::{BLOCKS_PER_BYTE, RINDEX_ENTRY_BYTES, RawRgrpHeader, RawRindexEntry, RgrpHeader, RgrpPlace};
+use crate::inode::{content, map};
 
 /// Blocks of the smallest resource group: a header, and four that it describes.
 const RGRP_BLOCKS_MIN: u64 = 5;
@@ -23,6 +21,8 @@ const RGRP_BLOCKS_MIN: u64 = 5;
 const GROUPS_AT_ONCE: usize = 16;
 /// Header and bitmap blocks of a group that are read at once.
 const HEADER_BLOCKS: u32 = 64;
+/// Blocks of the resource index that are read at once. A multiple of three blocks holds whole entries.
+const INDEX_BLOCKS: u64 = 48;
 /// Bits of `rg_flags` that are in use.
 const FLAGS_MASK: u32 = 0x0fff_ffff;
 
@@ -36,29 +36,67 @@ pub(super) async fn index(reader: &Reader, rindex: &Dinode, tally: &Tally<'_>) -
         tally.at(at, CorruptKind::RindexSize { size: rindex.size });
         return None;
     }
-    let content = match content::read_whole(reader, rindex, size_max).await {
-        Ok(content) => content,
-        Err(FsError::Corrupt { addr, kind }) => {
-            tally.at(addr, kind);
-            return None;
-        }
-        Err(_) => {
-            tally.at(at, Rule::Unreadable);
-            return None;
-        }
-    };
-    let mut places: Vec<RgrpPlace> = Vec::with_capacity(content.len() / RINDEX_ENTRY_BYTES);
-    let mut sound = true;
-    for entry in content.chunks_exact(RINDEX_ENTRY_BYTES) {
-        match place(reader, at, entry, places.last()) {
-            Ok(place) => places.push(place),
-            Err(rule) => {
-                tally.at(at, rule);
-                sound = false;
+    let size = reader.size();
+    if rindex.is_stuffed() && rindex.size > size.stuffed_bytes_max() as u64 {
+        tally.at(at, CorruptKind::RindexSize { size: rindex.size });
+        return None;
+    }
+    let mut places: Vec<RgrpPlace> = Vec::new();
+    // The first piece with an invalid entry is the last one read, so memory goes only to groups that fit the device.
+    let piece_bytes = INDEX_BLOCKS * size.bytes_u64();
+    for first in (0..rindex.size.div_ceil(piece_bytes)).map(|piece| piece * INDEX_BLOCKS) {
+        let len = piece_bytes.min(rindex.size - (first << size.shift()));
+        let content = match index_piece(reader, rindex, first, len).await {
+            Ok(content) => content,
+            Err((addr, rule)) => {
+                tally.at(addr, rule);
+                return None;
+            }
+        };
+        let mut sound = true;
+        for entry in content.chunks_exact(RINDEX_ENTRY_BYTES) {
+            match place(reader, at, entry, places.last()) {
+                Ok(place) => places.push(place),
+                Err(rule) => {
+                    tally.at(at, rule);
+                    sound = false;
+                }
             }
         }
+        if !sound {
+            return None;
+        }
     }
-    sound.then_some(places)
+    Some(places)
+}
+
+/// Reads `len` bytes of the resource index from logical block `first` on. Holes read as zeroes.
+async fn index_piece(reader: &Reader, rindex: &Dinode, first: u64, len: u64) -> Result<Vec<u8>, (BlockAddr, Rule)> {
+    let at = rindex.ino.addr();
+    let finding = |error| match error {
+        FsError::Corrupt { addr, kind } => (addr, kind.into()),
+        _ => (at, Rule::Unreadable),
+    };
+    if rindex.is_stuffed() {
+        return content::read_whole(reader, rindex, len).await.map_err(finding);
+    }
+    let size = reader.size();
+    let mut content = Vec::new();
+    for extent in map::extents(reader, rindex, first, len.div_ceil(size.bytes_u64())).await.map_err(finding)? {
+        let Some(addr) = extent.addr else {
+            (0..extent.count).for_each(|_| content.resize(content.len() + size.bytes(), 0));
+            continue;
+        };
+        let last = BlockAddr(addr.0.saturating_add(extent.count - 1));
+        if let Some(target) = [addr, last].into_iter().find(|addr| !reader.is_inside(*addr)) {
+            return Err((target, CorruptKind::PointerRange { target }.into()));
+        }
+        for image in reader.run(addr, extent.count).await.map_err(|_| (at, Rule::Unreadable))? {
+            content.extend_from_slice(&image);
+        }
+    }
+    content.truncate(usize::try_from(len).unwrap_or(usize::MAX));
+    Ok(content)
 }
 
 /// An entry of the index is possible, behind the last one, and on the device.
@@ -88,7 +126,7 @@ pub(super) async fn read_all(reader: &Reader, places: &[RgrpPlace], tally: &Tall
     let total = places.len() as u64;
     tally.begin(Stage::Bitmaps, total);
     let nexts = places.iter().skip(1).map(Some).chain([None]);
-    let reads: Vec<_> = places.iter().zip(nexts).map(|(place, next)| read_one(reader, place, next, tally)).collect();
+    let reads = places.iter().zip(nexts).map(|(place, next)| read_one(reader, place, next, tally));
     let mut reads = futures_util::stream::iter(reads).buffered(GROUPS_AT_ONCE);
     let mut groups = Vec::with_capacity(places.len());
     while let Some(group) = reads.next().await {
@@ -106,7 +144,7 @@ async fn read_one(reader: &Reader, place: &RgrpPlace, next: Option<&RgrpPlace>, 
     let mut group = Group { map: GroupMap::new(*place), igeneration: u64::MAX, counts: StatfsDelta::default() };
     tally.resource_group(place.addr, place.length);
     let mut number = 0;
-    let mut index = 0;
+    let mut index = 0_u32;
     let mut known = true;
     let mut header = None;
     while number < place.length && !tally.is_cancelled() {
@@ -115,13 +153,12 @@ async fn read_one(reader: &Reader, place: &RgrpPlace, next: Option<&RgrpPlace>, 
         for (addr, image) in addrs.iter().zip(reader.many(&addrs).await) {
             let kind = if number == 0 { BlockKind::RGRP } else { BlockKind::RGRP_BITMAP };
             known &= header_block(reader, *addr, image.as_ref(), kind, tally);
-            let first = if number == 0 { rgrp::HEADER_BYTES } else { meta::HEADER_BYTES };
-            for byte in image.iter().flat_map(|image| image.get(first..)).flatten() {
-                if index < place.data {
-                    group.map.load(index, *byte);
-                    index += BLOCKS_PER_BYTE;
-                }
+            let size = reader.size();
+            let bytes = if number == 0 { size.bitmap_bytes_first() } else { size.bitmap_bytes_next() };
+            if let Some(bitmap) = image.as_ref().and_then(|image| image.get(size.bytes() - bytes..)) {
+                group.map.load(index, bitmap);
             }
+            index = index.saturating_add(u32::try_from(bytes).unwrap_or(0) * BLOCKS_PER_BYTE);
             if number == 0 {
                 header = image;
             }
@@ -157,16 +194,9 @@ fn header_block(reader: &Reader, addr: BlockAddr, image: Option<&Image>, kind: B
 
 /// Counts the states in the bitmap.
 fn count(group: &mut Group) {
-    let place = group.map.place;
-    let (mut free, mut dinodes) = (0_i64, 0_i64);
-    for index in 0..place.data {
-        match group.map.state(index) {
-            BlockState::Free => free += 1,
-            BlockState::Dinode | BlockState::Unlinked => dinodes += 1,
-            BlockState::Used => {}
-        }
-    }
-    group.counts = StatfsDelta { total: i64::from(place.data), free, dinodes };
+    let map = &group.map;
+    group.counts =
+        StatfsDelta { total: map.place.data.into(), free: map.free_count().into(), dinodes: map.dinode_count().into() };
 }
 
 /// The header agrees with the bitmap, with the index, and with itself.

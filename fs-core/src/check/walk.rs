@@ -23,11 +23,13 @@ pub(super) struct Walk<'a> {
     pub(super) broken: bool,
     /// All was said when the inode was examined the first time: nothing is reported, nothing claimed.
     quiet: bool,
+    /// Resource group of the last claimed block.
+    group_hint: usize,
 }
 
 impl<'a> Walk<'a> {
     pub(super) fn new(checker: &'a Checker<'a>, dinode: &'a Dinode, image: &'a Image, quiet: bool) -> Self {
-        Self { checker, dinode, image, blocks: 1, broken: false, quiet }
+        Self { checker, dinode, image, blocks: 1, broken: false, quiet, group_hint: 0 }
     }
 
     pub(super) fn reader(&self) -> &'a Reader {
@@ -67,7 +69,7 @@ impl<'a> Walk<'a> {
             return true;
         }
         self.checker.tally.block(addr, self.dinode.ino, role);
-        let claim = self.checker.map.claim(addr);
+        let claim = self.checker.map.claim(addr, &mut self.group_hint);
         if self.checker.shared.refer(addr, self.dinode.ino, claim == Claim::Twice) {
             self.broken |= claim == Claim::Twice;
             return claim != Claim::Twice;

@@ -3,6 +3,7 @@
 #![allow(missing_docs, dead_code, unused_imports, unfulfilled_lint_expectations)] // Checked in the separate targets.
 
 // Not listed: `check_rules`, `crash` and `reference_model`, whose modules refer to each other from the crate root.
+// Nor is `check_memory`, which measures the heap of its whole process.
 
 // `operations` refers to this from the crate root.
 #[path = "../common/mod.rs"]
