@@ -10,6 +10,7 @@ use super::layout::{Extent, Layout, RING_BYTES, SECTOR_BYTES, SLOT_BYTES};
 use super::pointer::{self, POINTER_BYTES};
 use super::ring::{self, Event};
 use super::seal::{Flaw, Kind, Seal};
+use super::survey::Survey;
 use crate::engine::io::Piece;
 use crate::id::SlotNo;
 use crate::times::Lease;
@@ -149,7 +150,11 @@ impl Area {
         self.device.write(POINTER_BYTES, pointer, Durability::Durable).await.map(drop)
     }
 
-    async fn find(device: Arc<dyn BlockDevice>, extent: Extent, identity: &[u8]) -> Result<Self, AreaError> {
+    /// Finds the area in `extent`, whether or not a pointer leads there. Writes nothing.
+    ///
+    /// # Errors
+    /// [`AreaError`].
+    pub async fn find(device: Arc<dyn BlockDevice>, extent: Extent, identity: &[u8]) -> Result<Self, AreaError> {
         let (mut flaw, mut failed) = (Flaw::Empty, None);
         for place in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
             let Some(at) = extent.part(place, SECTOR_BYTES) else { continue };
@@ -195,6 +200,20 @@ impl Area {
     #[must_use]
     pub const fn header(&self) -> &Header {
         &self.header
+    }
+
+    /// Where the area lies on its device.
+    #[must_use]
+    pub const fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    /// Reads and decodes every record. Nodes may be writing meanwhile.
+    ///
+    /// # Errors
+    /// The device's.
+    pub async fn survey(&self) -> Result<Survey, DeviceError> {
+        Ok(Survey::decode(&self.header, &self.read_range(0, self.header.layout.len).await?))
     }
 
     /// Writes `bytes`, whole sectors, at `offset_bytes` of the area, durably.

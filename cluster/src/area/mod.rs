@@ -13,6 +13,7 @@ pub mod pointer;
 pub mod register;
 pub mod ring;
 pub mod seal;
+pub mod survey;
 
 pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};

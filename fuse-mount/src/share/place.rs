@@ -40,7 +40,7 @@ pub(crate) async fn area_of(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaE
 ///
 /// # Errors
 /// `Corrupt`, also where only a journal has to be replayed first; device errors.
-pub(crate) async fn file(device: Arc<dyn BlockDevice>) -> Result<Option<Extent>, FsError> {
+pub async fn file(device: Arc<dyn BlockDevice>) -> Result<Option<Extent>, FsError> {
     let options = MountOptions { read_only: true, replay: Replay::Never, ..Default::default() };
     let fs = Fs::mount(device, options, Arc::new(Clock)).await?;
     let found = match fs.lookup(fs.root(), FILE_NAME).await {

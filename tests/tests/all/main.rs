@@ -52,6 +52,8 @@ mod growing;
 mod guardian;
 #[path = "../inode_flags.rs"]
 mod inode_flags;
+#[path = "../inspection.rs"]
+mod inspection;
 #[path = "../install.rs"]
 mod install;
 #[path = "../journal_log.rs"]

@@ -5,9 +5,11 @@
 //! * Whatever the disk contains, it ends, without a panic; a broken rule is named with its block.
 //! * What is sound around something broken is still shown: checks warn, and only what cannot be followed ends.
 
+mod area;
 mod bitmap;
 mod block;
 mod check;
+pub(super) mod cluster_area;
 mod device;
 mod dinode;
 mod directory;
@@ -106,6 +108,8 @@ enum What {
         #[arg(value_parser = number)]
         n: u64,
     },
+    /// Show the cluster area: join requests, heartbeats, Paxos registers and the latest epoch
+    Area,
     /// Check the whole volume and list each inconsistency with its block
     ///
     /// Exits with status 1 if the volume is corrupt, and 0 if it is clean or has only notes. Nothing is repaired and
@@ -157,6 +161,9 @@ async fn show<W: std::io::Write + Send>(
     out: &mut Printer<W>,
     verbose: bool,
 ) -> anyhow::Result<ExitCode> {
+    if matches!(what, What::Area) {
+        return area::show(&device, out).await;
+    }
     let mut view = View { out, volume: Volume::open(Arc::clone(&device)).await?, verbose };
     if matches!(what, What::Check) {
         return view.check(device).await;
@@ -184,8 +191,8 @@ impl<W: std::io::Write> View<'_, W> {
             What::Block { n } => self.block(BlockAddr(*n)).await,
             What::Journal { n } => self.journal(*n).await,
             What::Bitmap { n } => self.bitmap(*n).await,
-            // Has an exit status of its own.
-            What::Check => Ok(()),
+            // These have an exit status of their own.
+            What::Check | What::Area => Ok(()),
         }
     }
 

@@ -1,0 +1,74 @@
+//! Finds and reads the cluster area without joining the cluster and without writing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::device::BlockDevice;
+use cluster::area::person::Person;
+use cluster::area::survey::Survey;
+use cluster::area::{Area, AreaError, Flaw};
+use fs_core::format::superblock::LOCK_PROTOCOL;
+use fs_core::mount::read_superblock;
+use fuse_mount::share::area_file;
+
+/// The cluster area of the volume on `device`. Unlike a mount, this does not restore an erased pointer.
+pub(crate) async fn find(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaError> {
+    let found = Area::open(Arc::clone(device), &[]).await;
+    // The area is still worth reading if the superblock is corrupt.
+    let Ok(superblock) = read_superblock(&**device).await else { return found };
+    match found.and_then(|area| area.of_volume(superblock.uuid)) {
+        Err(AreaError::Header(flaw)) if superblock.lock_proto == LOCK_PROTOCOL => {
+            match area_file(Arc::clone(device)).await {
+                Ok(Some(extent)) => Area::find(Arc::clone(device), extent, &[]).await?.of_volume(superblock.uuid),
+                _ => Err(AreaError::Header(flaw)),
+            }
+        }
+        found => found,
+    }
+}
+
+/// Whether `error` means that the volume has no cluster area, as opposed to an unusable one.
+pub(crate) const fn is_absent(error: &AreaError) -> bool {
+    matches!(error, AreaError::TooSmall | AreaError::Header(Flaw::Empty | Flaw::Foreign | Flaw::Cluster))
+}
+
+/// Reads all records. A read can overlap a live node's write, so a corrupt record causes a second read.
+pub(crate) async fn survey(area: &Area) -> anyhow::Result<Survey> {
+    let survey = area.survey().await?;
+    if corrupt_records(&survey).is_empty() {
+        return Ok(survey);
+    }
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    Ok(area.survey().await?)
+}
+
+/// Names each corrupt record and its flaw.
+pub(crate) fn corrupt_records(survey: &Survey) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut note = |name: String, offset: u64, flaw: Option<Flaw>| {
+        found.extend(flaw.map(|flaw| format!("{name} at byte {offset} of the cluster area: {flaw}")));
+    };
+    for (copy, header) in survey.headers.iter().enumerate() {
+        note(format!("header copy {copy}"), header.offset_bytes, header.record.as_ref().err().copied());
+    }
+    for (index, claim) in survey.claims.iter().enumerate() {
+        note(format!("join request {index}"), claim.offset_bytes, claim.corruption());
+    }
+    for slot in &survey.slots {
+        let number = slot.number.0;
+        note(format!("heartbeat of slot {number}"), slot.beat.offset_bytes, slot.beat.corruption());
+        for (copy, register) in slot.registers.iter().enumerate() {
+            note(format!("register copy {copy} of slot {number}"), register.offset_bytes, register.corruption());
+        }
+    }
+    for entry in &survey.entries {
+        note("event log entry".to_owned(), entry.offset_bytes, entry.corruption());
+    }
+    found
+}
+
+/// The addresses that a node has published.
+pub(crate) fn addresses(person: &Person) -> Vec<String> {
+    let canonical = person.addresses.iter().map(|at| std::net::SocketAddr::new(at.ip().to_canonical(), at.port()));
+    canonical.map(|address| address.to_string()).collect()
+}
