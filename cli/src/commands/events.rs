@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use block::OpenOptions;
 use clap::Args;
-use cluster::area::Area;
 use cluster::area::ring::Event;
 use fs_core::attr::Timestamp;
 use fuse_mount::control::client::Place;
 
+use super::debug::{self, cluster_area};
 use super::time::date;
 use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};
@@ -40,8 +39,8 @@ impl Run for Events {
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (events, beats) = runtime.block_on(async {
-            let opened = block::open(&device, OpenOptions { read_only: true, io_uring: false })?;
-            let area = Area::open(opened, &[]).await.with_context(|| device.display().to_string())?;
+            let opened = debug::device::open(&device)?;
+            let area = cluster_area::find(&opened).await.with_context(|| device.display().to_string())?;
             anyhow::Ok((area.events().await?, area.beats().await?))
         })?;
         // A node's join may have been overwritten; its heartbeat has the name for as long as it is a member.

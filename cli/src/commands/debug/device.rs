@@ -8,13 +8,13 @@ use block::OpenOptions;
 use block::device::BlockDevice;
 
 /// Opens `path` for reading.
-pub(super) fn open(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>> {
+pub(crate) fn open(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>> {
     // A few reads one after the other: threads serve them as well as a ring, wherever this runs.
     Ok(block::open(path, OpenOptions { read_only: true, io_uring: false })?)
 }
 
 /// Who uses the disk on this machine, in words. Only looks: no lock is taken, so nobody can be disturbed.
-pub(super) fn in_use(path: &Path) -> Option<String> {
+pub(crate) fn in_use(path: &Path) -> Option<String> {
     if is_claimed(path) {
         return Some("in use by another program on this machine".to_owned());
     }

@@ -7,13 +7,18 @@ use fs_core::dir;
 use fs_core::error::CorruptKind;
 use fs_core::format::dinode::Dinode;
 use fs_core::format::rgrp::{BlockState, RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpPlace};
+use fs_core::journal::extents::JournalMap;
 use zerocopy::FromBytes;
 
-use super::tree::content;
+use super::tree::{content, extents};
 use super::volume::Volume;
 
 /// Most bytes of a resource index that are read: a million resource groups.
 const RINDEX_BYTES_MAX: usize = 96 << 20;
+/// Most runs of a journal: one for each block of the largest there is.
+const EXTENTS_MAX: usize = 1 << 21;
+/// Most journals that a volume has, whatever its directory of journals counts.
+const JOURNALS_MAX: u64 = 1000;
 
 /// Where the resource groups are, in the order of the index.
 pub(super) struct Groups(pub(super) Vec<RgrpPlace>);
@@ -98,6 +103,20 @@ impl Volume {
         let (jindex, _) = self.master_file("jindex").await?;
         // Besides them there are only the two names that every directory has.
         Ok(jindex.entries.saturating_sub(2))
+    }
+
+    /// The numbers of the journals.
+    pub(crate) async fn journal_numbers(&self) -> anyhow::Result<std::ops::Range<u64>> {
+        Ok(0..u64::from(self.journals().await?).min(JOURNALS_MAX))
+    }
+
+    /// Where the blocks of journal `jid` are, and in how many runs.
+    pub(crate) async fn journal_map(&self, jid: u64) -> anyhow::Result<(JournalMap, usize)> {
+        let ino = self.journal_inode(jid).await?;
+        let (dinode, image) = self.dinode(ino).await?;
+        let places = extents(&self.blocks, &dinode, image, EXTENTS_MAX).await?;
+        let map = JournalMap::new(u32::try_from(jid)?, ino, self.blocks.block_size(), &places)?;
+        Ok((map, places.len()))
     }
 
     /// The block size, in bytes.

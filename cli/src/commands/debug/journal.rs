@@ -17,16 +17,10 @@ use zerocopy::FromBytes;
 
 use super::super::time;
 use super::View;
-use super::tree::extents;
 use crate::output::{Explained, Printer, human_bytes};
 
 /// Most blocks that are read at once.
 const BLOCKS_AT_ONCE: u32 = 256;
-/// Most runs of a journal: one for each block of the largest there is.
-const EXTENTS_MAX: usize = 1 << 21;
-
-/// Most journals that a volume has, whatever its directory of journals counts.
-const JOURNALS_MAX: u64 = 1000;
 
 /// Names of the flags of a log header.
 const FLAGS: [(u32, &str); 6] = [
@@ -40,7 +34,7 @@ const FLAGS: [(u32, &str); 6] = [
 
 impl<W: Write> View<'_, W> {
     pub(super) async fn journal(&mut self, jid: u64) -> anyhow::Result<()> {
-        let (map, extents) = self.journal_map(jid).await?;
+        let (map, extents) = self.volume.journal_map(jid).await?;
         let blocks = &self.volume.blocks;
         self.out.field("journal", jid)?;
         self.out.field("inode", map.inode().get())?;
@@ -72,21 +66,11 @@ impl<W: Write> View<'_, W> {
 }
 
 impl<W: Write> View<'_, W> {
-    /// Where the blocks of journal `jid` are, and in how many runs.
-    pub(super) async fn journal_map(&self, jid: u64) -> anyhow::Result<(JournalMap, usize)> {
-        let ino = self.volume.journal_inode(jid).await?;
-        let (dinode, image) = self.volume.dinode(ino).await?;
-        let blocks = &self.volume.blocks;
-        let places = extents(blocks, &dinode, image, EXTENTS_MAX).await?;
-        let map = JournalMap::new(u32::try_from(jid)?, ino, blocks.block_size(), &places)?;
-        Ok((map, places.len()))
-    }
-
     /// The journal that the block `addr` of the device is part of, and its place there.
     pub(super) async fn journal_position(&self, addr: BlockAddr) -> Option<(u64, u32)> {
-        for jid in 0..u64::from(self.volume.journals().await.ok()?).min(JOURNALS_MAX) {
+        for jid in self.volume.journal_numbers().await.ok()? {
             // A journal that cannot be read does not hide those behind it.
-            let Ok((map, _)) = self.journal_map(jid).await else { continue };
+            let Ok((map, _)) = self.volume.journal_map(jid).await else { continue };
             if map.contains(addr) {
                 let position = (0..map.blocks()).find(|position| map.addr(*position) == Some(addr))?;
                 return Some((jid, position));

@@ -10,18 +10,19 @@ mod bitmap;
 mod block;
 mod check;
 pub(super) mod cluster_area;
-mod device;
+pub(super) mod device;
 mod dinode;
 mod directory;
 mod groups;
 mod hex;
 mod journal;
+pub(super) mod presence;
 mod rgrp;
 mod sb;
 #[cfg(test)]
 mod tests;
 mod tree;
-mod volume;
+pub(super) mod volume;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

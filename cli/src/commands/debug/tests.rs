@@ -65,9 +65,8 @@ async fn make_sample() -> Sample {
     fs.sync().await.unwrap();
 
     let bytes = device.read(0, IoBuf::zeroed(usize::try_from(SIZE_BYTES).unwrap())).await.unwrap().to_vec();
-    let mut printer = Printer::on(Vec::new(), Format { json: true });
-    let view = View { out: &mut printer, volume: Volume::open(device).await.unwrap(), verbose: false };
-    let (journal, other_journal) = (view.journal_map(0).await.unwrap().0, view.journal_map(1).await.unwrap().0);
+    let volume = Volume::open(device).await.unwrap();
+    let (journal, other_journal) = (volume.journal_map(0).await.unwrap().0, volume.journal_map(1).await.unwrap().0);
     // Nearly all of a small volume is journals and room for quota changes: a few of these blocks are enough.
     let is_worth_it = |number: &u64| {
         let block = &bytes[usize::try_from(*number).unwrap() * BLOCK_BYTES..][..BLOCK_BYTES];

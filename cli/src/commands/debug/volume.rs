@@ -26,7 +26,7 @@ const PROBLEMS_MAX: usize = 1000;
 
 /// The blocks of a device, checked as the filesystem checks them, except that a wrong checksum is only noted: people who
 /// look at a damaged volume want to see what is there.
-pub(super) struct DeviceBlocks {
+pub(crate) struct DeviceBlocks {
     device: Arc<dyn BlockDevice>,
     block_size: BlockSize,
     /// Blocks of the device.
@@ -37,15 +37,15 @@ pub(super) struct DeviceBlocks {
 }
 
 /// A volume as its superblock describes it.
-pub(super) struct Volume {
-    pub(super) blocks: DeviceBlocks,
-    pub(super) superblock: Superblock,
+pub(crate) struct Volume {
+    pub(crate) blocks: DeviceBlocks,
+    pub(crate) superblock: Superblock,
     pub(super) marker: Option<RawMarker>,
 }
 
 impl Volume {
     /// Reads the superblock.
-    pub(super) async fn open(device: Arc<dyn BlockDevice>) -> anyhow::Result<Self> {
+    pub(crate) async fn open(device: Arc<dyn BlockDevice>) -> anyhow::Result<Self> {
         let bytes = superblock_bytes(&*device).await?;
         let superblock = match Superblock::parse(&bytes) {
             Ok(superblock) => superblock,
@@ -102,7 +102,7 @@ impl DeviceBlocks {
     }
 
     /// The device.
-    pub(super) fn device(&self) -> &dyn BlockDevice {
+    pub(crate) fn device(&self) -> &dyn BlockDevice {
         &*self.device
     }
 

@@ -1,14 +1,17 @@
 //! `lunfs status`: the health of a volume and its nodes.
 
+mod disk;
+
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::control::client::Daemon;
+use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use serde_json::Value;
 
+use self::disk::DiskStatus;
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, Show, Worded, escape};
 
@@ -22,6 +25,10 @@ pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 /// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered. FROZEN: writes are blocked by
 /// 'lunfs freeze'. BLOCKED: a failed node cannot be fenced and keeps its locks until an operator acts. SUSPENDED: this
 /// node cannot renew its lease, so all its I/O is blocked. UNKNOWN: the daemon did not report its status.
+///
+/// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
+/// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
+/// or a journal needs repair.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     /// Mount points or devices [default: all volumes mounted on this host]
@@ -32,20 +39,27 @@ pub(crate) struct Status {
 
 impl Run for Status {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let daemons = if self.spec.is_empty() {
-            Daemon::all()
+        let sources: Vec<Source> = if self.spec.is_empty() {
+            Daemon::all().into_iter().map(Source::Daemon).collect()
         } else {
-            self.spec.iter().map(|spec| Daemon::of(spec)).collect::<Result<_, _>>()?
+            self.spec.iter().map(|spec| Source::of(spec)).collect::<Result<_, _>>()?
         };
         let mut out = Printer::new(self.format);
-        if daemons.is_empty() {
+        if sources.is_empty() {
             out.field("volumes", Nothing)?;
             return out.finish();
         }
         if self.format.json {
             out.section("volumes")?;
         }
-        for daemon in &daemons {
+        for source in &sources {
+            let daemon = match source {
+                Source::Daemon(daemon) => daemon,
+                Source::Disk(status) => {
+                    status.show(&mut out)?;
+                    continue;
+                }
+            };
             // This request never waits for another node, and a daemon that fails to reply does not hide the others.
             let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
             show(&mut out, daemon.mounted_on(), daemon.device(), &report)?;
@@ -54,6 +68,23 @@ impl Run for Status {
             out.end()?;
         }
         out.finish()
+    }
+}
+
+/// Where the status of a volume comes from.
+enum Source {
+    Daemon(Daemon),
+    Disk(Box<DiskStatus>),
+}
+
+impl Source {
+    fn of(spec: &Path) -> anyhow::Result<Self> {
+        Ok(match Place::find(spec) {
+            Ok(Place::Mounted(daemon)) => Self::Daemon(daemon),
+            Ok(Place::Device(device)) => Self::Disk(Box::new(DiskStatus::read(&device)?)),
+            // Fails with the message that all commands use.
+            Err(_) => Self::Daemon(Daemon::of(spec)?),
+        })
     }
 }
 
@@ -68,6 +99,7 @@ enum Health {
     Frozen,
     Blocked,
     Suspended,
+    Corrupt,
     Unknown,
 }
 
@@ -79,6 +111,7 @@ impl Health {
             Self::Frozen => "frozen",
             Self::Blocked => "blocked",
             Self::Suspended => "suspended",
+            Self::Corrupt => "corrupt",
             Self::Unknown => "unknown",
         }
     }
@@ -103,22 +136,14 @@ fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report:
             vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
         }
     };
-    let (health, summary) = match (problems.as_slice(), report) {
-        ([], Ok(Some(nodes))) if !nodes.is_sole => {
+    let healthy = match report {
+        Ok(Some(nodes)) if !nodes.is_sole => {
             let count = nodes.nodes.len();
-            (Health::Healthy, format!("{count} node{}", if count == 1 { "" } else { "s" }))
+            format!("{count} node{}", if count == 1 { "" } else { "s" })
         }
-        ([], _) => (Health::Healthy, "single-node mode".to_owned()),
-        ([only], _) => (only.health, only.summary.clone()),
-        ([worst, rest @ ..], _) => (worst.health, format!("{} (and {} more)", worst.summary, rest.len())),
+        _ => "single-node mode".to_owned(),
     };
-    out.headed_section(&place, &format!("{place}: {}, {summary}", health.word().to_uppercase()))?;
-    if out.is_json() {
-        out.field("health", health.word())?;
-    }
-    if !problems.is_empty() || out.is_json() {
-        out.lines("problems", problems.into_iter().map(|problem| problem.detail))?;
-    }
+    headline(out, &place, &problems, &healthy)?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
     match report {
         Ok(Some(nodes)) => show_nodes(out, nodes)?,
@@ -126,6 +151,23 @@ fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report:
         Err(_) => {}
     }
     out.end()
+}
+
+/// Opens the section of a volume with its health and its problems, worst first. `healthy` is the summary if it has none.
+fn headline(out: &mut Printer<impl Write>, place: &str, problems: &[Problem], healthy: &str) -> io::Result<()> {
+    let (health, summary) = match problems {
+        [] => (Health::Healthy, healthy.to_owned()),
+        [only] => (only.health, only.summary.clone()),
+        [worst, rest @ ..] => (worst.health, format!("{} (and {} more)", worst.summary, rest.len())),
+    };
+    out.headed_section(place, &format!("{place}: {}, {summary}", health.word().to_uppercase()))?;
+    if out.is_json() {
+        out.field("health", health.word())?;
+    }
+    if !problems.is_empty() || out.is_json() {
+        out.lines("problems", problems.iter().map(|problem| problem.detail.clone()))?;
+    }
+    Ok(())
 }
 
 fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes) -> io::Result<()> {
