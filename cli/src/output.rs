@@ -185,6 +185,11 @@ impl<W: Write> Printer<W> {
         self.end()
     }
 
+    /// Makes the output so far visible, before a slow step.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+
     /// Completes the output of a command that succeeded.
     pub(crate) fn finish(self) -> anyhow::Result<ExitCode> {
         self.complete(Ok(ExitCode::SUCCESS))

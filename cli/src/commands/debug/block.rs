@@ -20,12 +20,19 @@ use super::{dinode, directory, hex, journal, rgrp, sb};
 use crate::output::{Explained, Worded, escape};
 
 impl<W: Write> View<'_, W> {
-    pub(super) async fn block(&mut self, addr: BlockAddr) -> anyhow::Result<()> {
+    /// Fails if the device has no block `addr`.
+    pub(super) fn require_on_device(&self, addr: BlockAddr) -> anyhow::Result<()> {
         let blocks = &self.volume.blocks;
         if addr.0 >= blocks.count() {
             let (count, bytes) = (blocks.count(), self.volume.block_bytes());
             bail!("block {addr} is outside the device, which has {count} blocks of {bytes} bytes");
         }
+        Ok(())
+    }
+
+    pub(super) async fn block(&mut self, addr: BlockAddr) -> anyhow::Result<()> {
+        self.require_on_device(addr)?;
+        let blocks = &self.volume.blocks;
         let (image, verdict) = blocks.verified(addr).await?;
         self.out.field("block", addr.0)?;
         self.out.field("offset_bytes", addr.0 << blocks.block_size().shift())?;
@@ -86,7 +93,12 @@ impl<W: Write> View<'_, W> {
         if state != Some(BlockState::Used) {
             return Ok(false);
         }
-        let Some((jid, position)) = self.journal_position(addr).await else { return Ok(false) };
+        let Some((jid, position)) = self.journal_position(addr).await else {
+            if !self.out.is_json() {
+                self.out.field("owner", format!("`owner {addr}` searches all inodes for it"))?;
+            }
+            return Ok(false);
+        };
         self.out.section("log")?;
         self.out.field("journal", jid)?;
         self.out.field("position", position)?;

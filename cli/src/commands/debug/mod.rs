@@ -16,6 +16,7 @@ mod directory;
 mod groups;
 mod hex;
 mod journal;
+mod owner;
 pub(super) mod presence;
 mod rgrp;
 mod sb;
@@ -80,13 +81,15 @@ enum What {
         #[arg(value_parser = number)]
         n: Option<u64>,
     },
-    /// Show an inode
+    /// Show an inode, its extents and up to four of its paths
+    ///
+    /// The search for the paths can read every directory.
     Inode {
         /// Inode number (the block address of its dinode)
         #[arg(value_parser = number)]
         n: u64,
     },
-    /// Show the inode at a path
+    /// Show the inode at a path, and its extents
     Path {
         /// Path relative to the root of the volume
         path: std::ffi::OsString,
@@ -102,6 +105,14 @@ enum What {
         /// Block number
         #[arg(value_parser = number)]
         n: u64,
+    },
+    /// Show the inode that owns each block, the block's role in it, and the inode's paths
+    ///
+    /// This reads all inodes once, whatever the number of blocks. Journals are not replayed.
+    Owner {
+        /// Block numbers
+        #[arg(value_parser = number, required = true, value_name = "N")]
+        blocks: Vec<u64>,
     },
     /// Show a journal's head and the transactions that recovery would replay
     Journal {
@@ -186,7 +197,12 @@ impl<W: std::io::Write> View<'_, W> {
             What::Sb => self.superblock().await,
             What::Rgrp { n: None } => self.groups().await,
             What::Rgrp { n: Some(n) } => self.group(*n).await,
-            What::Inode { n } => self.inode(inode_number(*n)?).await,
+            What::Inode { n } => {
+                let ino = inode_number(*n)?;
+                self.inode(ino).await?;
+                self.paths(ino).await
+            }
+            What::Owner { blocks } => self.owners(blocks).await,
             What::Path { path } => self.path(path).await,
             What::Dir { n } => self.directory(inode_number(*n)?).await,
             What::Block { n } => self.block(BlockAddr(*n)).await,

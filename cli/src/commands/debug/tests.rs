@@ -119,6 +119,7 @@ fn ways(sample: &Sample, block: u64) -> Vec<What> {
         What::Dir { n: sample.root },
         What::Block { n: block },
         What::Journal { n: 0 },
+        What::Owner { blocks: vec![block] },
     ]
 }
 
@@ -158,6 +159,35 @@ fn what_is_shown_is_what_is_there() {
     assert_eq!((&json["inode"], &json["kind"]), (&sample.large.into(), &"file".into()));
     let (_, _, json) = show_both(&device, &What::Block { n: sample.large });
     assert_eq!((&json["state"], &json["type"]), (&"dinode".into(), &4.into()));
+}
+
+#[test]
+fn a_block_leads_to_its_owner_and_path_and_back() {
+    let sample = sample();
+    let device = device(&sample.bytes);
+    let (_, _, file) = show_both(&device, &What::Path { path: "large".into() });
+    let extent = file["extents"].as_array().unwrap().last().unwrap();
+    let (data, offset) = (extent["block"].as_u64().unwrap(), extent["logical"].as_u64().unwrap() * 1024);
+    assert!(show_both(&device, &What::Block { n: data }).1.contains(&format!("`owner {data}`")));
+    let (_, _, dir) = show_both(&device, &What::Dir { n: sample.hashed });
+    let leaf = dir["entries"][0]["block"].as_u64().unwrap();
+    let (well, text, json) = show_both(&device, &What::Owner { blocks: vec![data, leaf, sample.root, SUPERBLOCK] });
+    assert!(well, "{text}");
+    let owners = json["owners"].as_array().unwrap();
+    for (block, inode, role, offset, paths) in [
+        (data, Some(sample.large), "data", Some(offset), vec!["/large"]),
+        (leaf, Some(sample.hashed), "leaf", None, vec!["/hashed"]),
+        (sample.root, Some(sample.root), "dinode", None, vec!["/"]),
+        (SUPERBLOCK, None, "none", None, vec![]),
+    ] {
+        let row =
+            serde_json::json!({"block": block, "inode": inode, "role": role, "file_offset": offset, "paths": paths});
+        assert!(owners.contains(&row), "{row}: {text}");
+    }
+    let (_, _, root) = show_both(&device, &What::Dir { n: sample.root });
+    let link = root["entries"].as_array().unwrap().iter().find(|entry| entry["kind"] == "symlink").unwrap();
+    let (_, _, json) = show_both(&device, &What::Inode { n: link["inode"].as_u64().unwrap() });
+    assert_eq!(json["paths"], serde_json::json!([r"/odd \u{1b}[2J \xff"]));
 }
 
 #[test]

@@ -106,6 +106,11 @@ impl DeviceBlocks {
         &*self.device
     }
 
+    /// The device, for a reader of its own.
+    pub(crate) fn shared_device(&self) -> Arc<dyn BlockDevice> {
+        Arc::clone(&self.device)
+    }
+
     /// Remembers that a rule is broken.
     pub(super) fn note(&self, problem: impl std::fmt::Display) {
         let mut problems = self.problems.lock().unwrap_or_else(PoisonError::into_inner);
