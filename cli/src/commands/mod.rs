@@ -14,6 +14,7 @@ mod events;
 mod evict;
 mod freeze;
 mod grow;
+mod image;
 mod install;
 mod journals;
 mod label;
@@ -62,6 +63,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     thaw::COMMAND,
     demo::COMMAND,
     debug::COMMAND,
+    image::COMMAND,
     version::COMMAND,
     completion::COMMAND,
     man::COMMAND,

@@ -5,6 +5,7 @@
 
 pub mod beat;
 pub mod claim;
+pub mod copy;
 pub mod device;
 pub mod header;
 pub mod layout;

@@ -68,6 +68,8 @@ mod label_and_trim;
 mod limits;
 #[path = "../linux_calls.rs"]
 mod linux_calls;
+#[path = "../metadata_images.rs"]
+mod metadata_images;
 #[path = "../mkfs_command.rs"]
 mod mkfs_command;
 #[path = "../mount_options.rs"]

@@ -23,9 +23,9 @@ use super::volume::DeviceBlocks;
 use crate::output::escape;
 
 /// A block that holds entries.
-pub(super) struct Area {
+pub(crate) struct Area {
     /// The block.
-    pub(super) addr: BlockAddr,
+    pub(crate) addr: BlockAddr,
     /// Its header, when it is a leaf; else it is the dinode.
     pub(super) leaf: Option<Leaf>,
     /// The slots of the hash table that lead to it.
@@ -36,13 +36,18 @@ pub(super) struct Area {
 impl Area {
     /// Its entries.
     pub(super) fn entries(&self) -> Dirents<'_> {
+        dirent::entries(self.addr, self.bytes())
+    }
+
+    /// The part of the block that holds the entries.
+    pub(crate) fn bytes(&self) -> &[u8] {
         let first = if self.leaf.is_some() { LEAF_HEADER_BYTES } else { dinode::HEADER_BYTES };
-        dirent::entries(self.addr, self.image.get(first..).unwrap_or_default())
+        self.image.get(first..).unwrap_or_default()
     }
 }
 
 /// Walks the blocks of a directory that hold entries. Ends on any disk: no leaf is entered twice.
-pub(super) struct Areas<'a> {
+pub(crate) struct Areas<'a> {
     blocks: &'a DeviceBlocks,
     dir: &'a Dinode,
     /// The dinode, while it is an area itself and was not returned yet.
@@ -58,7 +63,7 @@ pub(super) struct Areas<'a> {
 
 impl<'a> Areas<'a> {
     /// All areas of `dir`, which stands in `image`.
-    pub(super) async fn new(blocks: &'a DeviceBlocks, dir: &'a Dinode, image: &BlockImage) -> Result<Self, FsError> {
+    pub(crate) async fn new(blocks: &'a DeviceBlocks, dir: &'a Dinode, image: &BlockImage) -> Result<Self, FsError> {
         let (stuffed, slots) = if dir.is_hashed() {
             (None, table(blocks, dir, image).await?)
         } else {
@@ -69,7 +74,7 @@ impl<'a> Areas<'a> {
     }
 
     /// The next area. After an error the walk can go on with what comes behind it.
-    pub(super) async fn next(&mut self) -> Result<Option<Area>, FsError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Area>, FsError> {
         if let Some(image) = self.stuffed.take() {
             return Ok(Some(Area { addr: self.dir.ino.addr(), leaf: None, slots: 0..0, image }));
         }

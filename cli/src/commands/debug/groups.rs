@@ -21,7 +21,7 @@ const EXTENTS_MAX: usize = 1 << 21;
 const JOURNALS_MAX: u64 = 1000;
 
 /// Where the resource groups are, in the order of the index.
-pub(super) struct Groups(pub(super) Vec<RgrpPlace>);
+pub(crate) struct Groups(pub(crate) Vec<RgrpPlace>);
 
 impl Groups {
     /// The group that `block` belongs to, as header, bitmap or described by it, with its place in the index.
@@ -54,7 +54,7 @@ impl Volume {
     }
 
     /// Reads the resource index. Notes entries that make no sense, and leaves them out.
-    pub(super) async fn groups(&self) -> anyhow::Result<Groups> {
+    pub(crate) async fn groups(&self) -> anyhow::Result<Groups> {
         let (dinode, image) = self.master_file("rindex").await?;
         let block = dinode.ino.addr();
         let bytes = content(&self.blocks, &dinode, &image, RINDEX_BYTES_MAX).await.context("cannot read the rindex")?;

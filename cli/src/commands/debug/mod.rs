@@ -12,7 +12,7 @@ mod check;
 pub(super) mod cluster_area;
 pub(super) mod device;
 mod dinode;
-mod directory;
+pub(super) mod directory;
 mod groups;
 mod hex;
 mod journal;
@@ -22,7 +22,7 @@ mod rgrp;
 mod sb;
 #[cfg(test)]
 mod tests;
-mod tree;
+pub(super) mod tree;
 pub(super) mod volume;
 
 use std::path::PathBuf;

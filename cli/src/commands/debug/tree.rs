@@ -11,7 +11,7 @@ use fs_core::format::meta::BlockKind;
 use fs_core::journal::extents::Extent;
 
 /// Walks a pointer tree. Ends on any disk: no indirect block is entered twice.
-pub(super) struct Tree<'a, B> {
+pub(crate) struct Tree<'a, B> {
     blocks: &'a B,
     stack: Vec<Level>,
     entered: HashSet<BlockAddr>,
@@ -33,7 +33,7 @@ struct Level {
 
 /// What a pointer leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Found {
+pub(crate) enum Found {
     /// An indirect block.
     Indirect(BlockAddr),
     /// A block of content.
@@ -47,7 +47,7 @@ pub(super) enum Found {
 
 impl<'a, B: Blocks> Tree<'a, B> {
     /// The tree of `dinode`, which stands in `image`.
-    pub(super) fn new(blocks: &'a B, dinode: &Dinode, image: BlockImage) -> Self {
+    pub(crate) fn new(blocks: &'a B, dinode: &Dinode, image: BlockImage) -> Self {
         let pointers = blocks.block_size().indirect_pointers() as u64;
         let mut stack = Vec::new();
         if let Some(below) = u32::from(dinode.height).checked_sub(1) {
@@ -58,7 +58,7 @@ impl<'a, B: Blocks> Tree<'a, B> {
     }
 
     /// The next block of the tree; indirect blocks come before what is below them.
-    pub(super) async fn next(&mut self) -> Result<Option<Found>, FsError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Found>, FsError> {
         let pointers = self.blocks.block_size().indirect_pointers() as u64;
         loop {
             let Some(level) = self.stack.last_mut() else { return Ok(None) };

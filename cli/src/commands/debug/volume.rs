@@ -40,7 +40,7 @@ pub(crate) struct DeviceBlocks {
 pub(crate) struct Volume {
     pub(crate) blocks: DeviceBlocks,
     pub(crate) superblock: Superblock,
-    pub(super) marker: Option<RawMarker>,
+    pub(crate) marker: Option<RawMarker>,
 }
 
 impl Volume {
@@ -97,7 +97,7 @@ async fn superblock_bytes(device: &dyn BlockDevice) -> anyhow::Result<IoBuf> {
 
 impl DeviceBlocks {
     /// Blocks of the device.
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.count
     }
 

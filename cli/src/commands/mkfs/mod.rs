@@ -1,7 +1,7 @@
 //! `mkfs.lunfs`, which mkfs(8) calls, and `lunfs mkfs`.
 
 mod gfs2;
-mod target;
+pub(super) mod target;
 
 use std::io::{self, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
@@ -114,6 +114,43 @@ fn warn(text: &str) {
     eprintln!("{NAME}: warning: {text}");
 }
 
+/// Describes everything that formatting would destroy.
+pub(super) fn existing_data(device: &Path, signatures: &[Signature], content: &Content) -> Vec<String> {
+    let mut found: Vec<String> = signatures.iter().map(|signature| signature.name.to_owned()).collect();
+    // blkid would only repeat the built-in table's result under another name.
+    if found.is_empty() || matches!(content, Content::Image(_)) {
+        found.extend(content.description().map(str::to_owned));
+    }
+    if vhdx::is_vhdx(device) {
+        if !target::is_named_vhdx(device) {
+            found.push("a VHDX image".to_owned());
+        }
+        let checkpoint = vhdx::checkpoint_of(device);
+        found.extend(checkpoint.map(|file| format!("the parent disk of the checkpoint {}", file.display())));
+    }
+    found
+}
+
+/// Asks for confirmation, or requires `-f`, if any data was `found`.
+pub(super) fn may_overwrite(device: &Path, force: bool, found: &[String]) -> anyhow::Result<()> {
+    if found.is_empty() || force {
+        return Ok(());
+    }
+    let what = format!("{}: contains {}", device.display(), found.join(", "));
+    let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
+    if !asks {
+        anyhow::bail!("{what}; to overwrite it, add -f");
+    }
+    eprint!("{what}. Overwrite it? (y, N) ");
+    io::stderr().flush()?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => anyhow::bail!("cancelled; nothing was written"),
+    }
+}
+
 impl Run for Mkfs {
     fn run(self) -> anyhow::Result<ExitCode> {
         let mut out = Printer::new(self.format);
@@ -161,7 +198,7 @@ impl Mkfs {
             ),
             (plan, _) => plan?,
         };
-        self.may_overwrite(&self.existing_data(&signatures, &content))?;
+        may_overwrite(&self.device, self.force, &existing_data(&self.device, &signatures, &content))?;
         // Also with -f: they would go on writing.
         match runtime.block_on(refuse_if_used(Arc::clone(device))) {
             Err(MountError::InUseElsewhere { nodes }) => {
@@ -219,43 +256,6 @@ impl Mkfs {
             }
             _ => anyhow::anyhow!("{name}: {error}"),
         })
-    }
-
-    /// Describes everything that formatting would destroy.
-    fn existing_data(&self, signatures: &[Signature], content: &Content) -> Vec<String> {
-        let mut found: Vec<String> = signatures.iter().map(|signature| signature.name.to_owned()).collect();
-        // blkid would only repeat the built-in table's result under another name.
-        if found.is_empty() || matches!(content, Content::Image(_)) {
-            found.extend(content.description().map(str::to_owned));
-        }
-        if vhdx::is_vhdx(&self.device) {
-            if !target::is_named_vhdx(&self.device) {
-                found.push("a VHDX image".to_owned());
-            }
-            let checkpoint = vhdx::checkpoint_of(&self.device);
-            found.extend(checkpoint.map(|file| format!("the parent disk of the checkpoint {}", file.display())));
-        }
-        found
-    }
-
-    /// Asks for confirmation, or requires `-f`, if any data was `found`.
-    fn may_overwrite(&self, found: &[String]) -> anyhow::Result<()> {
-        if found.is_empty() || self.force {
-            return Ok(());
-        }
-        let what = format!("{}: contains {}", self.device.display(), found.join(", "));
-        let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
-        if !asks {
-            anyhow::bail!("{what}; to overwrite it, add -f");
-        }
-        eprint!("{what}. Overwrite it? (y, N) ");
-        io::stderr().flush()?;
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        match answer.trim().to_ascii_lowercase().as_str() {
-            "y" | "yes" => Ok(()),
-            _ => anyhow::bail!("cancelled; nothing was written"),
-        }
     }
 
     fn bar(&self) -> ProgressBar {

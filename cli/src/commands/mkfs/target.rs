@@ -18,7 +18,7 @@ const FILE_SECTOR_BYTES: u32 = 512;
 const USUAL_SECTOR_BYTES: u32 = 4096;
 
 /// An open target, claimed for this process.
-pub(super) struct Target {
+pub(crate) struct Target {
     device: Arc<dyn BlockDevice>,
     _claim: Claim,
     /// The file, if it was made by us.
@@ -61,7 +61,7 @@ pub(super) fn open_read_only(path: &Path) -> anyhow::Result<Arc<dyn BlockDevice>
 
 impl Target {
     /// Opens `path`, or makes a file of `size` there; `kind` applies to a new `.vhdx` file.
-    pub(super) fn open(path: &Path, size: Option<u64>, kind: Kind) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path, size: Option<u64>, kind: Kind) -> anyhow::Result<Self> {
         let new = expected_geometry(path, size)?.map(|geometry| create(path, geometry.size_bytes, kind)).transpose()?;
         let opened = Self::claim_and_open(path);
         match opened {
@@ -90,12 +90,12 @@ impl Target {
     }
 
     /// What to write to.
-    pub(super) const fn device(&self) -> &Arc<dyn BlockDevice> {
+    pub(crate) const fn device(&self) -> &Arc<dyn BlockDevice> {
         &self.device
     }
 
     /// A file that was made for a volume that could not be made is of no use.
-    pub(super) fn remove_if_new(&self) {
+    pub(crate) fn remove_if_new(&self) {
         remove(self.new.as_deref());
     }
 }
