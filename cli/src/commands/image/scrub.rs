@@ -186,8 +186,8 @@ impl Scrubbed<'_> {
         }
     }
 
-    /// A CRC is linear: the change of the content changes it by the same bits at any address. Applying that change keeps
-    /// a valid checksum valid and an invalid one invalid, also for a log image whose address is not known here.
+    /// A CRC is linear: the change of the content changes it by the same bits at any address. Applying that change
+    /// keeps a valid checksum valid and an invalid one invalid, also for a log image whose address is not known here.
     fn adjust_checksum(&mut self) {
         if self.from == self.to {
             return;

@@ -69,7 +69,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// Selects the blocks of `volume`. With `is_live`, a node may overwrite a journal block with file content at any time.
+    /// Selects the blocks of `volume`. With `is_live`, a node may write file content to any journal block.
     pub(super) async fn of(volume: &Volume, is_live: bool) -> anyhow::Result<Self> {
         let replayed = Arc::new(Replayed::new(volume).await);
         let mut selection = Pass::run(volume).await;

@@ -153,7 +153,7 @@ fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report:
     out.end()
 }
 
-/// Opens the section of a volume with its health and its problems, worst first. `healthy` is the summary if it has none.
+/// Opens the section of a volume with its health and its problems, worst first. Without any, the summary is `healthy`.
 fn headline(out: &mut Printer<impl Write>, place: &str, problems: &[Problem], healthy: &str) -> io::Result<()> {
     let (health, summary) = match problems {
         [] => (Health::Healthy, healthy.to_owned()),
