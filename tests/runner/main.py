@@ -36,7 +36,7 @@ SIMULATIONS = "check_fsck cluster_models cluster_sim common_world crash damaged 
 # Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
 EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "node"]
 EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes
-    mount_smoke removed_elsewhere trim vhdx_qemu""".split()
+    mount_smoke removed_elsewhere repair trim vhdx_qemu""".split()
 FULL = {
     "LUNFS_FULL": 1,
     "LUNFS_CHECKED": 10_000,
@@ -47,6 +47,7 @@ FULL = {
     "LUNFS_LOCK_SEEDS": 100_000,
     "LUNFS_MODEL_SEQUENCES": 100_000,
     "LUNFS_NODE_SEEDS": 20_000,
+    "LUNFS_REPAIRED": 2_000,
     "LUNFS_SHORT_IMAGES": 100_000,
 }
 

@@ -11,7 +11,7 @@
 //! | 8 log header, 9 log descriptor, 12 log continuation | [`log`] |
 //! | 10 extended attributes, 11 their values | [`xattr`] |
 //! | 14 quota changes, and the small system files | [`system_files`] |
-//! | lunfs's own marker before the superblock | [`marker`] |
+//! | lunfs's own records before the superblock | [`marker`], [`repair_state`] |
 //!
 //! Numbers follow `linux/gfs2_ondisk.h`, names follow its fields without their prefix.
 
@@ -22,6 +22,7 @@ pub mod indirect;
 pub mod log;
 pub mod marker;
 pub mod meta;
+pub mod repair_state;
 pub mod rgrp;
 pub mod superblock;
 pub mod system_files;

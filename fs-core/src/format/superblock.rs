@@ -103,7 +103,7 @@ impl Superblock {
         BlockAddr(OFFSET_BYTES >> block_size.shift())
     }
 
-    /// `fsck.gfs2` renames the protocol while it works.
+    /// `fsck.lunfs` and `fsck.gfs2` rename the protocol while they write.
     #[must_use]
     pub fn is_being_repaired(&self) -> bool {
         self.lock_proto.starts_with("fsck_")

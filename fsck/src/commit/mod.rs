@@ -1,0 +1,179 @@
+//! Writes a plan to the device, so that an interruption at any point is safe.
+//!
+//! | Step | After an interruption, the next run |
+//! | --- | --- |
+//! | 1. Save the undo data | Starts over |
+//! | 2. Mark the lock protocol, which keeps lunfs and the kernel from mounting | Starts over |
+//! | 3. Write the replayed blocks, then the log headers that close the journals | Replays again |
+//! | 4. Write the repaired blocks to a redo log in free space, then the pointer to it | Plans again |
+//! | 5. Write the repaired blocks in place | Applies the redo log |
+//! | 6. Clear the pointer, then the mark | Finds a consistent volume and clears the mark |
+//!
+//! If free space cannot hold the log, step 4 is skipped, and the next run repairs whatever state step 5 has left.
+
+pub(crate) mod redo;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use block::device::{BlockDevice, Durability, IoBuf};
+use fs_core::addr::{BlockAddr, InodeNo};
+use fs_core::format::block_size::BlockSize;
+use fs_core::format::meta::{self, BlockKind};
+use fs_core::format::repair_state::RepairState;
+use fs_core::format::superblock::{RawSuperblock, Superblock};
+use pollster::block_on;
+use zerocopy::FromBytes;
+
+use crate::error::{Error, Result};
+use crate::locate::superblock::REPAIR_PREFIX;
+use crate::overlay::Overlay;
+use crate::rebuild::Runs;
+use crate::report::{Actions, Observer, Phase};
+use crate::undo::UndoFile;
+
+/// Largest write, in bytes.
+const WRITE_BYTES_MAX: usize = 1 << 20;
+
+/// A verified repair that has not been written.
+pub struct Plan {
+    pub(crate) device: Arc<dyn BlockDevice>,
+    pub(crate) replayed: Arc<Overlay>,
+    /// On top of `replayed`.
+    pub(crate) repaired: Arc<Overlay>,
+    pub(crate) actions: Actions,
+    /// Space for the redo log.
+    pub(crate) free: Runs,
+    /// Blocks that the repair treats as destroyed.
+    pub(crate) unreadable: BTreeSet<u64>,
+    /// The repair state requests a check, and one was made.
+    pub(crate) clears_state: bool,
+}
+
+impl Plan {
+    /// The repairs, including journal replay.
+    #[must_use]
+    pub const fn actions(&self) -> &Actions {
+        &self.actions
+    }
+
+    /// Paths of `inodes` after the repair.
+    #[must_use]
+    pub fn paths(&self, inodes: &BTreeSet<InodeNo>) -> BTreeMap<InodeNo, Vec<Vec<u8>>> {
+        block_on(fs_core::check::paths(self.repaired.clone(), inodes))
+    }
+
+    /// Writes the repair. It is durable on return.
+    ///
+    /// # Errors
+    /// `Undecided` before any write, if a block that was unreadable can be read now; failures of the device or a file.
+    pub fn commit(self, undo: Option<&mut UndoFile>, observer: &dyn Observer) -> Result<()> {
+        let (device, size) = (&*self.device, self.replayed.size());
+        if let Some(addr) = self.unreadable.iter().find(|addr| read_block(device, size, **addr).is_ok()) {
+            return Err(Error::Undecided(format!(
+                "block {addr} was unreadable and is readable now; check the path to the device, then run fsck.lunfs again"
+            )));
+        }
+        let is_repair = !self.repaired.is_empty();
+        let is_marked = is_repair || (undo.is_some() && !self.replayed.is_empty());
+        let head = Superblock::addr(size).0;
+        let final_superblock = read_block(&*self.repaired, size, head)?;
+        if self.repaired.contains(head) {
+            self.repaired.put(head, &marked(&final_superblock))?;
+        }
+        let (replayed, repaired) = (self.replayed.addrs(), self.repaired.addrs());
+        let is_unused = |addr: &u64| !self.repaired.contains(*addr) && !self.replayed.contains(*addr);
+        let log_blocks = redo::allocate(size, repaired.len(), self.free.iter().cloned().flatten().filter(is_unused));
+        if let Some(undo) = undo {
+            undo.save(device, size, replayed.iter().chain(&repaired).chain(log_blocks.iter().flatten()).copied())?;
+        }
+
+        let total = (replayed.len() + repaired.len() + log_blocks.as_ref().map_or(0, Vec::len)) as u64;
+        let mut writer =
+            Writer { device, size, observer, start: 0, pending: IoBuf::zeroed(0), is_dirty: false, done: 0, total };
+        if let Some(old) = read_block(&*self.replayed, size, head).ok().filter(|_| is_marked) {
+            writer.push(head, &marked(&old))?;
+            writer.flush()?;
+        }
+        for is_closing in [false, true] {
+            for addr in &replayed {
+                let block = self.replayed.get(*addr)?;
+                if meta::check(BlockAddr(*addr), &block, BlockKind::LOG_HEADER).is_ok() == is_closing {
+                    writer.push(*addr, &block)?;
+                }
+            }
+            writer.flush()?;
+        }
+        if is_repair {
+            let log = log_blocks.map(|blocks| redo::write(&mut writer, &self.repaired, &blocks)).transpose()?;
+            block_on(RepairState { needs_check: true, log }.write(device))?;
+            repaired.iter().try_for_each(|addr| writer.push(*addr, &self.repaired.get(*addr)?))?;
+            writer.flush()?;
+        }
+        if is_repair || self.clears_state {
+            block_on(RepairState::default().write(device))?;
+        }
+        if is_marked {
+            writer.push(head, &final_superblock)?;
+        }
+        writer.flush()
+    }
+}
+
+pub(crate) fn read_block(device: &dyn BlockDevice, size: BlockSize, addr: u64) -> Result<IoBuf> {
+    Ok(block_on(device.read(addr << size.shift(), IoBuf::zeroed(size.bytes())))?)
+}
+
+/// The superblock in `block` with the mark that `fsck.gfs2` also uses.
+pub(crate) fn marked(block: &[u8]) -> Vec<u8> {
+    let mut block = block.to_vec();
+    if let Ok((raw, _)) = RawSuperblock::mut_from_prefix(&mut block) {
+        raw.lock_proto[..REPAIR_PREFIX.len()].copy_from_slice(REPAIR_PREFIX);
+    }
+    block
+}
+
+/// Merges writes of consecutive blocks.
+struct Writer<'a> {
+    device: &'a dyn BlockDevice,
+    size: BlockSize,
+    observer: &'a dyn Observer,
+    start: u64,
+    pending: IoBuf,
+    is_dirty: bool,
+    done: u64,
+    total: u64,
+}
+
+impl Writer<'_> {
+    fn push(&mut self, addr: u64, block: &[u8]) -> Result<()> {
+        if addr != self.start + (self.pending.len() >> self.size.shift()) as u64
+            || self.pending.len() >= WRITE_BYTES_MAX
+        {
+            self.submit()?;
+            self.start = addr;
+        }
+        self.pending.extend_from_slice(block);
+        self.done += 1;
+        Ok(())
+    }
+
+    fn submit(&mut self) -> Result<()> {
+        if !self.pending.is_empty() {
+            let data = std::mem::replace(&mut self.pending, IoBuf::zeroed(0));
+            block_on(self.device.write(self.start << self.size.shift(), data, Durability::Cached))?;
+            self.is_dirty = true;
+            self.observer.progress(Phase::Write, self.done.min(self.total), self.total);
+        }
+        Ok(())
+    }
+
+    /// Makes all pushed blocks durable.
+    fn flush(&mut self) -> Result<()> {
+        self.submit()?;
+        if std::mem::take(&mut self.is_dirty) {
+            block_on(self.device.flush())?;
+        }
+        Ok(())
+    }
+}

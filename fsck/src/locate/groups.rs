@@ -1,0 +1,147 @@
+//! Finds the resource groups. Each is described twice, by its rindex entry and by its own header, and either is enough.
+//! A group that has lost both is inferred from the gap between its neighbors.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use fs_core::addr::BlockAddr;
+use fs_core::format::block_size::BlockSize;
+use fs_core::format::meta::{self, BlockKind};
+use fs_core::format::rgrp::{RINDEX_ENTRY_BYTES, RawRgrpHeader, RawRindexEntry, RgrpHeader, RgrpPlace};
+use fs_core::geometry::{ClusterArea, FIRST_RGRP_BYTES_WITHOUT_AREA, RGRP_BYTES_MAX, RgrpShape};
+use zerocopy::{FromBytes, FromZeros};
+
+use super::SEARCH_BYTES;
+use crate::disk::Disk;
+use crate::error::{Error, Result};
+use crate::salvage::content::Content;
+use crate::salvage::inode::Inode;
+use crate::salvage::tree::Tree;
+
+/// Most blocks that alignment leaves unused between two groups.
+const SLACK_BLOCKS: u64 = 16;
+/// A smaller gap is alignment to a RAID stripe, not a lost group. No mkfs makes a group smaller than a journal.
+const GAP_BYTES_MIN: u64 = 8 << 20;
+
+/// The group that `block` describes, if it is a valid header for the address `addr`.
+pub(crate) fn described_by(size: BlockSize, addr: u64, block: &[u8]) -> Option<RgrpPlace> {
+    meta::check(BlockAddr(addr), block, BlockKind::RGRP).ok()?;
+    let (raw, _) = RawRgrpHeader::ref_from_prefix(block).ok()?;
+    let length = u32::try_from(raw.data0.get().checked_sub(addr)?).ok()?;
+    let entry = RawRindexEntry {
+        addr: addr.into(),
+        length: length.into(),
+        data0: raw.data0,
+        data: raw.data,
+        bitbytes: raw.bitbytes,
+        ..RawRindexEntry::new_zeroed()
+    };
+    RgrpPlace::parse(BlockAddr(addr), &entry, size).ok().filter(|place| RgrpHeader::parse(place, block).is_ok())
+}
+
+/// The valid entries of the rindex.
+#[derive(Default)]
+struct Index {
+    places: BTreeMap<u64, RgrpPlace>,
+    /// All entries are valid and in order, so no group is missing between them.
+    is_intact: bool,
+}
+
+impl Index {
+    fn read(disk: &Disk<'_>, rindex: Option<&Inode>) -> Result<Self> {
+        let Some(rindex) = rindex else { return Ok(Self::default()) };
+        let tree = Tree::infer(disk, &|addr| disk.is_inside(addr), rindex, rindex.dinode.blocks.saturating_sub(1));
+        let records = Content::read(disk, rindex, &tree)?.records::<RawRindexEntry>();
+        let parse = |(_, raw): &(u64, RawRindexEntry)| RgrpPlace::parse(BlockAddr(0), raw, disk.size).ok();
+        let places: Vec<RgrpPlace> = records.iter().filter_map(parse).collect();
+        let is_intact = (places.len() * RINDEX_ENTRY_BYTES) as u64 == rindex.dinode.size
+            && places.is_sorted_by(|a, b| a.end() <= b.addr)
+            && places.last().is_some_and(|last| last.end().0 <= disk.blocks);
+        Ok(Self { places: places.into_iter().map(|place| (place.addr.0, place)).collect(), is_intact })
+    }
+}
+
+/// The groups in address order. `infer_first`: also infer lost groups before the first one that is found.
+pub(crate) fn find(disk: &Disk<'_>, rindex: Option<&Inode>, infer_first: bool) -> Result<Vec<RgrpPlace>> {
+    let index = Index::read(disk, rindex)?;
+    let mut groups: Vec<RgrpPlace> = Vec::new();
+    while let Some(place) = next_group(disk, &index, groups.last()) {
+        disk.proceed()?;
+        if place.end().0 > disk.blocks {
+            let end = index.places.values().map(RgrpPlace::end).fold(place.end(), BlockAddr::max);
+            return Err(Error::Undecided(format!(
+                "the volume needs {} bytes, but the device has only {}; restore the size of the partition, LUN or \
+                 image file, then run fsck.lunfs again",
+                end.0.saturating_mul(disk.size.bytes_u64()),
+                disk.device.geometry().size_bytes
+            )));
+        }
+        if !index.is_intact && (infer_first || !groups.is_empty()) {
+            fill_gap(disk, &mut groups, place.addr.0);
+        }
+        groups.push(place);
+    }
+    if !index.is_intact && groups.last().map_or(infer_first, |last| successor(disk, last).is_some()) {
+        fill_gap(disk, &mut groups, disk.blocks);
+    }
+    Ok(groups)
+}
+
+/// The address of the first group in the rindex; zero if there is none.
+pub(crate) fn first_listed(disk: &Disk<'_>, rindex: Option<&Inode>) -> Result<u64> {
+    Ok(Index::read(disk, rindex)?.places.into_keys().next().unwrap_or(0))
+}
+
+/// Where the header of `group` places the next group.
+fn successor(disk: &Disk<'_>, group: &RgrpPlace) -> Option<u64> {
+    let block = disk.read(group.addr.0)?;
+    described_by(disk.size, group.addr.0, &block)?;
+    let addr = group.addr.0 + u64::from(RawRgrpHeader::ref_from_prefix(&block).ok()?.0.skip.get());
+    (addr >= group.end().0 && addr < disk.blocks).then_some(addr)
+}
+
+fn next_group(disk: &Disk<'_>, index: &Index, last: Option<&RgrpPlace>) -> Option<RgrpPlace> {
+    let from = last.map_or(disk.first(), |last| last.end().0);
+    let listed = index.places.range(from..).next().map(|(_, place)| *place);
+    // A header has a checksum, so it overrides the entry. It must not displace another listed group.
+    let header_in = |range: Range<u64>| {
+        let headers = disk.scan(range.start..range.end.min(disk.blocks));
+        let mut places = headers.filter_map(|(addr, block)| described_by(disk.size, addr, &block));
+        places.find(|place| listed.is_none_or(|listed| place.addr == listed.addr || place.end() <= listed.addr))
+    };
+    let confirm = |listed: RgrpPlace| header_in(listed.addr.0..listed.addr.0 + 1).unwrap_or(listed);
+    if let Some(listed) = listed.filter(|listed| index.is_intact || listed.addr.0 < from + SLACK_BLOCKS) {
+        return Some(confirm(listed));
+    }
+    if index.is_intact {
+        // The last entries may be missing, after an interrupted grow for instance.
+        return header_in(from..from + SLACK_BLOCKS).filter(|place| place.end().0 <= disk.blocks);
+    }
+    let announced = last.and_then(|last| successor(disk, last));
+    let listed = listed.filter(|listed| listed.end().0 <= disk.blocks || announced == Some(listed.addr.0));
+    // Beyond a header that announces no successor, only a directly adjacent group belongs to this volume.
+    let is_last = |last: &RgrpPlace| announced.is_none() && header_in(last.addr.0..last.addr.0 + 1).is_some();
+    let reach =
+        if listed.is_none() && last.is_some_and(is_last) { SLACK_BLOCKS } else { SEARCH_BYTES >> disk.size.shift() };
+    let end = listed.map_or(u64::MAX, |listed| listed.addr.0).min(from + reach);
+    announced.and_then(|addr| header_in(addr..addr + 1)).or_else(|| header_in(from..end)).or(listed.map(confirm))
+}
+
+/// Appends groups that cover the blocks between the last of `groups` and `end`, sized like that group.
+fn fill_gap(disk: &Disk<'_>, groups: &mut Vec<RgrpPlace>, end: u64) {
+    let shift = disk.size.shift();
+    let first_bytes =
+        ClusterArea::of_volume(disk.blocks << shift).map_or(FIRST_RGRP_BYTES_WITHOUT_AREA, |area| area.end);
+    let announced = groups.last().map(|last| successor(disk, last).unwrap_or(last.end().0));
+    let start = announced.unwrap_or(first_bytes >> shift);
+    let gap = end.saturating_sub(start);
+    if gap < GAP_BYTES_MIN >> shift {
+        return;
+    }
+    let usual = groups.last().map_or(gap, |last| start - last.addr.0).max(GAP_BYTES_MIN >> shift);
+    let count = ((gap + usual / 2) / usual).max(gap.div_ceil(RGRP_BYTES_MAX >> shift));
+    let span = gap / count;
+    let Some(RgrpShape { length, data }) = RgrpShape::in_span(span, disk.size) else { return };
+    let place = |addr| RgrpPlace { addr: BlockAddr(addr), length, data0: BlockAddr(addr + u64::from(length)), data };
+    groups.extend((0..count).map(|number| place(start + number * span)));
+}

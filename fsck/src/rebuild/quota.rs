@@ -1,0 +1,78 @@
+//! Repairs the quota file and the quota change files. Limits are kept; usage is recomputed if quotas are in use.
+
+use fs_core::format::dinode::flags;
+use fs_core::format::meta::BlockKind;
+use fs_core::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawQuota, RawQuotaChange};
+
+use super::{Pass, tree};
+use crate::disk::{Condition, Disk, payload};
+use crate::error::Result;
+use crate::salvage::content::Content;
+use crate::salvage::inode::Inode;
+use crate::salvage::tree::{Extents, Tree};
+
+const RECORD_BYTES: u64 = size_of::<RawQuota>() as u64;
+/// Two records for each 32-bit ID.
+const RECORDS_MAX: u64 = 2 << 32;
+/// The records that mkfs writes: user and group root, charged with the root directory.
+const INITIAL_RECORDS: [u64; 2] = [0, 1];
+
+/// Whether a limit was ever set or usage ever counted. Otherwise the usage is outdated by design.
+pub(crate) fn is_in_use(disk: &Disk<'_>, quota: &Inode) -> bool {
+    let tree = Tree::read(disk, &|addr| disk.is_inside(addr), quota, quota.dinode.height);
+    Content::read(disk, quota, &tree).is_ok_and(|content| has_accounts(&content.records()))
+}
+
+fn has_accounts(records: &[(u64, RawQuota)]) -> bool {
+    records.iter().any(|(index, raw)| {
+        let fields = (raw.limit.get(), raw.warn.get(), raw.value.get());
+        fields != (0, 0, 0) && (fields != (0, 0, 1) || !INITIAL_RECORDS.contains(index))
+    })
+}
+
+/// Empties a change file. Returns the size of its tree, and whether it held changes.
+pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) -> Result<(u64, bool)> {
+    let (disk, size) = (pass.disk, inode.dinode.size);
+    let is_valid = (1..=QUOTA_CHANGE_BYTES_MAX).contains(&size) && size.is_multiple_of(QUOTA_CHANGE_BYTES);
+    let is_mapped = old.data.end() == size >> disk.size.shift();
+    inode.dinode.size = if is_valid && is_mapped { size } else { QUOTA_CHANGE_BYTES };
+    inode.set_flag(flags::JDATA, false);
+    let mut data = Extents::default();
+    for logical in 0..inode.dinode.size >> disk.size.shift() {
+        data.push(logical, pass.space.reuse(old.data.addr_of(logical))?);
+    }
+    let (addrs, mut had_changes): (Vec<u64>, _) = (data.addrs().collect(), false);
+    for (addr, image) in addrs.iter().zip(disk.read_many(&addrs)) {
+        let block = image.as_deref().unwrap_or_default();
+        let is_valid = disk.condition(*addr, block, BlockKind::QUOTA_CHANGE) == Condition::Valid;
+        // A record with a change of zero is free, whatever ID it still holds.
+        let is_empty =
+            payload(block).chunks_exact(size_of::<RawQuotaChange>()).all(|record| record.starts_with(&[0; 8]));
+        had_changes |= is_valid && !is_empty;
+        if !is_valid || !is_empty {
+            disk.write_meta(*addr, BlockKind::QUOTA_CHANGE, &mut disk.zeroes());
+        }
+    }
+    Ok((tree::write(pass, inode, &data, old)?, had_changes))
+}
+
+/// Rewrites the quota file. Returns the size of its tree.
+pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree, had_changes: bool) -> Result<u64> {
+    let mut content = Content::read(pass.disk, inode, old)?;
+    content.blocks.retain(|logical, _| *logical < (RECORDS_MAX * RECORD_BYTES) >> pass.disk.size.shift());
+    let records = content.records::<RawQuota>();
+    let usage: Vec<(u64, i64)> = if had_changes || has_accounts(&records) {
+        records.iter().map(|(index, _)| (*index, 0)).chain(std::mem::take(&mut pass.usage)).collect()
+    } else {
+        INITIAL_RECORDS.map(|index| (index, 1)).to_vec()
+    };
+    let mut size =
+        Some(inode.dinode.size).filter(|size| size % RECORD_BYTES == 0 && *size <= RECORDS_MAX * RECORD_BYTES);
+    for (index, value) in usage {
+        let record = RawQuota { value: value.into(), ..content.record(index) };
+        content.set_record(index, &record);
+        size = size.max(Some((index + 1) * RECORD_BYTES));
+    }
+    inode.set_flag(flags::JDATA, true);
+    tree::write_content(pass, inode, &content, size.unwrap_or(0), old)
+}

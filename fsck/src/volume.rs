@@ -1,0 +1,185 @@
+//! A volume with its journals replayed in memory, and the steps from there to a plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use block::device::BlockDevice;
+use fs_core::addr::InodeNo;
+use fs_core::attr::Timestamp;
+use fs_core::format::repair_state::RepairState;
+use pollster::block_on;
+
+use crate::area::Inspection;
+use crate::check::Check;
+use crate::commit::{Plan, redo};
+use crate::disk::Disk;
+use crate::error::{Error, Result};
+use crate::locate::superblock::{Identity, identify};
+use crate::locate::{self, groups, journal};
+use crate::overlay::Overlay;
+use crate::rebuild::{self, Input, Runs};
+use crate::replay;
+use crate::report::{Actions, Observer, Problem, Risk, Severity};
+
+/// A pass can uncover corruption that hid behind what it repaired. Three levels exist: superblock, groups and inodes.
+const PASSES_MAX: usize = 4;
+
+/// A volume that is being checked.
+pub struct Volume {
+    device: Arc<dyn BlockDevice>,
+    /// The device after redo and journal replay.
+    replayed: Arc<Overlay>,
+    identity: Identity,
+    area: Inspection,
+    replays: Actions,
+    state: RepairState,
+    has_foreign_log: bool,
+    is_layout_intact: bool,
+    has_quotas: bool,
+}
+
+impl Volume {
+    /// Opens the volume on `device`. Completes an interrupted repair and replays the journals, both in memory.
+    ///
+    /// # Errors
+    /// `NoVolume`, `Undecided`, `Cancelled`, and failures of the device or the temporary file.
+    pub fn open(device: Arc<dyn BlockDevice>, observer: &dyn Observer) -> Result<Self> {
+        let found = identify(&device)?;
+        let state = block_on(RepairState::read(&*device)).unwrap_or(RepairState::CORRUPT);
+        let replayed = Overlay::new(Arc::clone(&device), found.size);
+        // A log is outdated if the volume could have been mounted since.
+        if let Some(log) = state.log.filter(|_| found.is_being_repaired() || !found.has_signature()) {
+            redo::load(&device, log, &replayed)?;
+        }
+        let view: Arc<dyn BlockDevice> = replayed.clone();
+        let identity = if replayed.is_empty() { found } else { identify(&view)? };
+
+        let mut disk = Disk::new(Arc::clone(&view), identity.size, observer);
+        let files = locate::system_files(&disk, &identity)?;
+        let journals = journal::all(&disk, &files.journals);
+        disk.checksums = journal::checksums_hold(&identity, &journals);
+        let gap_end =
+            identity.marker.map_or(0, |it| it.area_offset_bytes.get().saturating_add(it.area_len_bytes.get()));
+        let first = disk.first().max(gap_end >> identity.size.shift());
+        let (mut replays, mut has_foreign_log) = (Actions::default(), false);
+        for journal in journals.iter().flatten() {
+            if let Some(replay) = replay::journal(&disk, journal, first, now())? {
+                has_foreign_log |= replay.is_foreign;
+                replays.push(replay.action);
+            }
+        }
+        replayed.absorb(&disk.changes)?;
+        let has_quotas = files.in_master(b"quota").is_some_and(|quota| rebuild::quotas_in_use(&disk, quota));
+        let is_layout_intact = block_on(fs_core::mount::read_superblock(&*view)).is_ok()
+            && files.is_complete()
+            && journals.iter().all(|journal| journal.as_ref().is_some_and(|it| it.head.is_some() && !it.is_inferred()));
+        let area = Inspection::new(&view, &identity)?;
+        Ok(Self { device, replayed, identity, area, replays, state, has_foreign_log, is_layout_intact, has_quotas })
+    }
+
+    /// The journals that were replayed.
+    #[must_use]
+    pub const fn replays(&self) -> &Actions {
+        &self.replays
+    }
+
+    /// Why the volume must be checked in full, if it must. This reads nothing more.
+    #[must_use]
+    pub fn reason_to_check(&self) -> Option<&'static str> {
+        let reasons = [
+            (self.identity.is_being_repaired(), "a repair was interrupted"),
+            (self.state.needs_check, "a node has detected corruption"),
+            (!self.is_layout_intact, "the superblock or a system file is corrupt"),
+            (self.replays.count(Risk::Review) > 0, "a journal is corrupt"),
+            (!self.area.problems().is_empty(), "the cluster area is corrupt"),
+            (self.has_foreign_log, "kernel GFS2 did not unmount the volume"),
+        ];
+        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// Checks the whole volume.
+    ///
+    /// # Errors
+    /// `Cancelled`.
+    pub fn check(&self, observer: &dyn Observer) -> Result<Check> {
+        let mut check =
+            Check::run(self.replayed.clone(), self.has_quotas, !self.replays.listed().is_empty(), observer)?;
+        if self.identity.raw.is_some() && self.identity.protocol().is_none() {
+            check.add(Problem::error("lock-protocol", "the superblock has an invalid lock protocol".to_owned()));
+        }
+        self.area.problems().into_iter().for_each(|problem| check.add(problem));
+        Ok(check)
+    }
+
+    /// Paths of `inodes` before any repair.
+    #[must_use]
+    pub fn paths(&self, inodes: &BTreeSet<InodeNo>) -> BTreeMap<InodeNo, Vec<Vec<u8>>> {
+        block_on(fs_core::check::paths(self.replayed.clone(), inodes))
+    }
+
+    /// A plan that only replays the journals, for a volume that was not checked.
+    #[must_use]
+    pub fn plan_replay(&self) -> Plan {
+        Plan {
+            device: Arc::clone(&self.device),
+            replayed: Arc::clone(&self.replayed),
+            repaired: Overlay::new(self.replayed.clone(), self.identity.size),
+            actions: self.replays.clone(),
+            free: Runs::new(),
+            unreadable: BTreeSet::new(),
+            clears_state: false,
+        }
+    }
+
+    /// Computes the repair for what `check` found, and verifies it. Nothing is written.
+    ///
+    /// # Errors
+    /// `Undecided` if no repair is known to be right; `Cancelled`; failures of the temporary file.
+    pub fn plan(&self, check: &Check, observer: &dyn Observer) -> Result<Plan> {
+        let mut plan = Plan { clears_state: self.state != RepairState::default(), ..self.plan_replay() };
+        if !check.needs_repair() {
+            return Ok(plan);
+        }
+        let view: Arc<dyn BlockDevice> = plan.repaired.clone();
+        let (mut identity, mut recheck) = (self.identity.clone(), None::<Check>);
+        let mut off_limits = self.area.blocks(&identity);
+        for pass in 0..PASSES_MAX {
+            let suspects = &recheck.as_ref().unwrap_or(check).suspects;
+            let mut disk = Disk::new(Arc::clone(&view), identity.size, observer);
+            let input = Input { identity: &identity, suspects, off_limits: &off_limits, now: now() };
+            let free = rebuild::run(&mut disk, &input, &mut plan.actions)?;
+            if pass == 0 {
+                // Blocks that a pass frees are still needed if the commit is interrupted before its log is complete.
+                plan.free = free;
+            }
+            plan.unreadable.extend(disk.unreadable());
+            off_limits.extend(disk.unreadable());
+            plan.repaired.absorb(&disk.changes)?;
+            identity = identify(&view)?;
+            if !recheck.insert(Check::run(Arc::clone(&view), self.has_quotas, false, observer)?).needs_repair() {
+                break;
+            }
+        }
+        let remaining = recheck.iter().flat_map(|check| &check.problems).find(|it| it.severity == Severity::Error);
+        if let Some(Problem { rule, block, message, .. }) = remaining {
+            let block = block.unwrap_or_default();
+            return Err(Error::Undecided(format!(
+                "no repair was found for block {block}: {message} ({rule}); please report this with the output of \
+                 lunfs image save"
+            )));
+        }
+
+        let disk = Disk::new(view, identity.size, observer);
+        let files = locate::system_files(&disk, &identity)?;
+        let first_group = groups::first_listed(&disk, files.in_master(b"rindex"))?;
+        self.area.repair(&disk, &identity, first_group << identity.size.shift(), &mut plan.actions)?;
+        plan.repaired.absorb(&disk.changes)?;
+        Ok(plan)
+    }
+}
+
+fn now() -> Timestamp {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Timestamp { sec: i64::try_from(elapsed.as_secs()).unwrap_or(i64::MAX), nsec: elapsed.subsec_nanos() }
+}

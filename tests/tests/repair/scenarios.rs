@@ -1,0 +1,254 @@
+//! Particular corruptions, for which more than consistency is expected.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
+use fs_core::format::block_size::BlockSize;
+use fs_core::format::meta::{self, BlockKind};
+use fs_core::fs::{Fs, MountOptions};
+use fs_core::quota::{self, QuotaId, SetQuota};
+use fsck::report::{Action, Risk};
+use parking_lot::Mutex;
+
+use crate::common::damage::{get, make_bases};
+use crate::common::{ForkDisk, Maker, ROOT, Rng, TickingEnv, checker, fixture, mount, pattern, run, write_all};
+use crate::oracle::{self, Subject, assert_clean, in_parallel, repair_device};
+use crate::random::{crashed, shared_volume};
+use crate::snapshot::Snapshot;
+
+const SIZE: BlockSize = BlockSize::MAX;
+
+pub(crate) fn zero(disk: &ForkDisk, offset: u64, len: usize) {
+    disk.poke(offset, &vec![0; len]);
+}
+
+pub(crate) fn inode_of(disk: &ForkDisk, path: &str) -> u64 {
+    Snapshot::of(disk).0[path].ino
+}
+
+fn blocks_of_kind(disk: &ForkDisk, kind: BlockKind) -> Vec<u64> {
+    let has_kind = |addr: &u64| meta::header(&disk.block(*addr, SIZE)).is_some_and(|it| it.kind.get() == kind.0);
+    (0..disk.blocks(SIZE)).filter(has_kind).collect()
+}
+
+fn kinds(actions: &[Action]) -> BTreeSet<&str> {
+    actions.iter().map(|action| action.kind).collect()
+}
+
+#[test]
+fn zeroing_the_start_of_the_device_loses_no_file() {
+    let of_gfs2 = || run(make_bases(Maker::Gfs2, SIZE)).unwrap()[0].disk.fork();
+    let small = BlockSize::new(1024).unwrap();
+    let volumes = [
+        (shared_volume(SIZE), SIZE),
+        (shared_volume(small), small),
+        (of_gfs2(), SIZE),
+        (fixture("features-4096"), SIZE),
+    ];
+    in_parallel(0..volumes.len() as u64, |number| {
+        let (disk, size) = &volumes[number as usize];
+        let subject = Subject::new(disk.fork(), *size);
+        for bytes in [1 << 20, 8 << 20] {
+            let corrupt = disk.fork();
+            zero(&corrupt, 0, bytes);
+            let repaired = subject.assert_repairs(&corrupt, &format!("volume {number}, {bytes} bytes"));
+            assert!(Snapshot::of(&repaired) == subject.files);
+            oracle::sample_on_two_nodes(&repaired, 0);
+        }
+    });
+}
+
+#[test]
+fn crashed_kernel_volumes_need_only_routine_repairs() {
+    let names = ["crash-1", "crash-2", "crash-3", "crash-4", "pair-1", "pair-2", "features-512", "features-1024"];
+    in_parallel(0..names.len() as u64, |number| {
+        let (name, disk) = (names[number as usize], fixture(names[number as usize]));
+        let read_only = fsck::Volume::open(Arc::new(disk.write_protected()), &()).unwrap();
+        assert_eq!(read_only.check(&()).unwrap().errors, 0, "{name}: a false alarm");
+        let (repaired, actions) = oracle::repair(&disk).unwrap();
+        assert!(actions.iter().all(|action| action.risk == Risk::Routine), "{name}: {actions:#?}");
+        assert_clean(&repaired, name);
+        assert!(Snapshot::of(&repaired) == Snapshot::of(&disk), "{name}");
+    });
+}
+
+#[test]
+fn a_destroyed_directory_is_recreated_with_the_names_in_its_leaves() {
+    let disk = shared_volume(SIZE);
+    let before = Snapshot::of(&disk);
+    zero(&disk, before.0["/many"].ino * 4096, 4096);
+    let (repaired, actions) = oracle::repair(&disk).unwrap();
+    assert_clean(&repaired, "");
+    assert!(kinds(&actions).contains("recreate-directory") && !kinds(&actions).contains("reconnect"), "{actions:#?}");
+    assert_eq!(before.saved_in(&Snapshot::of(&repaired)), before.saved_in(&before));
+}
+
+#[test]
+fn a_block_with_two_owners_is_copied() {
+    let disk = shared_volume(SIZE);
+    let before = Snapshot::of(&disk);
+    // Either file may be the one that the repair meets first.
+    for (victim, culprit) in [("/file2", "/file3"), ("/file3", "/file2")] {
+        let corrupt = disk.fork();
+        let pointer = &disk.block(before.0[victim].ino, SIZE)[232..240];
+        corrupt.poke(before.0[culprit].ino * 4096 + 232, pointer);
+        let (repaired, actions) = oracle::repair(&corrupt).unwrap();
+        assert_clean(&repaired, victim);
+        assert!(kinds(&actions).contains("copy-shared-blocks"), "{actions:#?}");
+        let [a, b] = [victim, culprit].map(|path| get(&repaired.block(before.0[path].ino, SIZE), 232, 8));
+        assert!(a != b && repaired.block(a, SIZE) == repaired.block(b, SIZE));
+        assert_eq!(Snapshot::of(&repaired).0[victim], before.0[victim]);
+    }
+}
+
+#[test]
+fn a_corrupt_log_is_replayed_as_far_as_it_is_valid() {
+    let disk = crashed(&shared_volume(SIZE));
+    let before = Snapshot::of(&disk);
+    let descriptors = blocks_of_kind(&disk, BlockKind::LOG_DESCRIPTOR);
+    let image_of = |descriptor: &u64| {
+        let block = disk.block(*descriptor, SIZE);
+        let index =
+            (0..get(&block, 32, 4)).find(|at| get(&block, 72 + 8 * *at as usize, 8) == before.0["/recent/3"].ino)?;
+        (get(&block, 24, 4) == 300).then_some(descriptor + 1 + index)
+    };
+    descriptors.iter().filter_map(image_of).for_each(|addr| zero(&disk, addr * 4096, 4096));
+    assert!(Snapshot::of(&disk).0.is_empty(), "a mount refuses the log");
+    let (repaired, actions) = oracle::repair(&disk).unwrap();
+    assert_clean(&repaired, "");
+    assert!(kinds(&actions).contains("salvage-journal"), "{actions:#?}");
+    let after = Snapshot::of(&repaired);
+    let lost: Vec<&String> =
+        before.0.iter().filter(|(path, file)| after.0.get(*path) != Some(file)).map(|it| it.0).collect();
+    assert_eq!(lost, ["/recent/3"]);
+}
+
+#[test]
+fn lost_group_headers_and_a_lost_rindex_are_inferred() {
+    let disk = shared_volume(SIZE);
+    let subject = Subject::new(disk.fork(), SIZE);
+    let is_placed =
+        |addr: &u64| get(&disk.block(*addr, SIZE), 48, 8).checked_sub(*addr).is_some_and(|length| length < 9);
+    let headers: Vec<u64> = blocks_of_kind(&disk, BlockKind::RGRP).into_iter().filter(is_placed).collect();
+    let rindex =
+        blocks_of_kind(&disk, BlockKind::DINODE).into_iter().find(|it| get(&disk.block(*it, SIZE), 132, 4) == 1100);
+    assert!(headers.len() > 4);
+    in_parallel(0..headers.len() as u64, |number| {
+        let corrupt = disk.fork();
+        [rindex.unwrap(), headers[number as usize]].iter().for_each(|addr| zero(&corrupt, addr * 4096, 4096));
+        subject.assert_repairs(&corrupt, &format!("group {number}"));
+    });
+}
+
+#[test]
+fn quota_limits_survive_and_usage_is_recomputed() {
+    let (disk, id) = (Arc::new(shared_volume(SIZE)), QuotaId::user(70_000));
+    let with_quotas = async |disk: Arc<ForkDisk>| {
+        let options = MountOptions { quota: quota::Mode::Account, ..MountOptions::default() };
+        Fs::mount(disk, options, Arc::new(TickingEnv::default())).await.unwrap()
+    };
+    run(async {
+        let fs = with_quotas(disk.clone()).await;
+        let wrong = SetQuota { limit_blocks: Some(500), warn_blocks: None, used_blocks: Some(77) };
+        fs.set_quota(id, &wrong).await.unwrap();
+        fs.unmount().await.unwrap();
+    });
+    let (repaired, _) = oracle::repair(&disk).unwrap();
+    assert_clean(&repaired, "");
+    assert_eq!(run(checker::errors_with_quotas(Arc::new(repaired.fork()))), [""; 0]);
+    let found = run(async { with_quotas(Arc::new(repaired)).await.quota(id).await.unwrap() });
+    assert_eq!((found.limit_blocks, found.used_blocks), (500, 0));
+}
+
+#[test]
+fn a_full_volume_is_repaired_in_place() {
+    let disk = Arc::new(run(make_bases(Maker::Lunfs, SIZE)).unwrap()[0].disk.fork());
+    run(async {
+        let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
+        for (number, bytes) in (0..).zip([1 << 20, 1 << 16, 4096].into_iter().flat_map(|bytes| [bytes; 40])) {
+            if let Ok(file) = fs.mknod(fs.root(), format!("fill{number}").as_bytes(), 0o100_644, (0, 0), ROOT).await {
+                // The volume runs out of space at some point, which is the purpose.
+                let _ = fs.write(file.ino, 0, pattern(number, bytes), Default::default(), ROOT).await;
+            }
+        }
+        assert!(write_all(&fs, fs.lookup(fs.root(), b"file0").await.unwrap().ino, 0, &[1; 8192]).await.is_err());
+        fs.unmount().await.unwrap();
+    });
+    let subject = Subject::new(disk.fork(), SIZE);
+    let (corrupt, many) = (disk.fork(), subject.files.0["/many"].ino);
+    zero(&corrupt, many * 4096 + 232, 64);
+    zero(&corrupt, 0, 1 << 20);
+    let (repaired, _) = oracle::repair(&corrupt).unwrap();
+    assert_clean(&repaired, "");
+    assert!(Snapshot::of(&repaired) == subject.files);
+}
+
+#[test]
+fn a_truncated_device_and_other_content_are_refused() {
+    let disk = shared_volume(SIZE);
+    let error = oracle::repair(&disk.enlarged(100 << 20)).err().unwrap();
+    assert!(matches!(&error, fsck::Error::Undecided(text) if text.contains("restore the size")), "{error}");
+    // A volume inside a partition has its metadata at other offsets.
+    let (partitioned, mut bytes) = (ForkDisk::new(129 << 20), vec![0; 128 << 20]);
+    disk.peek(0, &mut bytes);
+    partitioned.poke(1 << 20, &bytes);
+    for other in [partitioned, ForkDisk::new(16 << 20), ForkDisk::from_bytes(&pattern(Rng(1).next(), 4 << 20))] {
+        assert!(matches!(oracle::repair(&other), Err(fsck::Error::NoVolume)));
+    }
+}
+
+/// A disk whose bad blocks fail to read until they are written.
+struct Scratched {
+    disk: ForkDisk,
+    bad: Mutex<BTreeSet<u64>>,
+}
+
+impl BlockDevice for Scratched {
+    fn geometry(&self) -> Geometry {
+        self.disk.geometry()
+    }
+    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
+        let len_bytes = buf.len() as u64;
+        if self.bad.lock().range(offset_bytes / 4096..(offset_bytes + len_bytes).div_ceil(4096)).next().is_none() {
+            return self.disk.read(offset_bytes, buf);
+        }
+        let source = std::io::Error::from_raw_os_error(5);
+        Box::pin(async move { Err(DeviceError::Io { operation: Operation::Read, offset_bytes, len_bytes, source }) })
+    }
+    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+        self.bad.lock().retain(|addr| !(offset_bytes..offset_bytes + data.len() as u64).contains(&(addr * 4096)));
+        self.disk.write(offset_bytes, data, durability)
+    }
+    fn flush(&self) -> IoFuture<'_, ()> {
+        self.disk.flush()
+    }
+    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        self.disk.discard(offset_bytes, len_bytes)
+    }
+}
+
+#[test]
+fn bad_sectors_are_repaired_but_a_failing_device_is_not() {
+    let disk = shared_volume(SIZE);
+    let before = Snapshot::of(&disk);
+    let leaf = get(&disk.block(before.0["/many"].ino, SIZE), 232, 8);
+    let (header, log) = (blocks_of_kind(&disk, BlockKind::RGRP)[0], blocks_of_kind(&disk, BlockKind::LOG_HEADER)[3000]);
+    let scratched =
+        |bad: &[u64]| Arc::new(Scratched { disk: disk.fork(), bad: Mutex::new(bad.iter().copied().collect()) });
+
+    let few = scratched(&[leaf, header, log]);
+    repair_device(few.clone(), None).unwrap();
+    assert_eq!(fsck::Volume::open(few.clone(), &()).unwrap().check(&()).unwrap().problems, []);
+    assert_eq!(before.saved_in(&Snapshot::of(&few.disk)).0, before.saved_in(&before).0);
+
+    let many = scratched(&before.0.values().filter(|file| !file.is_directory).map(|file| file.ino).collect::<Vec<_>>());
+    assert!(matches!(repair_device(many.clone(), None), Err(fsck::Error::Undecided(_))));
+
+    let transient = scratched(&[leaf]);
+    let volume = fsck::Volume::open(transient.clone(), &()).unwrap();
+    let plan = volume.plan(&volume.check(&()).unwrap(), &()).unwrap();
+    transient.bad.lock().clear();
+    assert!(matches!(plan.commit(None, &()), Err(fsck::Error::Undecided(_))));
+    assert!(disk.differing(&many.disk).is_empty() && disk.differing(&transient.disk).is_empty());
+}
