@@ -148,18 +148,18 @@ pub enum MountError {
     },
     /// Somebody wants for himself what others use.
     #[error(
-        "the volume is mounted on {nodes}; run the command there or unmount it there first (to share the volume, \
-         mount without '-o single')"
+        "{}",
+        used_by(
+            nodes,
+            "; run the command there or unmount it there first (to share the volume, mount without '-o single')"
+        )
     )]
     InUseElsewhere {
         /// Their names.
         nodes: String,
     },
     /// Somebody has it for himself.
-    #[error(
-        "the volume is mounted on {node} in single-node mode; unmount it there, or mount it there again without \
-         '-o single'"
-    )]
+    #[error("{}", used_by(node, " in single-node mode; unmount it there, or mount it there again without '-o single'"))]
     HadAlone {
         /// Its name.
         node: String,
@@ -344,6 +344,16 @@ pub enum MountError {
         /// What went wrong, and what to do.
         problem: String,
     },
+}
+
+/// Starts the node name under which `fsck.lunfs` joins the cluster.
+pub const REPAIR_NODE_PREFIX: &str = "fsck@";
+
+fn used_by(nodes: &str, remedy: &str) -> String {
+    match nodes.strip_prefix(REPAIR_NODE_PREFIX) {
+        Some(host) => format!("fsck.lunfs is checking the volume on {host}; try again when it has finished"),
+        None => format!("the volume is mounted on {nodes}{remedy}"),
+    }
 }
 
 impl MountError {

@@ -133,6 +133,36 @@ pub fn open_raw(path: &Path, access: Access) -> Result<(Kept, Arc<dyn BlockDevic
     Ok((Kept { runtime, others, _claim: claim }, device))
 }
 
+/// Membership of the cluster for a repair. No node can mount the volume until this is dropped.
+pub struct Exclusion {
+    runtime: Runtime,
+    member: Option<share::Sharing>,
+}
+
+impl Exclusion {
+    /// Joins the cluster of the volume on `device`, which the caller has claimed and opened from `path`. `dead` names the
+    /// nodes that the operator confirms to be powered off. The returned device is usable only while the lease is valid.
+    ///
+    /// # Errors
+    /// `InUseElsewhere`, `NodesMayLive`, and other failures to join.
+    pub fn take(
+        path: &Path,
+        device: Arc<dyn BlockDevice>,
+        dead: &[String],
+    ) -> Result<(Self, Arc<dyn BlockDevice>), MountError> {
+        let runtime = runtime()?;
+        let member = runtime.block_on(share::Sharing::for_repair(device, path, dead))?;
+        let device = member.device();
+        Ok((Self { runtime, member: Some(member) }, device))
+    }
+}
+
+impl Drop for Exclusion {
+    fn drop(&mut self) {
+        leave(&self.runtime, self.member.take(), true);
+    }
+}
+
 /// Claims and opens a device on this machine.
 pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn BlockDevice>), MountError> {
     let open = |read_only| block::open(path, OpenOptions { read_only, io_uring: false });

@@ -29,6 +29,7 @@ use crate::share;
 
 mod again;
 pub mod clock;
+mod corruption;
 pub mod detach;
 pub(crate) mod follow;
 pub mod guardian;
@@ -331,6 +332,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         (None, Some(sharing)) => sharing.locks(),
         (None, None) => Arc::new(LocalLocks),
     };
+    let corruption = Arc::new(corruption::Flag::new(Arc::clone(&device), how.replay));
     let mounted = runtime.block_on(async {
         let mut mounting = pin!(Fs::mount_with(device, how, Arc::new(clock::Clock), locks));
         tokio::select! {
@@ -351,16 +353,20 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
             return Err(MountError::Interrupted);
         }
         Some(Err(source)) => {
+            runtime.block_on(corruption.record(Some(&source)));
             // What may have been written is for others to recover.
             leave(&runtime, sharing, matches!(source, FsError::NotMountable(_)));
             return Err(not_mounted(&places.device, source));
         }
     };
+    runtime.spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
     if let Some(sharing) = sharing.as_ref().filter(|_| fs.is_shared()) {
         runtime.spawn(Arc::clone(&fs).share());
         let (fs, resign, disk) = (Arc::clone(&fs), sharing.resign(), share::Listed::of(&places.device));
+        let corruption = Arc::clone(&corruption);
         runtime.spawn(async move {
-            fs.until_withdrawn().await;
+            // Before this node resigns, which closes its lease gate.
+            corruption.watch(Arc::clone(&fs)).await;
             // Without its disk nothing that was said of it counts.
             let is_gone = disk.is_some_and(|disk| disk.is_gone());
             let comes_back =
@@ -392,8 +398,10 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         well: Box::new(sharing.well()),
         folder: folder.clone(),
     });
-    let volume = serve::Volume { runtime: &runtime, fs, handlers, fuse, nodes, alone, guarded };
+    let volume = serve::Volume { runtime: &runtime, fs: Arc::clone(&fs), handlers, fuse, nodes, alone, guarded };
     let served = serve::serve(volume, &mut claim, &mut stops, &places, options, reporter);
+    runtime.block_on(corruption.record(fs.withdrawn().as_ref()));
+    drop((fs, corruption));
     let is_expelled = is_expelled.is_some_and(|expelled| *expelled.borrow());
     if let Some(guardian) = served.guardian {
         guardian.dismiss(&runtime, is_expelled);

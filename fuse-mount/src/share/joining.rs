@@ -22,7 +22,7 @@ use super::gate::{Gate, Leased};
 use super::locks::Locks;
 use super::place::area_of;
 use super::{Host, LEAVE_MAX, Sharing, Stage, bystander};
-use crate::error::MountError;
+use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::member::fence::Fencing;
 use crate::member::under_way::NotedDevice;
 use crate::member::{self, Client, Member};
@@ -76,6 +76,8 @@ impl Identity {
 /// On which terms a node comes.
 struct Terms {
     is_sole: bool,
+    /// Whether this node replays the journals of failed nodes.
+    replays: bool,
     dead: Vec<String>,
 }
 
@@ -87,7 +89,7 @@ impl Sharing {
     pub async fn join(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self, MountError> {
         let device = noted(device)?;
         let area = area_of(&device).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
-        Self::take_part(device, area, identity, Terms { is_sole: false, dead: Vec::new() }).await
+        Self::take_part(device, area, identity, Terms { is_sole: false, replays: true, dead: Vec::new() }).await
     }
 
     /// Keeps everybody else out, once nobody has the volume and the journals of the dead are replayed. `None`: it has no place where
@@ -101,7 +103,9 @@ impl Sharing {
             Ok(area) => area,
             Err(error) => return unknown(error).map_or_else(|_| Ok(None), Err),
         };
-        Self::take_part(device, area, identity, Terms { is_sole: true, dead: Vec::new() }).await.map(Some)
+        Self::take_part(device, area, identity, Terms { is_sole: true, replays: true, dead: Vec::new() })
+            .await
+            .map(Some)
     }
 
     /// Recovers the journals of all dead nodes of a volume that nobody has mounted. `dead`: the names of those that are dead on somebody's
@@ -112,9 +116,22 @@ impl Sharing {
     pub async fn recover(device: Arc<dyn BlockDevice>, identity: &Identity, dead: &[String]) -> Result<(), MountError> {
         let device = noted(device)?;
         let area = area_of(&device).await.map_err(MountError::Area)?;
-        let terms = Terms { is_sole: true, dead: dead.to_vec() };
+        let terms = Terms { is_sole: true, replays: true, dead: dead.to_vec() };
         Self::take_part(device, area, identity, terms).await?.leave(true).await;
         Ok(())
+    }
+
+    /// Joins as the only member for a repair. Failed nodes are fenced, or confirmed dead by their names in `dead`. Their
+    /// journals are left to the caller, because they may be corrupt; the next mount replays any that remain dirty.
+    pub(crate) async fn for_repair(
+        device: Arc<dyn BlockDevice>,
+        path: &Path,
+        dead: &[String],
+    ) -> Result<Self, MountError> {
+        let device = noted(device)?;
+        let area = area_of(&device).await.map_err(MountError::Area)?;
+        let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
+        Self::take_part(device, area, &identity, Terms { is_sole: true, replays: false, dead: dead.to_vec() }).await
     }
 
     async fn take_part(
@@ -132,6 +149,7 @@ impl Sharing {
             file_locks: OnceLock::new(),
             me: Mutex::new(None),
             is_sole,
+            replays: terms.replays,
             dead: terms.dead,
             stage: watch::Sender::new(Stage::Joining),
             expelled: watch::Sender::new(false),

@@ -85,6 +85,8 @@ struct Host {
     me: Mutex<Option<NodeId>>,
     /// This node has the volume for itself.
     is_sole: bool,
+    /// Whether this node replays the journals of failed nodes.
+    replays: bool,
     /// Nodes that are dead on somebody's word, by their names or by slot and generation.
     dead: Vec<String>,
     stage: watch::Sender<Stage>,
@@ -397,6 +399,14 @@ impl Client for Host {
                 if !self.file_locks.get().is_some_and(|locks| locks.hear(&news, &self.runtime)) {
                     self.locks.hear(news);
                 }
+            }
+            Output::Scan { victim } if !self.replays => {
+                let member = member.clone();
+                self.runtime.spawn(async move { member.tell(recovery::nothing_scanned(victim)) });
+            }
+            Output::Replay { victim } if !self.replays => {
+                let member = member.clone();
+                self.runtime.spawn(async move { member.tell(Input::Replayed { victim }) });
             }
             Output::Scan { victim } => {
                 self.runtime.spawn(recovery::answer_scan(member.clone(), Arc::clone(&self.device), victim));

@@ -104,6 +104,11 @@ pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, 
     }
 }
 
+/// The scan result of a node that leaves the journal alone.
+pub(super) const fn nothing_scanned(victim: NodeId) -> Input {
+    Input::Scanned { victim, subjects: Subjects::Some(BTreeSet::new()) }
+}
+
 /// This node has lost the volume: another one recovers what is left.
 fn is_over(error: &FsError) -> bool {
     matches!(error, FsError::Device(cause) if matches!(**cause, DeviceError::Closed { .. }))
@@ -114,6 +119,6 @@ fn not_recovered(victim: NodeId, error: &FsError) {
         return;
     }
     tracing::error!(
-        node = %victim, error = %one_line(error), "journal recovery failed; the failed node's locks stay held. Unmount the volume on all nodes and run fsck.gfs2"
+        node = %victim, error = %one_line(error), "journal recovery failed; the failed node's locks stay held. Unmount the volume on all nodes and run fsck.lunfs"
     );
 }
