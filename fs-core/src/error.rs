@@ -526,7 +526,7 @@ impl CorruptKind {
 #[must_use]
 pub fn remedy(error: &FsError) -> &'static str {
     match error {
-        FsError::Corrupt { .. } => "the volume is corrupt: unmount it on all nodes and repair it with fsck.gfs2",
+        FsError::Corrupt { .. } => "the volume is corrupt: unmount it on all nodes and repair it with fsck.lunfs",
         FsError::ShutDown => "mount it again",
         _ => "check the device; the next mount replays the journal",
     }

@@ -62,8 +62,8 @@ const MOUNTING_MAX: Duration = Duration::from_secs(600);
 const THAW_MAX: Duration = Duration::from_secs(10);
 /// How long who unmounts waits for each lock of what others can do as well.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
-/// Why nobody uses a volume that `fsck.gfs2` has.
-pub(crate) const REPAIR: &str = "an fsck.gfs2 repair is running or was interrupted; run fsck.gfs2 to completion first";
+/// Why a volume that is marked for repair cannot be used.
+pub(crate) const REPAIR: &str = "a repair is running or was interrupted; run fsck.lunfs to completion first";
 
 /// Reads and checks the superblock.
 ///

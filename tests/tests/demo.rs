@@ -37,7 +37,7 @@ fn demo(scratch: &Scratch, before: &[&str]) -> Outcome {
     let said = finish(command).ok();
     println!("{}", said.stdout);
     for step in
-        ["create a volume", "mount it", "copy a directory tree", "SIGKILL", "fsync acknowledged", "fsck.gfs2 -n"]
+        ["create a volume", "mount it", "copy a directory tree", "SIGKILL", "fsync acknowledged", "fsck.lunfs -n"]
     {
         assert!(said.stdout.contains(step), "the demo does not show \"{step}\":\n{}", said.text());
     }
@@ -55,7 +55,7 @@ fn runs(binary: &Path) -> bool {
 
 fn needs() -> Watchdog {
     need::root_and_fuse();
-    need::tools(&["fsck.gfs2", "setpriv"]);
+    need::tools(&["setpriv"]);
     Watchdog::minutes("demo", 10)
 }
 

@@ -138,7 +138,7 @@ fn labels_of_others_are_left_alone() {
     assert_eq!(label_of(&gfs2), "cluster:name");
     refused(&label(&gfs2, &["mine"]), &["tunegfs2"]);
     refused(&label(&ext4, &["mine"]), &["ext4.img"]);
-    refused(&label(&repaired, &["mine"]), &["fsck.gfs2"]);
+    refused(&label(&repaired, &["mine"]), &["fsck.lunfs"]);
     refused(&label(&scratch.path("none.img"), &["mine"]), &["none.img"]);
     assert_eq!([&gfs2, &ext4, &repaired].map(|image| hash_file(image)), before);
     let volume = Volume::existing(gfs2);

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use clap_complete::Shell;
 
-use super::{COMMANDS, Command, Run, completion, man};
+use super::{COMMANDS, Command, Run, completion, fsck, man};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Install>("install");
@@ -82,7 +82,11 @@ impl Layout {
 
     fn links(&self) -> impl Iterator<Item = PathBuf> {
         let names = COMMANDS.iter().flat_map(|command| command.called);
-        names.map(|name| self.written(&Path::new(LINKS_IN).join(name)))
+        // See `fsck::dispatch`. It is optional, and must not take the place where gfs2-utils installs.
+        let dispatcher = self.written(&self.program.with_file_name(fsck::dispatch::NAME));
+        let is_free =
+            !["/", "/usr"].map(Path::new).contains(&&*self.prefix) && is_ours(&dispatcher, self).unwrap_or(false);
+        names.map(|name| self.written(&Path::new(LINKS_IN).join(name))).chain(is_free.then_some(dispatcher))
     }
 
     fn generated(&self) -> Vec<Generated> {

@@ -13,6 +13,7 @@ mod df;
 mod events;
 mod evict;
 mod freeze;
+mod fsck;
 mod grow;
 mod image;
 mod install;
@@ -45,6 +46,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     mkfs::COMMAND,
     mount::COMMAND,
     umount::COMMAND,
+    fsck::COMMAND,
     status::COMMAND,
     locks::COMMAND,
     events::COMMAND,
@@ -128,6 +130,11 @@ pub(crate) fn lunfs() -> clap::Command {
 /// Runs the command that `arguments` (with the name of the program) ask for.
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     let called = arguments.first().and_then(|path| Path::new(path).file_name()?.to_str()).unwrap_or("lunfs");
+    let called = match called {
+        fsck::dispatch::NAME if fsck::dispatch::is_for_lunfs(&arguments) => "fsck.lunfs",
+        fsck::dispatch::NAME => return fsck::dispatch::run_original(&arguments),
+        other => other,
+    };
     let by_name = COMMANDS.iter().find(|command| command.called.contains(&called));
     match by_name {
         Some(command) => {

@@ -2,7 +2,8 @@
 //! ones. Each file remains a test target of its own. `tests/run` builds a file that is not listed here separately.
 #![allow(missing_docs, dead_code, unused_imports, unfulfilled_lint_expectations)] // Checked in the separate targets.
 
-// Not listed: `nodes_harness`, which starts its own program with the exact name of a test.
+// Not listed: `nodes_harness`, which starts its own program with the exact name of a test, and `repair`, whose modules
+// refer to each other from the crate root.
 
 // `format_golden` refers to these from the crate root.
 #[path = "../format_golden/made.rs"]
@@ -44,6 +45,8 @@ mod file_ranges;
 mod five_nodes;
 #[path = "../format_golden.rs"]
 mod format_golden;
+#[path = "../fsck_command.rs"]
+mod fsck_command;
 #[path = "../gfs2_edit.rs"]
 mod gfs2_edit;
 #[path = "../growing.rs"]

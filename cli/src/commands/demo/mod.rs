@@ -14,7 +14,7 @@ mod tree;
 mod writers;
 
 use std::path::PathBuf;
-use std::process::{Command as Process, ExitCode};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -120,7 +120,7 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
         (0..NODES).try_for_each(|node| place.unmount(node))?;
         Ok("all data is on disk".to_owned())
     })?;
-    steps.run("check it with fsck.gfs2 -n", || check(place))?;
+    steps.run("check it with fsck.lunfs -n", || check(place))?;
     if keep {
         for node in 0..NODES {
             steps.run(&format!("mount it on {} for --keep", name_of(node)), || {
@@ -182,22 +182,8 @@ fn kill_under_load(place: &Place, steps: &mut Steps) -> anyhow::Result<()> {
     })
 }
 
-/// Lets the checker of gfs2-utils look at the volume.
 fn check(place: &Place) -> anyhow::Result<String> {
-    const NAME: &str = "fsck.gfs2";
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    let Some(fsck) = folders.map(|folder| folder.join(NAME)).find(|path| path.is_file()) else {
-        return Ok("skipped: fsck.gfs2 is not installed (Debian package gfs2-utils)".to_owned());
-    };
-    let output = Process::new(&fsck).arg("-n").arg(place.image()).output();
-    let output = output.with_context(|| format!("cannot start {}", fsck.display()))?;
-    if !output.status.success() {
-        let text = String::from_utf8_lossy(&output.stdout);
-        let last: Vec<&str> = text.lines().rev().filter(|line| !line.trim().is_empty()).take(5).collect();
-        let last: Vec<&str> = last.into_iter().rev().collect();
-        bail!("{}: {}", output.status, last.join(" | "));
-    }
+    place.lunfs("fsck.lunfs", &["-n".as_ref(), place.image().as_ref()])?;
     Ok("clean".to_owned())
 }
 

@@ -98,7 +98,7 @@ fn count(path: &Path, access: Access) -> anyhow::Result<Found> {
     if let Some(damage) = found.damage {
         anyhow::bail!(
             "cannot check quotas: the volume is corrupt ({damage}); unmount it on all nodes and repair it with \
-             fsck.gfs2"
+             fsck.lunfs"
         );
     }
     if found.too_many {

@@ -166,7 +166,7 @@ fn explain(error: io::Error) -> anyhow::Error {
             "not on a mounted lunfs volume; specify a directory on one, or a device"
         }
         _ if error.raw_os_error() == Some(rustix::io::Errno::OPNOTSUPP.raw_os_error()) => {
-            "the volume is corrupt: it has no quota file; repair it with fsck.gfs2"
+            "the volume is corrupt: it has no quota file; repair it with fsck.lunfs"
         }
         _ => return anyhow::Error::new(error).context("the quota request to the mount's daemon failed"),
     };
