@@ -254,7 +254,7 @@ pub enum MountError {
     Open(#[from] OpenError),
     /// Something else is on the device.
     #[error("{} is not a lunfs or GFS2 volume (it contains {found}); check the device name with lsblk -f, or create a \
-         volume with mkfs.lunfs", device.display())]
+         volume with mkfs.lunfs. If it did hold a volume, fsck.lunfs can rebuild the superblock", device.display())]
     Foreign {
         /// The device.
         device: PathBuf,

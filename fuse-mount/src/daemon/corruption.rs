@@ -25,6 +25,14 @@ impl Flag {
         Self { device: may_write.then_some(device), written: OnceCell::new() }
     }
 
+    /// Warns if a node has set the flag since the last check.
+    pub(super) async fn warn_if_set(&self) {
+        let Some(device) = &self.device else { return };
+        if RepairState::read(&**device).await.is_ok_and(|state| state.needs_check) {
+            tracing::warn!("a node has detected corruption on this volume; unmount it on all nodes and run fsck.lunfs");
+        }
+    }
+
     /// Waits until the node withdraws, and records the cause.
     pub(super) async fn watch(self: Arc<Self>, fs: Arc<Fs>) {
         fs.until_withdrawn().await;

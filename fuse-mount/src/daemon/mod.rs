@@ -359,6 +359,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
             return Err(not_mounted(&places.device, source));
         }
     };
+    runtime.block_on(corruption.warn_if_set());
     runtime.spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
     if let Some(sharing) = sharing.as_ref().filter(|_| fs.is_shared()) {
         runtime.spawn(Arc::clone(&fs).share());
