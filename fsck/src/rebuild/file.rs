@@ -46,7 +46,10 @@ pub(super) fn survey(pass: &mut Pass<'_>, inode: &mut Inode) -> bool {
 fn correct_shape(pass: &mut Pass<'_>, inode: &mut Inode, tree: &Tree) {
     let (addr, size, before) = (inode.addr(), pass.disk.size, inode.dinode.clone());
     inode.dinode.height = tree.height;
-    if inode.dinode.check_shape(size).is_err() {
+    // Blocks beyond the end are legal, but in a corrupt dinode they more likely mean a corrupt size.
+    let is_cut_short =
+        !inode.is_intact() && !inode.is_corrected && before.size.div_ceil(size.bytes_u64()) < tree.data.end();
+    if is_cut_short || inode.dinode.check_shape(size).is_err() {
         let inline_bytes = inode.body().iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
         let mapped_bytes = tree.data.end().saturating_mul(size.bytes_u64()).min(i64::MAX.unsigned_abs());
         inode.dinode.size = if tree.height == 0 { inline_bytes } else { mapped_bytes };

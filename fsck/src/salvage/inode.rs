@@ -1,6 +1,6 @@
 //! Recognizes a dinode, even if one of the fields that identify it is corrupt.
 
-use fs_core::addr::InodeNo;
+use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::FileKind;
 use fs_core::dir::DOT;
 use fs_core::format::dinode::{self, DIR_DEPTH_MAX, Dinode, RawDinode, flags};
@@ -8,6 +8,7 @@ use fs_core::format::dirent;
 use fs_core::format::meta::{self, BlockKind};
 use zerocopy::FromBytes;
 
+use super::checksum::correct_byte;
 use crate::disk::{Condition, Disk};
 
 /// What a directory entry or the superblock records about an inode.
@@ -25,19 +26,25 @@ pub(crate) struct Inode {
     image: Vec<u8>,
     /// The header on disk; `None` if the block must be written regardless of `dinode`.
     stored: Option<Dinode>,
+    /// The block on disk has one wrong byte, which its checksum has corrected.
+    pub(crate) is_corrected: bool,
 }
 
 impl Inode {
     /// A new inode with an empty body.
     pub(crate) fn new(disk: &Disk<'_>, dinode: Dinode) -> Self {
-        Self { dinode, image: disk.zeroes(), stored: None }
+        Self { dinode, image: disk.zeroes(), stored: None, is_corrected: false }
     }
 
     /// The inode in `block`, which was read from `addr`. A matching `link` vouches for a dinode with a corrupt address
     /// field, and settles a corrupt file type.
     pub(crate) fn recognize(disk: &Disk<'_>, addr: u64, block: &[u8], link: Option<Link>) -> Option<Self> {
-        let (ino, (raw, _)) = (InodeNo::new(addr)?, RawDinode::ref_from_prefix(block).ok()?);
         let condition = disk.condition(addr, block, BlockKind::DINODE);
+        let has_bad_checksum =
+            condition == Condition::Corrupt && meta::check(BlockAddr(addr), block, BlockKind::DINODE).is_ok();
+        let corrected = has_bad_checksum.then(|| correct_byte(addr, block)).flatten();
+        let block = corrected.as_deref().unwrap_or(block);
+        let (ino, (raw, _)) = (InodeNo::new(addr)?, RawDinode::ref_from_prefix(block).ok()?);
         let link = link.filter(|link| link.formal == raw.num.formal.get());
         let is_misplaced = raw.num.addr.get() != addr;
         if condition == Condition::Foreign || (is_misplaced && (link.is_none() || is_copy(disk, raw))) {
@@ -54,7 +61,7 @@ impl Inode {
             raw.mode = (kind.mode_bits() | raw.mode.get() & 0o7777).into();
         }
         let dinode = Dinode::decode(ino, &image).ok()?;
-        Some(Self { stored: is_intact.then(|| dinode.clone()), dinode, image })
+        Some(Self { stored: is_intact.then(|| dinode.clone()), dinode, image, is_corrected: corrected.is_some() })
     }
 
     /// Reads the inode at `addr`, including the writes of this pass.

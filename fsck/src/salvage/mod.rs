@@ -1,6 +1,7 @@
 //! Readers that extract what is usable from one corrupt structure. They decide nothing about other inodes, and never
 //! write.
 
+mod checksum;
 pub(crate) mod content;
 pub(crate) mod directory;
 pub(crate) mod inode;

@@ -79,7 +79,10 @@ impl Reader<'_> {
             let record = next.and_then(|_| after.get(..len - xattr::HEADER_BYTES)).unwrap_or(after);
             if raw.kind == KIND_FREE {
                 // The kernel can leave the blocks of a replaced value attached to a free record.
-                self.found.is_corrupt |= raw.num_ptrs != 0;
+                let first = usize::from(raw.name_len).next_multiple_of(8);
+                for addr in (0..usize::from(raw.num_ptrs)).filter_map(|index| indirect::pointer(record, first, index)) {
+                    self.block(addr.0, BlockKind::XATTR_DATA);
+                }
             } else if let Some(attribute) = self.attribute(raw, record) {
                 self.found.list.push(attribute);
             } else {
