@@ -7,20 +7,26 @@ use cluster::area::Area;
 use fs_core::addr::InodeNo;
 use fs_core::attr::FileKind;
 use fs_core::format::block_size::BlockSize;
-use fs_core::format::dinode::Dinode;
+use fs_core::format::dinode::{Dinode, RawDinode};
+use fs_core::format::log::RawLogHeader;
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::superblock::{self, FORMAT_MAX, FORMAT_MIN, MULTIHOST_FORMAT, RawInum, RawSuperblock};
 use pollster::block_on;
 use zerocopy::FromBytes;
 
-use super::{SEARCH_BYTES, groups};
+use super::SEARCH_BYTES;
+use super::groups::described_by;
 use crate::error::{Error, Result};
 use crate::salvage::inode::Link;
 
 const SIZES: [u32; 4] = [4096, 2048, 1024, 512];
 /// Unit of the search for metadata, in bytes.
 const CHUNK_BYTES: u64 = 1 << 20;
+/// Votes that settle the block size. A dinode or log header that records its own address has one.
+const VOTES_MIN: u32 = 8;
+/// Votes of a resource group header that is valid at its address, and the fewest that identify a volume.
+const GROUP_VOTES: u32 = 4;
 /// Bytes that hold a block of any size.
 const SECTOR_BYTES: usize = 4096;
 /// Replaces the prefix `lock_` of the lock protocol during a repair, which keeps lunfs and the kernel from mounting.
@@ -114,7 +120,7 @@ pub fn identify(device: &Arc<dyn BlockDevice>) -> Result<Identity> {
         })
     };
     let recorded = raw.and_then(|raw| BlockSize::new(raw.block_size.get()));
-    let size = recorded.into_iter().chain(SIZES.into_iter().filter_map(BlockSize::new)).find(has_top);
+    let size = recorded.into_iter().chain(sizes()).find(has_top);
     let Some(size) = size.or_else(|| search(&**device)).or(recorded) else {
         return Err(sector.err().map_or(Error::NoVolume, Error::Device));
     };
@@ -157,19 +163,41 @@ fn is_dinode(addr: u64, block: &[u8]) -> bool {
     InodeNo::new(addr).is_some_and(|ino| Dinode::decode(ino, block).is_ok())
 }
 
-/// The block size for which a dinode or a resource group header near the start of the device records its own address.
+/// The block size with which most blocks near the start of the device record their own address. One dinode is not
+/// enough: with a wrong size, the image of a dinode in a journal can appear to be in its place.
 fn search(device: &dyn BlockDevice) -> Option<BlockSize> {
-    let end = device.geometry().size_bytes.min(SEARCH_BYTES);
-    (0..end.div_ceil(CHUNK_BYTES)).map(|chunk| chunk * CHUNK_BYTES).find_map(|start| {
+    let (end, mut votes) = (device.geometry().size_bytes.min(SEARCH_BYTES), [0; SIZES.len()]);
+    for start in (0..end.div_ceil(CHUNK_BYTES)).map(|chunk| chunk * CHUNK_BYTES) {
         let len = usize::try_from(CHUNK_BYTES.min(end - start)).ok()?;
-        let chunk = block_on(device.read(start, IoBuf::zeroed(len))).ok()?;
-        let sectors = (start..).step_by(BlockSize::MIN.bytes()).zip(chunk.chunks_exact(BlockSize::MIN.bytes()));
-        sectors.filter(|(_, sector)| meta::header(sector).is_some()).find_map(|(offset, sector)| {
-            SIZES.into_iter().filter_map(BlockSize::new).find(|size| {
-                let addr = offset >> size.shift();
-                let is_placed = is_dinode(addr, sector) || groups::described_by(*size, addr, sector).is_some();
-                is_placed && offset.is_multiple_of(size.bytes_u64())
-            })
-        })
-    })
+        let Ok(chunk) = block_on(device.read(start, IoBuf::zeroed(len))) else { continue };
+        for (size, votes) in sizes().zip(&mut votes) {
+            let blocks = (start / size.bytes_u64()..).zip(chunk.chunks_exact(size.bytes()));
+            *votes += blocks.map(|(addr, block)| vote(size, addr, block)).sum::<u32>();
+        }
+        if votes.iter().any(|votes| *votes >= VOTES_MIN) {
+            break;
+        }
+    }
+    sizes().zip(votes).filter(|(_, votes)| *votes >= GROUP_VOTES).max_by_key(|(_, votes)| *votes).map(|(size, _)| size)
+}
+
+fn sizes() -> impl Iterator<Item = BlockSize> {
+    SIZES.into_iter().filter_map(BlockSize::new)
+}
+
+fn vote(size: BlockSize, addr: u64, block: &[u8]) -> u32 {
+    if described_by(size, addr, block).is_some() {
+        GROUP_VOTES
+    } else {
+        u32::from(recorded_address(block) == Some(addr))
+    }
+}
+
+/// The address that a dinode or a log header records for itself.
+fn recorded_address(sector: &[u8]) -> Option<u64> {
+    match BlockKind(meta::header(sector)?.kind.get()) {
+        BlockKind::DINODE => Some(RawDinode::ref_from_prefix(sector).ok()?.0.num.addr.get()),
+        BlockKind::LOG_HEADER => Some(RawLogHeader::ref_from_prefix(sector).ok()?.0.addr.get()),
+        _ => None,
+    }
 }
