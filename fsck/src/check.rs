@@ -44,15 +44,15 @@ pub struct Check {
 }
 
 impl Check {
-    /// `is_replayed`: journals were replayed, which leaves the statfs file behind until it is recomputed.
+    /// `has_foreign_log`: a log of the kernel was replayed, which leaves the statfs file outdated.
     pub(crate) fn run(
         device: Arc<dyn BlockDevice>,
         quotas: bool,
-        is_replayed: bool,
+        has_foreign_log: bool,
         observer: &dyn Observer,
     ) -> Result<Self> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let collector = Collector { check: Mutex::default(), is_replayed, observer };
+        let collector = Collector { check: Mutex::default(), has_foreign_log, observer };
         let options = Options { findings_max: u64::MAX, quotas, threads, ..Options::default() };
         let report = block_on(check::check(device, options, &collector));
         if report.cancelled {
@@ -86,7 +86,7 @@ impl Check {
 
 struct Collector<'a> {
     check: Mutex<Check>,
-    is_replayed: bool,
+    has_foreign_log: bool,
     observer: &'a dyn Observer,
 }
 
@@ -115,7 +115,7 @@ impl Watch for Collector<'_> {
             Rule::RgrpUnlisted => suspects.unlisted_group = Some(block.0),
             _ => {}
         }
-        let is_expected = self.is_replayed && matches!(rule, Rule::Statfs { .. });
+        let is_expected = self.has_foreign_log && matches!(rule, Rule::Statfs { .. });
         let severity = if is_expected { Severity::Note } else { rule.severity() };
         check.add(Problem {
             severity,

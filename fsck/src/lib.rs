@@ -8,8 +8,8 @@
 //!
 //! Invariants
 //! * Only [`Plan::commit`] and [`undo::restore`] write to the device. Every earlier step works on an overlay.
-//! * A plan exists only if the checker finds no error in its result.
-//! * An interrupted commit leaves the volume unmountable, and the next run completes it.
+//! * A repair of the filesystem is planned only if the checker finds no error in its result.
+//! * An interrupted repair leaves the volume unmountable, and the next run completes it.
 //! * The caller excludes other nodes. All functions block, and must not be called from an async task.
 //!
 //! | Module | Content |

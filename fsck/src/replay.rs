@@ -49,7 +49,7 @@ pub(crate) fn journal(disk: &Disk<'_>, journal: &Journal, first: u64, now: Times
     let replayed = head.and_then(|head| block_on(async { recovery.apply(&recovery.inspect(head).await?).await }).ok());
     let action = match replayed {
         Some(replayed) => {
-            Action::new(Risk::Routine, "replay-journal", format!("replay journal {jid} ({} blocks)", replayed.blocks))
+            Action::new(Risk::Routine, "replay-journal", format!("replay journal {jid} ({} block(s))", replayed.blocks))
         }
         None => {
             let blocks = salvage(disk, journal, start(&headers, &last, journal), last.blkno, bounds);

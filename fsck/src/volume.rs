@@ -10,7 +10,7 @@ use fs_core::attr::Timestamp;
 use fs_core::format::repair_state::RepairState;
 use pollster::block_on;
 
-use crate::area::Inspection;
+use crate::area::{self, Inspection};
 use crate::check::Check;
 use crate::commit::{Plan, redo};
 use crate::disk::Disk;
@@ -34,6 +34,8 @@ pub struct Volume {
     area: Inspection,
     replays: Actions,
     state: RepairState,
+    /// Blocks that replay could not read.
+    unreadable: BTreeSet<u64>,
     has_foreign_log: bool,
     is_layout_intact: bool,
     has_quotas: bool,
@@ -46,14 +48,15 @@ impl Volume {
     /// `NoVolume`, `Undecided`, `Cancelled`, and failures of the device or the temporary file.
     pub fn open(device: Arc<dyn BlockDevice>, observer: &dyn Observer) -> Result<Self> {
         let found = identify(&device)?;
-        let state = block_on(RepairState::read(&*device)).unwrap_or(RepairState::CORRUPT);
+        let mut state = block_on(RepairState::read(&*device)).unwrap_or(RepairState::CORRUPT);
         let replayed = Overlay::new(Arc::clone(&device), found.size);
         // A log is outdated if the volume could have been mounted since.
-        if let Some(log) = state.log.filter(|_| found.is_being_repaired() || !found.has_signature()) {
+        state.log = state.log.filter(|_| found.is_being_repaired() || !found.has_signature());
+        if let Some(log) = state.log {
             redo::load(&device, log, &replayed)?;
         }
         let view: Arc<dyn BlockDevice> = replayed.clone();
-        let identity = if replayed.is_empty() { found } else { identify(&view)? };
+        let mut identity = if replayed.is_empty() { found } else { identify(&view)? };
 
         let mut disk = Disk::new(Arc::clone(&view), identity.size, observer);
         let files = locate::system_files(&disk, &identity)?;
@@ -75,7 +78,20 @@ impl Volume {
             && files.is_complete()
             && journals.iter().all(|journal| journal.as_ref().is_some_and(|it| it.head.is_some() && !it.is_inferred()));
         let area = Inspection::new(&view, &identity)?;
-        Ok(Self { device, replayed, identity, area, replays, state, has_foreign_log, is_layout_intact, has_quotas })
+        identity.uuid = identity.uuid.or(area.area().map(|area| area.header().seal.cluster));
+        let unreadable = disk.unreadable();
+        Ok(Self {
+            device,
+            replayed,
+            identity,
+            area,
+            replays,
+            state,
+            unreadable,
+            has_foreign_log,
+            is_layout_intact,
+            has_quotas,
+        })
     }
 
     /// The journals that were replayed.
@@ -103,12 +119,14 @@ impl Volume {
     /// # Errors
     /// `Cancelled`.
     pub fn check(&self, observer: &dyn Observer) -> Result<Check> {
-        let mut check =
-            Check::run(self.replayed.clone(), self.has_quotas, !self.replays.listed().is_empty(), observer)?;
+        let mut check = Check::run(self.replayed.clone(), self.has_quotas, self.has_foreign_log, observer)?;
         if self.identity.raw.is_some() && self.identity.protocol().is_none() {
             check.add(Problem::error("lock-protocol", "the superblock has an invalid lock protocol".to_owned()));
         }
-        self.area.problems().into_iter().for_each(|problem| check.add(problem));
+        // Without a superblock, it is not known yet whether the volume had an area.
+        if self.identity.raw.is_some() {
+            self.area.problems().into_iter().for_each(|problem| check.add(problem));
+        }
         Ok(check)
     }
 
@@ -127,8 +145,10 @@ impl Volume {
             repaired: Overlay::new(self.replayed.clone(), self.identity.size),
             actions: self.replays.clone(),
             free: Runs::new(),
-            unreadable: BTreeSet::new(),
-            clears_state: false,
+            unreadable: self.unreadable.clone(),
+            state: self.state,
+            is_checked: false,
+            totals: None,
         }
     }
 
@@ -137,13 +157,16 @@ impl Volume {
     /// # Errors
     /// `Undecided` if no repair is known to be right; `Cancelled`; failures of the temporary file.
     pub fn plan(&self, check: &Check, observer: &dyn Observer) -> Result<Plan> {
-        let mut plan = Plan { clears_state: self.state != RepairState::default(), ..self.plan_replay() };
+        let mut plan = Plan { is_checked: true, ..self.plan_replay() };
         if !check.needs_repair() {
             return Ok(plan);
         }
         let view: Arc<dyn BlockDevice> = plan.repaired.clone();
         let (mut identity, mut recheck) = (self.identity.clone(), None::<Check>);
-        let mut off_limits = self.area.blocks(&identity);
+        // Heartbeats go on during the commit, even if no file owns the blocks of the area any more.
+        let shift = identity.size.shift();
+        let area_blocks = self.area.bytes().into_iter().flat_map(|bytes| bytes.start >> shift..bytes.end >> shift);
+        let mut off_limits: BTreeSet<u64> = area_blocks.collect();
         for pass in 0..PASSES_MAX {
             let suspects = &recheck.as_ref().unwrap_or(check).suspects;
             let mut disk = Disk::new(Arc::clone(&view), identity.size, observer);
@@ -161,6 +184,7 @@ impl Volume {
                 break;
             }
         }
+        plan.totals = recheck.as_ref().map(|check| check.report.clone());
         let remaining = recheck.iter().flat_map(|check| &check.problems).find(|it| it.severity == Severity::Error);
         if let Some(Problem { rule, block, message, .. }) = remaining {
             let block = block.unwrap_or_default();
@@ -173,7 +197,9 @@ impl Volume {
         let disk = Disk::new(view, identity.size, observer);
         let files = locate::system_files(&disk, &identity)?;
         let first_group = groups::first_listed(&disk, files.in_master(b"rindex"))?;
-        self.area.repair(&disk, &identity, first_group << identity.size.shift(), &mut plan.actions)?;
+        if let Some(action) = area::repair(&self.area, &disk, &identity, first_group << shift)? {
+            plan.actions.push(action);
+        }
         plan.repaired.absorb(&disk.changes)?;
         Ok(plan)
     }

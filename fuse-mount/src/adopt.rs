@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::device::BlockDevice;
+use cluster::area::pointer::FILE_NAME;
 use cluster::area::{Area, AreaError, Extent, Flaw, Layout, Seal};
 use cluster::times::Lease;
 use fs_core::attr::{Caller, Capabilities, FileKind, InodeFlags};
@@ -21,7 +22,6 @@ use uuid::Uuid;
 use crate::daemon::{not_mounted, runtime};
 use crate::error::MountError;
 use crate::offline::{Access, Offline, claim, open_raw};
-use crate::share::place::FILE_NAME;
 use crate::share::{self, place};
 
 /// Why a volume is not adopted.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use block::OpenOptions;
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::BlockDevice;
+use cluster::area::Extent;
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota;
@@ -140,7 +141,7 @@ pub struct Exclusion {
 }
 
 impl Exclusion {
-    /// Joins the cluster of the volume on `device`, which the caller has claimed and opened from `path`. `dead` names the
+    /// Joins the cluster in `area` of `device`, which the caller has claimed and opened from `path`. `dead` names the
     /// nodes that the operator confirms to be powered off. The returned device is usable only while the lease is valid.
     ///
     /// # Errors
@@ -148,10 +149,11 @@ impl Exclusion {
     pub fn take(
         path: &Path,
         device: Arc<dyn BlockDevice>,
+        area: Extent,
         dead: &[String],
     ) -> Result<(Self, Arc<dyn BlockDevice>), MountError> {
         let runtime = runtime()?;
-        let member = runtime.block_on(share::Sharing::for_repair(device, path, dead))?;
+        let member = runtime.block_on(share::Sharing::for_repair(device, path, area, dead))?;
         let device = member.device();
         Ok((Self { runtime, member: Some(member) }, device))
     }

@@ -105,7 +105,7 @@ fn each_mode_has_its_exit_status_and_names_the_paths() {
     let site = Site::new("fsck-modes");
     expect(site.fsck("-n"), 0, &["clean"]);
     assert_eq!(site.fsck("-q -y").ok().text().trim(), "");
-    for wrong in ["-n -y", "-p -y", "-x", "-C x", "-n --undo file"] {
+    for wrong in ["-n -y", "-p -y", "-x", "-C x", "-n --undo file", "--undo file"] {
         site.fsck(wrong).status_is(&[16]);
     }
     site.destroy_block(site.a);
@@ -244,6 +244,12 @@ fn a_withdrawal_on_corruption_makes_the_next_preen_check() {
         until("the node withdraws", Duration::from_secs(30), || mount.log().contains("fsck.lunfs"));
         run("umount", [mount.dir()]);
         mount.wait_for_end();
+        assert!(
+            run(need::lunfs(), ["status".as_ref(), site.image().as_os_str()]).text().contains("detected corruption")
+        );
+        let mount = site.mount("again");
+        assert!(mount.log().contains("detected corruption"), "{}", mount.log());
+        mount.umount();
         expect(site.fsck("-p"), 4, &["a node has detected corruption", "/docs/a"]);
         site.fsck("-y").status_is(&[1]);
         expect(site.fsck("-p"), 0, &["no corruption recorded"]);
@@ -282,8 +288,12 @@ fn block_devices_vhdx_files_and_adopted_volumes_are_repaired() {
     fs::remove_file(site.image()).unwrap();
     make_by_gfs2(site.image(), "160M", &["-j", "2", "-J", "8"]);
     run(need::lunfs(), ["adopt".as_ref(), site.image().as_os_str()]).ok();
+    let mount = site.mount("idle");
+    site.overwrite(0, &[0; 64 << 10]);
+    expect(site.fsck("-y"), 8, &["mounted on idle"]);
+    mount.umount();
     site.overwrite(0, &vec![0; 1 << 20]);
-    expect(site.fsck("-y"), 1, &["lock_lunfs"]);
+    expect(site.fsck("-y"), 1, &["lock_lunfs; the label is lost"]);
     site.assert_consistent_on_two_nodes();
 }
 

@@ -10,9 +10,10 @@ use cluster::area::ring::Event;
 use fs_core::attr::Timestamp;
 use fuse_mount::control::client::Place;
 
-use super::debug::{self, cluster_area};
+use super::debug;
 use super::time::date;
 use super::{Command, Run};
+use crate::disk_state::cluster_area;
 use crate::output::{Format, Printer, Worded, escape};
 
 /// The table's entry.

@@ -11,6 +11,9 @@ use super::seal::{Flaw, Kind, Seal, check_form, record_of};
 /// Where the record stands, in bytes from the start of the device: before the marker of the volume's checksums.
 pub const POINTER_BYTES: u64 = 56 * 1024;
 
+/// The file in the root directory that holds the area.
+pub const FILE_NAME: &[u8] = b".lunfs-nodes";
+
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct RawPointer {

@@ -24,6 +24,7 @@ struct Raw {
     log_block_bytes: U32,
     log_first_index: U64,
     log_blocks: U64,
+    undo_id: U64,
     log_crc32c: U32,
     /// Covers the fields above.
     crc32c: U32,
@@ -55,11 +56,13 @@ pub struct RepairState {
     pub needs_check: bool,
     /// A repair was committed, and may not have been applied completely.
     pub log: Option<RedoLog>,
+    /// Identifies the undo file of a repair or restore that is in progress; zero if it has none.
+    pub undo_id: u64,
 }
 
 impl RepairState {
     /// The state that a node records when it detects corruption.
-    pub const CORRUPT: Self = Self { needs_check: true, log: None };
+    pub const CORRUPT: Self = Self { needs_check: true, log: None, undo_id: 0 };
 
     /// Reads the record. A record that fails its checksum requests a check.
     ///
@@ -79,7 +82,11 @@ impl RepairState {
             blocks: raw.log_blocks.get(),
             crc32c: raw.log_crc32c.get(),
         };
-        Ok(Self { needs_check: raw.flags.get() & FLAG_NEEDS_CHECK != 0, log: (log.blocks != 0).then_some(log) })
+        Ok(Self {
+            needs_check: raw.flags.get() & FLAG_NEEDS_CHECK != 0,
+            log: (log.blocks != 0).then_some(log),
+            undo_id: raw.undo_id.get(),
+        })
     }
 
     /// Writes the record durably.
@@ -91,6 +98,7 @@ impl RepairState {
         if self != Self::default() {
             raw.magic = MAGIC;
             raw.flags = if self.needs_check { FLAG_NEEDS_CHECK } else { 0 }.into();
+            raw.undo_id = self.undo_id.into();
             if let Some(log) = self.log {
                 raw.log_block_bytes = log.block_bytes.into();
                 raw.log_first_index = log.first_index.into();

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, Durability, IoBuf};
 use fs_core::addr::{BlockAddr, InodeNo};
+use fs_core::check::report::Report;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::repair_state::RepairState;
@@ -46,8 +47,12 @@ pub struct Plan {
     pub(crate) free: Runs,
     /// Blocks that the repair treats as destroyed.
     pub(crate) unreadable: BTreeSet<u64>,
-    /// The repair state requests a check, and one was made.
-    pub(crate) clears_state: bool,
+    /// The repair state on the disk. It has a redo log only if `replayed` includes that log.
+    pub(crate) state: RepairState,
+    /// The volume was checked in full.
+    pub(crate) is_checked: bool,
+    /// The checker's totals for the repaired volume, if anything is repaired.
+    pub totals: Option<Report>,
 }
 
 impl Plan {
@@ -78,19 +83,29 @@ impl Plan {
         let is_marked = is_repair || (undo.is_some() && !self.replayed.is_empty());
         let head = Superblock::addr(size).0;
         let final_superblock = read_block(&*self.repaired, size, head)?;
-        if self.repaired.contains(head) {
-            self.repaired.put(head, &marked(&final_superblock))?;
-        }
         let (replayed, repaired) = (self.replayed.addrs(), self.repaired.addrs());
         let is_unused = |addr: &u64| !self.repaired.contains(*addr) && !self.replayed.contains(*addr);
         let log_blocks = redo::allocate(size, repaired.len(), self.free.iter().cloned().flatten().filter(is_unused));
+        let undo_id = undo.as_ref().map_or(0, |undo| undo.id);
         if let Some(undo) = undo {
-            undo.save(device, size, replayed.iter().chain(&repaired).chain(log_blocks.iter().flatten()).copied())?;
+            let result: Arc<dyn BlockDevice> = self.repaired.clone();
+            undo.save(
+                device,
+                &result,
+                &[&replayed[..], &repaired].concat(),
+                log_blocks.as_deref().unwrap_or_default(),
+            )?;
+        }
+        if self.repaired.contains(head) {
+            self.repaired.put(head, &marked(&final_superblock))?;
         }
 
         let total = (replayed.len() + repaired.len() + log_blocks.as_ref().map_or(0, Vec::len)) as u64;
         let mut writer =
             Writer { device, size, observer, start: 0, pending: IoBuf::zeroed(0), is_dirty: false, done: 0, total };
+        if is_marked {
+            block_on(RepairState { undo_id, ..self.state }.write(device))?;
+        }
         if let Some(old) = read_block(&*self.replayed, size, head).ok().filter(|_| is_marked) {
             writer.push(head, &marked(&old))?;
             writer.flush()?;
@@ -106,11 +121,11 @@ impl Plan {
         }
         if is_repair {
             let log = log_blocks.map(|blocks| redo::write(&mut writer, &self.repaired, &blocks)).transpose()?;
-            block_on(RepairState { needs_check: true, log }.write(device))?;
+            block_on(RepairState { needs_check: true, log, undo_id }.write(device))?;
             repaired.iter().try_for_each(|addr| writer.push(*addr, &self.repaired.get(*addr)?))?;
             writer.flush()?;
         }
-        if is_repair || self.clears_state {
+        if is_marked || (self.is_checked && self.state != RepairState::default()) {
             block_on(RepairState::default().write(device))?;
         }
         if is_marked {

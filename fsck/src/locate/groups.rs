@@ -100,31 +100,45 @@ fn successor(disk: &Disk<'_>, group: &RgrpPlace) -> Option<u64> {
     (addr >= group.end().0 && addr < disk.blocks).then_some(addr)
 }
 
+/// The first valid header in `range` that does not displace the group `listed`.
+fn header_in(disk: &Disk<'_>, range: Range<u64>, listed: Option<RgrpPlace>) -> Option<RgrpPlace> {
+    let headers = disk.scan(range.start..range.end.min(disk.blocks));
+    let mut places = headers.filter_map(|(addr, block)| described_by(disk.size, addr, &block));
+    places.find(|place| listed.is_none_or(|listed| place.addr == listed.addr || place.end() <= listed.addr))
+}
+
+/// The group as its header describes it. A header has a checksum, so it overrides the rindex.
+pub(crate) fn header_of(disk: &Disk<'_>, group: &RgrpPlace) -> Option<RgrpPlace> {
+    described_by(disk.size, group.addr.0, &disk.read(group.addr.0)?)
+}
+
 fn next_group(disk: &Disk<'_>, index: &Index, last: Option<&RgrpPlace>) -> Option<RgrpPlace> {
     let from = last.map_or(disk.first(), |last| last.end().0);
-    let listed = index.places.range(from..).next().map(|(_, place)| *place);
-    // A header has a checksum, so it overrides the entry. It must not displace another listed group.
-    let header_in = |range: Range<u64>| {
-        let headers = disk.scan(range.start..range.end.min(disk.blocks));
-        let mut places = headers.filter_map(|(addr, block)| described_by(disk.size, addr, &block));
-        places.find(|place| listed.is_none_or(|listed| place.addr == listed.addr || place.end() <= listed.addr))
-    };
-    let confirm = |listed: RgrpPlace| header_in(listed.addr.0..listed.addr.0 + 1).unwrap_or(listed);
-    if let Some(listed) = listed.filter(|listed| index.is_intact || listed.addr.0 < from + SLACK_BLOCKS) {
-        return Some(confirm(listed));
-    }
-    if index.is_intact {
+    match index.places.range(from..).next().map(|(_, place)| *place) {
+        Some(listed) if index.is_intact || listed.addr.0 < from + SLACK_BLOCKS => {
+            header_of(disk, &listed).or(Some(listed))
+        }
         // The last entries may be missing, after an interrupted grow for instance.
-        return header_in(from..from + SLACK_BLOCKS).filter(|place| place.end().0 <= disk.blocks);
+        None if index.is_intact => {
+            header_in(disk, from..from + SLACK_BLOCKS, None).filter(|it| it.end().0 <= disk.blocks)
+        }
+        listed => search(disk, from, last, listed),
     }
+}
+
+/// Searches for a group that the rindex has lost, between `last` and `listed`. Returns `listed` if there is none.
+fn search(disk: &Disk<'_>, from: u64, last: Option<&RgrpPlace>, listed: Option<RgrpPlace>) -> Option<RgrpPlace> {
     let announced = last.and_then(|last| successor(disk, last));
     let listed = listed.filter(|listed| listed.end().0 <= disk.blocks || announced == Some(listed.addr.0));
     // Beyond a header that announces no successor, only a directly adjacent group belongs to this volume.
-    let is_last = |last: &RgrpPlace| announced.is_none() && header_in(last.addr.0..last.addr.0 + 1).is_some();
-    let reach =
-        if listed.is_none() && last.is_some_and(is_last) { SLACK_BLOCKS } else { SEARCH_BYTES >> disk.size.shift() };
+    let is_at_end = listed.is_none() && announced.is_none() && last.is_some_and(|last| header_of(disk, last).is_some());
+    let reach = if is_at_end { SLACK_BLOCKS } else { SEARCH_BYTES >> disk.size.shift() };
     let end = listed.map_or(u64::MAX, |listed| listed.addr.0).min(from + reach);
-    announced.and_then(|addr| header_in(addr..addr + 1)).or_else(|| header_in(from..end)).or(listed.map(confirm))
+    let found = announced.and_then(|addr| header_in(disk, addr..addr + 1, listed));
+    found
+        .or_else(|| header_in(disk, from..end, listed))
+        .or_else(|| listed.and_then(|it| header_of(disk, &it)))
+        .or(listed)
 }
 
 /// Appends groups that cover the blocks between the last of `groups` and `end`, sized like that group.

@@ -53,6 +53,9 @@ struct Pass<'a> {
     /// Blocks per quota record.
     usage: BTreeMap<u64, i64>,
     actions: &'a mut Actions,
+    /// For progress reports.
+    inodes_done: u64,
+    inodes_total: u64,
 }
 
 /// What a pass needs besides the volume.
@@ -73,10 +76,11 @@ pub(crate) fn run(disk: &mut Disk<'_>, input: &Input<'_>, actions: &mut Actions)
     let disk = &*disk;
     // The files were read before the checksum policy was known.
     let files = files.verified(disk);
-    if files.root.is_none() && files.master.is_none() && identity.raw.is_none() {
-        return Err(Error::Undecided("the superblock and both top-level directories are destroyed".to_owned()));
-    }
     let groups = locate::groups::find(disk, files.in_master(b"rindex"), true)?;
+    if files.master.is_none() && !groups.iter().any(|group| locate::groups::header_of(disk, group).is_some()) {
+        let problem = "the master directory and all resource group headers are destroyed; restore it from a backup";
+        return Err(Error::Undecided(problem.to_owned()));
+    }
     let bitmaps = Bitmaps::read(disk, &groups)?;
     let mut pass = Pass {
         disk,
@@ -84,6 +88,8 @@ pub(crate) fn run(disk: &mut Disk<'_>, input: &Input<'_>, actions: &mut Actions)
         now: input.now,
         suspects: input.suspects,
         generations: Generations::read(disk, &groups),
+        inodes_done: 0,
+        inodes_total: bitmaps.dinodes.len(),
         space: Space::new(groups, bitmaps),
         usage: BTreeMap::new(),
         actions,
@@ -112,7 +118,7 @@ impl Pass<'_> {
 
     /// Reports progress, and cancellation or failure.
     fn proceed(&self) -> Result<()> {
-        self.disk.observer.progress(Phase::Plan, self.space.dinodes.len(), self.space.recorded.dinodes.len());
+        self.disk.observer.progress(Phase::Plan, self.inodes_done, self.inodes_total);
         self.disk.proceed()
     }
 
@@ -141,8 +147,10 @@ impl Pass<'_> {
     /// Corrects the fields that do not depend on the content of `inode`.
     fn correct_fields(&mut self, inode: &mut Inode, is_system: bool) {
         let (addr, before) = (inode.addr(), inode.dinode.clone());
-        if !inode.is_intact() && !is_system {
-            let message = "reset the header and checksum; the attributes or inline content may be wrong";
+        if inode.is_corrected {
+            self.act(Risk::Review, "correct-inode-byte", addr, "correct one byte of the inode by its checksum");
+        } else if !inode.is_intact() && !is_system {
+            let message = "reset the header and checksum; size, owner, mode, times or inline content may be wrong";
             self.act(Risk::Review, "reset-inode-header", addr, message);
         }
         inode.set_flag(flags::SYSTEM, is_system);
@@ -169,6 +177,7 @@ impl Pass<'_> {
 
     /// Stores `inode`, which has `blocks` blocks besides its dinode, and charges its owners.
     fn finish(&mut self, inode: &mut Inode, blocks: u64) {
+        self.inodes_done += 1;
         inode.dinode.blocks = blocks + 1;
         inode.store(self.disk);
         if !inode.has_flag(flags::SYSTEM) {

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use cluster::area::pointer::FILE_NAME;
 use fs_core::attr::FileKind;
 use fs_core::dir::{self, DOT_DOT};
 use fs_core::format::dinode::flags;
@@ -14,7 +15,6 @@ use roaring::RoaringTreemap;
 use super::directory::Directory;
 use super::lost::Lost;
 use super::{Pass, file};
-use crate::area::FILE_NAME;
 use crate::disk::BATCH_BLOCKS;
 use crate::error::Result;
 use crate::report::{Action, Risk};
@@ -283,7 +283,7 @@ impl Namespace {
             let Some(mut inode) = Inode::load(pass.disk, *addr, None) else { continue };
             let parent = parent.unwrap_or(lost_and_found);
             if !directory.keep(pass, &mut inode, parent) {
-                let message = format!("rewrite the directory with {} entries", directory.entries.len());
+                let message = format!("rewrite the directory, keeping {} name(s)", directory.entries.len());
                 pass.act(Risk::Safe, "rewrite-directory", *addr, message);
                 directory.rewrite(pass, &mut inode, parent)?;
             }

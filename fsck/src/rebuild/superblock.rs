@@ -7,7 +7,7 @@ use uuid::Uuid;
 use zerocopy::{FromZeros, IntoBytes};
 
 use super::Pass;
-use crate::area;
+use crate::area::extent;
 use crate::commit::marked;
 use crate::disk::block_with;
 use crate::locate::superblock::Identity;
@@ -18,8 +18,8 @@ pub(super) fn repair(pass: &mut Pass<'_>, identity: &Identity, master: Link, roo
     let (disk, size) = (pass.disk, pass.disk.size);
     let uuid = identity.uuid.unwrap_or_else(|| Uuid::new_v4().into_bytes());
     let first_group = pass.space.groups.first().map_or(0, |group| group.addr.0 << size.shift());
-    let gap = area::gap_before(first_group);
-    let is_lunfs = || disk.checksums || gap.is_some() || area::file_extent(disk, root).is_some();
+    let gap = extent::gap_before(first_group);
+    let is_lunfs = || disk.checksums || gap.is_some() || extent::in_file(disk, root).is_some();
     // With lock_dlm and no lock table, the kernel refuses to mount until the operator has set both.
     let protocol =
         identity.protocol().unwrap_or_else(|| if is_lunfs() { LOCK_PROTOCOL } else { "lock_dlm" }.to_owned());
@@ -45,7 +45,9 @@ pub(super) fn repair(pass: &mut Pass<'_>, identity: &Identity, master: Link, roo
         Some(_) => act(Risk::Review, "correct-superblock", "correct the superblock"),
         None => {
             let lost = if identity.uuid.is_some() { "label is" } else { "label and UUID are" };
-            let message = format!("rebuild the superblock with lock protocol {protocol}; the {lost} lost");
+            let remedy =
+                if protocol == LOCK_PROTOCOL { "" } else { ", so set the lock table with tunegfs2 -o locktable=" };
+            let message = format!("rebuild the superblock with lock protocol {protocol}; the {lost} lost{remedy}");
             act(Risk::Review, "rebuild-superblock", &message);
         }
     }

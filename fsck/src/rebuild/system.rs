@@ -85,9 +85,9 @@ impl System {
         }
         shared.file(pass, "inum".into(), Risk::Safe, keep_inline(size_of::<u64>()))?;
         shared.file(pass, "rindex".into(), Risk::Review, rindex)?;
-        let has_lost_limits = |inode: &Inode| !inode.is_intact() || !File::read(pass, inode).tree.is_intact();
-        let risk =
-            if shared.found.get(&b"quota"[..]).is_none_or(has_lost_limits) { Risk::Review } else { Risk::Routine };
+        let is_intact = |inode: &Inode| inode.is_intact() && File::read(pass, inode).tree.is_intact();
+        let has_limits = shared.found.get(&b"quota"[..]).is_some_and(is_intact);
+        let risk = if has_limits { Risk::Routine } else { Risk::Review };
         shared.file(pass, "quota".into(), risk, |pass, inode, old| quota::repair(pass, inode, old, had_changes))?;
         // The totals include the statfs inode and the master directory, so both get their blocks first.
         let counters = prepare(pass, shared.found.remove(&b"statfs"[..]), FileKind::Regular)?;
@@ -96,12 +96,7 @@ impl System {
         let link = master.link();
         directory(pass, master, shared.entries, link)?;
         let totals = groups::repair(pass)?;
-        Members::new([("statfs".into(), counters)].into()).file(
-            pass,
-            "statfs".into(),
-            Risk::Routine,
-            statfs(totals),
-        )?;
+        update_file(pass, "statfs", Some(counters), Risk::Routine, statfs(totals))?;
         Ok(link)
     }
 }
@@ -126,6 +121,25 @@ pub(super) fn prepare(pass: &mut Pass<'_>, found: Option<Inode>, kind: FileKind)
     Ok(inode)
 }
 
+/// Has `fill` set the content of a system file and return the size of its tree. Reports a change with `risk`.
+fn update_file(
+    pass: &mut Pass<'_>,
+    name: &str,
+    found: Option<Inode>,
+    risk: Risk,
+    fill: impl FnOnce(&mut Pass<'_>, &mut Inode, &Tree) -> Result<u64>,
+) -> Result<Link> {
+    let (verb, writes) = (if found.is_some() { "update" } else { "recreate" }, pass.disk.writes());
+    let mut inode = prepare(pass, found, FileKind::Regular)?;
+    let old = File::read(pass, &inode).tree;
+    let blocks = fill(pass, &mut inode, &old)?;
+    pass.finish(&mut inode, blocks);
+    if pass.disk.writes() != writes {
+        pass.act(risk, "update-system-file", inode.addr(), format!("{verb} the system file {name}"));
+    }
+    Ok(inode.link())
+}
+
 /// The files of one system directory.
 struct Members {
     found: Children,
@@ -137,7 +151,6 @@ impl Members {
         Self { found, entries: BTreeMap::new() }
     }
 
-    /// Has `fill` set the content of the file `name` and return the size of its tree. Reports a change with `risk`.
     fn file(
         &mut self,
         pass: &mut Pass<'_>,
@@ -145,17 +158,8 @@ impl Members {
         risk: Risk,
         fill: impl FnOnce(&mut Pass<'_>, &mut Inode, &Tree) -> Result<u64>,
     ) -> Result<()> {
-        let found = self.found.remove(name.as_bytes());
-        let (verb, writes) = (if found.is_some() { "update" } else { "recreate" }, pass.disk.writes());
-        let mut inode = prepare(pass, found, FileKind::Regular)?;
-        let old = File::read(pass, &inode).tree;
-        let blocks = fill(pass, &mut inode, &old)?;
-        pass.finish(&mut inode, blocks);
-        if pass.disk.writes() != writes {
-            let note = if risk == Risk::Review && name == "quota" { "; limits may be lost" } else { "" };
-            pass.act(risk, "update-system-file", inode.addr(), format!("{verb} the system file {name}{note}"));
-        }
-        self.entries.insert(name.into_bytes(), inode.link());
+        let link = update_file(pass, &name, self.found.remove(name.as_bytes()), risk, fill)?;
+        self.entries.insert(name.into_bytes(), link);
         Ok(())
     }
 

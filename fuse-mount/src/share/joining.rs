@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use block::device::BlockDevice;
 use cluster::area::seal::Flaw;
-use cluster::area::{Area, AreaError};
+use cluster::area::{Area, AreaError, Extent};
 use cluster::engine::io as membership;
 use cluster::times::Lease;
 use node::io::Input;
@@ -126,10 +126,11 @@ impl Sharing {
     pub(crate) async fn for_repair(
         device: Arc<dyn BlockDevice>,
         path: &Path,
+        area: Extent,
         dead: &[String],
     ) -> Result<Self, MountError> {
         let device = noted(device)?;
-        let area = area_of(&device).await.map_err(MountError::Area)?;
+        let area = Area::find(Arc::clone(&device), area, &[]).await.map_err(MountError::Area)?;
         let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
         Self::take_part(device, area, &identity, Terms { is_sole: true, replays: false, dead: dead.to_vec() }).await
     }

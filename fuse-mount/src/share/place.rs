@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use block::device::BlockDevice;
+use cluster::area::pointer::FILE_NAME;
 use cluster::area::{Area, AreaError, Extent};
 use fs_core::attr::InodeFlags;
 use fs_core::error::FsError;
@@ -12,9 +13,6 @@ use fs_core::geometry::ALIGN_BYTES;
 use fs_core::mount::read_superblock;
 
 use crate::daemon::clock::Clock;
-
-/// The file, in the root directory.
-pub(crate) const FILE_NAME: &[u8] = b".lunfs-nodes";
 
 /// Where the nodes of the volume on `device` meet.
 ///

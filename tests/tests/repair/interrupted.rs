@@ -108,7 +108,7 @@ fn after_a_power_cut_at_any_write_the_next_run_reaches_the_same_result() {
         in_parallel(0..count as u64 * need::amount(1, 5), |case| {
             let (mut rng, cut_at) = (Rng(case), case as usize % count + 1);
             let (mut disk, story) = (recorder.cut(&corrupt, cut_at, &mut rng), format!("volume {number}, case {case}"));
-            if cut_at > 2 && cut_at < count - 1 {
+            if cut_at > 3 && cut_at < count - 1 {
                 assert!(run(mount(Arc::new(disk.fork()), 1 << 20, true)).is_err(), "{story}: a partial repair mounts");
             }
             if rng.one_in(3) {
@@ -131,21 +131,18 @@ fn undo_restores_every_byte_also_after_power_cuts() {
         let (path, device): (_, Arc<dyn BlockDevice>) = (dir.path().join("undo"), recorder.clone());
         let mut file = create_undo(&path, &device);
         repair_device(device.clone(), Some(&mut file)).unwrap();
-        let unfinished = dir.path().join("unfinished");
-        std::fs::copy(&path, &unfinished).unwrap();
-        file.finish(&device).unwrap();
 
         let restorer = Recorder::new(&recorder.disk);
         undo::restore(&path, &(restorer.clone() as _)).unwrap();
         assert_same_bytes(&corrupt, &restorer.disk, "a complete repair");
         let [repairing, restoring] = [&recorder, &restorer].map(|it| it.requests.lock().len());
         let cuts = [
-            ("an interrupted repair", &unfinished, recorder.cut(&corrupt, repairing * 3 / 4, &mut Rng(1))),
-            ("an interrupted restore", &path, restorer.cut(&recorder.disk, restoring / 2, &mut Rng(2))),
+            ("an interrupted repair", recorder.cut(&corrupt, repairing * 3 / 4, &mut Rng(1))),
+            ("an interrupted restore", restorer.cut(&recorder.disk, restoring / 2, &mut Rng(2))),
         ];
-        for (story, path, disk) in cuts {
+        for (story, disk) in cuts {
             let disk = Arc::new(disk);
-            undo::restore(path, &(disk.clone() as _)).unwrap();
+            undo::restore(&path, &(disk.clone() as _)).unwrap();
             assert_same_bytes(&corrupt, &disk, story);
         }
     }
@@ -158,7 +155,6 @@ fn undo_refuses_a_changed_volume_and_a_corrupt_file_without_writing() {
     let device: Arc<dyn BlockDevice> = disk.clone();
     let mut file = create_undo(&path, &device);
     repair_device(device.clone(), Some(&mut file)).unwrap();
-    file.finish(&device).unwrap();
     let assert_refused = |story: &str| {
         let recorder = Recorder::new(&disk);
         let result = undo::restore(&path, &(recorder.clone() as _));
@@ -187,4 +183,8 @@ fn undo_refuses_a_changed_volume_and_a_corrupt_file_without_writing() {
         fs.unmount().await.unwrap();
     });
     assert_refused("mounted since");
+    disk.poke(65536 + 96, b"fsck_");
+    assert_refused("a later repair was interrupted");
+    zero(&disk, 0, 1 << 20);
+    assert_refused("corrupted again later");
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
+use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
@@ -12,7 +13,9 @@ use fsck::report::{Action, Risk};
 use parking_lot::Mutex;
 
 use crate::common::damage::{get, make_bases};
-use crate::common::{ForkDisk, Maker, ROOT, Rng, TickingEnv, checker, fixture, mount, pattern, run, write_all};
+use crate::common::{
+    ForkDisk, Maker, ROOT, Rng, TickingEnv, checker, fixture, mount, new_volume_of, pattern, run, write_all,
+};
 use crate::oracle::{self, Subject, assert_clean, in_parallel, repair_device};
 use crate::random::{crashed, shared_volume};
 use crate::snapshot::Snapshot;
@@ -60,6 +63,57 @@ fn zeroing_the_start_of_the_device_loses_no_file() {
 }
 
 #[test]
+fn files_survive_the_loss_of_the_journals_the_system_files_and_the_root() {
+    let disk = shared_volume(SIZE);
+    let subject = Subject::new(disk.fork(), SIZE);
+    zero(&disk, 0, (subject.files.0[""].ino as usize + 1) * 4096);
+    let repaired = subject.assert_repairs(&disk, "");
+    let (before, name) = (&subject.files.0, "a name among many others, 7");
+    let moved = format!("/lost+found/#{}/{name}", before["/many"].ino);
+    assert_eq!(Snapshot::of(&repaired).0.get(&moved), Some(&before[&format!("/many/{name}")]));
+    oracle::sample_on_two_nodes(&repaired, 0);
+}
+
+#[test]
+fn a_volume_with_one_file_is_recognized_by_its_group_headers() {
+    let disk = Arc::new(run(new_volume_of(128 << 20, SIZE, 2)));
+    run(async {
+        let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
+        let ino = fs.mknod(fs.root(), b"only", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        write_all(&fs, ino, 0, &pattern(1, 20_000)).await.unwrap();
+        fs.unmount().await.unwrap();
+    });
+    let before = Snapshot::of(&disk);
+    zero(&disk, 0, (before.0[""].ino as usize + 1) * 4096);
+    let repaired = oracle::repair(&disk).unwrap().0;
+    assert_clean(&repaired, "");
+    assert!(Snapshot::of(&repaired).has(&before.0["/only"]));
+}
+
+#[test]
+fn a_corrupt_size_does_not_cut_off_content() {
+    let disk = shared_volume(SIZE);
+    let before = Snapshot::of(&disk);
+    // The checksum corrects one byte. With more, the size follows from the blocks, and this file fills its last block.
+    for bytes in [&[1][..], &[0, 0, 1]] {
+        let corrupt = disk.fork();
+        corrupt.poke(before.0["/file4"].ino * 4096 + 61, bytes);
+        assert!(Snapshot::of(&oracle::repair(&corrupt).unwrap().0) == before, "{bytes:?}");
+    }
+}
+
+#[test]
+fn a_dinode_image_in_a_journal_does_not_decide_the_block_size() {
+    let disk = shared_volume(SIZE);
+    let before = Snapshot::of(&disk);
+    let ino = before.0.values().map(|file| file.ino).find(|ino| ino.is_multiple_of(8)).unwrap();
+    zero(&disk, 0, 8 << 20);
+    // With blocks of 512 bytes, the image would be at its own address.
+    disk.poke(ino * 512, &disk.block(ino, SIZE));
+    assert!(Snapshot::of(&oracle::repair(&disk).unwrap().0) == before);
+}
+
+#[test]
 fn crashed_kernel_volumes_need_only_routine_repairs() {
     let names = ["crash-1", "crash-2", "crash-3", "crash-4", "pair-1", "pair-2", "features-512", "features-1024"];
     in_parallel(0..names.len() as u64, |number| {
@@ -91,8 +145,11 @@ fn a_block_with_two_owners_is_copied() {
     // Either file may be the one that the repair meets first.
     for (victim, culprit) in [("/file2", "/file3"), ("/file3", "/file2")] {
         let corrupt = disk.fork();
-        let pointer = &disk.block(before.0[victim].ino, SIZE)[232..240];
-        corrupt.poke(before.0[culprit].ino * 4096 + 232, pointer);
+        let (addr, mut dinode) = (before.0[culprit].ino, disk.block(before.0[culprit].ino, SIZE).to_vec());
+        dinode[232..240].copy_from_slice(&disk.block(before.0[victim].ino, SIZE)[232..240]);
+        // With a wrong checksum, the repair would restore the pointer.
+        meta::seal(BlockAddr(addr), &mut dinode, 0, 1);
+        corrupt.poke(addr * 4096, &dinode);
         let (repaired, actions) = oracle::repair(&corrupt).unwrap();
         assert_clean(&repaired, victim);
         assert!(kinds(&actions).contains("copy-shared-blocks"), "{actions:#?}");

@@ -14,7 +14,7 @@ use cluster::epoch::Epoch;
 use cluster::id::{Nonce, SlotSet};
 use uuid::Uuid;
 
-use super::cluster_area::{self, addresses};
+use crate::disk_state::cluster_area::{self, addresses};
 use crate::output::{Explained, Printer, escape, human_bytes};
 
 /// Shows the cluster area. Needs no superblock.

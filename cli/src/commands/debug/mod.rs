@@ -9,7 +9,6 @@ mod area;
 mod bitmap;
 mod block;
 mod check;
-pub(super) mod cluster_area;
 pub(super) mod device;
 mod dinode;
 pub(super) mod directory;
@@ -17,7 +16,6 @@ mod groups;
 mod hex;
 mod journal;
 mod owner;
-pub(super) mod presence;
 mod rgrp;
 mod sb;
 #[cfg(test)]

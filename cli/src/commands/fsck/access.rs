@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ::fsck::area::Inspection;
 use ::fsck::undo::UndoFile;
@@ -13,14 +14,16 @@ use block::claim::{Claim, ClaimError, Sharing};
 use block::device::BlockDevice;
 use block::probe::{self, Content};
 use cluster::fence::same_host::host_of;
+use cluster::times::Lease;
 use fuse_mount::error::{MountError, REPAIR_NODE_PREFIX};
 use fuse_mount::mount::spec;
 use fuse_mount::offline::Exclusion;
 
-use crate::commands::debug::presence::{self, Node, Presence};
+use crate::disk_state::presence::{self, Node, Presence};
 use crate::output::escape;
 
 /// Why the volume cannot be repaired now.
+#[derive(Debug)]
 pub(super) enum Busy {
     /// The device is claimed on this machine.
     Local,
@@ -43,6 +46,8 @@ impl fmt::Display for Busy {
     }
 }
 
+impl std::error::Error for Busy {}
+
 impl Busy {
     pub(super) const fn remedy(&self) -> &'static str {
         match self {
@@ -52,8 +57,37 @@ impl Busy {
     }
 }
 
-/// The membership that excludes other nodes, if the volume has a usable cluster area, and the device to work on.
-type Excluded = (Option<Exclusion>, Arc<dyn BlockDevice>);
+/// Sole use of a volume.
+pub(super) struct Access<'a> {
+    /// The device to work on.
+    pub(super) device: Arc<dyn BlockDevice>,
+    guard: Guard<'a>,
+}
+
+enum Guard<'a> {
+    Member {
+        _exclusion: Exclusion,
+    },
+    /// The cluster area is unusable or absent, so other users can only be detected.
+    Watch {
+        area: &'a Inspection,
+        checksum: u32,
+    },
+}
+
+impl Access<'_> {
+    /// Fails if another node or repair has used the volume in the meantime.
+    pub(super) fn verify(&self) -> Result<(), Busy> {
+        match self.guard {
+            Guard::Watch { area, checksum } if area.activity_checksum() != checksum => Err(unknown_node()),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn unknown_node() -> Busy {
+    Busy::Mounted("an unknown node".to_owned())
+}
 
 /// A device that holds a volume.
 pub(super) struct Target {
@@ -103,28 +137,36 @@ impl Target {
     }
 
     /// Who uses the volume now.
-    pub(super) fn user(&self) -> anyhow::Result<Option<Busy>> {
-        let live = if self.area.has_unknown_writer()? {
-            vec!["an unknown node".to_owned()]
-        } else {
-            self.names(Node::is_live)
-        };
-        if !live.is_empty() {
-            return Ok(Some(Busy::Mounted(list(&live))));
+    pub(super) fn user(&self) -> Option<Busy> {
+        if self.area.is_missing() {
+            let before = self.area.activity_checksum();
+            std::thread::sleep(Duration::from_millis(Lease::DEFAULT.as_ms().into()));
+            if self.area.activity_checksum() != before {
+                return Some(unknown_node());
+            }
         }
-        Ok(matches!(Claim::take(&self.path, Sharing::Exclusive), Err(ClaimError::InUse { .. })).then_some(Busy::Local))
+        let live = self.names(Node::is_live);
+        if !live.is_empty() {
+            return Some(Busy::Mounted(list(&live)));
+        }
+        matches!(Claim::take(&self.path, Sharing::Exclusive), Err(ClaimError::InUse { .. })).then_some(Busy::Local)
     }
 
     /// Claims the device on this machine, and opens it for writing.
-    pub(super) fn claim(self) -> anyhow::Result<Result<Self, Busy>> {
+    pub(super) fn claim(self) -> anyhow::Result<Self> {
         let claim = match Claim::take(&self.path, Sharing::Exclusive) {
-            Err(ClaimError::InUse { .. }) => return Ok(Err(Busy::Local)),
+            Err(ClaimError::InUse { .. }) => bail!(Busy::Local),
             claim => claim,
         };
         // A failure to open is explained better than the same failure to claim.
-        let device = block::open(&self.path, OpenOptions::default())?;
+        let device = match block::open(&self.path, OpenOptions::default()) {
+            Err(error) if error.is_read_only_medium() => {
+                bail!("the medium is read-only; make it writable, or check it with -n")
+            }
+            opened => opened?,
+        };
         let area = Inspection::new(&device, &self.identity)?;
-        Ok(Ok(Self { area, device, _claim: Some(claim?), ..self }))
+        Ok(Self { area, device, _claim: Some(claim?), ..self })
     }
 
     pub(super) fn create_undo(&self, file: &Path) -> Result<UndoFile, Error> {
@@ -132,31 +174,31 @@ impl Target {
     }
 
     /// Keeps other nodes out. `dead` and `confirm` supply the operator's confirmation for nodes that cannot be fenced.
-    pub(super) fn exclude(
-        &self,
-        dead: &[String],
-        confirm: impl Fn(&str) -> bool,
-    ) -> anyhow::Result<Result<Excluded, Busy>> {
-        let excluded = self.exclude_with(dead)?;
-        let Err(busy @ Busy::Unfenced(_)) = &excluded else { return Ok(excluded) };
-        if !confirm(&format!("{busy}. A node that is only paused would corrupt the volume. Are all powered off?")) {
-            return Ok(excluded);
-        }
-        self.exclude_with(&self.names(|_| true))
+    pub(super) fn exclude(&self, dead: &[String], confirm: impl Fn(&str) -> bool) -> anyhow::Result<Access<'_>> {
+        self.exclude_with(dead).or_else(|error| match error.downcast_ref() {
+            Some(busy @ Busy::Unfenced(_))
+                if confirm(&format!("{busy}. A node that is only paused would corrupt it. Are all powered off?")) =>
+            {
+                self.exclude_with(&self.names(|_| true))
+            }
+            _ => Err(error),
+        })
     }
 
-    fn exclude_with(&self, dead: &[String]) -> anyhow::Result<Result<Excluded, Busy>> {
-        if !self.area.is_joinable() {
-            // No node can join either, so only the failed ones matter.
+    fn exclude_with(&self, dead: &[String]) -> anyhow::Result<Access<'_>> {
+        let Some(area) = self.area.area().filter(|_| self.area.is_joinable()) else {
             let is_confirmed = |node: &Node| dead.contains(&node.person.name) || dead.contains(&node.id.to_string());
             let unconfirmed = self.names(|node| node.presence == Presence::Unfenced && !is_confirmed(node));
-            let excluded = unconfirmed.is_empty().then(|| (None, Arc::clone(&self.device)));
-            return Ok(excluded.ok_or_else(|| Busy::Unfenced(list(&unconfirmed))));
-        }
-        match Exclusion::take(&self.path, Arc::clone(&self.device), dead) {
-            Ok((exclusion, device)) => Ok(Ok((Some(exclusion), device))),
-            Err(MountError::InUseElsewhere { nodes }) => Ok(Err(Busy::Mounted(list(&[nodes])))),
-            Err(MountError::NodesMayLive { nodes }) => Ok(Err(Busy::Unfenced(list(&[nodes])))),
+            if !unconfirmed.is_empty() {
+                bail!(Busy::Unfenced(list(&unconfirmed)));
+            }
+            let guard = Guard::Watch { area: &self.area, checksum: self.area.activity_checksum() };
+            return Ok(Access { device: Arc::clone(&self.device), guard });
+        };
+        match Exclusion::take(&self.path, Arc::clone(&self.device), area.extent(), dead) {
+            Ok((_exclusion, device)) => Ok(Access { device, guard: Guard::Member { _exclusion } }),
+            Err(MountError::InUseElsewhere { nodes }) => bail!(Busy::Mounted(list(&[nodes]))),
+            Err(MountError::NodesMayLive { nodes }) => bail!(Busy::Unfenced(list(&[nodes]))),
             Err(error) => Err(error.into()),
         }
     }

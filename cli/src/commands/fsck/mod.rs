@@ -12,12 +12,11 @@ use std::sync::Arc;
 
 use ::fsck::report::Risk;
 use ::fsck::undo::{self, UndoFile};
-use ::fsck::{Check, Plan, Volume};
+use ::fsck::{Plan, Volume};
 use anyhow::bail;
-use block::device::BlockDevice;
 use clap::Args;
 
-use self::access::{Busy, Target};
+use self::access::{Access, Busy, Target};
 use self::report::{Outcome, Report};
 use self::terminal::Terminal;
 use super::{Command, Run};
@@ -49,7 +48,7 @@ pub(crate) struct Fsck {
     /// Change nothing; list the problems and the repairs that -y would make. Works on a mounted volume
     #[arg(short = 'n', group = "mode")]
     no: bool,
-    /// Repair without questions if no data is at risk, for use at boot. Checks only if corruption was recorded or -f is
+    /// Repair without questions if no data is at risk, for use at boot. Checks only if there is a sign of corruption or -f is
     /// given, and skips a mounted volume
     #[arg(short = 'p', visible_short_alias = 'a', group = "mode")]
     preen: bool,
@@ -59,7 +58,7 @@ pub(crate) struct Fsck {
     /// Ask before repairing (the default)
     #[arg(short = 'r', hide = true, group = "mode")]
     _interactive: bool,
-    /// With -p, check even if no corruption was recorded; the other modes always check
+    /// With -p, check even without a sign of corruption; the other modes always check
     #[arg(short = 'f')]
     force: bool,
     /// Show a progress bar, or write progress lines to the file descriptor FD as e2fsck(8) does
@@ -102,6 +101,9 @@ impl Run for Fsck {
             return Ok(report::usage("-C takes a file descriptor number"));
         }
         let Some(device) = self.device.clone() else { return Ok(report::usage("no device given")) };
+        if self.undo.is_some() && self.mode() == Mode::No {
+            return Ok(report::usage("without a terminal, --undo needs -y or -p"));
+        }
         let shows_bar = self.progress.is_some() || !(self.quiet || self.format.json);
         let terminal = Terminal::new(&device, shows_bar, descriptor)?;
         let mut report = Report::new(&device, &self, &terminal);
@@ -121,87 +123,82 @@ impl Fsck {
     }
 
     fn execute(&self, target: Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
-        let (mode, user) = (self.mode(), target.user()?);
-        if mode == Mode::No && self.restore.is_none() {
-            return look(&target, user, terminal, report);
+        if self.mode() == Mode::No && self.restore.is_none() {
+            return check_only(&target, terminal, report);
         }
-        let refuse = |busy: Busy| match mode {
-            Mode::Preen => Ok(Outcome::Skipped(format!("{busy}; not checked"))),
-            _ => bail!("{busy}; {}", busy.remedy()),
-        };
-        if let Some(busy) = user {
-            return refuse(busy);
-        }
-        if mode == Mode::Preen
-            && !self.force
-            && let Some(outcome) = without_writing(&target, terminal)?
+        self.change(target, terminal, report).or_else(|error| match error.downcast::<Busy>()? {
+            busy if self.preen => Ok(Outcome::Skipped(format!("{busy}; not checked"))),
+            busy => bail!("{busy}; {}", busy.remedy()),
+        })
+    }
+
+    /// Gains sole use of the volume, and repairs or restores it.
+    fn change(&self, target: Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
+        target.user().map_or(Ok(()), Err)?;
+        if self.preen
+            && let Some(outcome) = preen_shortcut(&target, self.force, terminal)?
         {
             return Ok(outcome);
         }
-        let claimed = match target.claim()? {
-            Ok(claimed) => claimed,
-            Err(busy) => return refuse(busy),
-        };
+        if target.is_kernel_cluster() {
+            report.notice("mounts of kernel GFS2 on other machines cannot be detected");
+        }
+        let target = target.claim()?;
         if let Some(file) = &self.restore {
-            undo::restore(file, claimed.device())?;
+            undo::restore(file, target.device())?;
             return Ok(Outcome::Restored);
         }
-        let mut undo = self.undo.as_deref().map(|file| claimed.create_undo(file)).transpose()?;
-        let confirm = |question: &str| mode == Mode::Ask && terminal.ask(question);
-        let outcome = match claimed.exclude(&self.confirm_dead, confirm) {
-            Ok(Ok((_exclusion, device))) => self.repair(device, undo.as_mut(), terminal, report),
-            Ok(Err(busy)) => refuse(busy),
-            Err(error) => Err(error),
-        };
-        let finished = undo.map_or(Ok(()), |undo| undo.finish(claimed.device()));
-        outcome.and_then(|outcome| finished.map(|()| outcome).map_err(Into::into))
+        let mut undo = self.undo.as_deref().map(|file| target.create_undo(file)).transpose()?;
+        let access =
+            target.exclude(&self.confirm_dead, |question| self.mode() == Mode::Ask && terminal.ask(question))?;
+        self.repair(&access, undo.as_mut(), terminal, report)
     }
 
-    /// Checks and repairs a volume that no other node can use.
     fn repair(
         &self,
-        device: Arc<dyn BlockDevice>,
+        access: &Access<'_>,
         undo: Option<&mut UndoFile>,
         terminal: &Terminal,
         report: &mut Report<'_>,
     ) -> anyhow::Result<Outcome> {
-        let (mode, volume) = (self.mode(), Volume::open(device, terminal)?);
+        let (mode, volume) = (self.mode(), Volume::open(Arc::clone(&access.device), terminal)?);
+        let commit = |plan: Plan| -> anyhow::Result<()> {
+            terminal.proceed()?;
+            access.verify()?;
+            Ok(plan.commit(undo, terminal)?)
+        };
         if mode == Mode::Preen && !self.force {
             let Some(reason) = volume.reason_to_check() else {
                 let plan = volume.plan_replay();
                 report.repairs(&plan, &volume);
-                plan.commit(undo, terminal)?;
+                commit(plan)?;
                 return Ok(Outcome::Replayed);
             };
             report.notice(&format!("{reason}; checking the whole volume"));
         }
-        let (check, plan) = check_and_plan(&volume, terminal, report)?;
+        let check = volume.check(terminal)?;
+        report.problems(&check, &volume);
+        let plan = volume.plan(&check, terminal)?;
+        report.repairs(&plan, &volume);
         let (safe, review) = (plan.actions().count(Risk::Safe), plan.actions().count(Risk::Review));
         let is_corrupt = check.errors + safe + review > 0;
         if mode == Mode::Preen && (review > 0 || check.has_shared_blocks()) {
-            return Ok(Outcome::Corrupt("the repair affects files; run fsck.lunfs without -p".to_owned()));
+            return Ok(Outcome::Corrupt(
+                "nothing was repaired, because the repair needs review; run fsck.lunfs without -p".to_owned(),
+            ));
         }
         let warning = if review > 0 { " Those marked with ! may lose or change data." } else { "" };
         if mode == Mode::Ask && is_corrupt && !terminal.ask(&format!("Make these repairs?{warning}")) {
             terminal.proceed()?;
             return Ok(Outcome::Corrupt("nothing was repaired".to_owned()));
         }
-        terminal.proceed()?;
-        plan.commit(undo, terminal)?;
+        commit(plan)?;
         Ok(if is_corrupt { Outcome::Repaired } else { Outcome::Clean { is_written: true } })
     }
 }
 
-fn check_and_plan(volume: &Volume, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<(Check, Plan)> {
-    let check = volume.check(terminal)?;
-    report.problems(&check, volume);
-    let plan = volume.plan(&check, terminal)?;
-    report.repairs(&plan, volume);
-    Ok((check, plan))
-}
-
-/// Checks without writing.
-fn look(target: &Target, user: Option<Busy>, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
+fn check_only(target: &Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
+    let user = target.user();
     if let Some(busy) = &user {
         report.notice(&format!("{busy}; the result may be stale, and changes in flight can look like corruption"));
     }
@@ -217,12 +214,12 @@ fn look(target: &Target, user: Option<Busy>, terminal: &Terminal, report: &mut R
 
 /// The outcome of -p, unless it has to write. At boot other machines mount the volume at the same time, and joining the
 /// cluster for a repair would make their mounts fail.
-fn without_writing(target: &Target, terminal: &Terminal) -> anyhow::Result<Option<Outcome>> {
+fn preen_shortcut(target: &Target, force: bool, terminal: &Terminal) -> anyhow::Result<Option<Outcome>> {
     let volume = Volume::open(Arc::clone(target.device()), terminal)?;
     let is_dirty = !volume.replays().listed().is_empty();
     let message = if is_dirty && target.is_kernel_cluster() {
         "may be mounted by kernel GFS2; not checked"
-    } else if volume.reason_to_check().is_some() {
+    } else if force || volume.reason_to_check().is_some() {
         return Ok(None);
     } else if !is_dirty {
         "no corruption recorded; use -f to check anyway"

@@ -8,10 +8,11 @@ use std::process::ExitCode;
 use ::fsck::report::{Action, Problem, Risk, Severity};
 use ::fsck::{Check, Error, Plan, Volume};
 use fs_core::addr::InodeNo;
+use fs_core::check::report::Report as Totals;
 use serde_json::{Value, json};
 
-use super::Fsck;
 use super::terminal::Terminal;
+use super::{Fsck, Mode};
 use crate::output::{Printer, escape};
 
 // The exit status bits of fsck(8).
@@ -45,6 +46,10 @@ pub(super) enum Outcome {
 pub(super) fn usage(problem: &str) -> ExitCode {
     eprintln!("fsck.lunfs: {problem}; see fsck.lunfs --help");
     ExitCode::from(USAGE)
+}
+
+fn describe(totals: &Totals) -> String {
+    format!("{} inodes, {}/{} blocks", totals.inodes, totals.blocks_used + totals.inodes, totals.blocks_total)
 }
 
 pub(super) struct Report<'a> {
@@ -87,8 +92,7 @@ impl<'a> Report<'a> {
     pub(super) fn problems(&mut self, check: &Check, volume: &Volume) {
         let totals = &check.report;
         self.errors = check.errors;
-        self.totals =
-            format!("{} inodes, {}/{} blocks", totals.inodes, totals.blocks_used + totals.inodes, totals.blocks_total);
+        self.totals = describe(totals);
         let is_listed =
             |it: &&Problem| it.severity == Severity::Error || self.options.verbose || self.options.format.json;
         let problems: Vec<&Problem> = check.problems.iter().filter(is_listed).collect();
@@ -117,6 +121,9 @@ impl<'a> Report<'a> {
 
     pub(super) fn repairs(&mut self, plan: &Plan, volume: &Volume) {
         let actions = plan.actions().listed();
+        if let Some(totals) = plan.totals.as_ref().filter(|_| self.options.mode() != Mode::No) {
+            self.totals = describe(totals);
+        }
         self.reviews = plan.actions().count(Risk::Review);
         let lists_all = self.errors > 0 || self.options.verbose || self.options.format.json;
         let is_listed = |it: &&Action| lists_all || it.risk != Risk::Routine || volume.replays().listed().contains(it);
@@ -128,7 +135,7 @@ impl<'a> Report<'a> {
             let mark = if *risk == Risk::Review { '!' } else { ' ' };
             (*kind, *risk == Risk::Review, format!("{mark} {}{message}", self.subject(*inode, name.as_deref())))
         });
-        self.list(if self.options.no { "Repairs that -y would make:" } else { "Repairs:" }, lines, &BTreeMap::new());
+        self.list(if self.options.yes { "Repairs:" } else { "Planned repairs:" }, lines, &BTreeMap::new());
         let rows = actions.iter().map(|Action { risk, kind, inode, name, message }| {
             let risk = match risk {
                 Risk::Routine => "routine",
@@ -194,7 +201,7 @@ impl<'a> Report<'a> {
         for (kind, (shown, seen)) in kinds {
             let more = counts.get(kind).map_or(seen, |count| seen.max(*count)) - shown;
             if more > 0 {
-                self.print(&format!("  and {more} more of the kind {kind}"));
+                self.print(&format!("  and {more} more like this ({kind})"));
             }
         }
     }

@@ -20,8 +20,9 @@ use fs_core::format::superblock::Superblock;
 use super::container::{AreaCopy, Header, ImageWriter, POINTER_SECTOR_BYTES};
 use super::scrub::Scrubber;
 use super::select::{Selection, Use};
+use crate::commands::debug::device;
 use crate::commands::debug::volume::Volume;
-use crate::commands::debug::{cluster_area, device, presence};
+use crate::disk_state::{cluster_area, presence};
 use crate::output::{Explained, Format, Printer, escape, human_bytes};
 
 /// Blocks that are read at once.

@@ -8,12 +8,14 @@ use anyhow::Context;
 use block::device::BlockDevice;
 use cluster::area::survey::Survey;
 use fs_core::format::log::{LogHeader, Writer};
+use fs_core::format::repair_state::RepairState;
 use fs_core::journal::head;
 
 use super::{Health, Problem, headline};
-use crate::commands::debug::presence::{self, Node, Presence};
+use crate::commands::debug::device;
 use crate::commands::debug::volume::Volume;
-use crate::commands::debug::{cluster_area, device};
+use crate::disk_state::cluster_area;
+use crate::disk_state::presence::{self, Node, Presence};
 use crate::output::{Explained, Printer, Worded, escape};
 
 /// What the disk shows.
@@ -46,6 +48,8 @@ impl DiskStatus {
         if volume.superblock.is_being_repaired() {
             let detail = "A repair is running or was interrupted, so the volume cannot be mounted.";
             self.corrupt("a repair has not finished", detail);
+        } else if RepairState::read(&*device).await.is_ok_and(|state| state.needs_check) {
+            self.corrupt("a node has detected corruption", "A node has detected corruption since the last check.");
         }
         match cluster_area::find(&device).await {
             Ok(area) => {

@@ -1,0 +1,64 @@
+//! Repairs the cluster area.
+
+use std::sync::Arc;
+
+use block::device::BlockDevice;
+use cluster::area::layout::SECTOR_BYTES;
+use cluster::area::pointer::POINTER_BYTES;
+use cluster::area::{Area, Seal};
+use cluster::times::Lease;
+use pollster::block_on;
+use uuid::Uuid;
+
+use super::{Inspection, extent, to_usize};
+use crate::disk::Disk;
+use crate::error::{Error, Result};
+use crate::locate::superblock::Identity;
+use crate::report::{Action, Risk};
+
+/// Repairs the area in the changes of `disk`, whose filesystem is consistent. `first_group` is in bytes.
+pub(crate) fn repair(
+    found: &Inspection,
+    disk: &Disk<'_>,
+    identity: &Identity,
+    first_group: u64,
+) -> Result<Option<Action>> {
+    let (file, gap) = (identity.root().and_then(|root| extent::in_file(disk, root)), extent::gap_before(first_group));
+    let write = |offset: u64, sector: &[u8]| disk.changes.put(offset >> disk.size.shift(), sector);
+    let zeroes = vec![0; to_usize(SECTOR_BYTES)];
+    let has_room = |area: &&Area| [file, gap].iter().flatten().any(|it| it.offset_bytes == area.extent().offset_bytes);
+
+    if let Some(area) = found.area().filter(has_room).filter(|_| found.is_joinable()) {
+        for at in &found.corrupt_headers {
+            write(area.extent().offset_bytes + at, &area.header().encode(*at))?;
+        }
+        let action =
+            Action::new(Risk::Safe, "restore-area-header", "restore the cluster area header from its other copy");
+        return Ok((!found.corrupt_headers.is_empty()).then_some(action));
+    }
+    if let Some(extent) = file.or(gap).filter(|_| identity.is_lunfs()) {
+        // With a new key, a late write of a failed node does not count as a record.
+        let mut seal = Seal { cluster: identity.uuid.unwrap_or_default(), key: [0; 32] };
+        seal.key.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
+        let lease = found.area().map_or(Lease::DEFAULT, |area| area.header().lease);
+        let device: Arc<dyn BlockDevice> = disk.changes.clone();
+        block_on(Area::create_in(device, extent, seal, lease, &[]))
+            .map_err(|error| Error::Undecided(error.to_string()))?;
+        if file.is_none() {
+            write(POINTER_BYTES, &zeroes)?;
+        }
+        return Ok(Some(Action::new(
+            Risk::Review,
+            "reset-area",
+            "reinitialize the cluster area; its event log is lost",
+        )));
+    }
+    let Some(area) = found.area() else { return Ok(None) };
+    // Heartbeats would overwrite blocks that the file no longer owns.
+    let start = area.extent().offset_bytes;
+    [POINTER_BYTES, start, start + area.header().layout.header_b]
+        .iter()
+        .try_for_each(|offset| write(*offset, &zeroes))?;
+    let message = "remove the cluster area, whose file is corrupt; run lunfs adopt afterwards";
+    Ok(Some(Action::new(Risk::Review, "remove-area", message)))
+}
