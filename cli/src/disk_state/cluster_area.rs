@@ -1,31 +1,11 @@
 //! Finds and reads the cluster area without joining the cluster and without writing.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use block::device::BlockDevice;
 use cluster::area::person::Person;
 use cluster::area::survey::Survey;
 use cluster::area::{Area, AreaError, Flaw};
-use fs_core::format::superblock::LOCK_PROTOCOL;
-use fs_core::mount::read_superblock;
-use fuse_mount::share::area_file;
-
-/// The cluster area of the volume on `device`. Unlike a mount, this does not restore an erased pointer.
-pub(crate) async fn find(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaError> {
-    let found = Area::open(Arc::clone(device), &[]).await;
-    // The area is still worth reading if the superblock is corrupt.
-    let Ok(superblock) = read_superblock(&**device).await else { return found };
-    match found.and_then(|area| area.of_volume(superblock.uuid)) {
-        Err(AreaError::Header(flaw)) if superblock.lock_proto == LOCK_PROTOCOL => {
-            match area_file(Arc::clone(device)).await {
-                Ok(Some(extent)) => Area::find(Arc::clone(device), extent, &[]).await?.of_volume(superblock.uuid),
-                _ => Err(AreaError::Header(flaw)),
-            }
-        }
-        found => found,
-    }
-}
+pub(crate) use fuse_mount::share::find_area as find;
 
 /// Whether `error` means that the volume has no cluster area, as opposed to an unusable one.
 pub(crate) const fn is_absent(error: &AreaError) -> bool {

@@ -51,7 +51,7 @@ pub use joining::Identity;
 use locks::{Locks, writer};
 pub(crate) use nodes::Neighbourhood;
 pub(crate) use place::area_of;
-pub use place::file as area_file;
+pub use place::find_area;
 
 /// How long a node that leaves waits until the others have heard of it. It ends without them then, and they take it for dead.
 const LEAVE_MAX: Duration = Duration::from_secs(30);

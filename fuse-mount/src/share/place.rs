@@ -19,6 +19,18 @@ use crate::daemon::clock::Clock;
 /// # Errors
 /// There is no such place, or it is that of an earlier volume.
 pub(crate) async fn area_of(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaError> {
+    locate(device, true).await
+}
+
+/// The cluster area of the volume on `device`. Unlike a mount, this does not restore an erased pointer.
+///
+/// # Errors
+/// The volume has no area, or it is unusable.
+pub async fn find_area(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaError> {
+    locate(device, false).await
+}
+
+async fn locate(device: &Arc<dyn BlockDevice>, restores_pointer: bool) -> Result<Area, AreaError> {
     let found = Area::open(Arc::clone(device), &[]).await;
     // What is wrong with the superblock is for those to say who mount it.
     let Ok(superblock) = read_superblock(&**device).await else { return found };
@@ -26,7 +38,10 @@ pub(crate) async fn area_of(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaE
         // fsck.gfs2 -y takes away what says where the file is. Machines that had the volume then would not notice each other.
         Err(AreaError::Header(flaw)) if superblock.lock_proto == LOCK_PROTOCOL => {
             match file(Arc::clone(device)).await {
-                Ok(Some(extent)) => Area::point_to(Arc::clone(device), extent, superblock.uuid).await,
+                Ok(Some(extent)) if restores_pointer => {
+                    Area::point_to(Arc::clone(device), extent, superblock.uuid).await
+                }
+                Ok(Some(extent)) => Area::find(Arc::clone(device), extent, &[]).await?.of_volume(superblock.uuid),
                 _ => Err(AreaError::Header(flaw)),
             }
         }
@@ -38,7 +53,7 @@ pub(crate) async fn area_of(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaE
 ///
 /// # Errors
 /// `Corrupt`, also where only a journal has to be replayed first; device errors.
-pub async fn file(device: Arc<dyn BlockDevice>) -> Result<Option<Extent>, FsError> {
+pub(crate) async fn file(device: Arc<dyn BlockDevice>) -> Result<Option<Extent>, FsError> {
     let options = MountOptions { read_only: true, replay: Replay::Never, ..Default::default() };
     let fs = Fs::mount(device, options, Arc::new(Clock)).await?;
     let found = match fs.lookup(fs.root(), FILE_NAME).await {
