@@ -353,7 +353,6 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
             return Err(MountError::Interrupted);
         }
         Some(Err(source)) => {
-            runtime.block_on(corruption.record(Some(&source)));
             // What may have been written is for others to recover.
             leave(&runtime, sharing, matches!(source, FsError::NotMountable(_)));
             return Err(not_mounted(&places.device, source));
