@@ -209,7 +209,7 @@ impl Member {
         let receiver = tokio::spawn(hints::receive(member.clone())).abort_handle();
         tokio::spawn(keep_time(member.clone(), receiver));
         if member.0.ladder.has_disk() {
-            tokio::spawn(serve::watch_disk(member.clone()));
+            tokio::spawn(fence::reserve::watch(member.clone()));
         }
         member.with(|_| ());
         Ok(member)

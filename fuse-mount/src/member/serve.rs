@@ -13,8 +13,6 @@ use super::{Member, State};
 
 /// How long until a process that has not exited yet is looked at again.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// How often a disk with reservations is asked whether it still knows them.
-const ASK_DISK: Duration = Duration::from_secs(5);
 
 impl Member {
     /// Does what the membership asks for; what it says is the client's.
@@ -166,21 +164,5 @@ impl Member {
             tokio::time::sleep(Duration::from_micros(drain.0)).await;
         }
         self.with(|state| state.register_writes = state.register_writes.saturating_sub(1));
-    }
-}
-
-/// Asks the disk now and then whether it still keeps out who was fenced, until the membership is over.
-pub(super) async fn watch_disk(member: Member) {
-    loop {
-        tokio::time::sleep(ASK_DISK).await;
-        if member.0.state.lock().is_over {
-            return;
-        }
-        if member.0.ladder.is_forgotten().await {
-            tracing::error!(
-                "the disk lost its persistent reservation, so fenced nodes could write again; leaving the cluster"
-            );
-            return member.with(|state| state.queue.tell(Output::ReservationLost));
-        }
     }
 }
