@@ -1,0 +1,75 @@
+"""Commands and Debian packages of the machine that runs the guests."""
+
+import os
+import platform
+import shlex
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+from .errors import Failure
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+PACKAGES = (
+    "binutils", "busybox-static", "cpio", "debian-archive-keyring", "e2fsprogs", "fdisk", "gfs2-utils", "kmod",
+    "mmdebstrap", "qemu-system-x86", "xz-utils", "zstd",
+)
+
+
+def run(*command: str | Path, cwd: Path | None = None, stdin: str = "") -> str:
+    """Returns the standard output of a command that must succeed."""
+    done = subprocess.run(command, cwd=cwd, input=stdin, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode != 0:
+        output = (done.stdout + done.stderr)[-4000:]
+        raise Failure(f"{shlex.join(map(str, command))} exited with status {done.returncode}:\n{output}")
+    return done.stdout
+
+
+def suite() -> str:
+    """The Debian release of this machine. Guests run the same one, so that programs built here run there."""
+    release = platform.freedesktop_os_release()
+    if release["ID"] != "debian" or "VERSION_CODENAME" not in release or platform.machine() != "x86_64":
+        raise Failure("the guests need a Debian release on x86-64 as their host; use a Debian container")
+    return release["VERSION_CODENAME"]
+
+
+def mirror() -> str:
+    """The Debian archive that apt on this machine is configured to use."""
+    query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", "Origin: Debian", f"Codename: {suite()}")
+    if not run(*query).split():
+        run("apt-get", "update")
+    found = run(*query).split()
+    if not found:
+        raise Failure(f"apt has no source for Debian {suite()}; add one to /etc/apt/sources.list.d")
+    return found[0]
+
+
+def install_packages() -> None:
+    """Installs those of PACKAGES that are missing."""
+    listing = run("dpkg-query", "--show", "--showformat", "${db:Status-Status} ${Package}\n").splitlines()
+    missing = [name for name in PACKAGES if f"installed {name}" not in listing]
+    if not missing:
+        return
+    if os.geteuid() != 0:
+        raise Failure(f"packages are missing; run as root, or: apt-get install {' '.join(missing)}")
+    print(f"installing {' '.join(missing)}", flush=True)
+    run("apt-get", "update")
+    install = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--yes", "--no-install-recommends")
+    # qemu-utils from backports conflicts with the release's own qemu-system.
+    qemu_utils = "installed qemu-utils" in listing and run("dpkg-query", "--show", "qemu-utils")
+    if qemu_utils and "~bpo" in qemu_utils:
+        missing = [f"{name}/{suite()}-backports" if name.startswith("qemu") else name for name in missing]
+    run(*install, *missing)
+
+
+def prepare() -> None:
+    """Sets up the launcher's process and installs missing packages."""
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    suite()
+    install_packages()
+
+
+def scratch_directory() -> Path:
+    return Path(tempfile.mkdtemp(prefix="lunfs-vm-", dir=os.environ.get("LUNFS_SCRATCH"))).resolve()

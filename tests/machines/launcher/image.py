@@ -1,0 +1,34 @@
+"""The root filesystem of the guests: Debian without an init system, a kernel or lunfs."""
+
+import shutil
+from pathlib import Path
+
+from . import cache, host
+
+PACKAGES = (
+    "acl", "apache2", "attr", "busybox", "curl", "dmsetup", "e2fsprogs", "fdisk", "fence-agents", "fuse3", "gfs2-utils",
+    "ipmitool", "iproute2", "kmod", "lvm2", "multipath-tools", "open-iscsi", "procps", "python3", "python3-requests",
+    "sg3-utils", "sqlite3", "strace", "tgt", "udev",
+)
+OPTIONS = (
+    "--variant=apt",
+    "--dpkgopt=force-unsafe-io",
+    "--dpkgopt=path-exclude=/usr/share/doc/*",
+    "--dpkgopt=path-exclude=/usr/share/locale/*",
+)
+
+
+def root_image() -> Path:
+    """An ext4 image. Each boot writes to a temporary overlay, so runs can share it."""
+    return cache.entry("root", (host.suite(), PACKAGES, OPTIONS), _build) / "root.img"
+
+
+def _build(directory: Path) -> None:
+    archive, tree = directory / "root.tar", directory / "tree"
+    # Through an archive: mmdebstrap then removes its own mounts and temporary tree, also after a failure.
+    host.run("mmdebstrap", *OPTIONS, f"--include={','.join(PACKAGES)}", host.suite(), archive, host.mirror())
+    tree.mkdir()
+    host.run("tar", "--extract", "--numeric-owner", "--exclude=./dev/*", "--file", archive, "--directory", tree)
+    host.run("mkfs.ext4", "-q", "-O", "^has_journal,^metadata_csum", "-d", tree, directory / "root.img", "2G")
+    shutil.rmtree(tree)
+    archive.unlink()

@@ -1,0 +1,103 @@
+"""Debian's kernels, each with its modules and a minimal initramfs."""
+
+import re
+import shutil
+import struct
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import cache, host
+from .errors import Failure
+
+SUITES = {"6.1": "bookworm", "6.12": "trixie"}
+BOOT_MODULES = ("virtio_pci", "virtio_blk", "crc32c_generic", "ext4", "9pnet_virtio", "9p", "virtio_console",
+                "virtio_net", "fuse")
+# The rest of the boot is /host/guest/init, which can change without a new image.
+INIT = """#!/busybox sh
+set -e
+/busybox mount -t devtmpfs dev /dev
+for module in /modules/*; do /busybox insmod "$module"; done
+/busybox mount -t ext4 -o noatime /dev/vda /root
+/busybox mkdir -p /root/host
+/busybox mount -t 9p -o trans=virtio,version=9p2000.L,msize=262144,ro host /root/host
+/busybox mount --move /dev /root/dev
+exec /busybox switch_root /root /bin/sh /host/guest/init
+"""
+
+
+@dataclass(frozen=True)
+class Kernel:
+    image: Path
+    initramfs: Path
+    modules: Path
+
+
+def kernel(name: str) -> Kernel:
+    """`name` is a key of SUITES, or a Debian suite."""
+    suite = SUITES.get(name, name)
+    if not re.fullmatch(r"[a-z]+(-[a-z]+)?", suite):
+        raise Failure(f"unknown kernel {name}; use {', '.join(SUITES)} or the name of a Debian suite")
+    path = cache.entry(f"kernel-{suite}", (BOOT_MODULES, INIT), lambda directory: _build(directory, suite))
+    return Kernel(path / "vmlinux", path / "initramfs", path / "lib/modules")
+
+
+def _build(directory: Path, suite: str) -> None:
+    work = directory / "work"
+    tree = _download(work, suite)
+    (directory / "lib").mkdir()
+    next(tree.glob("**/lib/modules")).rename(directory / "lib/modules")
+    release = next((directory / "lib/modules").iterdir()).name
+    host.run("depmod", "--basedir", directory, release)
+    _decompress(next(path for path in directory.glob("**/vmlinuz*") if path.is_file()), directory / "vmlinux")
+    _initramfs(directory, release, work / "initramfs")
+    shutil.rmtree(work)
+
+
+def _download(work: Path, suite: str) -> Path:
+    """Unpacks the suite's current kernel, with apt state of its own."""
+    for name in ("lists/partial", "cache/archives/partial"):
+        (work / name).mkdir(parents=True)
+    keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
+    (work / "sources.list").write_text(f"deb [signed-by={keyring}] {host.mirror()} {suite} main\n")
+    settings = (f"Dir::Etc::sourcelist={work}/sources.list", "Dir::Etc::sourceparts=/dev/null",
+                f"Dir::State::lists={work}/lists", "Dir::State::status=/dev/null", f"Dir::Cache={work}/cache")
+    options = [word for setting in settings for word in ("-o", setting)]
+    host.run("apt-get", *options, "--error-on=any", "update")
+    packages = ["linux-image-amd64"]
+    for package in packages:
+        depends = host.run("apt-cache", *options, "depends", package)
+        found = re.findall(r"Depends: (linux-(?:image|binary|modules)-\d\S+)", depends)
+        packages.extend(name for name in found if name not in packages)
+    host.run("apt-get", *options, "download", *packages[1:], cwd=work)
+    for package_file in work.glob("*.deb"):
+        host.run("dpkg", "--extract", package_file, work / "tree")
+    return work / "tree"
+
+
+def _decompress(bzimage: Path, output: Path) -> None:
+    """Extracts the ELF kernel, which QEMU boots directly. An emulated CPU would take seconds for this on each boot."""
+    data = bzimage.read_bytes()
+    # The x86 boot protocol: setup_sects, payload_offset and payload_length. The payload ends with its size.
+    offset, length = struct.unpack_from("<II", data, 0x248)
+    start = (data[0x1F1] + 1) * 512 + offset
+    payload = data[start:start + length - 4]
+    program = "xz" if payload.startswith(b"\xfd7zXZ") else "zstd"
+    output.write_bytes(subprocess.run([program, "-dc"], input=payload, stdout=subprocess.PIPE, check=True).stdout)
+
+
+def _initramfs(directory: Path, release: str, tree: Path) -> None:
+    for name in ("dev", "root", "modules"):
+        (tree / name).mkdir(parents=True)
+    shutil.copy("/bin/busybox", tree)
+    (tree / "init").write_text(INIT)
+    (tree / "init").chmod(0o755)
+    # No check of the status: a module may be built in, or absent from this release.
+    plan = subprocess.run(["modprobe", "-d", directory, "-S", release, "--show-depends", "--all", *BOOT_MODULES],
+                          capture_output=True, text=True, check=False).stdout
+    for number, path in enumerate(dict.fromkeys(re.findall(r"^insmod (\S+)", plan, re.MULTILINE))):
+        copy = shutil.copy(path, tree / f"modules/{number:02}-{Path(path).name}")
+        if path.endswith(".xz"):
+            host.run("xz", "--decompress", copy)
+    names = "\n".join(str(path.relative_to(tree)) for path in sorted(tree.rglob("*")))
+    host.run("cpio", "--create", "--format=newc", "-O", directory / "initramfs", cwd=tree, stdin=names)

@@ -1,0 +1,82 @@
+"""One QEMU process and its monitor."""
+
+import functools
+import json
+import os
+import socket
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from .errors import Failure, PoweredOff
+from .kernel import Kernel
+
+PROGRAM = ("qemu-system-x86_64", "-machine", "q35,hpet=off,sata=off,smbus=off", "-nodefaults", "-no-user-config",
+           "-display", "none", "-no-reboot")
+EMULATION = ("-accel", "tcg,tb-size=256", "-cpu", "Nehalem,+rdrand")
+KVM = ("-accel", "kvm", "-cpu", "host")
+# QEMU is killed when the thread that started it exits. This thread lives as long as the launcher.
+_PARENT = ThreadPoolExecutor(1)
+
+
+@functools.cache
+def accelerator(kernel: Kernel) -> tuple[str, ...]:
+    """KVM if a kernel boots under it, as far as the search for its root: nested virtualisation often hangs instead."""
+    if not os.access("/dev/kvm", os.R_OK | os.W_OK):
+        return EMULATION
+    probe = [*PROGRAM, *KVM, "-m", "256", "-kernel", str(kernel.image), "-serial", "stdio",
+             "-append", "console=ttyS0 quiet panic=-1"]
+    try:
+        console = subprocess.run(probe, stdin=subprocess.DEVNULL, capture_output=True, timeout=20, check=False).stdout
+    except subprocess.TimeoutExpired:
+        return EMULATION
+    return KVM if b"Unable to mount root fs" in console else EMULATION
+
+
+def escape(value: object) -> str:
+    """Quotes a value for a comma-separated option."""
+    return str(value).replace(",", ",,")
+
+
+class Qemu:
+    """The process exits when the guest powers off or resets."""
+
+    def __init__(self, arguments: list[str], sockets: list[socket.socket], directory: Path) -> None:
+        """Takes over `sockets`, which `arguments` name by file descriptor."""
+        self._monitor, theirs = socket.socketpair()
+        sockets = [*sockets, theirs]
+        command = ["setpriv", "--pdeathsig", "KILL", *PROGRAM, *arguments,
+                   "-chardev", f"socket,id=monitor,fd={theirs.fileno()}", "-mon", "monitor,mode=control"]
+        with open(directory / "qemu.log", "a") as log:
+            self.process = _PARENT.submit(
+                subprocess.Popen, command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                pass_fds=[end.fileno() for end in sockets], env={**os.environ, "TMPDIR": str(directory)},
+            ).result()
+        for end in sockets:
+            end.close()
+        self._monitor.settimeout(60)
+        self._replies = self._monitor.makefile()
+        self._lock = threading.RLock()
+        self._negotiated = False
+
+    def execute(self, command: str, **arguments: object) -> object:
+        """Runs a QMP command."""
+        with self._lock:
+            if not self._negotiated:
+                self._negotiated = True
+                self.execute("qmp_capabilities")
+            self._monitor.sendall(json.dumps({"execute": command, "arguments": arguments}).encode())
+            for line in self._replies:
+                reply = json.loads(line)
+                if "error" in reply:
+                    raise Failure(f"QEMU refused {command}: {reply['error']['desc']}")
+                if "return" in reply:
+                    return reply["return"]
+        raise PoweredOff(f"QEMU exited during {command}")
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self._replies.close()
+        self._monitor.close()

@@ -1,0 +1,29 @@
+"""Two nodes share a LUN of LIO; one is powered off, the other takes over, and the first returns."""
+
+import time
+
+from launcher import Cluster, Lab
+
+
+def run(lab: Lab) -> None:
+    cluster = Cluster(lab, 2, "lio")
+    one, two = cluster.nodes
+    cluster.format()
+    for node in cluster.nodes:
+        cluster.mount(node)
+    one.run("echo first > /mydata/file; sync /mydata/file /mydata")
+    lab.check(two.run("cat /mydata/file") == "first\n", "node2 reads the file that node1 wrote")
+
+    one.run("echo second > /mydata/file; sync /mydata/file")
+    one.power_off()
+    started = time.monotonic()
+    content = two.run("cat /mydata/file")
+    lab.check(content == "second\n", f"node2 reads fsynced data {time.monotonic() - started:.1f} s after the power-off")
+
+    two.run("echo third > /mydata/file")
+    one.boot()
+    cluster.mount(one)
+    lab.check(one.run("cat /mydata/file") == "third\n", "node1 mounts again and reads the current data")
+    for node in cluster.nodes:
+        node.shut_down()
+    cluster.check_volume()
