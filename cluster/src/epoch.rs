@@ -126,6 +126,11 @@ impl Epoch {
         self.members.contains(&node)
     }
 
+    /// Whether a member or victim has this nonce.
+    pub(crate) fn names(&self, nonce: Nonce) -> bool {
+        self.member_called(nonce).is_some() || self.victims.iter().any(|victim| victim.node.nonce == nonce)
+    }
+
     /// The victim of a slot.
     #[must_use]
     pub fn victim(&self, slot: SlotNo) -> Option<&Victim> {

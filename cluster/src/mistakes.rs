@@ -104,6 +104,32 @@ mistakes! {
     SlotsWasted,
     /// The watchdog is petted after a stop.
     LatePet,
+    /// Total silence evicts after the lease instead of `dead_after`.
+    EvictedAfterTheLease,
+    /// A node that is heard on the network gets only four leases for a disk stall.
+    DiskStallNotTolerated,
+    /// One second without datagrams evicts a node whose disk is stalled.
+    NetworkBlipEndsStall,
+    /// A joining node evicts the only member while that one is paused or stalled.
+    BootstrapEvictsStalledNode,
+    /// With `fence=lease`, missing disk heartbeats confirm the death of a node that is heard on the network.
+    HeardNodeCountsAsSilent,
+    /// A reservation confirms fencing while the victim's services may still run.
+    ServicesNotAwaited,
+    /// A node takes over sooner than its reply to a probe guaranteed.
+    ReplyNotHonoured,
+    /// A node that the victim never probed takes over after `dead_after`.
+    NewcomerTakesOver,
+    /// The reply of one peer extends the service deadline.
+    OneReplyExtendsServices,
+    /// A reply extends the service deadline from its arrival.
+    DelayedReplyCounts,
+    /// Replies extend the service deadline beyond the disk stall limit.
+    ServicesOutliveStall,
+    /// A shorter `dead_after` applies to services only after the next renewal.
+    ShorterDeadAfterAppliedLate,
+    /// Services get `dead_after` although a 0.1.0 node is a member.
+    OldPeerTrustedWithServices,
 }
 
 static MADE: AtomicUsize = AtomicUsize::new(usize::MAX);

@@ -1,4 +1,4 @@
-//! All times of membership, from the one value `lease`.
+//! All times of membership, from the two values `lease` and `dead_after`.
 //!
 //! The formulas are the table of `docs/internals/membership.md`, which a test compares with this file.
 
@@ -36,6 +36,63 @@ impl Lease {
     pub const fn times(self) -> Times {
         #[allow(clippy::cast_lossless)] // `from` is not const
         Times { lease: Span::ms(self.0 as u64) }
+    }
+}
+
+/// How long a node that is heard on the network may be without its disk. Longer than the 60 s of an ESXi path failover.
+pub const DISK_STALL: Span = Span::ms(75_000);
+
+/// Total silence, on the disk and on the network, after which a node is evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DeadAfter(u32);
+
+impl DeadAfter {
+    /// 7 s: longer than the pause of a live migration.
+    pub const DEFAULT: Self = Self(7000);
+    /// The shortest.
+    pub const MIN: Self = Self(Lease::MIN.0);
+    /// The longest.
+    pub const MAX: Self = Self(300_000);
+
+    /// `None` if `ms` is out of range.
+    #[must_use]
+    pub fn from_ms(ms: u32) -> Option<Self> {
+        Some(Self(ms)).filter(|time| (Self::MIN..=Self::MAX).contains(time))
+    }
+
+    /// In milliseconds.
+    #[must_use]
+    pub const fn as_ms(self) -> u32 {
+        self.0
+    }
+
+    /// As a span.
+    #[must_use]
+    pub fn span(self) -> Span {
+        Span::ms(self.0.into())
+    }
+
+    /// How long a node that is heard on the network may be without a lease.
+    #[must_use]
+    pub fn disk_stall(self) -> Span {
+        self.span().max(DISK_STALL)
+    }
+
+    /// How long a node has to stop its services before a peer may take over.
+    #[must_use]
+    pub fn stop_time(self) -> Span {
+        self.span().part(1, 7).clamp(Span::ms(300), Span::ms(1000))
+    }
+
+    /// The part of `span`, which a peer measures, in which services may run.
+    pub(crate) fn usable(self, span: Span) -> Span {
+        Span(span.part(99, 100).0.saturating_sub(self.stop_time().0))
+    }
+}
+
+impl From<Lease> for DeadAfter {
+    fn from(lease: Lease) -> Self {
+        Self(lease.0)
     }
 }
 

@@ -39,38 +39,40 @@ fn mac(key: &[u8; 32], body: &[u8]) -> [u8; MAC_BYTES] {
     mac
 }
 
+/// An authenticated datagram of three numbers and a type.
+pub(crate) fn seal(key: &[u8; 32], numbers: [u64; 3], kind: u8) -> Vec<u8> {
+    let mut bytes: Vec<u8> = numbers.into_iter().flat_map(u64::to_le_bytes).chain([kind]).collect();
+    let mac = mac(key, &bytes);
+    bytes.extend(mac);
+    bytes
+}
+
+/// The reverse of [`seal`]; `None` if the datagram is not authentic.
+pub(crate) fn open(key: &[u8; 32], bytes: &[u8]) -> Option<([u64; 3], u8)> {
+    let (body, found) = bytes.split_at_checked(BODY_BYTES)?;
+    // Of bytes that everybody can send, none is acted upon before the check; how long it takes tells nothing.
+    let expected = mac(key, body);
+    let differing = found.iter().zip(&expected).fold(0, |all, (a, b)| all | (a ^ b));
+    if found.len() != MAC_BYTES || differing != 0 {
+        return None;
+    }
+    let (kind, numbers) = body.split_last()?;
+    let mut numbers = numbers.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+    Some(([numbers.next()?, numbers.next()?, numbers.next()?], *kind))
+}
+
 impl Hint {
     /// The datagram. `key`: the volume's.
     #[must_use]
     pub fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HINT_BYTES);
-        for number in [self.from.0, self.to.0, self.number] {
-            bytes.extend(number.to_le_bytes());
-        }
-        bytes.push(self.message.to_byte());
-        let mac = mac(key, &bytes);
-        bytes.extend(mac);
-        bytes
+        seal(key, [self.from.0, self.to.0, self.number], self.message.to_byte())
     }
 
     /// Reads a datagram; `None`: not from somebody who has the key.
     #[must_use]
     pub fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
-        let (body, found) = bytes.split_at_checked(BODY_BYTES)?;
-        // Of bytes that everybody can send, none is acted upon before the check; how long it takes tells nothing.
-        let expected = mac(key, body);
-        let differing = found.iter().zip(&expected).fold(0, |all, (a, b)| all | (a ^ b));
-        if found.len() != MAC_BYTES || differing != 0 {
-            return None;
-        }
-        let (numbers, message) = body.split_at_checked(BODY_BYTES - 1)?;
-        let mut numbers = numbers.chunks_exact(8).filter_map(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-        Some(Self {
-            from: Nonce(numbers.next()?),
-            to: Nonce(numbers.next()?),
-            number: numbers.next()?,
-            message: Message::from_byte(*message.first()?)?,
-        })
+        let ([from, to, number], message) = open(key, bytes)?;
+        Some(Self { from: Nonce(from), to: Nonce(to), number, message: Message::from_byte(message)? })
     }
 }
 

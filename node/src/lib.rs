@@ -37,6 +37,7 @@ pub mod hint;
 pub mod io;
 #[cfg(mistakes)]
 pub mod mistakes;
+pub mod probe;
 mod recovery;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -44,8 +45,9 @@ use std::net::SocketAddrV6;
 
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
+use cluster::engine::stall::{Probe, StallInput};
 use cluster::epoch::Epoch;
-use cluster::id::Tick;
+use cluster::id::{Nonce, Tick};
 use dlm::{EpochRecord, Lockspace, Misuse, NodeId};
 
 use frame::{Frame, Part};
@@ -108,6 +110,19 @@ impl Node {
         self.follow_membership();
         self.follow_locks();
         self.hand_over(now);
+    }
+
+    /// As [`Node::handle`]; see [`Engine::handle_stall`].
+    pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
+        self.membership.handle_stall(input, now);
+        self.follow_membership();
+        self.follow_locks();
+        self.hand_over(now);
+    }
+
+    /// See [`Engine::poll_probe`].
+    pub fn poll_probe(&mut self) -> Option<(Nonce, Probe)> {
+        self.membership.poll_probe()
     }
 
     /// What somebody here wants of locks: [`dlm::Input::Request`], `Create`, `Convert`, `Unlock`, `Cancel`, `Glimpse`, `Show`, `Range`. Everything else

@@ -6,6 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::layout::SECTOR_BYTES;
 use super::person::{Person, RawPerson};
 use super::seal::{Flaw, Kind, Seal, record_of};
+use super::tolerance::{RawTolerance, Tolerance};
 use crate::id::{Generation, Nonce, SlotSet, Span};
 use crate::times::Lease;
 
@@ -64,14 +65,21 @@ struct RawBeat {
     state: u8,
     pad: [u8; 3],
     person: RawPerson,
+    tolerance: RawTolerance,
 }
 
-const _: () = assert!(size_of::<RawBeat>() == 376);
+const _: () = assert!(size_of::<RawBeat>() == 400);
 
 impl Beat {
     /// The sector, for `place`.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
+        self.encode_with(None, seal, place)
+    }
+
+    /// The same for a node that states a tolerance.
+    #[must_use]
+    pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, place: u64) -> Vec<u8> {
         let raw = RawBeat {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
@@ -83,6 +91,7 @@ impl Beat {
             state: self.state as u8,
             pad: [0; 3],
             person: self.person.to_raw(),
+            tolerance: RawTolerance::encode(tolerance),
         };
         let mut record = record_of(SECTOR_BYTES, &raw);
         seal.close(Kind::Beat, place, &mut record);
@@ -94,6 +103,14 @@ impl Beat {
     /// # Errors
     /// The first rule that it breaks.
     pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
+        Self::decode_with(seal, place, record).map(|(beat, _)| beat)
+    }
+
+    /// Reads a sector, and the tolerance if it states one.
+    ///
+    /// # Errors
+    /// The first rule that it breaks.
+    pub fn decode_with(seal: &Seal, place: u64, record: &[u8]) -> Result<(Self, Option<Tolerance>), Flaw> {
         let body = seal.open(Kind::Beat, place, record)?;
         let (raw, _) = RawBeat::read_from_prefix(body).map_err(|_| Flaw::Short)?;
         let state =
@@ -101,7 +118,7 @@ impl Beat {
                 .into_iter()
                 .find(|state| *state as u8 == raw.state)
                 .ok_or(Flaw::Field("state"))?;
-        Ok(Self {
+        let beat = Self {
             nonce: Nonce(raw.nonce.get()),
             generation: Generation(raw.generation.get()),
             sequence: raw.sequence.get(),
@@ -111,6 +128,7 @@ impl Beat {
             epoch: raw.epoch.get(),
             latency: Span(u64::from(raw.latency_us.get())),
             person: Person::from_raw(&raw.person)?,
-        })
+        };
+        Ok((beat, raw.tolerance.decode()?))
     }
 }

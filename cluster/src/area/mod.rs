@@ -15,6 +15,7 @@ pub mod register;
 pub mod ring;
 pub mod seal;
 pub mod survey;
+pub mod tolerance;
 
 pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};

@@ -207,7 +207,8 @@ impl Engine {
             person: self.config.person.clone(),
         };
         let place = self.config.layout.slot(node.slot);
-        let token = self.ask_write(place, beat.encode(&self.config.seal, place));
+        let tolerance = self.state_tolerance();
+        let token = self.ask_write(place, beat.encode_with(tolerance, &self.config.seal, place));
         self.beat.doing = Doing::Writing { token };
     }
 
@@ -240,6 +241,9 @@ impl Engine {
     pub(super) fn beat_written(&mut self, result: Result<(), IoFailed>, now: Tick) {
         self.beat.doing = Doing::Nothing;
         self.beat.is_written = result.is_ok();
+        if result.is_err() {
+            self.heartbeat_failed(now);
+        }
         let was_farewell = std::mem::take(&mut self.beat.is_farewell);
         (self.beat.taken, self.beat.refused) = match result {
             Ok(()) => (self.beat.taken.saturating_add(1), 0),
@@ -306,6 +310,7 @@ impl Engine {
         self.beat.latency = took;
         self.view.take(&self.config, self.times().gap().plus(self.times().ack_slack()), &pieces, bytes, began, now);
         self.gather_evidence(now);
+        self.follow_setting();
         let decided = self.view.decided().filter(|epoch| epoch.number > self.epoch.number);
         if let Some(decided) = decided.cloned() {
             self.adopt(&decided, now);
@@ -351,6 +356,7 @@ impl Engine {
             return;
         }
         self.lease_until = until;
+        self.tolerance_renewed(self.beat.began);
         self.pet_until = if mistake!(SlowBeatRenews) { until } else { self.beat.began.after(judge.ack_slack()) };
         // Before the gate may open: the others count on a watchdog that is armed whenever it is.
         if self.config.person.watchdog > Span(0) {

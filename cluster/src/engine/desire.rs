@@ -6,6 +6,7 @@ use crate::area::person::Protocols;
 use crate::epoch::{Epoch, MEMBER_COUNT_MAX, Proof, Victim};
 use crate::id::{NodeId, SlotNo, SlotSet, Span, Tick};
 use crate::matrix;
+use crate::times::DeadAfter;
 
 /// Since when things are as they are.
 #[derive(Debug, Default)]
@@ -111,17 +112,27 @@ impl Engine {
         let mut alive = SlotSet::default();
         for node in members.iter().copied().filter(|node| *node != me) {
             let stale = self.view.stale(node.slot).min(now.since(self.epoch_since));
+            let dead_after = self.dead_after_of(node);
             let (is_over, silent) = match self.view.beat_of(node) {
                 Some(beat) => {
                     let stale = self.view.stale(node.slot);
                     let over = matches!(beat.state, State::Clean | State::Drained | State::DrainedInDoubt);
-                    let long = beat.lease.times().single_evidence();
+                    let stall = dead_after.filter(|_| !mistake!(DiskStallNotTolerated)).map(DeadAfter::disk_stall);
+                    let long = beat.lease.times().single_evidence().max(stall.unwrap_or_default());
                     let gone = stale >= long || self.view.frozen(node.slot) >= long;
                     (over || gone, stale >= beat.lease.times().disk_silent())
                 }
                 None => (stale >= times.single_evidence(), false),
             };
+            let dead_at = dead_after.filter(|_| !mistake!(EvictedAfterTheLease));
+            let dead_at = dead_at.map(|dead_after| self.silent_for(node, dead_after.span()));
+            let dead_at = dead_at.filter(|at| self.view.read_began < *at);
+            // A takeover does not wait for the next regular heartbeat.
+            dead_at.into_iter().for_each(|at| self.beat.hurry(at));
             if is_over || self.past.has_exited(node) || self.declared_over(node, now).is_some() {
+                if self.view.stale(node.slot) >= times.single_evidence() {
+                    self.look_elsewhere(&[node], now);
+                }
                 suspects.push(node);
             } else if silent {
                 // Not suspect yet while somebody hears it.
@@ -129,7 +140,7 @@ impl Engine {
                     self.view.stale(other.slot) < times.disk_silent()
                         && self.view.beat_of(*other).is_some_and(|beat| beat.hears.contains(node.slot))
                 });
-                if !heard.contains(node.slot) && !by_others {
+                if dead_at.is_none() && !heard.contains(node.slot) && !by_others {
                     suspects.push(node);
                 }
             } else {
@@ -169,7 +180,7 @@ impl Engine {
         let before = before.map(|(since, before)| (since, before.and(outside)));
         let (since, outside) = before.filter(|(_, still)| !still.is_empty()).unwrap_or((now, outside));
         self.desire.outside = Some((since, outside));
-        if now.since(since) < times.single_evidence() || outside.contains(me.slot) {
+        if now.since(since) < times.single_evidence().max(self.dead_after().span()) || outside.contains(me.slot) {
             return Vec::new();
         }
         outside.iter().filter_map(|slot| self.epoch.member(slot)).collect()

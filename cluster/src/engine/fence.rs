@@ -62,7 +62,12 @@ impl Engine {
                 _ => now >= *from,
             });
             let fenced = fenced.map(|(proof, _)| proof);
-            if let Some(proof) = fenced.or_else(|| self.visible_proof(node, now)) {
+            // These keep the victim off the disk, but its machine may still run its services.
+            let is_effective = |proof: &Proof| {
+                !matches!(proof, Proof::Reservation | Proof::Watchdog | Proof::Silence)
+                    || self.has_stopped_services(node, now)
+            };
+            if let Some(proof) = fenced.into_iter().chain(self.visible_proof(node, now)).find(is_effective) {
                 self.fences.proofs.insert(node, proof);
             }
         }

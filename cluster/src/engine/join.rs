@@ -54,6 +54,9 @@ impl Engine {
                 if self.declared_over(owner, now).is_some() {
                     return false;
                 }
+                if self.is_tolerated(owner, now) && !mistake!(BootstrapEvictsStalledNode) {
+                    return true;
+                }
                 // Its path to the disk may just fail over, as members allow each other.
                 if self.answers(beat.nonce, now) {
                     return self.view.stale(slot) < beat.lease.times().single_evidence();

@@ -10,7 +10,8 @@
 //! [`io`] lists everything that goes in and out. Two lanes go to the disk, each with one request at a time, which is never
 //! given up: `beat` (write own beat or claim, then read everybody's) and `agree` (own register). `view` is what was
 //! read; `desire` computes from it what the next epoch should be; `proof` sees that victims are gone, `fence` makes sure
-//! of it; `past` is what this node knows to be over. `network` is about who hears whom. `recorder` keeps a record of it for
+//! of it; `past` is what this node knows to be over. `network` is about who hears whom, [`stall`] about
+//! how long a silent node is tolerated. `recorder` keeps a record of it for
 //! people, and [`standing`] tells them how things are.
 
 mod agree;
@@ -23,6 +24,7 @@ mod network;
 mod past;
 mod proof;
 mod recorder;
+pub mod stall;
 pub mod standing;
 mod view;
 
@@ -117,6 +119,7 @@ pub struct Engine {
     is_occupied: bool,
     desire: desire::Clock,
     recorder: recorder::Recorder,
+    stall: stall::Stall,
     token_next: u64,
     out: VecDeque<Output>,
 }
@@ -156,6 +159,7 @@ impl Engine {
             is_occupied: false,
             desire: desire::Clock::default(),
             recorder: recorder::Recorder::default(),
+            stall: stall::Stall::default(),
             token_next: 0,
             out: VecDeque::new(),
             config,
@@ -310,6 +314,7 @@ impl Engine {
         self.nonce = Nonce(self.next_random().max(1));
         self.agree.reset();
         self.recorder.begin_generation();
+        self.stall.begin_generation();
         self.fences = fence::Fences::default();
         self.recovering.clear();
         self.recovered.clear();

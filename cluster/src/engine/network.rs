@@ -12,8 +12,14 @@ impl Engine {
             return;
         }
         self.heard.insert(from, now);
+        self.note_contact(from, now);
         match message {
-            Message::Ping if self.is_without_disk(now) => {}
+            // Members get its probes anyway; a joining node learns from this one that the member is stalled.
+            Message::Ping if self.is_without_disk(now) => {
+                if self.epoch.member_called(from).is_none() {
+                    self.probe(from, now);
+                }
+            }
             Message::Ping => self.out.push_back(Output::Send { to: from, message: Message::Pong }),
             Message::Pong => {
                 self.answered.insert(from, now);
@@ -42,6 +48,11 @@ impl Engine {
         self.answered.retain(|_, at| now.since(*at) < silent);
         if !matches!(self.phase, Phase::Expelled { .. } | Phase::Finishing { .. }) {
             self.tell_members(Message::Ping);
+            for node in self.epoch.members.clone() {
+                if node.nonce != self.nonce {
+                    self.probe(node.nonce, now);
+                }
+            }
             // They learn where this node can be reached, if it has another address than it has published.
             self.tell_claimants(Message::Ping);
         }

@@ -121,10 +121,15 @@ impl Engine {
         if mistake!(SilenceIsProof) && stale >= times.cold_wait() {
             return Some(Proof::Silence);
         }
-        if self.config.trusts_silence && stale >= times.lease_dead() {
+        if self.trusts_silence_of(node) && stale >= times.lease_dead() {
             return Some(Proof::Silence);
         }
         None
+    }
+
+    /// A node that has answered without heartbeats on this disk may be writing to the other half of a split mirror.
+    fn trusts_silence_of(&self, node: NodeId) -> bool {
+        self.config.trusts_silence && (!self.evidence.may_be_elsewhere(node) || mistake!(HeardNodeCountsAsSilent))
     }
 
     /// The lease that a node promised last; if its beat cannot be read, the longest that it can have known.
@@ -155,7 +160,7 @@ impl Engine {
     pub(super) fn is_provable(&self, node: NodeId, now: Tick) -> bool {
         let may_come = |person: &Person| {
             person.watchdog > Span(0)
-                || self.config.trusts_silence
+                || self.trusts_silence_of(node)
                 || self.booted_again(node, &person.host).is_some()
                 || !self.rungs(node, person).is_empty() && !self.fences.have_failed(node)
         };

@@ -10,6 +10,7 @@ use crate::area::layout::SECTOR_BYTES;
 use crate::area::person::Person;
 use crate::area::register::Record;
 use crate::area::seal::Flaw;
+use crate::area::tolerance::Tolerance;
 use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
 
@@ -19,6 +20,8 @@ pub(crate) struct SlotView {
     bytes: Vec<u8>,
     /// The beat sector.
     pub(crate) beat: Result<Beat, Flaw>,
+    /// The tolerance that it states.
+    pub(crate) tolerance: Option<Tolerance>,
     /// The register.
     pub(crate) register: Result<Record, Flaw>,
     /// When the beat was first seen as it is.
@@ -110,12 +113,16 @@ impl View {
             return;
         }
         let place = config.layout.slot(slot);
-        let beat = Beat::decode(&config.seal, place, beat_part(&bytes));
+        let (beat, tolerance) = match Beat::decode_with(&config.seal, place, beat_part(&bytes)) {
+            Ok((beat, tolerance)) => (Ok(beat), tolerance),
+            Err(flaw) => (Err(flaw), None),
+        };
         let Some(old) = self.slots.remove(&slot) else {
             let register = Record::of_slot(&config.seal, place, &bytes);
             let frozen_since = is_frozen(&beat).then_some(now);
             let (changed_at, read_began, moves, moved_at) = (now, began, 0, None);
-            let view = SlotView { bytes, beat, register, changed_at, read_began, moves, moved_at, frozen_since };
+            let view =
+                SlotView { bytes, beat, tolerance, register, changed_at, read_began, moves, moved_at, frozen_since };
             self.slots.insert(slot, view);
             return;
         };
@@ -128,7 +135,7 @@ impl View {
             (Ok(a), Ok(b)) => (a.nonce == b.nonce, (a.nonce, a.sequence) == (b.nonce, b.sequence)),
             _ => (is_torn, is_torn),
         };
-        let beat = if is_torn { old.beat } else { beat };
+        let (beat, tolerance) = if is_torn { (old.beat, old.tolerance) } else { (beat, tolerance) };
         let (changed_at, moves, moved_at) = if same_beat {
             (old.changed_at, old.moves, old.moved_at)
         } else {
@@ -136,7 +143,8 @@ impl View {
         };
         let before = old.frozen_since.filter(|_| same_owner);
         let frozen_since = is_frozen(&beat).then(|| before.unwrap_or(now));
-        let view = SlotView { bytes, beat, register, changed_at, read_began: began, moves, moved_at, frozen_since };
+        let view =
+            SlotView { bytes, beat, tolerance, register, changed_at, read_began: began, moves, moved_at, frozen_since };
         self.slots.insert(slot, view);
     }
 
@@ -214,6 +222,11 @@ impl View {
     /// For how long a slot is known not to have changed: up to the beginning of the last read.
     pub(crate) fn stale(&self, slot: SlotNo) -> Span {
         self.slot(slot).map_or(Span(0), |view| view.read_began.since(view.changed_at))
+    }
+
+    /// Since when a slot has been observed without a change.
+    pub(crate) fn unchanged_since(&self, slot: SlotNo) -> Tick {
+        self.slot(slot).map_or(self.read_began, |view| view.changed_at)
     }
 
     /// For how long a slot is known to have been frozen.

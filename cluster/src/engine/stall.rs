@@ -1,0 +1,278 @@
+//! Stall tolerance: eviction has its own times, and a node knows until when its services are safe.
+//!
+//! The lease protects the filesystem and stays short. Eviction waits longer: `dead_after` for total silence, and
+//! [`DISK_STALL`](crate::times::DISK_STALL) for a node that is heard on the network.
+//!
+//! Services keep running without a lease, so they need a deadline of their own.
+//! * A heartbeat that renews the lease and says `runs_services` allows them `dead_after`.
+//! * A suspended node probes its peers. A reply is the peer's guarantee not to take over for `dead_after`. Replies from
+//!   all peers extend the deadline, at most to the disk stall limit after the last renewal.
+//! * A fencing confirmation that leaves the machine running takes effect only once that deadline has passed.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Engine;
+use crate::area::tolerance::{Setting, Tolerance};
+use crate::epoch::MEMBER_COUNT_MAX;
+use crate::id::{NodeId, Nonce, Span, Tick};
+use crate::times::{DeadAfter, Lease};
+
+/// Probes that wait for the driver; further ones are dropped, as the network might drop them.
+const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
+
+/// A datagram between a suspended member and its peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Probe {
+    /// The sender is alive but has no lease.
+    Request {
+        /// By the sender's clock.
+        sent: Tick,
+    },
+    /// The sender will not take over from the receiver for `dead_after`.
+    Reply {
+        /// Copied from the request, so that a delayed reply extends nothing.
+        sent: Tick,
+    },
+}
+
+/// Inputs that release 0.1.0 did not have; see [`Engine::handle_stall`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StallInput {
+    /// Turns stall tolerance on; give it before any other input. Without it, all times derive from the lease.
+    Enable,
+    /// The operator changes the volume's `dead_after`.
+    SetDeadAfter(DeadAfter),
+    /// Whether this node runs services. They get more than the lease from the next heartbeat on.
+    RunsServices(bool),
+    /// An authenticated peer sent a probe.
+    Received {
+        /// The peer.
+        from: Nonce,
+        /// The probe.
+        probe: Probe,
+    },
+}
+
+/// The stall tolerance state of an engine.
+#[derive(Debug, Default)]
+pub(super) struct Stall {
+    is_enabled: bool,
+    setting: Option<Setting>,
+    runs_services: bool,
+    /// What the heartbeat in progress allows services; `None`: only the lease.
+    stated: Option<DeadAfter>,
+    /// The least that a heartbeat which peers may still read allows them.
+    allowed: Option<DeadAfter>,
+    /// A heartbeat whose write failed may reach the disk until then.
+    late_until: Tick,
+    /// Start of the last heartbeat that renewed the lease.
+    renewed: Tick,
+    /// The first epoch in which this incarnation saw itself as a member.
+    joined_epoch: Option<u64>,
+    peers: BTreeMap<Nonce, Contact>,
+    probes: VecDeque<(Nonce, Probe)>,
+}
+
+/// The latest datagrams exchanged with one member or victim.
+#[derive(Debug, Default, Clone, Copy)]
+struct Contact {
+    heard: Option<Tick>,
+    /// When its last probe request arrived.
+    probed: Option<Tick>,
+    /// When this node last replied to one.
+    replied: Option<Tick>,
+    /// When this node sent the latest request that it has replied to.
+    confirmed: Tick,
+}
+
+impl Stall {
+    pub(super) fn begin_generation(&mut self) {
+        *self = Self {
+            is_enabled: self.is_enabled,
+            setting: self.setting,
+            runs_services: self.runs_services,
+            ..Self::default()
+        };
+    }
+
+    fn send(&mut self, to: Nonce, probe: Probe) {
+        if self.is_enabled && self.probes.len() < PROBES_MAX {
+            self.probes.push_back((to, probe));
+        }
+    }
+
+    fn contact(&self, node: NodeId) -> Contact {
+        self.peers.get(&node.nonce).copied().unwrap_or_default()
+    }
+}
+
+impl Engine {
+    /// As [`Engine::handle`]. Afterwards call [`Engine::poll_probe`] as well.
+    pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
+        match input {
+            StallInput::Enable => self.stall.is_enabled = true,
+            StallInput::SetDeadAfter(dead_after) => {
+                let serial = self.stall.setting.map_or(0, |setting| setting.serial).saturating_add(1);
+                self.stall.setting = Some(Setting { serial, dead_after });
+                self.beat.hurry(now);
+            }
+            StallInput::RunsServices(runs) => {
+                if runs && !self.stall.runs_services {
+                    self.beat.hurry(now);
+                }
+                self.stall.runs_services = runs;
+            }
+            StallInput::Received { from, probe } => self.probe_received(from, probe, now),
+        }
+        self.handle(super::io::Input::DeadlinePassed, now);
+    }
+
+    /// The next probe to send, and its receiver. To be called after every input until there is none.
+    pub fn poll_probe(&mut self) -> Option<(Nonce, Probe)> {
+        self.stall.probes.pop_front()
+    }
+
+    /// The `dead_after` that this node states: the volume's setting, but at least the lease.
+    #[must_use]
+    pub fn dead_after(&self) -> DeadAfter {
+        let lease = self.epoch.lease;
+        // Release 0.1.0 stored an explicit lease without a setting, and evicted after that lease.
+        let unset = if self.stall.is_enabled && lease == Lease::DEFAULT { DeadAfter::DEFAULT } else { lease.into() };
+        self.stall.setting.map_or(unset, |setting| setting.dead_after).max(lease.into())
+    }
+
+    /// When this node must begin to stop its services. No peer takes over before
+    /// [`stop_time`](DeadAfter::stop_time) has passed after that. It may move in both directions with any input.
+    #[must_use]
+    pub fn service_deadline(&self) -> Tick {
+        if self.member().is_none() || !self.is_joined {
+            return Tick(0);
+        }
+        let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
+        // A 0.1.0 node takes over when the lease has expired.
+        let is_honoured = peers().all(|node| self.view.beat_of(*node).is_none() || self.tolerance_of(*node).is_some());
+        let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mistake!(OldPeerTrustedWithServices)) else {
+            return Tick(self.lease_until.0.saturating_sub(DeadAfter::MIN.stop_time().0));
+        };
+        let confirmed = peers().map(|node| self.stall.contact(*node).confirmed);
+        let confirmed = if mistake!(OneReplyExtendsServices) { confirmed.max() } else { confirmed.min() };
+        let from = confirmed.unwrap_or(Tick(u64::MAX)).max(self.stall.renewed);
+        let limit = self.stall.renewed.after(allowed.usable(allowed.disk_stall()));
+        let deadline = from.after(allowed.usable(allowed.span()));
+        if mistake!(ServicesOutliveStall) { deadline } else { deadline.min(limit) }
+    }
+
+    /// The tolerance for the heartbeat that is about to be written. A smaller one applies from now on.
+    pub(super) fn state_tolerance(&mut self) -> Option<Tolerance> {
+        let (dead_after, stall) = (self.dead_after(), &mut self.stall);
+        stall.stated = Some(dead_after).filter(|_| stall.is_enabled && stall.runs_services);
+        if !mistake!(ShorterDeadAfterAppliedLate) {
+            stall.allowed = stall.allowed.min(stall.stated);
+        }
+        stall.is_enabled.then_some(Tolerance { dead_after, runs_services: stall.runs_services, setting: stall.setting })
+    }
+
+    pub(super) fn heartbeat_failed(&mut self, now: Tick) {
+        self.stall.late_until = now.after(self.times().drain());
+    }
+
+    /// The heartbeat that began at `began` has renewed the lease.
+    pub(super) fn tolerance_renewed(&mut self, began: Tick) {
+        self.stall.renewed = began;
+        self.stall.joined_epoch.get_or_insert(self.epoch.number);
+        if began >= self.stall.late_until {
+            self.stall.allowed = self.stall.stated;
+        }
+    }
+
+    /// The slots were read.
+    pub(super) fn follow_setting(&mut self) {
+        if self.stall.is_enabled {
+            let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
+            self.stall.setting = settings.max().max(self.stall.setting);
+        }
+        let epoch = &self.epoch;
+        self.stall.peers.retain(|nonce, _| epoch.names(*nonce));
+    }
+
+    /// The tolerance in the last heartbeat of exactly this node; `None` for a 0.1.0 node.
+    fn tolerance_of(&self, node: NodeId) -> Option<Tolerance> {
+        self.view.beat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
+    }
+
+    /// The `dead_after` by which `node` is judged; `None`: only its lease counts.
+    pub(super) fn dead_after_of(&self, node: NodeId) -> Option<DeadAfter> {
+        self.tolerance_of(node).map(|tolerance| tolerance.dead_after)
+    }
+
+    pub(super) fn note_contact(&mut self, from: Nonce, now: Tick) {
+        if self.epoch.names(from) {
+            self.stall.peers.entry(from).or_default().heard = Some(now);
+        }
+    }
+
+    /// When a node that stays silent from now on has been so for `span`, on the disk and on the network.
+    pub(super) fn silent_for(&self, node: NodeId, span: Span) -> Tick {
+        let heard = self.stall.contact(node).heard.filter(|_| !mistake!(NetworkBlipEndsStall));
+        self.view.unchanged_since(node.slot).max(heard.unwrap_or_default()).after(span)
+    }
+
+    /// Whether members would still wait for this member. A bootstrapping node must not evict it sooner.
+    pub(super) fn is_tolerated(&self, node: NodeId, now: Tick) -> bool {
+        let dead_after = self.dead_after_of(node).filter(|_| self.epoch.has(node));
+        let (Some(dead_after), Some(person)) = (dead_after, self.view.person_of(node)) else { return false };
+        let is_stalled = self.stall.contact(node).probed.is_some_and(|at| now.since(at) < dead_after.span());
+        let limit = if is_stalled { dead_after.disk_stall() } else { dead_after.span() };
+        self.view.stale(node.slot) < limit && self.booted_again(node, &person.host).is_none()
+    }
+
+    /// Whether a member has missed its heartbeats but may not be evicted yet. No node can join meanwhile.
+    #[must_use]
+    pub fn awaits_stalled_member(&self, now: Tick) -> bool {
+        let is_late = |node: &NodeId| self.view.stale(node.slot) >= self.times().disk_silent();
+        self.epoch.members.iter().any(|node| is_late(node) && self.is_tolerated(*node, now))
+    }
+
+    /// Sends a probe request if this node is a suspended member.
+    pub(super) fn probe(&mut self, to: Nonce, now: Tick) {
+        if self.member().is_some() && self.is_joined && self.frozen {
+            self.stall.send(to, Probe::Request { sent: now });
+        }
+    }
+
+    fn probe_received(&mut self, from: Nonce, probe: Probe, now: Tick) {
+        if !self.epoch.names(from) {
+            return;
+        }
+        let may_reply = self.member().is_some() && self.epoch.member_called(from).is_some();
+        let contact = self.stall.peers.entry(from).or_default();
+        match probe {
+            Probe::Request { sent } => {
+                (contact.heard, contact.probed) = (Some(now), Some(now));
+                if may_reply {
+                    contact.replied = Some(now);
+                    self.stall.send(from, Probe::Reply { sent });
+                }
+            }
+            Probe::Reply { sent } => {
+                let sent = if mistake!(DelayedReplyCounts) { now } else { sent.min(now) };
+                contact.confirmed = contact.confirmed.max(sent);
+            }
+        }
+    }
+
+    /// Whether the service deadline of a victim has passed, with the time to stop.
+    pub(super) fn has_stopped_services(&self, victim: NodeId, now: Tick) -> bool {
+        let tolerance = self.tolerance_of(victim).filter(|tolerance| tolerance.runs_services);
+        let (Some(Tolerance { dead_after, .. }), Some(beat)) = (tolerance, self.view.beat_of(victim)) else {
+            return true;
+        };
+        let stale = self.view.stale(victim.slot);
+        // A victim does not probe a node that joined after its last heartbeat.
+        let is_probed = self.stall.joined_epoch.is_some_and(|epoch| epoch <= beat.epoch) || mistake!(NewcomerTakesOver);
+        let replied = self.stall.contact(victim).replied.filter(|_| !mistake!(ReplyNotHonoured));
+        let is_released = is_probed && replied.is_none_or(|at| now.since(at) >= dead_after.span());
+        stale >= if is_released { dead_after.span() } else { dead_after.disk_stall() } || mistake!(ServicesNotAwaited)
+    }
+}

@@ -1,0 +1,62 @@
+//! [`Probe`]s as datagrams. They have the format of a [hint](crate::hint), with a time in place of the number and types
+//! that release 0.1.0 ignores. They need no replay protection: an old reply extends no deadline, and an old request
+//! postpones an eviction at most to the disk stall limit.
+
+use cluster::engine::stall::Probe;
+use cluster::id::{Nonce, Tick};
+
+use crate::hint;
+
+const REQUEST: u8 = 16;
+const REPLY: u8 = 17;
+
+/// A probe with its sender and receiver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Datagram {
+    /// The sender.
+    pub from: Nonce,
+    /// The receiver.
+    pub to: Nonce,
+    /// The probe.
+    pub probe: Probe,
+}
+
+impl Datagram {
+    /// The bytes, authenticated with the volume's key.
+    #[must_use]
+    pub fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
+        let (kind, sent) = match self.probe {
+            Probe::Request { sent } => (REQUEST, sent),
+            Probe::Reply { sent } => (REPLY, sent),
+        };
+        hint::seal(key, [self.from.0, self.to.0, sent.0], kind)
+    }
+
+    /// `None` if the bytes are not an authentic probe.
+    #[must_use]
+    pub fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
+        let ([from, to, sent], kind) = hint::open(key, bytes)?;
+        let probe = match kind {
+            REQUEST => Probe::Request { sent: Tick(sent) },
+            REPLY => Probe::Reply { sent: Tick(sent) },
+            _ => return None,
+        };
+        Some(Self { from: Nonce(from), to: Nonce(to), probe })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_needs_the_key_and_is_not_a_hint() {
+        for probe in [Probe::Request { sent: Tick(0) }, Probe::Reply { sent: Tick(u64::MAX) }] {
+            let datagram = Datagram { from: Nonce(1), to: Nonce(2), probe };
+            let bytes = datagram.encode(&[7; 32]);
+            assert_eq!(Datagram::decode(&[7; 32], &bytes), Some(datagram));
+            assert_eq!(Datagram::decode(&[8; 32], &bytes), None);
+            assert_eq!(hint::Hint::decode(&[7; 32], &bytes), None);
+        }
+    }
+}
