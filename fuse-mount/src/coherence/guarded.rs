@@ -5,7 +5,7 @@ use std::io::{self, PipeWriter, Write};
 use std::str::FromStr;
 
 use cluster::id::Tick;
-use cluster::times::Lease;
+use cluster::times::{DeadAfter, Lease};
 
 use crate::mount::mountinfo::FsId;
 
@@ -14,8 +14,8 @@ use crate::mount::mountinfo::FsId;
 pub(crate) enum Word {
     /// The mount that is guarded, and its daemon's process. Comes first.
     Of(FsId, u32),
-    /// The daemon is well. It may act until then, on a lease of this length.
-    Well(Tick, Lease),
+    /// The daemon is well. It may act until then, on a lease of this length, and is evicted after this silence.
+    Well(Tick, Lease, DeadAfter),
     /// The kernel gets pages of this inode,
     Lent(u64),
     /// and has none any more.
@@ -28,7 +28,9 @@ impl fmt::Display for Word {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Of(fs, pid) => writeln!(f, "of {} {} {pid}", fs.major, fs.minor),
-            Self::Well(until, lease) => writeln!(f, "well {} {}", until.0, lease.as_ms()),
+            Self::Well(until, lease, dead_after) => {
+                writeln!(f, "well {} {} {}", until.0, lease.as_ms(), dead_after.as_ms())
+            }
             Self::Lent(number) => writeln!(f, "lent {number}"),
             Self::Back(number) => writeln!(f, "back {number}"),
             Self::Ends { again } => writeln!(f, "ends {}", u8::from(*again)),
@@ -50,7 +52,11 @@ impl FromStr for Word {
         let small = |number: u64| u32::try_from(number).map_err(|_| NoWord);
         Ok(match name {
             "of" => Self::Of(FsId { major: small(number()?)?, minor: small(number()?)? }, small(number()?)?),
-            "well" => Self::Well(Tick(number()?), Lease::from_ms(small(number()?)?).ok_or(NoWord)?),
+            "well" => Self::Well(
+                Tick(number()?),
+                Lease::from_ms(small(number()?)?).ok_or(NoWord)?,
+                DeadAfter::from_ms(small(number()?)?).ok_or(NoWord)?,
+            ),
             "lent" => Self::Lent(number()?),
             "back" => Self::Back(number()?),
             "ends" => Self::Ends { again: number()? != 0 },
@@ -102,7 +108,7 @@ mod tests {
         let mut line = Line::new(writer).unwrap();
         let words = [
             Word::Of(FsId { major: 0, minor: 45 }, 4711),
-            Word::Well(Tick(u64::MAX), Lease::DEFAULT),
+            Word::Well(Tick(u64::MAX), Lease::DEFAULT, DeadAfter::MAX),
             Word::Lent(7),
             Word::Back(7),
             Word::Ends { again: true },

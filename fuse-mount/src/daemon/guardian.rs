@@ -19,7 +19,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
-use cluster::times::Lease;
+use cluster::times::{DeadAfter, Lease};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::runtime::Runtime;
@@ -96,7 +96,7 @@ impl Post {
         loop {
             let word = (post.well)();
             if guardian.is_some() && post.pages.tell_guardian(word) {
-                if let Word::Well(_, lease) = word {
+                if let Word::Well(_, lease, _) = word {
                     tokio::time::sleep(Duration::from_micros(lease.times().beat().0)).await;
                 }
                 continue;
@@ -219,6 +219,7 @@ struct Watch {
     lent: BTreeSet<u64>,
     until: Tick,
     lease: Lease,
+    dead_after: DeadAfter,
     step: Step,
     ending: Ending,
     is_in_front: bool,
@@ -249,6 +250,7 @@ impl Watch {
             lent: BTreeSet::new(),
             until: Tick(0),
             lease: Lease::MAX,
+            dead_after: DeadAfter::MAX,
             step: Step::Nothing,
             ending: Ending::Died,
             is_in_front,
@@ -289,7 +291,9 @@ impl Watch {
     fn hear(&mut self, word: Word) {
         match word {
             Word::Of(..) => {}
-            Word::Well(until, lease) => (self.until, self.lease) = (until, lease),
+            Word::Well(until, lease, dead_after) => {
+                (self.until, self.lease, self.dead_after) = (until, lease, dead_after)
+            }
             Word::Lent(number) => _ = self.lent.insert(number),
             Word::Back(number) => _ = self.lent.remove(&number),
             Word::Ends { again } => self.ending = if again { Ending::Expelled } else { Ending::Unmounted },
@@ -309,7 +313,9 @@ impl Watch {
             }
             Step::TakingBack(taken_back) if is_over(taken_back) => {
                 self.step = Step::TakenBack;
-                return self.lease() * 3 / 4;
+                // A daemon that resumes before its eviction keeps its open files.
+                let until_eviction = Duration::from_millis(self.dead_after.as_ms().into()).saturating_sub(self.lease());
+                return until_eviction.max(self.lease()) - self.lease() / 4;
             }
             // Pages that were changed are written first, which it does not do.
             Step::TakingBack(_) | Step::TakenBack if !self.is_in_front => {

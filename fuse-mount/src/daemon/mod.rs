@@ -448,10 +448,15 @@ async fn take_part(
     // Who is no volume at all is told so, and not what it lacks to be shared.
     read_superblock(&**device).await.map_err(|error| not_mounted(path, error))?;
     let identity = share::Identity { ended: Some(ended), ..options.identity.clone().with_device(path) };
-    if options.single {
-        return keep_out(device, &identity, how).await;
+    let sharing = if options.single {
+        keep_out(device, &identity, how).await?
+    } else {
+        Some(share::Sharing::join(Arc::clone(device), &identity).await?)
+    };
+    if let (Some(sharing), Some(dead_after)) = (&sharing, options.dead_after()) {
+        sharing.set_dead_after(dead_after);
     }
-    share::Sharing::join(Arc::clone(device), &identity).await.map(Some)
+    Ok(sharing)
 }
 
 /// Keeps the other nodes out. `how` to mount changes where some may be alive, and this node only looks.

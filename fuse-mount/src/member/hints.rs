@@ -50,6 +50,15 @@ impl Hints {
 }
 
 impl State {
+    /// Where datagrams for a node go.
+    pub(super) fn addresses_of(&self, node: Nonce) -> Vec<SocketAddrV6> {
+        let mut addresses =
+            self.node.membership().person(node).map_or_else(Vec::new, |person| person.addresses.clone());
+        // It may have another address since it has published these.
+        addresses.extend(self.hints.origin(node).filter(|origin| !addresses.contains(origin)));
+        addresses
+    }
+
     /// A member whose datagrams arrive, and that has had no stream for long, as behind a firewall that lets only some of them through. Locks
     /// cannot be spoken of with it, so it counts as not heard, and one of the two has to go.
     fn is_out_of_reach(&mut self, node: Nonce) -> bool {
@@ -71,7 +80,11 @@ pub(super) async fn receive(member: Member) {
         // Errors are those of earlier datagrams that met nobody.
         let Ok((len, address)) = member.0.sockets.datagrams().recv_from(&mut datagram).await else { continue };
         let key = &member.0.area.header().seal.key;
-        let Some(hint) = datagram.get(..len).and_then(|bytes| Hint::decode(key, bytes)) else { continue };
+        let bytes = datagram.get(..len).unwrap_or_default();
+        let Some(hint) = Hint::decode(key, bytes) else {
+            member.receive_probe(bytes);
+            continue;
+        };
         member.with(|state| {
             if hint.to == state.node.membership().nonce()
                 && state.hints.heard.takes(&hint)
@@ -80,6 +93,7 @@ pub(super) async fn receive(member: Member) {
                 state.hints.came_from(hint.from, address);
                 let input = membership::Input::Received { from: hint.from, message: hint.message };
                 state.node.handle(Input::Membership(input), now());
+                member.follow_stall(state);
             }
         });
     }

@@ -21,6 +21,7 @@ mod neighbours;
 mod news;
 mod serve;
 mod socket;
+mod stall;
 mod streams;
 pub mod under_way;
 
@@ -32,6 +33,7 @@ use bytes::Bytes;
 use cluster::area::Area;
 use cluster::area::person::{Fences, Person, Protocols};
 use cluster::engine::io as membership;
+use cluster::engine::stall::StallInput;
 use cluster::fence::same_host::{SameHostFence, host_of};
 use cluster::id::{Span, Tick};
 use dlm::{GlimpseId, LockId, Misuse};
@@ -90,6 +92,7 @@ struct Shared {
     deadline: Notify,
     /// More than a little waits to be sent.
     is_behind: watch::Receiver<bool>,
+    service_deadline: watch::Sender<Tick>,
     state: Mutex<State>,
 }
 
@@ -190,6 +193,7 @@ impl Member {
             began: Instant::now(),
             deadline: Notify::new(),
             is_behind: streams.backlog.is_long(),
+            service_deadline: watch::Sender::new(Tick(0)),
             state: Mutex::new(State {
                 node: Node::new(config, now()),
                 streams,
@@ -206,12 +210,12 @@ impl Member {
             }),
         });
         let member = Self(shared);
+        member.tell_stall(StallInput::Enable);
         let receiver = tokio::spawn(hints::receive(member.clone())).abort_handle();
         tokio::spawn(keep_time(member.clone(), receiver));
         if member.0.ladder.has_disk() {
             tokio::spawn(fence::reserve::watch(member.clone()));
         }
-        member.with(|_| ());
         Ok(member)
     }
 
@@ -257,6 +261,7 @@ impl Member {
             state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));
             state.is_quiet |= state.is_leaving || matches!(input, Input::Membership(membership::Input::Drained));
             state.node.handle(input, now());
+            self.follow_stall(state);
         });
     }
 

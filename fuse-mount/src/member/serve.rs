@@ -45,12 +45,8 @@ impl Member {
             }),
             membership::Output::Send { to, message } => {
                 let from = state.node.membership().nonce();
-                let mut addresses =
-                    state.node.membership().person(to).map_or_else(Vec::new, |person| person.addresses.clone());
-                // It may have another address since it has published these.
-                addresses.extend(state.hints.origin(to).filter(|origin| !addresses.contains(origin)));
                 let datagram = state.hints.next(&self.0.area.header().seal.key, from, to, message);
-                self.0.sockets.send(&datagram, &addresses);
+                self.0.sockets.send(&datagram, &state.addresses_of(to));
             }
             membership::Output::Fence { victim, rung, person } => self.later(async move |member| {
                 if rung == membership::Rung::Agent && !member.is_due(victim).await {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster::times::Lease;
+use cluster::times::{DeadAfter, Lease};
 use fs_core::atime::AtimePolicy;
 use fs_core::fs::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
 use fs_core::quota;
@@ -164,13 +164,29 @@ impl Options {
         } else {
             Synchronous::Asked
         };
+        if let Some(dead_after) = options.dead_after() {
+            let fitting = Lease::from_ms(dead_after.as_ms()).map_or(Lease::DEFAULT, |lease| lease.min(Lease::DEFAULT));
+            if DeadAfter::from(*options.identity.lease.get_or_insert(fitting)) > dead_after {
+                return Err(MountError::BadValue {
+                    option: format!("dead_after={}", f64::from(dead_after.as_ms()) / 1000.0),
+                    expected: "must not be shorter than the lease",
+                });
+            }
+        }
         Ok(options)
+    }
+
+    /// The `dead_after` that all nodes are to use from now on.
+    #[must_use]
+    pub fn dead_after(&self) -> Option<DeadAfter> {
+        let value = self.terms.iter().rev().find_map(|option| option.strip_prefix("dead_after="))?;
+        milliseconds(value).and_then(DeadAfter::from_ms)
     }
 
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
         self.mentioned.extend(settings::of_option(name));
-        if matches!(name, "lease" | "fence") {
+        if matches!(name, "lease" | "dead_after" | "fence") {
             self.terms.push(option.to_owned());
         }
         match (name, value) {
@@ -201,6 +217,7 @@ impl Options {
             ("node", Some(value)) => self.identity.name = Some(node_name(option, value)?),
             ("addr", Some(value)) => self.identity.addresses.push(parsed(option, value, "expected an IP address")?),
             ("port", Some(value)) => self.identity.port = parsed(option, value, "expected a port number")?,
+            ("dead_after", Some(value)) => _ = dead_after(option, value)?,
             ("lease", Some(value)) => self.identity.lease = Some(lease(option, value)?),
             ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
             ("remount", None) => self.remount = true,
@@ -310,11 +327,21 @@ fn node_name(option: &str, value: &str) -> Result<String, MountError> {
     })
 }
 
+fn milliseconds(seconds: &str) -> Option<u32> {
+    let ms = seconds.parse::<f64>().ok().map(|seconds| (seconds * 1000.0).round()).filter(|ms| (0.0..1e6).contains(ms));
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // The range is checked above.
+    ms.map(|ms| ms as u32)
+}
+
+fn dead_after(option: &str, value: &str) -> Result<DeadAfter, MountError> {
+    milliseconds(value).and_then(DeadAfter::from_ms).ok_or_else(|| MountError::BadValue {
+        option: option.to_owned(),
+        expected: "expected 1 to 300 seconds, for example dead_after=7",
+    })
+}
+
 fn lease(option: &str, value: &str) -> Result<Lease, MountError> {
-    let ms = value.parse::<f64>().ok().map(|seconds| (seconds * 1000.0).round()).filter(|ms| (0.0..1e6).contains(ms));
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // Just looked at.
-    let lease = ms.and_then(|ms| Lease::from_ms(ms as u32));
-    lease.ok_or_else(|| MountError::BadValue {
+    milliseconds(value).and_then(Lease::from_ms).ok_or_else(|| MountError::BadValue {
         option: option.to_owned(),
         expected: "expected 1 to 60 seconds, for example lease=2.5",
     })

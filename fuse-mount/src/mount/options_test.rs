@@ -145,6 +145,23 @@ fn a_node_says_how_others_know_it() {
 }
 
 #[test]
+fn dead_after_shortens_the_default_lease_and_refuses_a_longer_explicit_one() {
+    let times = |list| {
+        let options = parse(list).unwrap();
+        (options.identity.lease.map(|lease| lease.as_ms()), options.dead_after().map(|time| time.as_ms()))
+    };
+    assert_eq!(times("rw"), (None, None));
+    assert_eq!(times("dead_after=9,dead_after=120"), (Some(2500), Some(120_000)));
+    assert_eq!(times("dead_after=1.5"), (Some(1500), Some(1500)));
+    assert_eq!(times("dead_after=20,lease=10"), (Some(10_000), Some(20_000)));
+    for wrong in
+        ["dead_after=0.5", "dead_after=301", "dead_after=nan", "dead_after=", "dead_after", "lease=8,dead_after=7"]
+    {
+        assert!(parse(wrong).is_err(), "{wrong}");
+    }
+}
+
+#[test]
 fn a_node_says_what_it_wants_of_leases_and_fencing() {
     let identity = parse(r#"lease=2.5,fence="agent:fence_virt,port=a""#).unwrap().identity;
     assert_eq!(identity.lease.unwrap().as_ms(), 2500);

@@ -20,6 +20,7 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("commit", &["commit"]),
     ("context", &["context"]),
     ("data", &["data"]),
+    ("dead_after", &["dead_after"]),
     ("defcontext", &["defcontext"]),
     ("dirsync", &["dirsync"]),
     ("discard", &["discard", "nodiscard"]),

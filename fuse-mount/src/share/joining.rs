@@ -11,6 +11,7 @@ use block::device::BlockDevice;
 use cluster::area::seal::Flaw;
 use cluster::area::{Area, AreaError, Extent};
 use cluster::engine::io as membership;
+use cluster::engine::stall::StallInput;
 use cluster::times::Lease;
 use node::io::Input;
 use parking_lot::Mutex;
@@ -202,6 +203,7 @@ impl Sharing {
             Stage::Member => {
                 if let Some(lease) = identity.lease {
                     member.tell(Input::Membership(membership::Input::SetLease(lease)));
+                    member.tell_stall(StallInput::SetDeadAfter(lease.into()));
                 }
                 if let Some(disk) = identity.fencing.device.as_deref().and_then(Listed::of) {
                     tokio::spawn(Arc::clone(&host).end_with_disk(member.clone(), disk));
@@ -224,7 +226,7 @@ impl Host {
     async fn joined(&self, member: &Member) -> Option<Stage> {
         let mut stage = self.stage.subscribe();
         let joined = async { stage.wait_for(|stage| *stage != Stage::Joining).await.ok().map(|stage| stage.clone()) };
-        let (mut joined, mut within) = (pin!(joined), JOIN_MAX);
+        let (mut joined, mut within, mut was_stalled) = (pin!(joined), JOIN_MAX, false);
         loop {
             match tokio::time::timeout(within, joined.as_mut()).await {
                 Ok(joined) => return joined,
@@ -235,10 +237,15 @@ impl Host {
             // Who was silent for less than a lease may live.
             let lease = member.look(|node| node.membership().epoch().lease);
             let patience = Duration::from_millis(lease.as_ms().into()) * JOIN_LEASES_MAX;
-            if within >= patience {
+            if member.look(|node| node.membership().awaits_stalled_member(member::clock::now())) {
+                // That wait is bounded; the join needs its own time afterwards.
+                (within, was_stalled) = (JOIN_MAX, true);
+                continue;
+            }
+            if within >= patience && !std::mem::take(&mut was_stalled) {
                 return None;
             }
-            within = patience;
+            within = patience.max(JOIN_MAX);
         }
     }
 }

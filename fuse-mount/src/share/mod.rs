@@ -29,8 +29,10 @@ use std::time::Duration;
 
 use block::device::BlockDevice;
 use cluster::engine::io as membership;
+use cluster::engine::stall::StallInput;
 use cluster::epoch::Epoch;
-use cluster::id::NodeId;
+use cluster::id::{NodeId, Tick};
+use cluster::times::DeadAfter;
 use fs_core::glock::service::LockService;
 use node::io::{Input, Output};
 use parking_lot::Mutex;
@@ -138,7 +140,26 @@ impl Sharing {
     /// That this process is well, for its guardian: it looks at the node for that, so who hangs there is not.
     pub(crate) fn well(&self) -> impl Fn() -> Word + Send + Sync + 'static {
         let (member, host) = (self.member.clone(), Arc::clone(&self.host));
-        move || Word::Well(host.gate.open_until_last(), member.look(|node| node.membership().epoch().lease))
+        move || {
+            let (lease, dead_after) =
+                member.look(|node| (node.membership().epoch().lease, node.membership().dead_after()));
+            Word::Well(host.gate.open_until_last(), lease, dead_after)
+        }
+    }
+
+    /// Changes the volume's `dead_after`.
+    pub fn set_dead_after(&self, dead_after: DeadAfter) {
+        self.member.tell_stall(StallInput::SetDeadAfter(dead_after));
+    }
+
+    /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
+    ///
+    /// It lasts only as long as the lease unless the node has given `StallInput::RunsServices(true)` to
+    /// [`Member::tell_stall`]. Give that only while the node owns a service, because after a total failure it delays a
+    /// takeover by reservation.
+    #[must_use]
+    pub fn service_deadline(&self) -> watch::Receiver<Tick> {
+        self.member.service_deadline()
     }
 
     /// Becomes true when the others go on without this node.
