@@ -240,7 +240,7 @@ pub async fn mount(
     futures_util::future::join(completed, others_served).await.0?;
     let others = ends.into_iter().filter(|(_, end)| end.leaves_orphans).collect();
     if recovered.orphans_likely && !volume.options.read_only {
-        *volume.survey_due.lock().await = Some(Searched { others });
+        *volume.survey_due.lock().await = Some(Searched { others, next_group: 0 });
     }
     Ok(volume)
 }

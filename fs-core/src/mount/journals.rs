@@ -145,9 +145,17 @@ impl LogEnd {
 pub struct Searched {
     /// Journals of other nodes that recovery has closed.
     pub(super) others: Vec<(JournalMap, LogEnd)>,
+    /// The resource group at which an interrupted scan resumes.
+    pub(super) next_group: usize,
 }
 
 impl Searched {
+    /// Whether this scan began after all journals of `other` were closed, so that it finds their orphans too.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        let is_known = |jid, end| self.others.iter().any(|(known, known_end)| (known.jid(), known_end) == (jid, end));
+        other.others.iter().all(|(journal, end)| is_known(journal.jid(), end))
+    }
+
     /// Closes these journals like a node that unmounts: as long as the last header says that recovery has closed them,
     /// every mount searches again. Whatever the search has freed is durable before.
     ///
@@ -209,7 +217,7 @@ pub(super) async fn left(volume: &Volume) -> Result<Option<Searched>, FsError> {
             }
         }
     }
-    Ok((!others.is_empty()).then_some(Searched { others }))
+    Ok((!others.is_empty()).then_some(Searched { others, next_group: 0 }))
 }
 
 /// Replays every dirty journal but those of `others`, also for a mount that is read-only: what is in place is not the truth.

@@ -6,19 +6,26 @@ use crate::interrupt;
 use crate::mount::{groups, journals};
 use crate::volume::Volume;
 
+/// An unmount completes the scan only if at most this many resource groups remain, which takes about a second.
+/// Otherwise it flags its journal, and a peer or the next mount scans.
+const GROUPS_AT_UNMOUNT_MAX: usize = 128;
+
 /// Has them searched for if a node that has gone may have left some.
 ///
 /// # Errors
 /// `Interrupted`; errors of reading.
 pub(super) async fn look(volume: &Volume) -> Result<(), FsError> {
     let mut due = interrupt::unless_interrupted(volume.survey_due.lock()).await?;
-    if let Some(searched) = journals::left(volume).await? {
+    if let Some(searched) = journals::left(volume).await?
+        && !due.as_ref().is_some_and(|running| running.covers(&searched))
+    {
         *due = Some(searched);
     }
     Ok(())
 }
 
-/// Finds them and frees them, once. A damaged volume may be full of them: so group by group.
+/// Finds them and frees them, once. A damaged volume may be full of them: so group by group. An interrupted scan resumes
+/// where it stopped.
 ///
 /// # Errors
 /// `Interrupted`; device errors, `Corrupt`, `Withdrawn`.
@@ -34,7 +41,11 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
         volume.journal.close().await?;
     }
     groups::look(volume).await?;
-    for number in 0..volume.rgrps.count() {
+    let count = volume.rgrps.count();
+    for number in due.as_ref().map_or(0, |scan| scan.next_group)..count {
+        if count - number > GROUPS_AT_UNMOUNT_MAX && volume.gate.is_open_for_good() {
+            return Ok(());
+        }
         let Some(place) = volume.rgrps.place(number) else { break };
         let group = Name::rgrp(place.addr.0);
         let was_own = !volume.glocks.is_shared() || volume.glocks.has(group, Mode::Exclusive);
@@ -52,6 +63,9 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
         if !was_own {
             // Else all would be this node's now, and the others would have none to allocate in.
             volume.glocks.demands().add(group, Mode::Unlocked);
+        }
+        if let Some(scan) = due.as_mut() {
+            scan.next_group = number + 1;
         }
     }
     if let Some(searched) = due.take() {

@@ -17,6 +17,7 @@ mod growing;
 mod handles;
 mod journals;
 mod mounting;
+mod orphan_scan;
 mod others;
 mod quota;
 mod rules;
