@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cluster::area::person::{Host, Person};
-use cluster::fence::agent::AgentFence;
+use cluster::fence::agent::{AgentFence, AgentSet};
 use cluster::fence::reservation::ReservationFence;
 use cluster::fence::same_host::{SameHostFence, host_of};
 use cluster::fence::scsi::{Carrier, Refused, Scsi};
@@ -312,6 +312,75 @@ fn an_agent_is_not_believed_without_proof() {
     let (_dir, mut missing) = agent("");
     missing.program = "/nonexistent/fence_agent".into();
     assert!(matches!(missing.probe(), Err(FenceError::Io { .. })));
+}
+
+/// An agent with these parameters and actions, which records each power-off in `DIR/off`.
+fn described_agent(parameters: &str, actions: &str, nodes: &[(&str, &str)]) -> (tempfile::TempDir, AgentSet) {
+    let parameters: String = parameters.split(' ').map(|name| format!("<parameter name='{name}'/>")).collect();
+    let script = format!(
+        r#"#!/bin/sh
+while IFS='=' read -r name value; do export "$name=$value"; done
+case $action in
+  metadata) echo "<resource-agent>{parameters}{actions}</resource-agent>" ;;
+  off) echo "$ip $plug" >> DIR/off ;;
+  status) exit 2 ;;
+esac
+"#
+    );
+    let (dir, common) = agent(&script);
+    let option = |text: &str| text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let nodes = nodes.iter().map(|(node, text)| ((*node).to_owned(), text.split(' ').filter_map(option).collect()));
+    (dir, AgentSet { common: AgentFence { plugs: Vec::new(), ..common }, nodes: nodes.collect(), is_strict: true })
+}
+
+const POWER: &str = "<action name='on' automatic='0'/><action name='off'/><action name='status'/>";
+const CONTROLLER: &str = "ip username plug port_as_ip";
+
+#[test]
+fn each_node_is_fenced_with_its_own_options_and_an_unlisted_one_is_not() {
+    let (dir, set) = described_agent(CONTROLLER, POWER, &[("a", "ip=bmc-a"), ("b", "ip=bmc-b")]);
+    let agents = set.check().unwrap();
+    agents.probe(Duration::MAX).unwrap();
+    agents.fence(&target(1, "b", Host::default())).unwrap();
+    assert!(agents.fence(&target(2, "c", Host::default())).is_err());
+    assert_eq!(std::fs::read_to_string(dir.path().join("off")).unwrap(), "bmc-b b\n");
+}
+
+#[test]
+fn an_agent_that_could_fence_the_wrong_machine_is_refused() {
+    let fabric = POWER.replace("'0'", "'1'");
+    for (parameters, actions, nodes, reason) in [
+        (CONTROLLER, POWER, &[][..], "ignores plug"),
+        (CONTROLLER, POWER, &[("a", "plug=1"), ("b", "plug=2")], "ignores plug"),
+        (CONTROLLER, POWER, &[("a", "username=a"), ("b", "username=b")], "select the same machine"),
+        ("ip plug", POWER, &[("a", "plug=1"), ("b", "port=1")], "select the same machine"),
+        ("ip plug", POWER, &[("a", "plugg=1")], "no option plugg"),
+        ("ip plug action", POWER, &[("a", "action=on")], "action cannot be set"),
+        ("ip plug", &fabric, &[], "fabric agents"),
+        ("ip plug", "<action name='off'/>", &[], "lacks the action 'status'"),
+        ("ip plug", "<", &[], "no valid metadata"),
+    ] {
+        let error = described_agent(parameters, actions, nodes).1.check().unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    let (_dir, mut set) = described_agent("ip plug", POWER, &[]);
+    set.check().unwrap();
+    set.common.options.push(("port".to_owned(), "623".to_owned()));
+    assert!(set.check().unwrap_err().to_string().contains("same machine for every node"));
+    set.common.program = "fence_not_installed".into();
+    assert!(set.check().unwrap_err().to_string().contains("/usr/sbin"));
+}
+
+#[test]
+fn the_error_of_an_agent_has_its_bounded_output_without_secrets() {
+    let (_dir, mut noisy) = agent("#!/bin/sh\ncat >&2\nyes | head -c 2000000\necho login refused >&2\nexit 1\n");
+    noisy.options.push(("password".to_owned(), "hunter2".to_owned()));
+    let error = noisy.probe().unwrap_err().to_string();
+    assert!(error.ends_with("password=*** login refused") && !error.contains("hunter2"), "{error}");
+    let (_dir, mut endless) = agent("#!/bin/sh\nyes >&2\n");
+    endless.timeout = Duration::from_millis(200);
+    let error = endless.probe().unwrap_err().to_string();
+    assert!(error.contains("timed out") && error.len() < 1000, "{error}");
 }
 
 /// A process that has said that it runs.
