@@ -7,7 +7,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::FenceError;
@@ -29,7 +29,7 @@ struct Info {
 
 const _: () = assert!(size_of::<Info>() == 40);
 
-/// An armed watchdog. Dropping it leaves it armed: a process that dies is what it is for.
+/// An armed watchdog. Dropping it leaves it armed, except after [`Watchdog::disarm_on_exit`].
 #[derive(Debug)]
 pub struct Watchdog {
     device: File,
@@ -51,11 +51,37 @@ pub fn may_be_trusted(identity: &str, is_guest: bool, is_told: bool) -> Result<(
     Err(FenceError::Unusable { method: NAME, reason: reason.to_owned() })
 }
 
-/// Whether the processor says that it is a hypervisor's.
+/// Whether this machine may be a virtual one. Only x86 reports that reliably; on other architectures the answer is yes.
 #[must_use]
 pub fn is_guest() -> bool {
-    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    info.lines().any(|line| line.starts_with("flags") && line.split_whitespace().any(|flag| flag == "hypervisor"))
+    may_be_guest(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
+}
+
+fn may_be_guest(cpuinfo: &str) -> bool {
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
+    flags.is_none_or(|flags| flags.split_whitespace().any(|flag| flag == "hypervisor"))
+}
+
+/// Checks without opening it that `path` can be a watchdog that can be disarmed. Returns its name, if sysfs has it.
+///
+/// # Errors
+/// There is no such file, it is another kind of device, or it has `nowayout` set.
+pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
+    let refuse = |reason: String| FenceError::Unusable { method: NAME, reason };
+    let kind =
+        std::fs::metadata(path).map_err(|error| refuse(format!("cannot find the device ({error})")))?.file_type();
+    // A regular file is harmless to open, and fails the first ioctl unless its filesystem emulates a watchdog.
+    if kind.is_file() {
+        return Ok(None);
+    }
+    let attributes = attributes_of(path).filter(|_| kind.is_char_device());
+    let class = attributes.as_ref().map(|attributes| std::fs::read_link(attributes.join("subsystem")));
+    // Drivers with the legacy interface, such as ipmi_watchdog, have no class.
+    if class.is_none_or(|class| class.is_ok_and(|class| !class.ends_with("watchdog"))) {
+        return Err(refuse("not a watchdog device".to_owned()));
+    }
+    let Some((identity, is_so)) = attributes.as_deref().and_then(look) else { return Ok(None) };
+    can_be_disarmed(is_so).map(|()| Some(identity))
 }
 
 /// What the kernel says about a watchdog without its being opened, which would arm it: name, and whether it can be disarmed.
@@ -88,15 +114,19 @@ impl Watchdog {
     pub fn arm(path: &Path, timeout_s: u32, is_told: bool) -> Result<Self, FenceError> {
         let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
         // One that is armed for good by a mere look would reset the machine later.
-        if let Some((identity, is_so)) = attributes_of(path).as_deref().and_then(look) {
+        if let Some(identity) = inspect(path)? {
             may_be_trusted(&identity, is_guest(), is_told)?;
-            can_be_disarmed(is_so)?;
         }
         let mut device = OpenOptions::new().write(true).open(path).map_err(failed("cannot open the device"))?;
         let mut info = Info { options: 0, firmware: 0, identity: [0; 32] };
         // SAFETY: the kernel writes one `Info`, which lives until the call returns.
         let answer = unsafe { libc::ioctl(device.as_raw_fd(), WDIOC_GETSUPPORT, &raw mut info) };
-        let supported = check(answer).map_err(failed("cannot query the device"));
+        let supported = check(answer).map_err(failed("not a watchdog device"));
+        let supported = match supported {
+            // Nothing was armed, and the magic character would overwrite the file's first byte.
+            Err(error) if device.metadata().is_ok_and(|file| file.is_file()) => return Err(error),
+            supported => supported,
+        };
         let identity = String::from_utf8_lossy(info.identity.split(|byte| *byte == 0).next().unwrap_or_default());
         let trusted = supported.and_then(|()| may_be_trusted(&identity, is_guest(), is_told));
         let trusted = trusted.and_then(|()| can_be_disarmed(info.options & MAGIC_CLOSE != 0));
@@ -139,6 +169,17 @@ impl Watchdog {
         check(answer).map_err(|source| FenceError::Io { method: NAME, doing: "keepalive failed", source })
     }
 
+    /// Makes the kernel disarm the watchdog when the device is closed, which includes the exit of this process for any
+    /// reason. A process closes its files only after the writes of all its threads have returned.
+    ///
+    /// # Errors
+    /// The write of the magic character failed.
+    pub fn disarm_on_exit(&mut self) -> Result<(), FenceError> {
+        // The kernel remembers the magic character until the next write. `pet` uses an ioctl.
+        let failed = |source| FenceError::Io { method: NAME, doing: "cannot enable magic close", source };
+        self.device.write_all(b"V").map_err(failed)
+    }
+
     /// Disarms it: the gate is closed, and nothing is on its way.
     ///
     /// # Errors
@@ -158,7 +199,25 @@ fn check(answer: libc::c_int) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{look, may_be_trusted};
+    use super::{Watchdog, inspect, look, may_be_guest, may_be_trusted};
+
+    #[test]
+    fn only_x86_without_the_hypervisor_flag_counts_as_bare_metal() {
+        assert!(!may_be_guest("processor\t: 0\nflags\t\t: fpu vme\n"));
+        assert!(may_be_guest("processor\t: 0\nflags\t\t: fpu hypervisor\n"));
+        assert!(may_be_guest("processor\t: 0\nFeatures\t: fp asimd evtstrm\n"));
+    }
+
+    #[test]
+    fn a_path_that_is_no_watchdog_is_refused_and_not_written() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "data").unwrap();
+        assert!(Watchdog::arm(file.path(), 60, true).is_err());
+        assert_eq!(std::fs::read(file.path()).unwrap(), b"data");
+        for path in ["/dev/null", "/", "/nonexistent"] {
+            assert!(inspect(path.as_ref()).is_err(), "{path}");
+        }
+    }
 
     #[test]
     fn only_hardware_outside_of_guests_is_trusted_unless_the_user_says_so() {
