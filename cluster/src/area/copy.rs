@@ -6,6 +6,7 @@
 //! * A valid record stays valid, and a corrupt one keeps its [`Flaw`].
 //! * No node of the original can write to the copy, so each is recorded as stopped, without its process. Otherwise
 //!   the first mount of the copy would fence nodes that are serving the original.
+//! * The fencing policy is dropped. The copy has the original's UUID, so it would use the original's fence agent.
 
 use zerocopy::FromBytes;
 
@@ -76,7 +77,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
             register.person.host = Host::default();
             register.encode(seal, offset)
         }),
-        Kind::Header | Kind::Ring | Kind::Pointer => None,
+        Kind::Header | Kind::Ring | Kind::Pointer | Kind::Policy | Kind::FenceTest => None,
     };
     if let Some(changed) = changed.filter(|changed| changed.len() == record.len()) {
         record.copy_from_slice(&changed);

@@ -277,7 +277,7 @@ impl Area {
         Ok(beats.filter(|beat| matches!(beat.state, State::Founding | State::Member | State::Frozen)).collect())
     }
 
-    async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
+    pub(super) async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
         let place = self.part(Operation::Read, offset_bytes, len_bytes)?;
         self.device.read(place, IoBuf::zeroed(sector_bytes(len_bytes))).await
     }

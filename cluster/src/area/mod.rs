@@ -11,6 +11,7 @@ pub mod header;
 pub mod layout;
 pub mod person;
 pub mod pointer;
+pub mod policy;
 pub mod register;
 pub mod ring;
 pub mod seal;

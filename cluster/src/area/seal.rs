@@ -24,6 +24,10 @@ pub enum Kind {
     Ring = 5,
     /// Where the area of an adopted volume lies.
     Pointer = 6,
+    /// Fencing policy.
+    Policy = 7,
+    /// Request of a fencing test.
+    FenceTest = 8,
 }
 
 /// First bytes of each record.
