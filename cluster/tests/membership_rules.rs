@@ -610,6 +610,22 @@ fn what_a_node_is_equipped_with_is_found_out_before_it_claims_and_stays() {
     assert_eq!((person.fences, person.watchdog), (Fences::RESERVATION, Span::ms(6000)));
 }
 
+#[test]
+fn a_changed_watchdog_reaches_heartbeat_and_register_without_a_new_epoch() {
+    let mut script = cluster(2, Fences::RESERVATION);
+    script.run(1000);
+    let (slot, epoch) = (member(&script, 1).slot, script.nodes[0].engine.epoch().number);
+    for (has_agent, watchdog) in [(true, Span::ms(91_000)), (false, Span(0))] {
+        script.tell(1, Input::FencingChanged { has_agent, trusts_silence: false, watchdog });
+        script.run(1000);
+        for person in [script.beat(slot).unwrap().person, script.register(slot).person] {
+            assert_eq!((person.watchdog, person.fences.has(Fences::AGENT)), (watchdog, has_agent));
+            assert!(person.fences.has(Fences::RESERVATION));
+        }
+    }
+    assert_eq!(script.nodes[0].engine.epoch().number, epoch);
+}
+
 /// Nodes of one machine.
 fn neighbours(count: u8) -> Script {
     let mut script = Script::new();
