@@ -77,7 +77,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
             register.person.host = Host::default();
             register.encode(seal, offset)
         }),
-        Kind::Header | Kind::Ring | Kind::Pointer | Kind::Policy | Kind::FenceTest => None,
+        Kind::Header | Kind::Ring | Kind::Pointer => None,
     };
     if let Some(changed) = changed.filter(|changed| changed.len() == record.len()) {
         record.copy_from_slice(&changed);

@@ -9,7 +9,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Area;
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, Seal, record_of};
+use super::seal::later_kind::{FENCE_TEST, POLICY};
+use super::seal::{Flaw, Seal, record_of};
 use super::survey::range;
 use crate::id::Nonce;
 
@@ -70,12 +71,12 @@ impl Policy {
             silence: self.silence.into(),
         };
         let mut record = record_of(SECTOR_BYTES, &raw);
-        seal.close(Kind::Policy, place, &mut record);
+        seal.close_as(POLICY, place, &mut record);
         record
     }
 
     fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<(u64, Self), Flaw> {
-        let (raw, _) = RawPolicy::read_from_prefix(seal.open(Kind::Policy, place, record)?).map_err(|_| Flaw::Short)?;
+        let (raw, _) = RawPolicy::read_from_prefix(seal.open_as(POLICY, place, record)?).map_err(|_| Flaw::Short)?;
         let all = [Reserve::Auto, Reserve::Never, Reserve::Scsi, Reserve::Nvme];
         let reserve = all.get(usize::from(raw.reserve)).copied().ok_or(Flaw::Field("reservation mode"))?;
         let policy = Self { reserve, agent: raw.agent == 1, watchdog: raw.watchdog == 1, silence: raw.silence == 1 };
@@ -123,7 +124,7 @@ impl Stored {
         let valid = copies.iter().filter_map(|(copy, found)| Some((*copy, found.ok()?)));
         let newest = valid.max_by_key(|(_, (sequence, _))| *sequence);
         let flaw = copies.iter().filter_map(|(_, found)| found.err()).find(|flaw| *flaw != Flaw::Empty);
-        let body = seal.open(Kind::FenceTest, sector(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
+        let body = seal.open_as(FENCE_TEST, sector(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
         let test = RawTestRequest::read_from_prefix(body).ok().map(|(raw, _)| TestRequest {
             victim: Nonce(raw.victim.get()),
             id: raw.id.get(),
@@ -169,7 +170,7 @@ impl Area {
         };
         let raw = RawTestRequest { victim: victim.0.into(), id: id.into(), limit_s: limit_s.into() };
         let mut record = record_of(SECTOR_BYTES, &raw);
-        header.seal.close(Kind::FenceTest, place, &mut record);
+        header.seal.close_as(FENCE_TEST, place, &mut record);
         self.write(place, &record).await
     }
 }
@@ -239,7 +240,7 @@ mod tests {
             let (seal, layout, mut body) = (Seal { cluster: [1; 16], key: [2; 32] }, Layout::SMALL, body);
             body[8] = mode;
             let mut record = record_of(SECTOR_BYTES, &body);
-            seal.close(Kind::Policy, sector(&layout, 0), &mut record);
+            seal.close_as(POLICY, sector(&layout, 0), &mut record);
             let found = Stored::decode(&seal, &layout, &record);
             prop_assert_eq!(found.corruption.is_some(), mode > 3);
             prop_assert_eq!(found.policy.silence, mode <= 3 && body[11] == 1);

@@ -24,10 +24,12 @@ pub enum Kind {
     Ring = 5,
     /// Where the area of an adopted volume lies.
     Pointer = 6,
-    /// Fencing policy.
-    Policy = 7,
-    /// Request of a fencing test.
-    FenceTest = 8,
+}
+
+/// Kinds of records that were added after [`Kind`] was released, which callers match exhaustively.
+pub(super) mod later_kind {
+    pub(in crate::area) const POLICY: u16 = 7;
+    pub(in crate::area) const FENCE_TEST: u16 = 8;
 }
 
 /// First bytes of each record.
@@ -115,9 +117,13 @@ impl std::fmt::Debug for Seal {
 impl Seal {
     /// Fills in the seal of `record`, which belongs at `place`. A record shorter than a seal stays as it is.
     pub fn close(&self, kind: Kind, place: u64, record: &mut [u8]) {
+        self.close_as(kind as u16, place, record);
+    }
+
+    pub(super) fn close_as(&self, kind: u16, place: u64, record: &mut [u8]) {
         let head = RawSeal {
             magic: MAGIC.into(),
-            kind: U16::new(kind as u16),
+            kind: U16::new(kind),
             version: VERSION.into(),
             cluster: self.cluster,
             place: place.into(),
@@ -142,7 +148,11 @@ impl Seal {
     /// # Errors
     /// The first rule that it breaks.
     pub fn open<'a>(&self, kind: Kind, place: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
-        let (head, body) = check_form(kind, record)?;
+        self.open_as(kind as u16, place, record)
+    }
+
+    pub(super) fn open_as<'a>(&self, kind: u16, place: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
+        let (head, body) = check_form_as(kind, record)?;
         if head.cluster != self.cluster {
             return Err(Flaw::Cluster);
         }
@@ -169,6 +179,10 @@ impl Seal {
 
 /// Everything that can be checked without the key.
 pub(crate) fn check_form(kind: Kind, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
+    check_form_as(kind as u16, record)
+}
+
+fn check_form_as(kind: u16, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
     let (head, body) = RawSeal::read_from_prefix(record).map_err(|_| Flaw::Short)?;
     if head.magic.get() != MAGIC {
         return Err(if record.iter().all(|byte| *byte == 0) { Flaw::Empty } else { Flaw::Foreign });
@@ -176,7 +190,7 @@ pub(crate) fn check_form(kind: Kind, record: &[u8]) -> Result<(RawSeal, &[u8]), 
     if head.version.get() != VERSION {
         return Err(Flaw::Version(head.version.get()));
     }
-    if head.kind.get() != kind as u16 {
+    if head.kind.get() != kind {
         return Err(Flaw::Kind);
     }
     let crc = crc32c::crc32c(record.get(..CRC_AT).unwrap_or_default());
