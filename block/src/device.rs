@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
+use std::sync::Arc;
 
 use aligned_vec::{AVec, ConstAlign};
 
@@ -178,6 +179,15 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// `ReadOnly`, `Io`, `Closed`.
     fn allocate_fixed(&self) -> IoFuture<'_, ()> {
         Box::pin(async { Ok(()) })
+    }
+
+    /// Opens a second handle with its own threads and queues, for heartbeats. From then on this handle limits its data
+    /// in flight by latency, which keeps the device's own queue short. `None`: this kind of device has no queues.
+    ///
+    /// # Errors
+    /// The threads cannot be started.
+    fn priority_lane(&self) -> std::io::Result<Option<Arc<dyn BlockDevice>>> {
+        Ok(None)
     }
 
     /// Fills the whole of `buf` from `offset_bytes` on, and gives it back.

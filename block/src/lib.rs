@@ -18,5 +18,7 @@ pub mod raw;
 mod sys;
 mod uring;
 pub mod vhdx;
+mod window;
 
 pub use open::{OpenError, OpenOptions, open, open_to_fill, refuse_vhd_set};
+pub use uring::check_io_uring;

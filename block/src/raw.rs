@@ -17,6 +17,7 @@ use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFut
 use crate::pool::{Gone, Pool};
 use crate::sys;
 use crate::uring::Ring;
+use crate::window::BlockingWindow;
 
 /// Threads that write, flush and discard. Enough to keep a disk busy; a disk that hangs holds no more than these.
 const WRITERS_MAX: usize = 16;
@@ -39,11 +40,12 @@ pub struct RawDevice {
     file: Arc<RawFile>,
     reads: Reads,
     writers: Arc<Pool>,
+    write_window: Arc<BlockingWindow>,
 }
 
 enum Reads {
     Ring(Ring),
-    Threads(Pool),
+    Threads(Pool, Arc<BlockingWindow>),
     /// The device is being dropped.
     Ended,
 }
@@ -149,6 +151,13 @@ impl RawFile {
 impl RawDevice {
     /// Starts the threads (and the ring) of an open medium.
     pub(crate) fn start(file: RawFile, io_uring: bool) -> io::Result<Self> {
+        if !io_uring {
+            tracing::info!("io_uring is disabled; using a thread pool for reads");
+        }
+        Self::start_shared(Arc::new(file), io_uring)
+    }
+
+    fn start_shared(file: Arc<RawFile>, io_uring: bool) -> io::Result<Self> {
         let writers = Arc::new(Pool::start("lunfs-writes", WRITERS_MAX)?);
         let ring =
             if io_uring { Ring::start(Arc::clone(&file.fd), Arc::clone(&writers)) } else { Err(Errno::NOSYS.into()) };
@@ -157,13 +166,27 @@ impl RawDevice {
             Err(error) => {
                 if io_uring {
                     tracing::warn!(%error, "io_uring is unavailable; using a thread pool for reads, which is slower");
-                } else {
-                    tracing::info!("io_uring is disabled; using a thread pool for reads");
                 }
-                Reads::Threads(Pool::start("lunfs-reads", READERS_MAX)?)
+                Reads::Threads(Pool::start("lunfs-reads", READERS_MAX)?, Arc::default())
             }
         };
-        Ok(Self { file: Arc::new(file), reads, writers })
+        Ok(Self { file, reads, writers, write_window: Arc::default() })
+    }
+
+    /// See [`BlockDevice::priority_lane`].
+    pub(crate) fn open_lane(&self) -> io::Result<Self> {
+        self.write_window.enable();
+        match &self.reads {
+            Reads::Ring(ring) => ring.enable_window(),
+            Reads::Threads(_, window) => window.enable(),
+            Reads::Ended => {}
+        }
+        Self::start_shared(Arc::clone(&self.file), matches!(self.reads, Reads::Ring(_)))
+    }
+
+    /// Every write passes through this window.
+    pub(crate) fn write_window(&self) -> &Arc<BlockingWindow> {
+        &self.write_window
     }
 
     /// The descriptor, for synchronous calls on the writer threads.
@@ -187,10 +210,16 @@ impl RawDevice {
         let answer = match &self.reads {
             Reads::Ring(ring) => ring.read(offset_bytes, buf).await.map_err(|_| Gone),
             Reads::Ended => Err(Gone),
-            Reads::Threads(pool) => {
-                let fd = Arc::clone(&self.file.fd);
-                pool.call(move || sys::read_full(&fd, &mut buf, offset_bytes).map(|()| buf).map_err(io::Error::from))
-                    .await
+            Reads::Threads(pool, window) => {
+                let (fd, window) = (Arc::clone(&self.file.fd), Arc::clone(window));
+                let read = move || {
+                    let done = window.transfer(buf.len(), |range| {
+                        let at = offset_bytes + range.start as u64;
+                        sys::read_full(&fd, &mut buf[range], at)
+                    });
+                    done.map(|()| buf).map_err(io::Error::from)
+                };
+                pool.call(read).await
             }
         };
         finish(answer, Operation::Read, offset_bytes, len_bytes)
@@ -216,7 +245,7 @@ impl Drop for RawDevice {
         // The ring hands what it leaves unfinished to the writers, so it ends before them.
         match std::mem::replace(&mut self.reads, Reads::Ended) {
             Reads::Ring(ring) => drop(ring),
-            Reads::Threads(pool) => drop(pool),
+            Reads::Threads(pool, _) => drop(pool),
             Reads::Ended => {}
         }
         self.writers.close();
@@ -226,6 +255,10 @@ impl Drop for RawDevice {
 impl BlockDevice for RawDevice {
     fn geometry(&self) -> Geometry {
         self.file.geometry_now()
+    }
+
+    fn priority_lane(&self) -> io::Result<Option<Arc<dyn BlockDevice>>> {
+        Ok(Some(Arc::new(self.open_lane()?)))
     }
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
@@ -242,12 +275,16 @@ impl BlockDevice for RawDevice {
         Box::pin(async move {
             let len_bytes = data.len() as u64;
             self.file.check(Operation::Write, offset_bytes, len_bytes)?;
-            let file = Arc::clone(&self.file);
-            let write = move || match durability {
-                Durability::Cached => {
-                    sys::write_full(&file.fd_to_write(offset_bytes, len_bytes), &data, offset_bytes).map(|()| data)
-                }
-                Durability::Durable => sys::write_durable(&file.durable, &data, offset_bytes).map(|()| data),
+            let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
+            let write = move || {
+                let done = window.transfer(data.len(), |range| {
+                    let (at, piece) = (offset_bytes + range.start as u64, &data[range]);
+                    match durability {
+                        Durability::Cached => sys::write_full(&file.fd_to_write(offset_bytes, len_bytes), piece, at),
+                        Durability::Durable => sys::write_durable(&file.durable, piece, at),
+                    }
+                });
+                done.map(|()| data)
             };
             finish(self.writers.call(write).await, Operation::Write, offset_bytes, len_bytes)
         })

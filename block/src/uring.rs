@@ -3,7 +3,7 @@
 //! Laws
 //! * A request is submitted in place, by the thread that asks. No other thread is woken for it.
 //! * The ring owns a buffer from submission to completion; a caller that goes away frees nothing.
-//! * At most `IN_FLIGHT_MAX` requests are with the kernel; the others wait in order.
+//! * At most `IN_FLIGHT_MAX` requests are with the kernel, as far as the window admits them; the others wait in order.
 //! * Nothing is ever written through the ring (see the crate's laws).
 
 // io_uring hands the kernel pointers to our buffers; that cannot be said in safe Rust.
@@ -14,7 +14,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use io_uring::{IoUring, Probe, opcode, types};
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 use crate::device::IoBuf;
 use crate::pool::{Pool, join_unless_self};
 use crate::sys;
+use crate::window::{Admission, Window};
 
 /// Requests with the kernel at a time. A fast disk is saturated by 64 to 128 small reads.
 const IN_FLIGHT_MAX: u32 = 128;
@@ -56,11 +57,18 @@ struct Shared {
 }
 
 struct State {
-    slots: Vec<Option<Request>>,
+    slots: Vec<Option<(Request, Admission)>>,
+    window: Window,
     free: Vec<usize>,
     backlog: VecDeque<Request>,
     in_flight: u32,
     closing: bool,
+}
+
+impl State {
+    fn has_room(&self, request: &Request) -> bool {
+        !self.free.is_empty() && self.window.has_room(request.buf.len())
+    }
 }
 
 struct Request {
@@ -72,15 +80,11 @@ struct Request {
 impl Ring {
     /// Makes a ring for `fd`. An error means that io_uring is not to be had here.
     pub(crate) fn start(fd: Arc<OwnedFd>, pool: Arc<Pool>) -> io::Result<Self> {
-        let ring: IoUring = IoUring::builder().dontfork().setup_clamp().build(ENTRIES)?;
-        let mut probe = Probe::new();
-        ring.submitter().register_probe(&mut probe)?;
-        if !probe.is_supported(opcode::Read::CODE) {
-            return Err(Errno::NOSYS.into());
-        }
-        let slots: Vec<Option<Request>> = (0..IN_FLIGHT_MAX).map(|_| None).collect();
+        let ring = new_ring()?;
+        let slots: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| None).collect();
         let free = (0..slots.len()).rev().collect();
-        let state = State { slots, free, backlog: VecDeque::new(), in_flight: 0, closing: false };
+        let state =
+            State { slots, window: Window::default(), free, backlog: VecDeque::new(), in_flight: 0, closing: false };
         let shared = Arc::new(Shared { ring, fd, state: Mutex::new(state), pool });
         let thread = {
             let shared = Arc::clone(&shared);
@@ -89,12 +93,17 @@ impl Ring {
         Ok(Self { shared, thread: Some(thread) })
     }
 
+    /// Limits the bytes in flight by latency from now on.
+    pub(crate) fn enable_window(&self) {
+        self.shared.state.lock().window.enable();
+    }
+
     /// Submits a read that fills `buf`.
     pub(crate) fn read(&self, offset_bytes: u64, buf: IoBuf) -> oneshot::Receiver<ReadAnswer> {
         let (answer, answered) = oneshot::channel();
         let request = Request { offset_bytes, buf, answer };
         let mut state = self.shared.state.lock();
-        if state.free.is_empty() {
+        if !state.backlog.is_empty() || !state.has_room(&request) {
             state.backlog.push_back(request);
         } else {
             self.shared.begin(&mut state, request);
@@ -102,6 +111,21 @@ impl Ring {
         }
         answered
     }
+}
+
+/// Checks that this process can read through io_uring.
+///
+/// # Errors
+/// The kernel lacks or refuses it.
+pub fn check_io_uring() -> io::Result<()> {
+    new_ring().map(drop)
+}
+
+fn new_ring() -> io::Result<IoUring> {
+    let ring: IoUring = IoUring::builder().dontfork().setup_clamp().build(ENTRIES)?;
+    let mut probe = Probe::new();
+    ring.submitter().register_probe(&mut probe)?;
+    if probe.is_supported(opcode::Read::CODE) { Ok(ring) } else { Err(Errno::NOSYS.into()) }
 }
 
 impl Drop for Ring {
@@ -131,8 +155,9 @@ impl Shared {
             .offset(request.offset_bytes)
             .build()
             .user_data(slot as u64);
+        let admission = state.window.admit(request.buf.len(), Instant::now());
         // Moving the request moves the handle of the buffer, not the heap memory that the entry points to.
-        state.slots[slot] = Some(request);
+        state.slots[slot] = Some((request, admission));
         state.in_flight += 1;
         self.push(state, &entry);
     }
@@ -201,14 +226,15 @@ impl Shared {
             let mut state = self.state.lock();
             for (user_data, result) in ended.drain(..) {
                 let slot = usize::try_from(user_data).unwrap_or(usize::MAX);
-                if let Some(request) = state.slots.get_mut(slot).and_then(Option::take) {
+                if let Some((request, admission)) = state.slots.get_mut(slot).and_then(Option::take) {
+                    state.window.complete(admission, Instant::now());
                     state.free.push(slot);
                     state.in_flight -= 1;
                     answers.push((request, result));
                 }
             }
             let mut begun = false;
-            while !state.free.is_empty()
+            while state.backlog.front().is_some_and(|next| state.has_room(next))
                 && let Some(request) = state.backlog.pop_front()
             {
                 self.begin(&mut state, request);

@@ -173,7 +173,7 @@ impl OpenDisk {
         Ok(())
     }
 
-    fn write(&self, offset_bytes: u64, data: &IoBuf, durability: Durability) -> io::Result<()> {
+    fn write(&self, offset_bytes: u64, data: &[u8], durability: Durability) -> io::Result<()> {
         self.announce()?;
         for Piece { block, within_bytes, range } in self.pieces(offset_bytes, data.len()) {
             if range.len() == data.len() {
@@ -186,7 +186,7 @@ impl OpenDisk {
         Ok(())
     }
 
-    fn write_piece(&self, block: u64, within_bytes: u64, data: &IoBuf, durability: Durability) -> io::Result<()> {
+    fn write_piece(&self, block: u64, within_bytes: u64, data: &[u8], durability: Durability) -> io::Result<()> {
         let place = match self.bat.place(block) {
             Some(place) => place,
             None => match self.write_new(block, within_bytes, data)? {
@@ -203,7 +203,7 @@ impl OpenDisk {
 
     /// Gives a block its place at the end of the file and writes to it, all durably. If somebody else gave it one
     /// meanwhile, that place is returned and nothing is written.
-    fn write_new(&self, block: u64, within_bytes: u64, data: &IoBuf) -> io::Result<Option<u64>> {
+    fn write_new(&self, block: u64, within_bytes: u64, data: &[u8]) -> io::Result<Option<u64>> {
         let mut growing = self.growing.lock();
         if let Some(place) = self.bat.place(block) {
             return Ok(Some(place));
@@ -269,6 +269,10 @@ impl BlockDevice for VhdxDevice {
         !self.disk.bat.is_full()
     }
 
+    fn priority_lane(&self) -> io::Result<Option<Arc<dyn BlockDevice>>> {
+        Ok(Some(Arc::new(Self { raw: self.raw.open_lane()?, disk: Arc::clone(&self.disk), geometry: self.geometry })))
+    }
+
     fn allocate_fixed(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
             if !self.disk.disk.is_fixed || !self.grows() {
@@ -296,8 +300,13 @@ impl BlockDevice for VhdxDevice {
         Box::pin(async move {
             let len_bytes = data.len() as u64;
             self.geometry.check(Operation::Write, offset_bytes, len_bytes)?;
-            let disk = Arc::clone(&self.disk);
-            let write = move || disk.write(offset_bytes, &data, durability).map(|()| data);
+            let (disk, window) = (Arc::clone(&self.disk), Arc::clone(self.raw.write_window()));
+            let write = move || {
+                let done = window.transfer(data.len(), |range| {
+                    disk.write(offset_bytes + range.start as u64, &data[range], durability)
+                });
+                done.map(|()| data)
+            };
             finish(self.raw.writers().call(write).await, Operation::Write, offset_bytes, len_bytes)
         })
     }

@@ -88,8 +88,8 @@ impl Sharing {
     /// # Errors
     /// The volume cannot be shared, no socket can be had, or nodes that may be alive cannot be reached.
     pub async fn join(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self, MountError> {
-        let device = noted(device)?;
-        let area = area_of(&device).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
+        let (device, lane) = lanes(device)?;
+        let area = area_of(&lane).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
         Self::take_part(device, area, identity, Terms { is_sole: false, replays: true, dead: Vec::new() }).await
     }
 
@@ -99,8 +99,8 @@ impl Sharing {
     /// # Errors
     /// Others have it, or may have it.
     pub async fn alone(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Option<Self>, MountError> {
-        let device = noted(device)?;
-        let area = match area_of(&device).await {
+        let (device, lane) = lanes(device)?;
+        let area = match area_of(&lane).await {
             Ok(area) => area,
             Err(error) => return unknown(error).map_or_else(|_| Ok(None), Err),
         };
@@ -115,8 +115,8 @@ impl Sharing {
     /// # Errors
     /// Others have it, or may have it.
     pub async fn recover(device: Arc<dyn BlockDevice>, identity: &Identity, dead: &[String]) -> Result<(), MountError> {
-        let device = noted(device)?;
-        let area = area_of(&device).await.map_err(MountError::Area)?;
+        let (device, lane) = lanes(device)?;
+        let area = area_of(&lane).await.map_err(MountError::Area)?;
         let terms = Terms { is_sole: true, replays: true, dead: dead.to_vec() };
         Self::take_part(device, area, identity, terms).await?.leave(true).await;
         Ok(())
@@ -130,8 +130,8 @@ impl Sharing {
         area: Extent,
         dead: &[String],
     ) -> Result<Self, MountError> {
-        let device = noted(device)?;
-        let area = Area::find(Arc::clone(&device), area, &[]).await.map_err(MountError::Area)?;
+        let (device, lane) = lanes(device)?;
+        let area = Area::find(lane, area, &[]).await.map_err(MountError::Area)?;
         let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
         Self::take_part(device, area, &identity, Terms { is_sole: true, replays: false, dead: dead.to_vec() }).await
     }
@@ -255,6 +255,16 @@ async fn give_up(member: &Member, host: &Host) {
     let mut stage = host.stage.subscribe();
     member.tell(Input::Membership(membership::Input::Leave { clean: true }));
     tokio::time::timeout(LEAVE_MAX, stage.wait_for(|stage| *stage == Stage::Over)).await.ok();
+}
+
+type Device = Arc<dyn BlockDevice>;
+
+/// Returns one handle for the filesystem and one for the cluster area, so that heartbeats do not queue behind data.
+fn lanes(device: Device) -> Result<(Device, Device), MountError> {
+    let lane = device.priority_lane().map_err(MountError::system("starting the I/O threads for heartbeats"))?;
+    let device = noted(device)?;
+    let lane = lane.map_or_else(|| Ok(Arc::clone(&device)), noted)?;
+    Ok((device, lane))
 }
 
 fn noted(device: Arc<dyn BlockDevice>) -> Result<Arc<dyn BlockDevice>, MountError> {

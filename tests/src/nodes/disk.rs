@@ -24,6 +24,11 @@ pub enum Io {
     Works,
     /// They are done after this time.
     Slow(Duration),
+    /// They wait in one queue with those of all other throttled nodes, which is served at this rate.
+    Throttled {
+        /// The bandwidth of the whole disk.
+        bytes_per_second: u32,
+    },
     /// They are neither done nor answered, until something else is set: then that happens to them.
     Held,
     /// They are not done, and answered with EIO.
@@ -35,6 +40,8 @@ pub(super) struct Image {
     /// Locked, since the kernel lets a reader of a file see half of a write, and a disk never half a sector.
     file: RwLock<File>,
     size_bytes: u64,
+    /// When the queue of throttled requests is empty.
+    busy_until: Mutex<Instant>,
 }
 
 impl Image {
@@ -43,7 +50,19 @@ impl Image {
         let file = file.unwrap_or_else(|error| panic!("cannot open {}: {error}", path.display()));
         // Of a block device, the end is the only place that tells the size.
         let size_bytes = rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0)).unwrap();
-        Self { file: RwLock::new(file), size_bytes }
+        Self { file: RwLock::new(file), size_bytes, busy_until: Mutex::new(Instant::now()) }
+    }
+
+    /// Queues a throttled request and returns when it is due.
+    fn enqueue(&self, request: &Request, bytes_per_second: u32) -> Instant {
+        let len_bytes = match request {
+            Request::Read { len_bytes, .. } => *len_bytes,
+            Request::Write { data, .. } => data.len() as u32,
+            Request::Flush { .. } => 0,
+        };
+        let mut busy_until = self.busy_until.lock();
+        *busy_until = Instant::now().max(*busy_until) + Duration::from_secs(len_bytes.into()) / bytes_per_second;
+        *busy_until
     }
 
     fn read(&self, offset_bytes: u64, len_bytes: u32) -> Result<Vec<u8>, Errno> {
@@ -206,6 +225,7 @@ impl Disk {
             Io::Works => return request.perform(&self.image),
             Io::Fails => return request.fail(),
             Io::Slow(delay) => Some(Instant::now() + delay),
+            Io::Throttled { bytes_per_second } => Some(self.image.enqueue(&request, bytes_per_second)),
             Io::Held => None,
         };
         state.waiting.push(Waiting { due, pid, request });

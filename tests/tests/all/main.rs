@@ -105,6 +105,8 @@ mod several_nodes;
 mod shared_load;
 #[path = "../shared_programs.rs"]
 mod shared_programs;
+#[path = "../throttled_disk.rs"]
+mod throttled_disk;
 #[path = "../transports.rs"]
 mod transports;
 #[path = "../trim.rs"]
