@@ -19,5 +19,6 @@ pub mod log;
 pub mod member;
 pub mod mount;
 pub mod offline;
+mod progress;
 pub mod quota;
 pub mod share;

@@ -25,7 +25,7 @@ use crate::handlers::Handlers;
 use crate::kernel::Transport;
 use crate::mount::options::Options;
 use crate::mount::{leftover, mountinfo, spec, syscall, target};
-use crate::share;
+use crate::{progress, share};
 
 mod again;
 pub mod clock;
@@ -72,6 +72,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
     if request.fake {
         return Ok(());
     }
+    progress::use_terminal();
     // What another daemon has is told at once.
     places.refuse_if_mounted(&request.options)?;
     detach::start(daemon_arguments)
@@ -97,6 +98,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let ended = if again::is_asked_for() {
         again::run_or_leave_it(request, &folder, &mut reporter)
     } else {
+        progress::use_terminal();
         run(request, &mut reporter)
     };
     let Err(error) = ended else { return status::OK };
@@ -175,6 +177,8 @@ impl Places {
             if record.state == State::Serving {
                 return Err(mounted_already(record));
             }
+            let reason = format!("for the previous daemon of this device (PID {}) to finish unmounting", record.pid);
+            let _reporting = progress::report(move || Some(reason.clone()));
             daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
             waited = true;
         }
@@ -334,6 +338,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     };
     let corruption = Arc::new(corruption::Flag::new(Arc::clone(&device), how.replay));
     let mounted = runtime.block_on(async {
+        let _reporting = share::waiting::report_mount(sharing.as_ref());
         let mut mounting = pin!(Fs::mount_with(device, how, Arc::new(clock::Clock), locks));
         tokio::select! {
             mounted = &mut mounting => return Some(mounted),

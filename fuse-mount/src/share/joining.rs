@@ -22,7 +22,7 @@ use super::disk_gone::Listed;
 use super::gate::{Gate, Leased};
 use super::locks::Locks;
 use super::place::area_of;
-use super::{Host, LEAVE_MAX, Sharing, Stage, bystander};
+use super::{Host, LEAVE_MAX, Sharing, Stage, bystander, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::member::fence::Fencing;
 use crate::member::under_way::NotedDevice;
@@ -168,6 +168,7 @@ impl Sharing {
         let client: Arc<dyn Client> = Arc::<Host>::clone(&host);
         let member = Member::join_fenced(settings, identity.fencing.clone(), client)
             .map_err(MountError::system("joining the cluster"))?;
+        let _reporting = waiting::report(&member, &host);
         let mut others_awaited = false;
         let joined = loop {
             let joined = tokio::select! {

@@ -22,6 +22,7 @@ mod nodes;
 pub(crate) mod place;
 mod questions;
 mod recovery;
+pub(crate) mod waiting;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
