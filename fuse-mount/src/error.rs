@@ -185,6 +185,19 @@ pub enum MountError {
         /// Their names and addresses.
         nodes: String,
     },
+    /// The members have published addresses, but do not reply there.
+    #[error(
+        "cannot join the cluster: no network connection to {nodes}. Check the addresses (-o addr=IP), and open the \
+         firewall on every node with '{firewalld}' or '{ufw}'"
+    )]
+    PeersUnreachable {
+        /// Their names and addresses.
+        nodes: String,
+        /// The command that opens the ports in firewalld.
+        firewalld: String,
+        /// The same for ufw.
+        ufw: String,
+    },
     /// FUSE is not there.
     #[error("cannot open /dev/fuse; load the module (modprobe fuse), or give this container access to the device")]
     NoFuse(#[source] io::Error),
@@ -390,6 +403,7 @@ impl MountError {
             | Self::OtherVersion { .. }
             | Self::NotAdmitted
             | Self::OutOfReach { .. }
+            | Self::PeersUnreachable { .. }
             | Self::Volume { .. }
             | Self::Foreign { .. }
             | Self::Refused { .. }

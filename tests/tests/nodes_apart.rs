@@ -110,6 +110,8 @@ fn who_cannot_reach_the_others_is_told_so() {
     let refused =
         run("unshare", mount.chain([nodes.volume().image().as_os_str(), dir.as_os_str()])).status_is(&[32]).text();
     assert!(refused.contains("node0 (") && refused.contains("network"), "{refused}");
+    assert!(refused.contains("firewall-cmd --permanent --add-port=7450-7481/tcp"), "{refused}");
+    assert!(refused.contains("ufw allow 7450:7481/udp"), "{refused}");
     nodes.end();
 }
 

@@ -76,7 +76,7 @@ Cluster:
   node=NAME          name of this node (default: the host name)
   addr=IP            address at which peers reach this node; may be
                      repeated (default: all addresses of the host)
-  port=PORT          TCP and UDP port (default: any free port)
+  port=PORT          TCP and UDP port (default: first free of 7450-7481)
   lease=SECONDS      how long a node may miss heartbeats before it can be
                      evicted; applies to all nodes (default: 2.5)
   fence=METHOD       how failed nodes on other hosts are fenced:

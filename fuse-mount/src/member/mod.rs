@@ -19,6 +19,7 @@ pub mod fence;
 mod hints;
 mod neighbours;
 mod news;
+pub mod ports;
 mod serve;
 mod socket;
 mod stall;
@@ -61,7 +62,7 @@ pub struct Settings {
     pub area: Area,
     /// This node's name, for people.
     pub name: String,
-    /// The port to listen on, for TCP and UDP; 0: any.
+    /// The port to listen on, for TCP and UDP; 0: the first free one of [`ports::DEFAULT`].
     pub port: u16,
     /// Under which others reach this machine.
     pub addresses: Vec<std::net::IpAddr>,
@@ -287,6 +288,11 @@ impl Member {
     /// Tells the event log which journal was replayed for `victim`.
     pub(crate) fn note_journal(&self, victim: cluster::id::NodeId, journal: u32) {
         self.0.state.lock().node.note_journal(victim, journal);
+    }
+
+    /// The port that this node listens on.
+    pub(crate) fn port(&self) -> u16 {
+        self.0.sockets.port()
     }
 
     /// Looks at the node.

@@ -3,6 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, UdpSocket};
 
+use super::ports;
+
 /// How often another port is tried when the one that TCP has got is taken for UDP.
 const TRIES: usize = 20;
 
@@ -29,16 +31,31 @@ pub(super) fn reachable(address: &SocketAddrV6) -> SocketAddr {
 }
 
 impl Sockets {
-    /// Listens on `port`, or on any that is free for both if it is 0. `is_sole`: nobody will come, so nobody outside is listened to.
+    /// Listens on `port`. If that is 0, takes the first free default port, or else any free port. A single-node mount
+    /// (`is_sole`) listens only on the loopback interface and leaves the default ports to other mounts.
+    ///
+    /// The port of a dead node can be reused at once: connections and datagrams name the node that they are meant for.
     pub(super) fn bind(port: u16, is_sole: bool) -> io::Result<Self> {
         let mut last = io::Error::from(io::ErrorKind::AddrInUse);
         // A machine without IPv6 has IPv4 only, and one without any network not even a loopback address.
         let all = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
         let inside = is_sole.then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let wants_default = port == 0 && !is_sole;
+        let mut candidates = if wants_default { ports::candidates() } else { Vec::new() };
+        candidates.extend(std::iter::repeat_n(port, if port == 0 { TRIES } else { 1 }));
         for ip in inside.into_iter().chain(all) {
-            for _ in 0..if port == 0 { TRIES } else { 1 } {
-                match Self::bind_at(SocketAddr::new(ip, port)) {
-                    Ok(sockets) => return Ok(sockets),
+            for &candidate in &candidates {
+                match Self::bind_at(SocketAddr::new(ip, candidate)) {
+                    Ok(sockets) => {
+                        if wants_default && candidate == 0 {
+                            crate::progress::warn(&format!(
+                                "all default ports are in use; listening on port {}, which a firewall may block. \
+                                 Choose a port with -o port=N",
+                                sockets.port()
+                            ));
+                        }
+                        return Ok(sockets);
+                    }
                     Err(error) => last = error,
                 }
             }

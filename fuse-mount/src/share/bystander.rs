@@ -72,13 +72,19 @@ fn moved<'a>(before: &'a [Beat], now: &'a [Beat]) -> impl Iterator<Item = &'a Be
     now.iter().filter(|beat| before.iter().all(|old| (old.nonce, old.sequence) != (beat.nonce, beat.sequence)))
 }
 
-/// The nodes that have the volume mounted, or had it when they died, and where they can be reached.
-pub(super) async fn who_has_it(area: &Area) -> String {
-    let beats = area.beats().await.unwrap_or_default();
-    let members = beats.into_iter().filter(|beat| beat.state != State::Founding);
-    let described = members.map(|beat| {
+/// The error of a node on `own_port` that got no reply. It names the nodes that have not unmounted the volume.
+pub(super) async fn unreachable(area: &Area, own_port: u16) -> MountError {
+    let mut members = area.beats().await.unwrap_or_default();
+    members.retain(|beat| beat.state != State::Founding);
+    let described = members.iter().map(|beat| {
         let addresses: Vec<String> = beat.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
         format!("{} ({})", beat.person.name, addresses.join(", "))
     });
-    described.collect::<Vec<_>>().join(", ")
+    let nodes = described.collect::<Vec<_>>().join(", ");
+    let ports: Vec<u16> = members.iter().flat_map(|beat| &beat.person.addresses).map(|at| at.port()).collect();
+    if ports.is_empty() {
+        return MountError::OutOfReach { nodes };
+    }
+    let [firewalld, ufw] = member::ports::firewall_commands(ports.into_iter().chain([own_port]));
+    MountError::PeersUnreachable { nodes, firewalld, ufw }
 }

@@ -40,7 +40,7 @@ pub struct Identity {
     pub name: Option<String>,
     /// Where it can be reached.
     pub addresses: Vec<IpAddr>,
-    /// For TCP and UDP; 0: any that is free.
+    /// For TCP and UDP; 0: the first free default port.
     pub port: u16,
     /// The lease that all nodes are to have from now on.
     pub lease: Option<Lease>,
@@ -181,7 +181,7 @@ impl Sharing {
             match (joined, member.others_come_within()) {
                 (None, _) => {
                     give_up(&member, &host).await;
-                    return Err(MountError::OutOfReach { nodes: bystander::who_has_it(&area).await });
+                    return Err(bystander::unreachable(&area, member.port()).await);
                 }
                 // After a power cut they are about to come, which proves that they are dead.
                 (Some(Stage::Blocked(nodes)), Some(most)) if !is_sole && !others_awaited => {
