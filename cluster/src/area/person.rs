@@ -13,6 +13,9 @@ pub const ADDRESS_COUNT_MAX: usize = 8;
 /// Longest name of a node, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
+/// The leading bytes of a machine identity, which every release copies from `/etc/machine-id`.
+pub(crate) const MACHINE_PREFIX_BYTES: usize = 8;
+
 /// A process of a host: enough to know it again, and to know that it is gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Host {
@@ -33,7 +36,10 @@ impl Host {
     /// Whether both are processes of one boot of one machine.
     #[must_use]
     pub fn same_boot(&self, other: &Self) -> bool {
-        self.machine != [0; 16] && self.boot != [0; 16] && self.machine == other.machine && self.boot == other.boot
+        // The boot ID is random, so the rest of the identity, which depends on the release, adds nothing.
+        let prefix = |host: &Self| host.machine.first_chunk::<MACHINE_PREFIX_BYTES>().copied();
+        let are_known = self.machine != [0; 16] && other.machine != [0; 16] && self.boot != [0; 16];
+        are_known && prefix(self) == prefix(other) && self.boot == other.boot
     }
 
     /// Whether `other` is a process of a later boot of the same machine.

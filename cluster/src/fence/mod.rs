@@ -5,6 +5,7 @@
 //! ([`Rung`](crate::engine::io::Rung)).
 
 pub mod agent;
+pub mod machine;
 pub mod nvme;
 pub mod reservation;
 pub mod same_host;

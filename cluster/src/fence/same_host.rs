@@ -13,6 +13,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
+use super::machine::MachineId;
 use super::{FenceError, FenceMethod, Target};
 use crate::area::person::Host;
 
@@ -35,9 +36,8 @@ pub struct SameHostFence {
 /// It cannot be read, or there is no such process.
 pub fn host_of(pid: u32) -> io::Result<Host> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     Ok(Host {
-        machine: hex16(&machine),
+        machine: MachineId::read().mixed,
         boot: hex16(&boot),
         namespaces: namespaces(pid)?,
         start_time: start_time(pid)?,
@@ -57,7 +57,7 @@ fn namespaces(pid: u32) -> io::Result<u64> {
 }
 
 /// 32 hexadecimal digits, dashes or not; zeroes for anything else.
-fn hex16(text: &str) -> [u8; 16] {
+pub(super) fn hex16(text: &str) -> [u8; 16] {
     let digits: String = text.trim().chars().filter(|digit| *digit != '-').collect();
     u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32).map_or([0; 16], u128::to_be_bytes)
 }

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cluster::area::Area;
-use cluster::area::person::{Fences, Person, Protocols};
+use cluster::area::person::{Fences, Host, Person, Protocols};
 use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
 use cluster::fence::same_host::{SameHostFence, host_of};
@@ -155,8 +155,17 @@ impl Member {
     /// # Errors
     /// As above.
     pub fn join_fenced(settings: Settings, fencing: Fencing, client: Arc<dyn Client>) -> io::Result<Self> {
+        Self::join_as(host_of(std::process::id())?, settings, fencing, client)
+    }
+
+    /// The same with a given description of this process.
+    pub(crate) fn join_as(
+        host: Host,
+        settings: Settings,
+        fencing: Fencing,
+        client: Arc<dyn Client>,
+    ) -> io::Result<Self> {
         let sockets = Sockets::bind(settings.port, settings.is_sole)?;
-        let host = host_of(std::process::id())?;
         let executable = std::fs::read_link("/proc/self/exe")?;
         let same_host = SameHostFence { own: host, executable, timeout: EXIT_TIMEOUT };
         let ladder = Ladder::new(settings.area.clone(), fencing, same_host);

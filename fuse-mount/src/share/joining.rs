@@ -22,7 +22,7 @@ use super::disk_gone::Listed;
 use super::gate::{Gate, Leased};
 use super::locks::Locks;
 use super::place::area_of;
-use super::{Host, LEAVE_MAX, Sharing, Stage, bystander, waiting};
+use super::{Host, LEAVE_MAX, Sharing, Stage, bystander, clones, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::member::fence::Fencing;
 use crate::member::under_way::NotedDevice;
@@ -166,7 +166,7 @@ impl Sharing {
         let name = identity.name.clone().unwrap_or_else(host_name);
         let settings = member::Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
         let client: Arc<dyn Client> = Arc::<Host>::clone(&host);
-        let member = Member::join_fenced(settings, identity.fencing.clone(), client)
+        let member = Member::join_as(clones::own_host(&settings).await?, settings, identity.fencing.clone(), client)
             .map_err(MountError::system("joining the cluster"))?;
         let _reporting = waiting::report(&member, &host);
         let mut others_awaited = false;
@@ -202,6 +202,7 @@ impl Sharing {
         };
         let refused = match joined {
             Stage::Member => {
+                clones::warn_of_duplicates(&member);
                 if let Some(lease) = identity.lease {
                     member.tell(Input::Membership(membership::Input::SetLease(lease)));
                     member.tell_stall(StallInput::SetDeadAfter(lease.into()));

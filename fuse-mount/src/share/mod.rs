@@ -10,6 +10,7 @@
 
 mod alone;
 mod bystander;
+mod clones;
 mod disk_gone;
 mod file_locks;
 mod gate;

@@ -29,6 +29,8 @@ mod dead_nodes;
 mod demo;
 #[path = "../device_protection.rs"]
 mod device_protection;
+#[path = "../diagnosis.rs"]
+mod diagnosis;
 #[path = "../durable_sync.rs"]
 mod durable_sync;
 #[path = "../end_of_file.rs"]

@@ -1,0 +1,189 @@
+//! Default ports, the messages of a waiting mount, machine identities and `lunfs doctor`, on hosts with their own
+//! networks.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::io::{BufRead, BufReader};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use lunfs_tests::command::{run, until};
+use lunfs_tests::mount::{Mount, mount_lunfs};
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::need;
+use lunfs_tests::nodes::{Cut, Nodes, Process};
+use lunfs_tests::scratch::Scratch;
+use lunfs_tests::volume::{Kind, Volume, kind};
+use lunfs_tests::watchdog::Watchdog;
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Gives a process the identity `$1` to `$4` (machine ID, product UUID, boot ID, uptime) in a private mount namespace.
+const IMPERSONATE: &str = r#"set -e
+    mount -t tmpfs none /sys/class
+    mkdir -p /sys/class/dmi/id
+    [ "$2" = 0 ] || printf '%032x\n' "$2" > /sys/class/dmi/id/product_uuid
+    bind() { echo "$1" > "/sys/class/${2##*/}"; mount --bind "/sys/class/${2##*/}" "$2"; }
+    bind "$(printf %032x "$1")" /etc/machine-id
+    bind "$(printf %032x "$3")" /proc/sys/kernel/random/boot_id
+    bind "$4.00 0.00" /proc/uptime
+    shift 4
+    exec "$@""#;
+
+/// One boot of a machine.
+#[derive(Clone, Copy)]
+struct Boot {
+    host: usize,
+    machine_id: u32,
+    /// 0: none. Such a node publishes the same identity as earlier releases do.
+    product_uuid: u32,
+    boot_id: u32,
+    uptime_s: u32,
+}
+
+const FIRST: Boot = Boot { host: 0, machine_id: 1, product_uuid: 1, boot_id: 1, uptime_s: 9000 };
+const SECOND: Boot = Boot { host: 1, machine_id: 2, product_uuid: 2, boot_id: 2, uptime_s: 9000 };
+
+/// Machines that share a volume. Their mounts are private and end with their processes.
+struct Machines {
+    hosts: Nodes,
+    volume: Volume,
+    scratch: Scratch,
+    _watchdog: Watchdog,
+}
+
+impl Machines {
+    fn new(name: &'static str, count: usize) -> Self {
+        need::root_and_fuse();
+        need::tools(&["unshare", "bash", "mount"]);
+        if kind() != Kind::Lunfs || !Path::new("/etc/machine-id").exists() {
+            need::skip("needs lunfs and /etc/machine-id");
+        }
+        let scratch = Scratch::new(name);
+        let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "3", "-J", "8"]);
+        std::fs::create_dir(scratch.path("mnt")).unwrap();
+        Self { hosts: Nodes::new(count, volume.image()), volume, scratch, _watchdog: Watchdog::minutes(name, 5) }
+    }
+
+    fn lunfs(&self, boot: Boot) -> Command {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--propagation", "private", "bash", "-c", IMPERSONATE, "bash"]);
+        command.args([boot.machine_id, boot.product_uuid, boot.boot_id, boot.uptime_s].map(|id| id.to_string()));
+        command.arg(need::lunfs()).env("LUNFS_LOG", "info");
+        command
+    }
+
+    fn start_mount(&self, boot: Boot, options: &str) -> Process {
+        let mut command = self.lunfs(boot);
+        command.args(["mount", "-o", options]).arg(self.hosts[boot.host].disk().path()).arg(self.scratch.path("mnt"));
+        self.hosts[boot.host].run(command)
+    }
+
+    fn mount(&self, boot: Boot, name: &str) -> Process {
+        let daemon = self.start_mount(boot, &format!("foreground,node={name}"));
+        daemon.wait_for("joined the cluster");
+        let mounts = format!("/proc/{}/mountinfo", daemon.pid());
+        let point = format!(" {} ", self.scratch.path("mnt").display());
+        until("the volume is mounted", PATIENCE, || std::fs::read_to_string(&mounts).unwrap().contains(&point));
+        daemon
+    }
+}
+
+fn port_of(spec: &Path, name: &str) -> u16 {
+    let status = run(need::lunfs(), ["status".as_ref(), "--json".as_ref(), spec.as_os_str()]).stdout;
+    let status: Value = serde_json::from_str(&status).unwrap();
+    let nodes = status["volumes"].as_object().unwrap().values().next().unwrap()["nodes"].as_array().unwrap();
+    let address = &nodes.iter().find(|node| node["name"] == name).unwrap()["addresses"][0];
+    address.as_str().unwrap().rsplit(':').next().unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_node_takes_the_first_free_default_port_even_that_of_a_dead_node() {
+    let machines = Machines::new("default-ports", 1);
+    let (host, any) = (&machines.hosts[0], Ipv4Addr::UNSPECIFIED);
+    // Nodes of one host, which share its network.
+    let mount = |name: &str| {
+        host.inside(|| Mount::foreground(&machines.volume, &machines.scratch.path(name), &format!("node={name}")))
+    };
+    let _taken = host.inside(|| (TcpListener::bind((any, 7450)).unwrap(), UdpSocket::bind((any, 7451)).unwrap()));
+    let (survivor, victim) = (mount("survivor"), mount("victim"));
+    assert_eq!([port_of(survivor.dir(), "survivor"), port_of(survivor.dir(), "victim")], [7452, 7453]);
+    std::fs::write(victim.path("file"), "old").unwrap();
+    victim.kill();
+    let successor = mount("successor");
+    assert_eq!(port_of(successor.dir(), "successor"), 7453);
+    std::fs::write(successor.path("file"), "new").unwrap();
+    assert_eq!(std::fs::read(survivor.path("file")).unwrap(), b"new");
+
+    let _rest: Vec<_> = host.inside(|| (7454..=7481).map(|port| TcpListener::bind((any, port)).unwrap()).collect());
+    let overflow = mount("overflow");
+    assert!(port_of(overflow.dir(), "overflow") > 7481);
+    assert_eq!(std::fs::read(overflow.path("file")).unwrap(), b"new");
+    until("it has warned", PATIENCE, || overflow.log().contains("all default ports are in use"));
+    [overflow, successor, survivor].into_iter().for_each(Mount::umount);
+}
+
+#[test]
+fn a_mount_names_the_peer_that_it_waits_for() {
+    let machines = Machines::new("mount-waits", 2);
+    let mut first = machines.mount(FIRST, "first");
+    machines.hosts.cut(Cut::Node(1));
+    let mut mount = machines.start_mount(Boot { uptime_s: 20, ..SECOND }, "node=second");
+    mount.wait_for("mount.lunfs: waiting for a reply from first (10.77.0.100:7450)");
+    first.kill();
+    mount.wait_for("mount.lunfs: waiting to see whether the disk heartbeats of first have stopped");
+    let line = mount.wait_for("to boot and mount again");
+    assert!(line.contains("first") && line.contains("--confirm-dead"), "{line}");
+    assert_eq!(mount.lines().len(), 3, "each reason is printed once");
+    mount.kill();
+}
+
+#[test]
+fn a_mount_names_the_holder_of_a_lock_and_is_silent_when_quick() {
+    let _watchdog = Watchdog::minutes("a mount that waits for a lock", 5);
+    let Some(nodes) = Mounts::new("mount-lock", 1) else { need::skip("needs lunfs") };
+    let (image, dir) = (nodes.volume().image(), nodes.path("second"));
+    std::fs::create_dir(&dir).unwrap();
+    let lunfs = |command: &str, dir: &Path| run(need::lunfs(), [command.as_ref(), dir.as_os_str()]).ok();
+    let quick = mount_lunfs(image, &dir, "node=second").ok();
+    lunfs("umount", &dir);
+    assert!(quick.stderr.is_empty() || quick.took >= Duration::from_secs(3), "{}", quick.stderr);
+
+    lunfs("freeze", nodes.mounts[0].dir());
+    let mut command = Command::new(need::lunfs());
+    command.args(["mount", "-o", "node=second"]).args([image, &dir]).stderr(Stdio::piped());
+    let mut mount = command.spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(mount.stderr.take().unwrap()).read_line(&mut line).unwrap();
+    lunfs("thaw", nodes.mounts[0].dir());
+    if mount.wait().unwrap().success() {
+        lunfs("umount", &dir);
+    }
+    assert!(line.starts_with("mount.lunfs: waiting for") && line.contains("held by node0"), "{line}");
+    nodes.end();
+}
+
+#[test]
+fn a_clone_does_not_take_over_from_its_paused_twin() {
+    let machines = Machines::new("clone-paused", 2);
+    let mut twin = machines.mount(FIRST, "twin");
+    twin.pause();
+    let clone = machines.start_mount(Boot { machine_id: FIRST.machine_id, ..SECOND }, "foreground,node=twin");
+    let outcome = |line: &String| line.contains("joined the cluster") || line.contains("cannot be fenced");
+    clone.wait_until("it has joined or failed", |lines| lines.iter().any(outcome));
+    assert!(!clone.lines().iter().any(|line| line.contains("joined the cluster")), "{:#?}", clone.lines());
+    // The machine's real next boot is still recognised.
+    twin.kill();
+    machines.mount(Boot { boot_id: 3, ..FIRST }, "renamed");
+}
+
+#[test]
+fn a_machine_upgraded_across_a_crash_recovers_its_own_node() {
+    let machines = Machines::new("clone-upgraded", 2);
+    machines.mount(Boot { product_uuid: 0, ..FIRST }, "web").kill();
+    let clone = machines.start_mount(Boot { machine_id: FIRST.machine_id, ..SECOND }, "foreground,node=web");
+    clone.wait_for("cannot be fenced");
+    machines.mount(Boot { boot_id: 3, ..FIRST }, "web");
+}
