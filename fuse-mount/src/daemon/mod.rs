@@ -42,6 +42,7 @@ mod vhdx;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
+pub(crate) use superblock::sends_syncfs;
 
 /// Where errors place a superblock that does not say how large its blocks are: by the usual size of 4096 bytes.
 const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);

@@ -81,7 +81,7 @@ fn report_missing_sync(places: &Places, problem: Option<std::io::Error>) {
     }
 }
 
-fn sends_syncfs(release: &str) -> bool {
+pub(crate) fn sends_syncfs(release: &str) -> bool {
     let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= SYNCFS_FROM
 }

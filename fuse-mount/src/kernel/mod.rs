@@ -25,7 +25,7 @@ pub use interruption::{Interruption, UnderWay, Wish};
 pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
 pub(crate) use linux::state_of;
 pub use lock::{Lock, LockKind};
-pub use native::{Notifier, Pages};
+pub use native::{FUSE_MINOR_OLDEST, Notifier, Pages, supports_shared_mappings};
 pub use service::Service;
 pub use session::{Ended, Session};
 

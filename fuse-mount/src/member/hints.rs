@@ -82,7 +82,10 @@ pub(super) async fn receive(member: Member) {
         let key = &member.0.area.header().seal.key;
         let bytes = datagram.get(..len).unwrap_or_default();
         let Some(hint) = Hint::decode(key, bytes) else {
-            member.receive_probe(bytes);
+            match super::reachability::answer(key, bytes, || member.look(|node| node.membership().nonce())) {
+                Some(reply) => member.0.sockets.send(&reply, &[published(address.ip(), address.port())]),
+                None => member.receive_probe(bytes),
+            }
             continue;
         };
         member.with(|state| {

@@ -20,6 +20,7 @@ mod hints;
 mod neighbours;
 mod news;
 pub mod ports;
+pub mod reachability;
 mod serve;
 mod socket;
 mod stall;

@@ -127,8 +127,14 @@ pub(super) fn agree(
     Err(unexpected("FUSE version negotiation with the kernel failed"))
 }
 
+/// Whether a shared mount offers `MAP_SHARED` on a kernel with this minor version of FUSE.
+#[must_use]
+pub fn supports_shared_mappings(minor: u32) -> bool {
+    minor >= MINOR_WAITS_FOR_PAGES || minor >= MINOR_MAPS_SHARED && Readers::can_be_known()
+}
+
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
-    let maps = minor >= MINOR_WAITS_FOR_PAGES || minor >= MINOR_MAPS_SHARED && Readers::can_be_known();
+    let maps = supports_shared_mappings(minor);
     let always = match options.shared {
         true if maps => WANTED & !ALONE,
         true => WANTED & !ALONE & !init::DIRECT_IO_ALLOW_MMAP,

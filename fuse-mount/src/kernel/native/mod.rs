@@ -33,6 +33,7 @@ mod request;
 mod serve;
 
 pub(super) use channel::Channel;
+pub use init::supports_shared_mappings;
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
 
@@ -40,6 +41,9 @@ use answer::Reply;
 use channel::Buffer;
 use readers::Readers;
 use serve::{Next, Shared};
+
+/// The oldest minor version of FUSE 7 that a mount accepts.
+pub const FUSE_MINOR_OLDEST: u32 = abi::MINOR_OLDEST;
 
 /// A connection whose opening messages have been exchanged.
 #[derive(Debug)]

@@ -1,0 +1,143 @@
+//! Tests from outside the cluster whether a node is reachable, and reads its clock.
+//!
+//! A probe is two datagrams. The first is a membership ping, which every release answers. The second is a clock
+//! request: a ping under a derived key, whose reply carries the node's time in place of the sequence number. Earlier
+//! releases discard it. Both need the volume's key, and a reply is no longer than its request.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use cluster::engine::io::Message;
+use cluster::id::Nonce;
+use node::hint::{HINT_BYTES, Hint};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout, timeout_at};
+
+const TCP_TIMEOUT: Duration = Duration::from_secs(2);
+const UDP_TIMEOUT: Duration = Duration::from_millis(400);
+const UDP_ATTEMPTS: u64 = 5;
+
+/// The result of probing one address.
+#[derive(Debug)]
+pub struct Reachability {
+    /// Whether a TCP connection was accepted. The probe sends nothing on it.
+    pub tcp: io::Result<()>,
+    /// The node's reply over UDP.
+    pub udp: io::Result<Reply>,
+}
+
+/// An authenticated reply.
+#[derive(Debug, Clone, Copy)]
+pub struct Reply {
+    /// The node's clock minus this host's, in milliseconds. `None`: its release does not report it.
+    pub clock_offset_ms: Option<i64>,
+}
+
+/// Probes the node `nonce` at `address`. Takes at most two seconds.
+pub async fn check(key: &[u8; 32], nonce: Nonce, address: SocketAddr) -> Reachability {
+    let tcp = async { timeout(TCP_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| no_reply())?.map(drop) };
+    let (tcp, udp) = tokio::join!(tcp, ping(key, nonce, address));
+    Reachability { tcp, udp }
+}
+
+fn no_reply() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "no reply")
+}
+
+async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::Result<Reply> {
+    // Not connected: a host with several addresses may reply from another one.
+    let socket = match address {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
+    };
+    let mut result = Err(no_reply());
+    for _ in 0..UDP_ATTEMPTS {
+        // A new sender for each attempt, so that a late reply cannot distort the clock offset.
+        let request = Hint { from: Nonce(super::random()), to, number: 1, message: Message::Ping };
+        let (sent_ms, deadline) = (unix_ms(), Instant::now() + UDP_TIMEOUT);
+        for key in [*key, clock_key(key)] {
+            socket.send_to(&request.encode(&key), address).await?;
+        }
+        let mut datagram = [0; HINT_BYTES + 1];
+        while let Ok(received) = timeout_at(deadline, socket.recv(&mut datagram)).await {
+            let bytes = datagram.get(..received?).unwrap_or_default();
+            let reply = |key| Hint::decode(&key, bytes).filter(|hint| (hint.from, hint.to) == (to, request.from));
+            if let Some(clock) = reply(clock_key(key)) {
+                let offset = i128::from(clock.number) - i128::from(sent_ms.midpoint(unix_ms()));
+                return Ok(Reply { clock_offset_ms: Some(i64::try_from(offset).unwrap_or(i64::MAX)) });
+            }
+            if reply(*key).is_some() {
+                result = Ok(Reply { clock_offset_ms: None });
+            }
+        }
+    }
+    result
+}
+
+/// The reply of the node that `own` returns, if `datagram` is a clock request to it.
+pub(super) fn answer(key: &[u8; 32], datagram: &[u8], own: impl FnOnce() -> Nonce) -> Option<Vec<u8>> {
+    let key = clock_key(key);
+    let request = Hint::decode(&key, datagram).filter(|hint| hint.message == Message::Ping && hint.to == own())?;
+    Some(Hint { from: request.to, to: request.from, number: unix_ms(), message: Message::Pong }.encode(&key))
+}
+
+fn clock_key(key: &[u8; 32]) -> [u8; 32] {
+    key.map(|byte| byte ^ 0x5c)
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: [u8; 32] = [7; 32];
+    const NODE: Nonce = Nonce(5);
+
+    /// Probes a mock node on the loopback interface, which has no TCP listener.
+    async fn probe_mock(reply: impl Fn(&[u8]) -> Option<Vec<u8>>) -> io::Result<Reply> {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let serve = async {
+            let mut datagram = [0; HINT_BYTES];
+            loop {
+                let (_, from) = socket.recv_from(&mut datagram).await.unwrap();
+                if let Some(bytes) = reply(&datagram) {
+                    socket.send_to(&bytes, from).await.unwrap();
+                }
+            }
+        };
+        tokio::select! {
+            result = ping(&KEY, NODE, socket.local_addr().unwrap()) => result,
+            never = serve => never,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_probe_reads_the_clock_and_accepts_earlier_releases() {
+        let pong = |key, number, bytes: &[u8]| {
+            let ping = Hint::decode(&key, bytes)?;
+            Some(Hint { from: NODE, to: ping.from, number, message: Message::Pong }.encode(&key))
+        };
+        let (current, behind, earlier, other) = tokio::join!(
+            probe_mock(|bytes| answer(&KEY, bytes, || NODE)),
+            probe_mock(|bytes| pong(clock_key(&KEY), unix_ms() - 60_000, bytes)),
+            probe_mock(|bytes| pong(KEY, 1, bytes)),
+            probe_mock(|bytes| answer(&KEY, bytes, || Nonce(6))),
+        );
+        assert!(current.unwrap().clock_offset_ms.unwrap().abs() < 1000);
+        assert!((behind.unwrap().clock_offset_ms.unwrap() + 60_000).abs() < 1000);
+        assert_eq!(earlier.unwrap().clock_offset_ms, None);
+        assert_eq!(other.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn only_clock_requests_are_answered() {
+        let request = Hint { from: Nonce(1), to: NODE, number: 1, message: Message::Ping };
+        let reply = answer(&KEY, &request.encode(&clock_key(&KEY)), || NODE).unwrap();
+        assert_eq!(answer(&KEY, &reply, || Nonce(1)), None);
+        assert_eq!(answer(&KEY, &request.encode(&KEY), || NODE), None);
+    }
+}
