@@ -25,6 +25,7 @@ mod mkfs;
 mod mount;
 mod quota;
 mod release;
+mod service;
 mod size;
 mod status;
 mod sync;
@@ -51,6 +52,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     locks::COMMAND,
     events::COMMAND,
     evict::COMMAND,
+    service::COMMAND,
     quota::COMMAND,
     install::COMMAND,
     label::COMMAND,

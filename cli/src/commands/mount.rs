@@ -73,6 +73,8 @@ Comma-separated mount options.
 Cluster:
   single             single-node mode; fails if another node has the
                      volume mounted
+  services           this node may run the services that are defined on
+                     the volume, as root; see 'lunfs service'
   node=NAME          name of this node (default: the host name)
   addr=IP            address at which peers reach this node; may be
                      repeated (default: all addresses of the host)

@@ -101,12 +101,32 @@ pub enum Command {
         /// Peers that do not report their device size do not prevent the grow.
         assume_rescanned: bool,
     },
+    /// Lists, changes or drains services.
+    Service {
+        /// The subcommand.
+        request: ServiceRequest,
+    },
+}
+
+/// A command about services. Only `List` has a result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceRequest {
+    /// A list of [`service::admin::Report`].
+    List,
+    /// Changes the definitions.
+    Change(service::catalog::Change),
+    /// Moves all services away from this node, before an unmount.
+    Drain,
+    /// Undoes `Drain` after a failed unmount.
+    Resume,
 }
 
 impl Command {
     /// Whether only root may ask for it.
     const fn needs_root(&self) -> bool {
         match self {
+            Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::Volume | Self::Nodes | Self::Locks | Self::Sync | Self::Journals { add: 0 } => false,
             Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
             Self::Grow | Self::GrowChecked { .. } | Self::Label { .. } | Self::Trim { .. } => true,

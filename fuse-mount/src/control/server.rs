@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::daemon::follow::Following;
+use crate::daemon::services::Services;
 use crate::kernel::{NodeId, UnderWay, Wish};
 use crate::mount::settings::Settings;
 use crate::share::Neighbourhood;
@@ -57,6 +58,7 @@ pub(crate) struct Served {
     pub(crate) requests: Arc<UnderWay>,
     pub(crate) following: Arc<Following>,
     pub(crate) settings: Settings,
+    pub(crate) services: Arc<Services>,
     pub(crate) device: PathBuf,
     pub(crate) mounted_on: PathBuf,
     /// `None`: the volume has no place where nodes meet.
@@ -209,6 +211,7 @@ impl Served {
                 serde_json::to_value(locks).map_err(|error| refusal(Errno::IO, error.to_string()))
             }
             Command::Bury { node } => self.nodes()?.bury(&node).await.map(|()| Value::Null),
+            Command::Service { request } => self.services.handle(request, is_root).await,
             Command::Thaw => self.thaw().await.map(|()| Value::Null),
             command => interruptible(Box::new(Unmounting(Arc::clone(&self.fs))), self.carry_out(command, client))
                 .await
@@ -255,7 +258,7 @@ impl Served {
     /// What concerns the filesystem.
     async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
         match command {
-            Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
+            Command::Service { .. } | Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
                 return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
             }
             Command::Volume => return value(self.volume().await?),

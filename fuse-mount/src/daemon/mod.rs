@@ -36,6 +36,7 @@ pub mod guardian;
 mod memory;
 pub mod registry;
 mod serve;
+pub mod services;
 mod session;
 mod superblock;
 mod vhdx;
@@ -404,7 +405,16 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         well: Box::new(sharing.well()),
         folder: folder.clone(),
     });
-    let volume = serve::Volume { runtime: &runtime, fs: Arc::clone(&fs), handlers, fuse, nodes, alone, guarded };
+    let volume = serve::Volume {
+        runtime: &runtime,
+        fs: Arc::clone(&fs),
+        handlers,
+        fuse,
+        nodes,
+        alone,
+        guarded,
+        sharing: sharing.as_ref(),
+    };
     let served = serve::serve(volume, &mut claim, &mut stops, &places, options, reporter);
     runtime.block_on(corruption.record(fs.withdrawn().as_ref()));
     drop((fs, corruption));
@@ -508,6 +518,10 @@ pub fn bury(device: &Path, nodes: &[String]) -> Result<(), MountError> {
 
 /// Some things can be done by one node only, as yet.
 fn check_shared(options: &Options) -> Result<(), MountError> {
+    if options.single && options.runs_services() {
+        let reason = "a mount with 'single' runs no services";
+        return Err(MountError::NotYet { option: "services".to_owned(), reason });
+    }
     let refused = [
         ("norecovery", options.fs.replay == Replay::Never),
         ("transport=fuser", options.transport == Transport::Fuser),

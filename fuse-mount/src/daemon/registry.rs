@@ -109,7 +109,7 @@ fn socket_of(record: &Path) -> PathBuf {
 }
 
 /// The folders that can hold the files: of the system, or of a user without access to it.
-fn folders() -> Vec<PathBuf> {
+pub(crate) fn folders() -> Vec<PathBuf> {
     let mut folders = vec![PathBuf::from("/run/lunfs")];
     if let Some(own) = std::env::var_os("XDG_RUNTIME_DIR").filter(|own| Path::new(own).is_absolute()) {
         folders.push(Path::new(&own).join("lunfs"));

@@ -20,6 +20,7 @@ use super::detach::Reporter;
 use super::follow::{Following, Own, follow};
 use super::guardian::{Guardian, Well};
 use super::registry::{Record, Registration, State};
+use super::services::Services;
 use super::superblock::{self, DestroyReply};
 use super::{Places, again};
 use crate::coherence::Pages;
@@ -31,7 +32,7 @@ use crate::mount::mountinfo::FsId;
 use crate::mount::options::{Options, flags_of};
 use crate::mount::syscall::{self, FsType};
 use crate::mount::{connection, leftover, settings, utab};
-use crate::share::{Alone, Neighbourhood};
+use crate::share::{Alone, Neighbourhood, Sharing};
 
 /// How long the kernel may take to forget a file: it waits for requests that may wait for the disk.
 const FORGET_MAX: Duration = Duration::from_secs(5);
@@ -48,6 +49,7 @@ pub(super) struct Volume<'a> {
     pub(super) alone: Option<Alone>,
     /// What a guardian needs, where other nodes may go on without this one.
     pub(super) guarded: Option<Guarded>,
+    pub(super) sharing: Option<&'a Sharing>,
 }
 
 /// What a guardian has to know.
@@ -87,8 +89,13 @@ pub(super) fn serve(
     let background = runtime.spawn(Arc::clone(&fs).background());
     let (mut registration, mut socket, mut ended, mut follower, mut guardian) = (None, None, None, None, None);
     let following = Arc::new(Following::default());
+    let (sharing, services) = (volume.sharing, Arc::clone(&stops.services));
     let served = attach(volume, claim, places, options, reporter).and_then(|attached| {
         guardian = guarded.and_then(|guarded| guard(runtime, &attached, guarded, options));
+        if let Some(sharing) = sharing {
+            let _entered = runtime.enter();
+            services.start(sharing, &fs, (attached.fs, &places.target), options);
+        }
         registration = register(&attached, places, places.is_shareable, fs.uuid());
         if let Some(registration) = &registration {
             let served = Served {
@@ -96,6 +103,7 @@ pub(super) fn serve(
                 requests: attached.session.under_way(),
                 following: Arc::clone(&following),
                 settings: settings::of(options),
+                services: Arc::clone(&services),
                 device: places.device.clone(),
                 mounted_on: places.target.clone(),
                 nodes,
@@ -122,6 +130,7 @@ pub(super) fn serve(
         registration.set_state(State::Stopping).ok();
         utab::leave(&places.device, &places.target);
     }
+    runtime.block_on(services.end());
     following.end();
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
         tracing::error!("internal error: the mount table watcher panicked; please report this bug");
@@ -296,7 +305,11 @@ async fn wait(
                 match stop {
                     Stop::Signal => {
                         let answers = alone.is_none_or(|(_, alone)| alone.is_in_force());
-                        drop(tokio::spawn(unmount(fs, answers)));
+                        let services = Arc::clone(&stops.services);
+                        drop(tokio::spawn(async move {
+                            services.drain().await;
+                            unmount(fs, answers).await;
+                        }));
                     }
                     // The mount stays, dead, until the next daemon takes its place.
                     Stop::Expelled => {
@@ -384,6 +397,8 @@ pub(super) enum Stop {
 pub(super) struct Stops {
     /// Becomes true when others go on without this node.
     pub(super) expelled: Option<watch::Receiver<bool>>,
+    /// They are stopped before a signal unmounts the volume.
+    services: Arc<Services>,
     terminate: Signal,
     interrupt: Signal,
     hang_up: Signal,
@@ -395,6 +410,7 @@ impl Stops {
         let listen = || {
             Ok(Self {
                 expelled: None,
+                services: Arc::default(),
                 terminate: signal(SignalKind::terminate())?,
                 interrupt: signal(SignalKind::interrupt())?,
                 hang_up: signal(SignalKind::hangup())?,

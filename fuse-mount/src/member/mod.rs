@@ -25,6 +25,7 @@ mod serve;
 mod socket;
 mod stall;
 mod streams;
+pub(crate) mod supervisors;
 pub mod under_way;
 
 use std::io;
@@ -76,6 +77,11 @@ pub trait Client: Send + Sync + 'static {
     /// Something has happened that is not the member's own affair: answers about locks, changes of the membership, journals to be
     /// recovered. In order, one at a time; may call the member, and must not block.
     fn hear(&self, member: &Member, news: Output);
+
+    /// The services that must be gone before this node reports `Drained` or `Leave`, which release its locks at once.
+    fn services(&self) -> Option<&service::Interlock> {
+        None
+    }
 }
 
 /// A node of a cluster; a handle that can be cloned. It stays a member until it has left, also without a handle.
@@ -267,6 +273,16 @@ impl Member {
 
     /// What a client or an administrator has to say; see [`Input`].
     pub fn tell(&self, input: Input) {
+        if matches!(input, Input::Membership(membership::Input::Leave { .. } | membership::Input::Drained))
+            && let Some(services) = self.0.client.services().filter(|services| !services.close()).cloned()
+        {
+            let member = self.clone();
+            self.0.runtime.spawn(async move {
+                services.idle().await;
+                member.tell(input);
+            });
+            return;
+        }
         self.with(|state| {
             // Both are said when nothing of the client is on its way.
             state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));

@@ -51,6 +51,7 @@ impl Neighbours {
 async fn tell_exit(member: Member, node: NodeId, host: Host) {
     match exit(&member, host).await {
         Ok(in_doubt) => {
+            super::supervisors::wait_for_exit(&host).await;
             tracing::info!(%node, writes_in_flight = in_doubt, "daemon of same-host peer exited");
             member.tell(Input::Membership(membership::Input::Exited { node, in_doubt }));
         }

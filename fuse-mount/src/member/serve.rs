@@ -54,6 +54,9 @@ impl Member {
                 }
                 let target = Target { node: victim, person };
                 let proven = member.0.ladder.clone().fence(rung, target.clone()).await;
+                if proven && rung == membership::Rung::SameHost {
+                    super::supervisors::wait_for_exit(&target.person.host).await;
+                }
                 if proven && rung == membership::Rung::Agent {
                     member.0.runtime.spawn(member.clone().switch_on(target));
                 }
@@ -64,7 +67,10 @@ impl Member {
                 while !member.0.state.lock().is_over {
                     let (ladder, host) = (member.0.ladder.clone(), person.host);
                     match tokio::task::spawn_blocking(move || ladder.same_host().has_exited(&host)).await {
-                        Ok(Ok(true)) => return Some(membership::Input::Gone { node }),
+                        Ok(Ok(true)) => {
+                            super::supervisors::wait_for_exit(&host).await;
+                            return Some(membership::Input::Gone { node });
+                        }
                         Ok(Ok(false)) => tokio::time::sleep(LOOK_AGAIN).await,
                         _ => return None,
                     }

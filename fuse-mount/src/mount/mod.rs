@@ -2,6 +2,7 @@
 
 pub(crate) mod anchor;
 pub mod connection;
+mod drain;
 pub mod features;
 pub mod leftover;
 pub mod mountinfo;

@@ -222,7 +222,7 @@ impl Options {
             ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
             ("remount", None) => self.remount = true,
             // Recorded in `mentioned`.
-            ("noidmap", None) => {}
+            ("noidmap" | "services", None) => {}
             ("io_uring", None) => self.io_uring = true,
             ("no_io_uring", None) => self.io_uring = false,
             ("transport", Some(value)) => self.transport = transport(option, value)?,
@@ -235,6 +235,11 @@ impl Options {
             _ => return self.apply_flag_or_refuse(option, name),
         }
         Ok(())
+    }
+
+    /// Whether this node may run the volume's services.
+    pub(crate) fn runs_services(&self) -> bool {
+        self.mentioned.contains("services")
     }
 
     /// Whether idmapped mounts of the volume are allowed.

@@ -36,6 +36,7 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("quota_quantum", &["quota_quantum"]),
     ("replay", &["norecovery", "spectator"]),
     ("rootcontext", &["rootcontext"]),
+    ("services", &["services"]),
     ("single", &["single", "lockproto"]),
     ("suiddir", &["suiddir", "nosuiddir"]),
     ("transport", &["transport"]),
@@ -72,6 +73,7 @@ pub fn of(options: &Options) -> Settings {
         ("foreground", options.foreground, "foreground"),
         ("noidmap", !options.allows_idmap(), "noidmap"),
         ("replay", fs.replay == Replay::Never, "norecovery"),
+        ("services", options.runs_services(), "services"),
         ("single", options.single, "single"),
     ] {
         if is_set {

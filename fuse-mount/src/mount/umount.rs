@@ -6,7 +6,7 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 use super::mountinfo::{self, FsId, Mount};
-use super::{connection, syscall, target};
+use super::{connection, drain, syscall, target};
 use crate::control::client::Daemon;
 use crate::daemon::registry::{Registered, State};
 use crate::error::MountError;
@@ -53,10 +53,15 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     }
     // Before the unmount: afterwards the daemon may be gone, and its file with it.
     let daemon = Registered::of(mount.fs);
+    let is_urgent = options.lazy || options.force;
+    let is_drained = daemon.as_ref().is_some_and(|daemon| drain::drain(&daemon.record, &mount.point, is_urgent));
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::DETACH, options.lazy);
     flags.set(UnmountFlags::FORCE, options.force);
     syscall::unmount(&mount.point, flags).map_err(|source| {
+        if is_drained {
+            drain::resume(&mount.point);
+        }
         match source.raw_os_error().map(Errno::from_raw_os_error) {
             Some(Errno::BUSY) => MountError::Busy { path: mount.point.clone() },
             Some(Errno::PERM | Errno::ACCESS) => MountError::NotRoot,

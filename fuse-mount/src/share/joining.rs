@@ -149,6 +149,7 @@ impl Sharing {
             locks: Arc::new(Locks::new(Arc::clone(&gate))),
             gate,
             file_locks: OnceLock::new(),
+            services: super::services::Hooks::default(),
             me: Mutex::new(None),
             is_sole,
             replays: terms.replays,

@@ -23,6 +23,7 @@ mod nodes;
 pub(crate) mod place;
 mod questions;
 mod recovery;
+mod services;
 pub(crate) mod waiting;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,6 +87,7 @@ struct Host {
     gate: Arc<Gate>,
     locks: Arc<Locks>,
     file_locks: OnceLock<Arc<FileLocks>>,
+    services: services::Hooks,
     me: Mutex<Option<NodeId>>,
     /// This node has the volume for itself.
     is_sole: bool,
@@ -340,6 +342,7 @@ impl Host {
     }
 
     fn end_locks(&self) {
+        self.services.interlock.close();
         self.locks.end();
         if let Some(locks) = self.file_locks.get() {
             locks.end();
@@ -415,7 +418,14 @@ impl Host {
 }
 
 impl Client for Host {
+    fn services(&self) -> Option<&service::Interlock> {
+        Some(&self.services.interlock)
+    }
+
     fn hear(&self, member: &Member, news: Output) {
+        if self.services.on_event(&news) {
+            return;
+        }
         match news {
             Output::Membership(news) => self.hear_of_membership(member, news),
             Output::Locks(news) => {

@@ -1,0 +1,153 @@
+//! The services of a mount, from the daemon's side: start, control commands, and the stop before an unmount.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use fs_core::fs::Fs;
+use rustix::io::Errno;
+use serde_json::Value;
+use service::admin::Admin;
+use service::definition::Program;
+use service::manager::{Manager, Settings};
+use tokio::time::timeout;
+
+use crate::control::{Refusal, ServiceRequest};
+use crate::member::supervisors;
+use crate::mount::mountinfo::{self, FsId};
+use crate::mount::options::Options;
+use crate::share::Sharing;
+
+/// The hidden subcommand of `lunfs service` that calls [`run_as_supervisor`].
+pub const SUPERVISE: &str = "supervise";
+/// The hidden subcommand that calls [`service::supervisor::launch`].
+pub const LAUNCH: &str = "launch";
+
+/// Longer than a graceful stop that ends with SIGKILL.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+/// A node that is still mounted this long after a drain resumes, because the umount helper must have been killed.
+const RESUME_AFTER: Duration = Duration::from_secs(30);
+
+/// Supervises one service for the daemon that started this process.
+///
+/// # Errors
+/// As [`service::supervisor::run`].
+pub fn run_as_supervisor() -> io::Result<()> {
+    // The daemon passes on its standard error only if it runs in the foreground.
+    let is_null = std::fs::read_link("/proc/self/fd/2").is_ok_and(|target| target == Path::new("/dev/null"));
+    crate::log::start(!is_null);
+    super::memory::stay();
+    service::supervisor::run()
+}
+
+struct Started {
+    admin: Admin,
+    /// With `-o services`: the manager, and the path of the supervisors' lock file.
+    running: Option<(Manager, PathBuf)>,
+    fs: FsId,
+    mount: PathBuf,
+}
+
+/// The services of this mount. Inert until [`Self::start`].
+#[derive(Default)]
+pub(crate) struct Services {
+    started: OnceLock<Started>,
+    drains: AtomicU64,
+}
+
+impl Services {
+    /// Call it within the runtime, once the volume is attached to `mount`.
+    pub(super) fn start(&self, sharing: &Sharing, volume: &Arc<Fs>, (fs, mount): (FsId, &Path), options: &Options) {
+        let locked = (options.runs_services() && !options.single).then(supervisors::lock).and_then(|locked| {
+            locked
+                .inspect_err(|error| tracing::error!(%error, "cannot write to /run/lunfs; this node runs no services"))
+                .ok()
+        });
+        let (exit_lock, path) = locked.unzip();
+        let settings = exit_lock.map(|exit_lock| Settings {
+            mount: mount.to_owned(),
+            supervisor: ["service", SUPERVISE].map(String::from).into(),
+            launcher: ["service", LAUNCH, "--"].map(String::from).into(),
+            exit_lock,
+            logs_to_stderr: options.foreground,
+        });
+        let (admin, manager) = sharing.services(volume, settings);
+        self.started.set(Started { admin, running: manager.zip(path), fs, mount: mount.to_owned() }).ok();
+    }
+
+    fn running(&self) -> Option<&(Manager, PathBuf)> {
+        self.started.get()?.running.as_ref()
+    }
+
+    /// Moves all services away from this node, and returns whether they have stopped.
+    pub(super) async fn drain(&self) -> bool {
+        self.drains.fetch_add(1, Ordering::Relaxed);
+        let Some((manager, _)) = self.running() else { return true };
+        timeout(DRAIN_TIMEOUT, manager.drain()).await.is_ok()
+    }
+
+    /// Stops all services and releases their locks. Call it before the volume is closed.
+    pub(super) async fn end(&self) {
+        let Some((manager, lock_file)) = self.running() else { return };
+        if !self.drain().await {
+            tracing::error!("a service has not stopped; the unmount waits for it. See 'systemctl status'");
+        }
+        manager.exit().await;
+        std::fs::remove_file(lock_file).ok();
+    }
+
+    /// Carries out a control command.
+    pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest, is_root: bool) -> Result<Value, Refusal> {
+        let refusal = |errno: Errno| move |message: String| Refusal { errno: errno.raw_os_error(), message };
+        let Some(started) = self.started.get() else {
+            let message = "this mount is not a cluster member, so it has no services; see 'lunfs adopt'";
+            return Err(refusal(Errno::OPNOTSUPP)(message.to_owned()));
+        };
+        match request {
+            ServiceRequest::List => {
+                let blocked = "cannot read the service definitions because the volume is blocked; see 'lunfs status'";
+                let reports = started.admin.list().await.map_err(refusal(Errno::IO))?;
+                let mut reports = reports.ok_or_else(|| refusal(Errno::AGAIN)(blocked.to_owned()))?;
+                // Commands and their output may contain secrets.
+                for report in reports.iter_mut().filter(|_| !is_root) {
+                    let definition = &mut report.service.definition;
+                    (definition.program, definition.check) = (Program::Command(Vec::new()), None);
+                    report.failures.iter_mut().for_each(|failure| failure.detail = None);
+                }
+                return serde_json::to_value(reports).map_err(|error| refusal(Errno::IO)(error.to_string()));
+            }
+            ServiceRequest::Change(change) => started.admin.change(&change).await.map_err(refusal(Errno::INVAL))?,
+            ServiceRequest::Drain => {
+                let is_drained = self.drain().await;
+                tokio::spawn(Arc::clone(self).resume_if_abandoned());
+                if !is_drained {
+                    return Err(refusal(Errno::BUSY)("a service has not stopped; see 'lunfs service list'".to_owned()));
+                }
+            }
+            ServiceRequest::Resume => self.resume(),
+        }
+        Ok(Value::Null)
+    }
+
+    /// Accepts services again, unless the mount point is gone.
+    fn resume(&self) {
+        if let Some(Started { running: Some((manager, _)), fs, mount, .. }) = self.started.get()
+            && mountinfo::read().is_ok_and(|mounts| mountinfo::at(&mounts, mount).is_some_and(|found| found.fs == *fs))
+        {
+            manager.resume();
+        }
+    }
+
+    async fn resume_if_abandoned(self: Arc<Self>) {
+        let drains = self.drains.load(Ordering::Relaxed);
+        let services = Arc::downgrade(&self);
+        drop(self);
+        tokio::time::sleep(RESUME_AFTER).await;
+        if let Some(services) = services.upgrade().filter(|services| services.drains.load(Ordering::Relaxed) == drains)
+        {
+            services.resume();
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The operator's commands. They work on any member, whether or not it runs services.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::catalog::{Catalog, Change, Key, Service};
+use crate::definition::quoted;
+use crate::locks::{Beacon, Locks};
+use crate::manager::Manager;
+use crate::node::{Member, Node, View};
+use crate::placement::{Candidate, best};
+use crate::status::{Cause, Phase, Status};
+
+/// A node that takes longer to reply is left out of a report.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest wait for the catalog lock, and for a service to stop.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// A service and its state in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The stored service.
+    pub service: Service,
+    /// The state on the owner or, without one, on the node that waits for the lock.
+    pub phase: Phase,
+    /// The node that `phase` refers to.
+    pub node: Option<String>,
+    /// The node that should own the service. `None`: no node can run it.
+    pub target: Option<String>,
+    /// The nodes that have given up.
+    pub failures: Vec<Failure>,
+    /// All nodes that replied act on the current definitions.
+    pub is_current: bool,
+}
+
+/// A node that has given up on a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// Its name.
+    pub node: String,
+    /// The cause of its last failure.
+    pub cause: Option<Cause>,
+    /// Only known for the local node.
+    pub detail: Option<String>,
+}
+
+/// Lists and changes the services of a volume. Errors are messages for the operator.
+pub struct Admin {
+    node: Arc<dyn Node>,
+    locks: Arc<Locks>,
+    manager: Option<Manager>,
+    /// Held during a read for a report, so that blocked reads do not pile up.
+    reading: Arc<Mutex<()>>,
+}
+
+pub(crate) async fn load(node: &dyn Node) -> Result<Catalog, String> {
+    let Some(bytes) = node.load().await? else { return Ok(Catalog::default()) };
+    Catalog::decode(&bytes).map_err(|error| format!("the service definitions on the volume are invalid: {error}"))
+}
+
+impl Admin {
+    /// `manager` is given if this node runs services.
+    #[must_use]
+    pub fn new(node: Arc<dyn Node>, locks: Arc<Locks>, manager: Option<Manager>) -> Self {
+        Self { node, locks, manager, reading: Arc::default() }
+    }
+
+    /// Reports on all services. While the volume is blocked, it uses the manager's copy of the definitions;
+    /// without one it returns `None`.
+    ///
+    /// # Errors
+    /// The definitions cannot be read.
+    pub async fn list(&self) -> Result<Option<Vec<Report>>, String> {
+        let node = Arc::clone(&self.node);
+        let read = async {
+            let reading = Arc::clone(&self.reading).lock_owned().await;
+            // The task finishes the read even after a timeout.
+            tokio::spawn(async move { (load(&*node).await, reading).0 }).await
+        };
+        let catalog = match timeout(REPLY_TIMEOUT, read).await {
+            Ok(Ok(loaded)) => Some(loaded?),
+            _ => self.manager.as_ref().and_then(Manager::catalog),
+        };
+        let Some(catalog) = catalog else { return Ok(None) };
+        if catalog.services.is_empty() {
+            return Ok(Some(Vec::new()));
+        }
+        let view = self.view()?;
+        let nodes = self.survey(&view, Beacon::Status).await;
+        Ok(Some(catalog.services.iter().map(|service| self.report(service, catalog.revision, &view, &nodes)).collect()))
+    }
+
+    /// Stores a change and announces it. After a removal or a disable, it also waits until the service has stopped.
+    ///
+    /// # Errors
+    /// The change is invalid or cannot be stored, or the service has not stopped in time.
+    pub async fn change(&self, change: &Change) -> Result<(), String> {
+        let claim = self.locks.claim_catalog();
+        if timeout(LOCK_TIMEOUT, claim.granted()).await != Ok(true) {
+            return Err("cannot lock the service definitions; nothing was changed. See 'lunfs status'".to_owned());
+        }
+        let catalog = load(&*self.node).await?.with(change).map_err(|error| error.to_string())?;
+        let view = self.view()?;
+        self.check_against_cluster(change, &view).await?;
+        self.node.store(catalog.encode().map_err(|error| error.to_string())?).await?;
+        drop(claim);
+        self.locks.notify_catalog_changed();
+        self.survey(&self.view()?, Beacon::CatalogChanged).await;
+        if let Change::Remove(name) | Change::Disable(name) = change
+            && timeout(LOCK_TIMEOUT, self.locks.claim_service(Key::of(name)).granted()).await != Ok(true)
+        {
+            return Err(format!("the change is stored, but service {name} may still be running; see 'lunfs status'"));
+        }
+        Ok(())
+    }
+
+    async fn check_against_cluster(&self, change: &Change, view: &View) -> Result<(), String> {
+        match change {
+            Change::Add(definition) => {
+                for member in view.peers.iter().chain([&view.own]) {
+                    if let Some(address) =
+                        definition.addresses.iter().find(|address| member.addresses.contains(&address.ip))
+                    {
+                        let (ip, node) = (address.ip, quoted(&member.name));
+                        return Err(format!("address {ip} belongs to node {node}; choose an unused address"));
+                    }
+                }
+            }
+            Change::Move { node, .. } => {
+                let nodes = self.survey(view, Beacon::Status).await;
+                if !nodes.iter().any(|(member, status)| member.name == *node && status.is_available) {
+                    return Err(format!("node {node} is not available; mount the volume there with -o services"));
+                }
+            }
+            Change::Remove(_) | Change::Enable(_) | Change::Disable(_) => {}
+        }
+        Ok(())
+    }
+
+    fn view(&self) -> Result<View, String> {
+        self.node.view().ok_or_else(|| "this node is no longer a cluster member; mount the volume again".to_owned())
+    }
+
+    /// The status of all nodes that run services and reply in time.
+    async fn survey<'a>(&self, view: &'a View, beacon: Beacon) -> Vec<(&'a Member, Status)> {
+        let ask = async |peer: &'a Member| {
+            Some((peer, timeout(REPLY_TIMEOUT, self.locks.glimpse(peer.id, beacon)).await.ok()??))
+        };
+        let own = self.locks.published().map(|status| (&view.own, status));
+        join_all(view.peers.iter().map(ask)).await.into_iter().flatten().chain(own).collect()
+    }
+
+    fn report(&self, service: &Service, revision: u64, view: &View, nodes: &[(&Member, Status)]) -> Report {
+        let key = service.key();
+        let candidates = nodes.iter().map(|(member, status)| Candidate {
+            id: member.id,
+            name: &member.name,
+            is_available: status.is_available,
+            entry: status.entry(key),
+        });
+        let find = |matches: fn(Phase) -> bool| candidates.clone().find(|node| matches(node.entry.phase));
+        let active = find(Phase::is_owner)
+            .or_else(|| find(|phase| phase == Phase::Stopping))
+            .or_else(|| find(|phase| phase == Phase::Waiting));
+        let failure = |node: Candidate<'_>| Failure {
+            node: node.name.to_owned(),
+            cause: node.entry.cause,
+            detail: self.manager.as_ref().filter(|_| node.id == view.own.id).and_then(|own| own.last_failure(key)),
+        };
+        let failures: Vec<_> =
+            candidates.clone().filter(|node| node.entry.phase == Phase::Failed).map(failure).collect();
+        let idle = if failures.is_empty() { Phase::Standby } else { Phase::Failed };
+        Report {
+            service: service.clone(),
+            phase: active.map_or(idle, |node| node.entry.phase),
+            node: active.map(|node| node.name.to_owned()),
+            target: best(service, candidates.clone()).filter(|_| service.enabled).map(|node| node.name.to_owned()),
+            failures,
+            is_current: nodes.iter().all(|(_, status)| status.revision == revision),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Keeps programs and their floating addresses on exactly one node of a cluster.
+//!
+//! ```text
+//!   admin ──▶ catalog (on the volume) ──▶ manager ──▶ placement      which node should own a service
+//!                                           │  └────▶ locks          ownership, and the peers' status
+//!                                           ▼
+//!                                         runner ══ socket ══▶ supervisor process ──▶ program, addresses, check
+//! ```
+//!
+//! Invariants
+//! * A supervisor exists only while its node holds the service's lock exclusively. Placement affects availability only.
+//! * A supervisor stops its service without help from the daemon or the mount: when the socket closes, or at the
+//!   deadline that the daemon sent last.
+//! * A node confirms its own eviction or departure only after [`Interlock`] reports that no supervisor is left.
+
+mod address;
+pub mod admin;
+pub mod catalog;
+mod clock;
+pub mod definition;
+mod health;
+mod interlock;
+pub mod locks;
+pub mod manager;
+pub mod node;
+mod placement;
+mod protocol;
+mod runner;
+pub mod status;
+pub mod supervisor;
+mod unit;
+
+pub use interlock::Interlock;

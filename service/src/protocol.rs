@@ -1,0 +1,61 @@
+//! The messages between the daemon and a supervisor, one JSON value per line. Both run the same executable.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::definition::Definition;
+use crate::status::Cause;
+
+/// From the daemon. A closed socket kills the service.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Order {
+    /// The first message.
+    Start(Box<Job>),
+    /// Replaces the time at which the service is killed, in microseconds of `CLOCK_BOOTTIME`.
+    Deadline(u64),
+    /// Stops the service gracefully.
+    Stop,
+}
+
+/// One instance of a service.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub(crate) definition: Definition,
+    pub(crate) node: String,
+    /// The bytes of the mount point's path.
+    pub(crate) mount: std::ffi::OsString,
+    /// The arguments that make this executable call [`launch`](crate::supervisor::launch).
+    pub(crate) launcher: Vec<String>,
+    pub(crate) systemctl: Option<PathBuf>,
+    pub(crate) deadline: u64,
+}
+
+/// From the supervisor.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Report {
+    /// The first check has passed or, without a check, the program has survived its start.
+    Ready,
+    /// The result of a check.
+    Checked(Result<(), String>),
+    /// The last message: nothing of the service is left.
+    Ended(End),
+}
+
+/// Why a service ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum End {
+    /// The daemon ordered a stop.
+    Stopped,
+    /// The socket closed or the deadline passed.
+    Killed,
+    /// With details for the log.
+    Failed(Cause, String),
+}
+
+pub(crate) fn line(message: &impl Serialize) -> Vec<u8> {
+    // These types always serialise, and the receiver treats an empty line as a closed socket.
+    let mut line = serde_json::to_vec(message).unwrap_or_default();
+    line.push(b'\n');
+    line
+}
