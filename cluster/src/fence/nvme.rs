@@ -23,6 +23,8 @@ const PERSIST: u32 = 0b11 << 30;
 const ANSWER_BYTES: usize = 8192;
 /// Header and entries of the extended report, in bytes.
 const EXTENDED_BYTES: usize = 64;
+/// The same for the short report of controllers with 64-bit host identifiers.
+const SHORT_BYTES: usize = 24;
 
 /// `struct nvme_passthru_cmd` of `<linux/nvme_ioctl.h>`.
 #[repr(C)]
@@ -52,12 +54,33 @@ const _: () = assert!(size_of::<Command>() == 72);
 
 /// What a controller answered instead of "success": code, type of the code, and flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("status {0:#x}")]
+#[error("{} (status {:#x})", status_name(self.0), self.0)]
 pub struct Refused(pub i32);
 
 /// Code and type: the controller does not know the command.
 const UNKNOWN_COMMAND: i32 = 0x001;
+const INVALID_FIELD: i32 = 0x002;
+const HOST_ID_FORMAT: i32 = 0x018;
+const CONFLICT: i32 = 0x083;
 const CODE_AND_TYPE: i32 = 0x7ff;
+
+const fn status_name(status: i32) -> &'static str {
+    match status & CODE_AND_TYPE {
+        UNKNOWN_COMMAND => "invalid command opcode",
+        INVALID_FIELD => "invalid field in command",
+        HOST_ID_FORMAT => "host identifier inconsistent format",
+        CONFLICT => "reservation conflict",
+        0x082 => "namespace not ready",
+        0x300..=0x3ff => "the path to the namespace failed",
+        _ => "the command failed",
+    }
+}
+
+/// Code and type of the status with which the controller refused a command.
+fn status_of<T>(answer: &Result<T, FenceError>) -> Option<i32> {
+    let Err(FenceError::Io { source, .. }) = answer else { return None };
+    source.get_ref()?.downcast_ref::<Refused>().map(|Refused(status)| status & CODE_AND_TYPE)
+}
 
 /// What carries a command to a controller.
 pub trait Carrier {
@@ -76,9 +99,9 @@ fn acquire(action: u32) -> Command {
     Command { opcode: ACQUIRE, word10: action | u32::from(TYPE) << 8, ..Command::default() }
 }
 
-fn report() -> Command {
+fn report(is_extended: bool) -> Command {
     let words = u32::try_from(ANSWER_BYTES / 4 - 1).unwrap_or(0);
-    Command { opcode: REPORT, word10: words, word11: 1, ..Command::default() }
+    Command { opcode: REPORT, word10: words, word11: u32::from(is_extended), ..Command::default() }
 }
 
 fn keys(first: u64, second: u64) -> [u8; 16] {
@@ -88,14 +111,14 @@ fn keys(first: u64, second: u64) -> [u8; 16] {
     bytes
 }
 
-/// Type of the reservation (0: none) and all keys of an extended report; `None`: it is cut off.
-fn parse_report(answer: &[u8]) -> Option<(u8, Vec<u64>)> {
+/// Type of the reservation (0: none) and all keys of a report; `None`: it is truncated.
+fn parse_report(answer: &[u8], is_extended: bool) -> Option<(u8, Vec<u64>)> {
+    let (size, key) = if is_extended { (EXTENDED_BYTES, 8..16) } else { (SHORT_BYTES, 16..24) };
     let kind = *answer.get(4)?;
     let count = usize::from(u16::from_le_bytes(answer.get(5..7)?.try_into().ok()?));
-    let entries = answer.get(EXTENDED_BYTES..EXTENDED_BYTES.checked_add(count.checked_mul(EXTENDED_BYTES)?)?)?;
-    let entries = entries.as_chunks::<EXTENDED_BYTES>().0.iter();
-    let keys = entries.map(|entry| entry.get(8..16)?.try_into().ok().map(u64::from_le_bytes)).collect::<Option<_>>()?;
-    Some((kind, keys))
+    let entries = answer.get(size..size.checked_add(count.checked_mul(size)?)?)?.chunks_exact(size);
+    let keys = entries.map(|entry| entry.get(key.clone())?.try_into().ok().map(u64::from_le_bytes));
+    Some((kind, keys.collect::<Option<_>>()?))
 }
 
 /// One path to an NVMe namespace.
@@ -117,21 +140,33 @@ impl<C: Carrier> Nvme<C> {
 
     fn report(&mut self) -> Result<(u8, Vec<u64>), FenceError> {
         let mut answer = vec![0; ANSWER_BYTES];
-        self.run(report(), &mut answer, "cannot read the reservation report")?;
+        let mut read = |is_extended| self.run(report(is_extended), &mut answer, "cannot read the reservation report");
+        let extended = read(true);
+        let is_extended = status_of(&extended) != Some(HOST_ID_FORMAT);
+        if is_extended { extended } else { read(false) }?;
         let reason = "the reservation report is truncated".to_owned();
-        parse_report(&answer).ok_or(FenceError::NotProven { method: NAME, reason })
+        parse_report(&answer, is_extended).ok_or(FenceError::NotProven { method: NAME, reason })
+    }
+
+    fn set_key(&mut self, key: u64, persistence: u32) -> Result<(), FenceError> {
+        // A host that is registered already has to replace its key; one that is not has to register.
+        let flags = IGNORE_EXISTING_KEY | persistence;
+        self.run(register(2, flags), &mut keys(0, key), "cannot replace the key")
+            .or_else(|_| self.run(register(0, flags), &mut keys(0, key), "cannot register"))
     }
 }
 
 impl<C: Carrier> Reservations for Nvme<C> {
     fn register(&mut self, key: u64) -> Result<(), FenceError> {
-        // A host that is registered already has to replace its key; one that is not has to register.
-        let replaced =
-            self.run(register(2, IGNORE_EXISTING_KEY | PERSIST), &mut keys(0, key), "cannot replace the key");
-        if replaced.is_ok() {
-            return Ok(());
-        }
-        self.run(register(0, IGNORE_EXISTING_KEY | PERSIST), &mut keys(0, key), "registering")
+        let answer = self.set_key(key, PERSIST);
+        // The namespace cannot keep reservations through a power loss.
+        if status_of(&answer) == Some(INVALID_FIELD) { self.set_key(key, 0) } else { answer }
+    }
+
+    /// Replaces the key with itself, which conflicts unless this host has that key.
+    fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
+        let answer = self.run(register(2, 0), &mut keys(key, key), "cannot verify the registration");
+        if status_of(&answer) == Some(CONFLICT) { Ok(false) } else { answer.map(|()| true) }
     }
 
     fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
@@ -142,11 +177,19 @@ impl<C: Carrier> Reservations for Nvme<C> {
         if self.is_reserved()? {
             return Ok(());
         }
-        self.run(acquire(0), &mut keys(key, 0), "reserving")
+        self.run(acquire(0), &mut keys(key, 0), "cannot reserve the namespace")
     }
 
     fn preempt_and_abort(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
-        self.run(acquire(2), &mut keys(key, victim), "preempting")
+        self.run(acquire(2), &mut keys(key, victim), "preempt and abort failed")
+    }
+
+    fn preempt(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
+        self.run(acquire(1), &mut keys(key, victim), "preempt failed")
+    }
+
+    fn aborts_writes(&self) -> bool {
+        true
     }
 
     fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
@@ -160,7 +203,6 @@ impl<C: Carrier> Reservations for Nvme<C> {
 
 const NVME_IOCTL_ID: libc::c_ulong = 0x4e40;
 const NVME_IOCTL_IO_CMD: libc::c_ulong = 0xc048_4e43;
-const TIMEOUT_MS: u32 = 5000;
 
 /// A namespace's device of this host: one path. Opened for writing.
 pub struct NvmeDevice(pub File);
@@ -174,7 +216,7 @@ impl Carrier for NvmeDevice {
         command.namespace = u32::try_from(namespace).map_err(not_nvme)?;
         command.data_len = u32::try_from(data.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
         command.data = data.as_mut_ptr().expose_provenance() as u64;
-        command.timeout_ms = TIMEOUT_MS;
+        // `timeout_ms` stays 0, the driver's I/O timeout. A shorter one would reset the controller during a routine stall.
         // SAFETY: the kernel reads and writes the command, and `data_len` bytes at `data`; both live until it returns.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), NVME_IOCTL_IO_CMD, &raw mut command) } {
             -1 => Err(io::Error::last_os_error()),
@@ -196,7 +238,7 @@ mod tests {
         assert_eq!(words(register(1, 0)), (0x0d, 1, 0));
         assert_eq!(words(acquire(0)), (0x11, 0x500, 0));
         assert_eq!(words(acquire(2)), (0x11, 0x502, 0));
-        assert_eq!(words(report()), (0x0e, 2047, 1));
+        assert_eq!(words(report(true)), (0x0e, 2047, 1));
         assert_eq!(keys(1, 0x0203), [1, 0, 0, 0, 0, 0, 0, 0, 3, 2, 0, 0, 0, 0, 0, 0]);
     }
 
@@ -206,9 +248,54 @@ mod tests {
         (answer[4], answer[5]) = (5, 2);
         answer[72..80].copy_from_slice(&11_u64.to_le_bytes());
         answer[136..144].copy_from_slice(&12_u64.to_le_bytes());
-        assert_eq!(parse_report(&answer), Some((5, vec![11, 12])));
-        assert_eq!(parse_report(&answer[..191]), None);
-        assert_eq!(parse_report(&[0; 64]), Some((0, vec![])));
-        assert_eq!(parse_report(&[]), None);
+        assert_eq!(parse_report(&answer, true), Some((5, vec![11, 12])));
+        assert_eq!(parse_report(&answer[..191], true), None);
+        assert_eq!(parse_report(&[0; 64], true), Some((0, vec![])));
+        assert_eq!(parse_report(&[], true), None);
+    }
+
+    /// A controller with 64-bit host identifiers that supports neither persistence nor preempt and abort.
+    #[derive(Default)]
+    struct Minimal {
+        own: Option<u64>,
+        other: Option<u64>,
+    }
+
+    impl Carrier for Minimal {
+        fn run(&mut self, command: Command, data: &mut [u8]) -> io::Result<()> {
+            let refuse = |status: i32| Err(io::Error::other(Refused(0x4000 | status)));
+            let key = |at: usize| Some(u64::from_le_bytes(data[at..at + 8].try_into().unwrap()));
+            let ignores_key = command.word10 & IGNORE_EXISTING_KEY != 0;
+            match (command.opcode, command.word10 & 7) {
+                (REPORT, _) if command.word11 == 1 => return refuse(HOST_ID_FORMAT),
+                (REPORT, _) => {
+                    data[4] = TYPE;
+                    for (index, key) in self.own.iter().chain(&self.other).enumerate() {
+                        data[5] += 1;
+                        data[40 + 24 * index..][..8].copy_from_slice(&key.to_le_bytes());
+                    }
+                }
+                (REGISTER, _) if command.word10 & PERSIST != 0 => return refuse(INVALID_FIELD),
+                (REGISTER, 0) => self.own = key(8),
+                (REGISTER, 2) if self.own.is_some() && (ignores_key || self.own == key(0)) => self.own = key(8),
+                (ACQUIRE, 2) => return refuse(INVALID_FIELD),
+                (ACQUIRE, 1) if self.other == key(8) => self.other = None,
+                _ => return refuse(CONFLICT),
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_controller_with_only_the_short_report_and_plain_preempt_fences_with_a_drain() {
+        use crate::fence::reservation::{Preempted, ReservationFence};
+
+        let mut fence = ReservationFence::new(vec![Nvme(Minimal { own: None, other: Some(22) })], 0);
+        fence.renew(11).unwrap();
+        assert_eq!(fence.keys().unwrap(), [11, 22]);
+        assert_eq!(fence.unregistered_paths(), [0_usize; 0]);
+        assert_eq!(fence.preempt(22).unwrap(), Preempted::Draining);
+        assert_eq!(fence.keys().unwrap(), [11]);
+        assert_eq!(Refused(0x4083).to_string(), "reservation conflict (status 0x4083)");
     }
 }

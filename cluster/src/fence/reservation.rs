@@ -1,12 +1,18 @@
-//! Fencing by the disk itself: registrations of all nodes, a reservation that lets only registered ones write, and
-//! preempt-and-abort, which ends a victim's registration and drops its commands that are on their way.
+//! Fencing by the disk itself: all nodes register, a reservation lets only registered nodes write, and a preempt removes the
+//! victim's registration.
 //!
 //! The type is "write exclusive, all registrants": it does not end when the node that made it leaves. The key is the nonce
 //! of the mount, so a late preemption never hits a victim's next life.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use super::{FenceError, FenceMethod, Target};
+use crate::area::person::{Fences, Person};
+use crate::times::Lease;
 
 const NAME: &str = "reservation";
+const NO_PATH: &str = "no working path to the disk";
 
 /// One path to a disk that knows reservations.
 pub trait Reservations {
@@ -34,8 +40,39 @@ pub trait Reservations {
     /// As above.
     fn preempt_and_abort(&mut self, key: u64, victim: u64) -> Result<(), FenceError>;
 
+    /// Removes all registrations of `victim`. Writes that the target has accepted still complete.
+    ///
+    /// # Errors
+    /// As above.
+    fn preempt(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
+        self.preempt_and_abort(key, victim)
+    }
+
+    /// Whether the disk supports either kind of preempt. No path is registered with `unused`.
+    ///
+    /// # Errors
+    /// As above.
+    fn can_preempt(&mut self, _key: u64, _unused: u64) -> Result<bool, FenceError> {
+        Ok(true)
+    }
+
+    /// Whether a successful [`preempt_and_abort`](Self::preempt_and_abort) can be trusted to have ended the victim's writes.
+    fn aborts_writes(&self) -> bool {
+        false
+    }
+
+    /// Whether this path is registered with `key`. For 0, `true` means that it has no registration. Changes no key.
+    ///
+    /// # Errors
+    /// As above, or the path cannot tell.
+    fn has_key(&mut self, _key: u64) -> Result<bool, FenceError> {
+        Err(unusable("cannot verify the registration of a path"))
+    }
+
     /// Drops everybody's commands that are on their way, if the others can bear that: they send theirs again. `false`: it was
     /// not done, and what [`preempt_and_abort`](Self::preempt_and_abort) answered is all that is known.
+    ///
+    /// [`ReservationFence`] does not call this: it can stall every node until the target gives up a dead connection.
     ///
     /// # Errors
     /// It was tried, and commands may still be on their way.
@@ -73,6 +110,22 @@ impl<R: Reservations + ?Sized> Reservations for Box<R> {
         (**self).preempt_and_abort(key, victim)
     }
 
+    fn preempt(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
+        (**self).preempt(key, victim)
+    }
+
+    fn can_preempt(&mut self, key: u64, unused: u64) -> Result<bool, FenceError> {
+        (**self).can_preempt(key, unused)
+    }
+
+    fn aborts_writes(&self) -> bool {
+        (**self).aborts_writes()
+    }
+
+    fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
+        (**self).has_key(key)
+    }
+
     fn drop_commands(&mut self) -> Result<bool, FenceError> {
         (**self).drop_commands()
     }
@@ -86,16 +139,71 @@ impl<R: Reservations + ?Sized> Reservations for Box<R> {
     }
 }
 
-/// Fencing over all paths of this node to the disk.
+/// The state of a victim's writes after its key is gone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Preempted {
+    /// The target has aborted them.
+    Aborted,
+    /// Those that the target had accepted may still reach the disk. Wait for the drain time, then
+    /// [`confirm`](ReservationFence::confirm).
+    Draining,
+}
+
+/// The result of [`ReservationFence::restore`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Restored {
+    /// This many paths were registered.
+    Paths(usize),
+    /// This node was evicted or its key was preempted. No registration was added.
+    Fenced,
+    /// This node could not confirm its membership after registering, and could not unregister. It must not write.
+    Unsafe,
+    /// A path is registered with this key of another node. This node's key was removed, because preempting it would not
+    /// stop this node's writes.
+    SharedInitiator(u64),
+}
+
+/// The result of [`ReservationFence::audit`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Audit {
+    /// The disk is reserved, and lists every member's key.
+    InForce,
+    /// The disk has lost the reservation and this node's key.
+    KeysLost,
+    /// The disk is reserved, and this node's key was removed.
+    Preempted,
+    /// The disk is not reserved, because that would block the writes of the members with these keys.
+    Unreserved(Vec<u64>),
+    /// The disk is reserved, but does not list these keys of members that have registered.
+    KeysMissing(Vec<u64>),
+}
+
+/// Fencing over all paths of this node to the disk. Failed paths are tolerated while one works.
 pub struct ReservationFence<R> {
     paths: Vec<R>,
     key: u64,
+    /// Keys that the disk has listed. Only for these does absence mean that the owner cannot write.
+    verified: BTreeSet<u64>,
+    drain: Duration,
 }
 
 impl<R: Reservations> ReservationFence<R> {
-    /// For a node whose nonce is `key`. A path that is left out is a way around every fence.
+    /// For a node whose nonce is `key`.
     pub fn new(paths: Vec<R>, key: u64) -> Self {
-        Self { paths, key }
+        let drain = Duration::from_micros(Lease::DEFAULT.times().drain().0);
+        Self { paths, key, verified: BTreeSet::new(), drain }
+    }
+
+    /// Sets how long [`FenceMethod::fence`] waits for writes that the target did not abort.
+    #[must_use]
+    pub fn with_drain(self, drain: Duration) -> Self {
+        Self { drain, ..self }
+    }
+
+    /// The key that this node registered last.
+    #[must_use]
+    pub const fn key(&self) -> u64 {
+        self.key
     }
 
     /// Goes on over these paths: some may have gone since, and come back as other devices.
@@ -103,13 +211,52 @@ impl<R: Reservations> ReservationFence<R> {
         self.paths = paths;
     }
 
-    /// Registers another nonce, for the next life of this mount.
+    /// Registers the nonce of the next incarnation, reserves, and reads both back.
     ///
     /// # Errors
-    /// The first path that failed.
+    /// No path works, or the disk cannot fence.
     pub fn renew(&mut self, key: u64) -> Result<(), FenceError> {
-        self.key = key;
-        self.probe()
+        self.register(key)?;
+        self.reserve()
+    }
+
+    /// Registers `key` on every working path, in place of this node's previous key. Does not reserve.
+    ///
+    /// # Errors
+    /// No path works, or the disk cannot fence. The key may be registered all the same.
+    pub fn register(&mut self, key: u64) -> Result<(), FenceError> {
+        self.keys()?;
+        each(&mut self.paths, |path| path.register(key))?;
+        let previous = std::mem::replace(&mut self.key, key);
+        let keys = self.keys()?;
+        if !keys.contains(&key) {
+            return Err(unusable("the disk accepted this node's registration but does not list its key"));
+        }
+        let unused = (1..=u64::MAX).map(|step| key.wrapping_add(step)).find(|key| *key != 0 && !keys.contains(key));
+        if !any(&mut self.paths, |path| path.can_preempt(key, unused.unwrap_or(u64::MAX)))? {
+            return Err(unusable("the disk supports neither PREEMPT nor PREEMPT AND ABORT"));
+        }
+        // A failed path keeps the previous key, and could write after the new key has been preempted.
+        if previous != key && previous != 0 && keys.contains(&previous) {
+            let removed = any(&mut self.paths, |path| path.preempt(key, previous));
+            if self.keys()?.contains(&previous) {
+                removed?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the reservation if there is none, and reads it back.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn reserve(&mut self) -> Result<(), FenceError> {
+        any(&mut self.paths, |path| path.reserve(self.key))?;
+        if self.is_in_force()? {
+            Ok(())
+        } else {
+            Err(unusable("the disk accepted the reservation but does not report it"))
+        }
     }
 
     /// Whether the disk lets only registered nodes write. Changes nothing there.
@@ -120,12 +267,117 @@ impl<R: Reservations> ReservationFence<R> {
         any(&mut self.paths, Reservations::is_reserved)
     }
 
-    /// Ends this node's registration. The reservation ends with the last one.
+    /// The keys of all nodes. They count as verified from now on.
     ///
     /// # Errors
-    /// The first path that failed.
+    /// The disk's.
+    pub fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
+        let keys = any(&mut self.paths, Reservations::keys)?;
+        self.verified.extend(&keys);
+        Ok(keys)
+    }
+
+    /// Keeps only these keys as verified. The caller drops the key of a member that writes although its key is missing,
+    /// and those of nodes that have left.
+    pub fn retain_verified(&mut self, keep: impl FnMut(&u64) -> bool) {
+        self.verified.retain(keep);
+    }
+
+    /// Compares the disk's keys with `members`, by key and descriptor. Renews a lost reservation once that blocks none of them.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn audit(&mut self, members: &[(u64, Person)]) -> Result<Audit, FenceError> {
+        // In this order: members register before the disk is reserved again.
+        let (is_reserved, keys) = (self.is_reserved()?, self.keys()?);
+        if !keys.contains(&self.key) {
+            return Ok(if is_reserved { Audit::Preempted } else { Audit::KeysLost });
+        }
+        if !is_reserved {
+            let blocked = without_registration(members, &keys);
+            if !blocked.is_empty() {
+                return Ok(Audit::Unreserved(blocked));
+            }
+            self.reserve()?;
+        }
+        let missing =
+            members.iter().filter(|(key, person)| person.fences.has(Fences::RESERVATION) && !keys.contains(key));
+        let missing: Vec<u64> = missing.map(|(key, _)| *key).collect();
+        Ok(if missing.is_empty() { Audit::InForce } else { Audit::KeysMissing(missing) })
+    }
+
+    /// The one of `peers`, the keys of nodes on other machines, with which a path of this node is registered. The disk
+    /// then sees both machines as one initiator, and registering would replace that key.
+    pub fn shared_initiator(&mut self, peers: &[u64]) -> Option<u64> {
+        self.paths.iter_mut().find_map(|path| foreign_key(path, peers))
+    }
+
+    /// The indexes of the working paths that do not have this node's key.
+    pub fn unregistered_paths(&mut self) -> Vec<usize> {
+        let answers = self.paths.iter_mut().map(|path| path.has_key(self.key));
+        answers.enumerate().filter(|(_, answer)| matches!(answer, Ok(false))).map(|(index, _)| index).collect()
+    }
+
+    /// Registers this node's key on `paths`, which are new or have lost it. Does not reserve. `peers` is as for
+    /// [`shared_initiator`](Self::shared_initiator).
+    ///
+    /// A fenced node must not regain access. The caller therefore has no write in flight during the call, and `is_member`
+    /// reads from the disk whether no eviction of this node has been proposed. A preempt follows the eviction, so if
+    /// `is_member` holds after the registration, any preempt comes later and removes it.
+    ///
+    /// # Errors
+    /// The disk's, before anything was registered.
+    pub fn restore(
+        &mut self,
+        paths: &[usize],
+        peers: &[u64],
+        mut is_member: impl FnMut() -> bool,
+    ) -> Result<Restored, FenceError> {
+        let key = self.key;
+        // A disk without a reservation has lost its keys. One with a reservation has had this key preempted.
+        let is_preempted = !self.keys()?.contains(&key) && self.is_reserved()?;
+        if is_preempted || !is_member() {
+            return Ok(Restored::Fenced);
+        }
+        let chosen = self.paths.iter_mut().enumerate().filter(|(index, _)| paths.contains(index));
+        let mut chosen: Vec<&mut R> = chosen.map(|(_, path)| path).collect();
+        for path in &mut chosen {
+            if let Some(peer) = foreign_key(*path, peers) {
+                if path.keys()?.contains(&key) {
+                    path.preempt(peer, key)?;
+                }
+                return Ok(Restored::SharedInitiator(peer));
+            }
+        }
+        // A registration that failed may have been executed.
+        let registered = chosen.iter_mut().map(|path| path.register(key)).filter(Result::is_ok).count();
+        if is_member() {
+            return Ok(Restored::Paths(registered));
+        }
+        let undo = |path: &mut &mut R| path.unregister(key).is_ok() || matches!(path.has_key(key), Ok(false));
+        let left = chosen.iter_mut().map(undo).filter(|is_undone| !is_undone).count();
+        Ok(if left == 0 { Restored::Fenced } else { Restored::Unsafe })
+    }
+
+    /// Removes this node's key, also from failed paths. The reservation ends with the last registration.
+    ///
+    /// # Errors
+    /// The key is still listed.
     pub fn give_up(&mut self) -> Result<(), FenceError> {
-        self.paths.iter_mut().try_for_each(|path| path.unregister(self.key))
+        let key = self.key;
+        let last = self.paths.iter_mut().position(|path| matches!(path.has_key(key), Ok(true))).unwrap_or(0);
+        // The list of keys decides in the end: with ALL_TG_PT, one command unregisters several paths.
+        for (_, path) in self.paths.iter_mut().enumerate().filter(|(index, _)| *index != last) {
+            path.unregister(key).ok();
+        }
+        let mut answer = Ok(());
+        if let Some(path) = self.paths.get_mut(last) {
+            if path.keys().is_ok_and(|keys| keys.iter().filter(|listed| **listed == key).count() > 1) {
+                answer = path.preempt(key, key);
+            }
+            answer = answer.and(path.unregister(key));
+        }
+        if self.keys()?.contains(&key) { answer.and(Err(not_proven("this node is still registered"))) } else { Ok(()) }
     }
 
     /// Whether this node is still registered, and the disk still keeps others out: a disk that lost its reservations has
@@ -134,12 +386,51 @@ impl<R: Reservations> ReservationFence<R> {
     /// # Errors
     /// What the disk said.
     pub fn is_in_force(&mut self) -> Result<bool, FenceError> {
-        for path in &mut self.paths {
-            if !path.keys()?.contains(&self.key) || !path.is_reserved()? {
-                return Ok(false);
-            }
+        Ok(!self.paths.is_empty() && self.keys()?.contains(&self.key) && self.is_reserved()?)
+    }
+
+    /// Removes the key `victim`, unless another survivor has done so. Afterwards the disk accepts no write of the victim.
+    ///
+    /// # Errors
+    /// The victim may still be able to write.
+    pub fn preempt(&mut self, victim: u64) -> Result<Preempted, FenceError> {
+        let key = self.key;
+        if victim == key || victim == 0 {
+            return Err(unusable("the victim uses the same key as this node"));
         }
-        Ok(!self.paths.is_empty())
+        let mut is_aborted = false;
+        if self.keys()?.contains(&victim) {
+            match any(&mut self.paths, |path| path.preempt_and_abort(key, victim).map(|()| path.aborts_writes())) {
+                Ok(aborts_writes) => is_aborted = aborts_writes,
+                // Another survivor was faster.
+                Err(_) if !self.keys()?.contains(&victim) => {}
+                Err(_) => {
+                    let preempted = any(&mut self.paths, |path| path.preempt(key, victim));
+                    if self.keys()?.contains(&victim) {
+                        preempted?;
+                    }
+                }
+            }
+        } else if !self.verified.contains(&victim) {
+            return Err(not_proven("the victim's key was already missing, so it may write with another registration"));
+        }
+        self.confirm(victim)?;
+        Ok(if is_aborted { Preempted::Aborted } else { Preempted::Draining })
+    }
+
+    /// Verifies that the reservation excludes the key `victim`.
+    ///
+    /// # Errors
+    /// It does not, or the disk does not respond.
+    pub fn confirm(&mut self, victim: u64) -> Result<(), FenceError> {
+        let keys = self.keys()?;
+        if keys.contains(&victim) {
+            return Err(not_proven("the victim is still registered"));
+        }
+        if !keys.contains(&self.key) || !self.is_reserved()? {
+            return Err(not_proven("this node's registration or the reservation was lost"));
+        }
+        Ok(())
     }
 }
 
@@ -148,55 +439,57 @@ impl<R: Reservations> FenceMethod for ReservationFence<R> {
         NAME
     }
 
-    /// Registers on every path, reserves, and reads back.
+    /// Registers on every working path, reserves, and reads back.
     fn probe(&mut self) -> Result<(), FenceError> {
-        if self.paths.is_empty() {
-            return Err(FenceError::Unusable { method: NAME, reason: "no path to the disk".to_owned() });
-        }
-        for path in &mut self.paths {
-            path.register(self.key)?;
-        }
-        for path in &mut self.paths {
-            path.reserve(self.key)?;
-        }
-        if self.is_in_force()? {
-            return Ok(());
-        }
-        let reason = "the disk accepted this node's registration but does not list its key".to_owned();
-        Err(FenceError::Unusable { method: NAME, reason })
+        self.renew(self.key)
     }
 
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
-        if victim == self.key || victim == 0 {
-            return Err(FenceError::Unusable {
-                method: NAME,
-                reason: "the victim uses the same key as this node".to_owned(),
-            });
+        if self.preempt(victim)? == Preempted::Aborted {
+            return Ok(());
         }
-        // Its registration may be gone already: another survivor was faster. Then the disk answers with a conflict, and the
-        // list of keys tells.
-        let preempted = any(&mut self.paths, |path| path.preempt_and_abort(self.key, victim));
-        // The list is the disk's, whichever path it is read by; some may be down.
-        let keys = any(&mut self.paths, Reservations::keys)?;
-        if keys.contains(&victim) {
-            let reason = "the victim is still registered".to_owned();
-            return preempted.and(Err(FenceError::NotProven { method: NAME, reason }));
-        }
-        if !keys.contains(&self.key) || !self.is_reserved()? {
-            let reason = "this node's registration or the reservation was lost".to_owned();
-            return Err(FenceError::NotProven { method: NAME, reason });
-        }
-        // Nothing new of the victim gets in. What it had sent before is another matter: Linux as a target (LIO) ends the
-        // registration, says that all is well, and lets the writes land. And after a conflict nobody knows.
-        let is_dropped = any(&mut self.paths, Reservations::drop_commands)?;
-        if is_dropped { Ok(()) } else { preempted }
+        std::thread::sleep(self.drain);
+        self.confirm(victim)
     }
+}
+
+/// The keys of those `nodes` whose machine has none of `keys`. A reservation would block their writes.
+#[must_use]
+pub fn without_registration(nodes: &[(u64, Person)], keys: &[u64]) -> Vec<u64> {
+    let registered: Vec<&Person> =
+        nodes.iter().filter(|(key, _)| keys.contains(key)).map(|(_, person)| person).collect();
+    let is_covered = |person: &Person| registered.iter().any(|other| other.host.same_boot(&person.host));
+    nodes.iter().filter(|(key, person)| !keys.contains(key) && !is_covered(person)).map(|(key, _)| *key).collect()
+}
+
+fn unusable(reason: &str) -> FenceError {
+    FenceError::Unusable { method: NAME, reason: reason.to_owned() }
+}
+
+fn not_proven(reason: &str) -> FenceError {
+    FenceError::NotProven { method: NAME, reason: reason.to_owned() }
+}
+
+/// The one of `peers` with which the path is registered.
+fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
+    let listed = path.keys().ok()?;
+    let peers: Vec<u64> = peers.iter().copied().filter(|peer| listed.contains(peer)).collect();
+    // The kernel logs each conflict, so the usual case is tested first.
+    if peers.is_empty() || matches!(path.has_key(0), Ok(true)) {
+        return None;
+    }
+    peers.into_iter().find(|peer| matches!(path.has_key(*peer), Ok(true)))
+}
+
+/// Does something on every path. Succeeds if it does on one.
+fn each<R>(paths: &mut [R], action: impl FnMut(&mut R) -> Result<(), FenceError>) -> Result<(), FenceError> {
+    paths.iter_mut().map(action).fold(Err(unusable(NO_PATH)), |so_far, answer| so_far.or(answer))
 }
 
 /// Does something on the first path where that works.
 fn any<R, T>(paths: &mut [R], mut action: impl FnMut(&mut R) -> Result<T, FenceError>) -> Result<T, FenceError> {
-    let mut answer = Err(FenceError::Unusable { method: NAME, reason: "no path to the disk".to_owned() });
+    let mut answer = Err(unusable(NO_PATH));
     for path in paths {
         answer = action(path);
         if answer.is_ok() {

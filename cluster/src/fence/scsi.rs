@@ -4,12 +4,16 @@
 // The ioctls have no safe wrappers.
 #![allow(unsafe_code)]
 
+mod sense;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
 use super::FenceError;
 use super::reservation::Reservations;
+use sense::ILLEGAL_REQUEST;
+pub use sense::Refused;
 
 const NAME: &str = "SCSI reservation";
 const IN: u8 = 0x5e;
@@ -19,6 +23,14 @@ const PARAMETER_BYTES: usize = 24;
 const TYPE: u8 = 0x07;
 /// Survives a power cut of the target.
 const APTPL: u8 = 0x01;
+/// The registration applies to all target ports. Some arrays accept no other.
+const ALL_TG_PT: u8 = 0x04;
+/// Flags of a registration, in order of preference. The last APTPL value that a target receives applies to all its keys.
+const REGISTER_FLAGS: [u8; 4] = [APTPL, APTPL | ALL_TG_PT, 0, ALL_TG_PT];
+/// Standard INQUIRY data, up to the product revision.
+const INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
+/// Vendor identification of tgt.
+const TGT_VENDOR: &[u8] = b"IET     ";
 /// Room for answers: 1023 keys.
 const ANSWER_BYTES: u16 = 8192;
 const TIMEOUT_MS: u32 = 5000;
@@ -28,13 +40,12 @@ const CONTROL_PAGE: u8 = 0x0a;
 const TAS: u8 = 0x40;
 /// How often a command is sent at most: each time, a target gives only one piece of news instead of an answer.
 const TRIES: usize = 16;
-const UNIT_ATTENTION: u8 = 0x06;
-const ILLEGAL_REQUEST: u8 = 0x05;
 /// Sense key and additional sense code: invalid command operation code.
 const UNKNOWN_COMMAND: (u8, u16) = (ILLEGAL_REQUEST, 0x2000);
 /// Not ready, logical unit communication failure: what LIO answers where it has no folder for registrations.
 const CANNOT_STORE: (u8, u16) = (0x02, 0x0800);
-const TASK_ABORTED: u8 = 0x40;
+/// Invalid field in CDB: the response to an unsupported service action.
+const UNKNOWN_ACTION: (u8, u16) = (ILLEGAL_REQUEST, 0x2400);
 
 /// Service actions of PERSISTENT RESERVE IN and OUT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,45 +60,18 @@ enum In {
 enum Out {
     Register = 0,
     Reserve = 1,
+    Release = 2,
+    Preempt = 4,
     PreemptAndAbort = 5,
     RegisterAndIgnoreExistingKey = 6,
 }
 
-/// What a target, or the way to it, said instead of carrying out a command.
-#[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
-#[error("status {status:#x}, host {host:#x}, driver {driver:#x}, sense [{}]",
-    sense.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))]
-pub struct Refused {
-    /// Status of the target.
-    pub status: u8,
-    /// Status of the host's adapter.
-    pub host: u16,
-    /// Status of its driver.
-    pub driver: u16,
-    /// Sense data, in the fixed or the descriptor format.
-    pub sense: Vec<u8>,
-}
-
-impl Refused {
-    /// Sense key, and additional sense code with its qualifier.
-    fn reason(&self) -> Option<(u8, u16)> {
-        let byte = |at: usize| self.sense.get(at).copied();
-        let (key, code) = match byte(0)? & 0x7f {
-            0x70 | 0x71 => (byte(2)?, [byte(12)?, byte(13)?]),
-            0x72 | 0x73 => (byte(1)?, [byte(2)?, byte(3)?]),
-            _ => return None,
-        };
-        Some((key & 0x0f, u16::from_be_bytes(code)))
-    }
-
-    /// The command was not refused for its own sake: the target had news first, or dropped it with everybody's.
-    fn is_passing(&self) -> bool {
-        self.status == TASK_ABORTED || self.reason().is_some_and(|(key, _)| key == UNIT_ATTENTION)
-    }
-}
-
 fn refused(error: &io::Error) -> Option<&Refused> {
     error.get_ref()?.downcast_ref()
+}
+
+fn reason(error: &io::Error) -> Option<(u8, u16)> {
+    refused(error)?.reason()
 }
 
 /// What carries a command to a target. Where the target did not say "good", the error holds a [`Refused`].
@@ -119,7 +103,7 @@ fn command_in(action: In) -> [u8; 10] {
 }
 
 fn command_out(action: Out) -> [u8; 10] {
-    let kind = if matches!(action, Out::Reserve | Out::PreemptAndAbort) { TYPE } else { 0 };
+    let kind = if matches!(action, Out::Register | Out::RegisterAndIgnoreExistingKey) { 0 } else { TYPE };
     [OUT, action as u8, kind, 0, 0, 0, 0, 0, 24, 0]
 }
 
@@ -137,12 +121,12 @@ fn parse_tas(answer: &[u8]) -> Option<bool> {
     (page.first()? & 0x3f == CONTROL_PAGE).then_some(page.get(5)? & TAS != 0)
 }
 
-fn parameters(action: Out, key: u64, other: u64, persistence: u8) -> [u8; PARAMETER_BYTES] {
+fn parameters(action: Out, key: u64, other: u64, flags: u8) -> [u8; PARAMETER_BYTES] {
     let mut bytes = [0; PARAMETER_BYTES];
     bytes[..8].copy_from_slice(&key.to_be_bytes());
     bytes[8..16].copy_from_slice(&other.to_be_bytes());
     if matches!(action, Out::Register | Out::RegisterAndIgnoreExistingKey) {
-        bytes[20] = persistence;
+        bytes[20] = flags;
     }
     bytes
 }
@@ -175,6 +159,26 @@ impl<C: Carrier> Scsi<C> {
         self.send(action, &parameters(action, key, other, 0)).map_err(|source| failed(doing, source))
     }
 
+    /// Sends a registering command with the first flags that the target accepts. A path error does not change the flags.
+    fn send_register(&mut self, action: Out, key: u64, new_key: u64) -> io::Result<()> {
+        let mut answer = Ok(());
+        for flags in REGISTER_FLAGS {
+            answer = self.send(action, &parameters(action, key, new_key, flags));
+            match answer.as_ref().err().and_then(reason) {
+                Some(UNKNOWN_COMMAND) => break,
+                Some((ILLEGAL_REQUEST, _) | CANNOT_STORE) => {}
+                _ => break,
+            }
+        }
+        answer
+    }
+
+    fn is_tgt(&mut self) -> Result<bool, FenceError> {
+        let mut answer = [0; 36];
+        again(|| self.0.fetch(&INQUIRY, &mut answer)).map_err(|source| failed("cannot identify the target", source))?;
+        Ok(answer.get(8..16) == Some(TGT_VENDOR))
+    }
+
     fn send(&mut self, action: Out, parameters: &[u8]) -> io::Result<()> {
         again(|| self.0.send(&command_out(action), parameters))
     }
@@ -196,7 +200,7 @@ fn again<T>(mut send: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let mut answer = send();
     for _ in 1..TRIES {
         match &answer {
-            Err(error) if refused(error).is_some_and(Refused::is_passing) => answer = send(),
+            Err(error) if refused(error).is_some_and(Refused::is_transient) => answer = send(),
             _ => break,
         }
     }
@@ -205,7 +209,7 @@ fn again<T>(mut send: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 fn failed(doing: &'static str, source: io::Error) -> FenceError {
     let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
-    match refused(&source).and_then(Refused::reason) {
+    match reason(&source) {
         Some(UNKNOWN_COMMAND) => return unusable("the disk does not support persistent reservations"),
         Some(CANNOT_STORE) => {
             return unusable(
@@ -226,27 +230,56 @@ fn cut_off(what: &str) -> FenceError {
 
 impl<C: Carrier> Reservations for Scsi<C> {
     fn register(&mut self, key: u64) -> Result<(), FenceError> {
-        let action = Out::RegisterAndIgnoreExistingKey;
-        match self.send(action, &parameters(action, 0, key, APTPL)) {
-            // Not every target can keep registrations over a power cut, and they say so in different ways.
-            Err(error) if refused(&error).is_some() => self.out(action, 0, key, "registering"),
-            answer => answer.map_err(|source| failed("registering", source)),
-        }
+        self.send_register(Out::RegisterAndIgnoreExistingKey, 0, key)
+            .map_err(|source| failed("cannot register", source))
     }
 
     fn unregister(&mut self, key: u64) -> Result<(), FenceError> {
-        self.out(Out::Register, key, 0, "cannot unregister")
+        self.send_register(Out::Register, key, 0).map_err(|source| failed("cannot unregister", source))
+    }
+
+    /// Replaces the key with itself, which conflicts unless the path has that key.
+    fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
+        match self.send_register(Out::Register, key, key) {
+            Ok(()) => Ok(true),
+            Err(error) if refused(&error).is_some_and(Refused::is_conflict) => Ok(false),
+            Err(source) => Err(failed("cannot verify the registration", source)),
+        }
     }
 
     fn reserve(&mut self, key: u64) -> Result<(), FenceError> {
         if self.is_reserved()? {
             return Ok(());
         }
-        self.out(Out::Reserve, key, 0, "reserving")
+        self.out(Out::Reserve, key, 0, "cannot reserve the disk")
     }
 
     fn preempt_and_abort(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
-        self.out(Out::PreemptAndAbort, key, victim, "preempting")
+        self.out(Out::PreemptAndAbort, key, victim, "PREEMPT AND ABORT failed")
+    }
+
+    fn preempt(&mut self, key: u64, victim: u64) -> Result<(), FenceError> {
+        // tgt keeps the reservation in the registration that created it, and goes on using that after a PREEMPT has
+        // freed it. Reserving again moves the reservation to this path's registration.
+        if self.is_tgt()? && self.is_reserved()? {
+            self.out(Out::Release, key, 0, "cannot release the reservation")?;
+            self.out(Out::Reserve, key, 0, "cannot reserve the disk")?;
+        }
+        self.out(Out::Preempt, key, victim, "PREEMPT failed")
+    }
+
+    /// Preempts the unused key. A target that supports the command responds with a reservation conflict.
+    fn can_preempt(&mut self, key: u64, unused: u64) -> Result<bool, FenceError> {
+        for action in [Out::PreemptAndAbort, Out::Preempt] {
+            match self.send(action, &parameters(action, key, unused, 0)) {
+                Err(error) if matches!(reason(&error), Some(UNKNOWN_ACTION | UNKNOWN_COMMAND)) => {}
+                Err(error) if reason(&error).is_none() && !refused(&error).is_some_and(Refused::is_conflict) => {
+                    return Err(failed("cannot test PREEMPT", error));
+                }
+                _ => return Ok(true),
+            }
+        }
+        Ok(false)
     }
 
     /// By a reset of the logical unit. Only where those who lose commands by it are told: else they would wait for an answer
@@ -255,9 +288,7 @@ impl<C: Carrier> Reservations for Scsi<C> {
         let tells = match self.fetch(&command_mode()) {
             Ok(answer) => parse_tas(&answer).unwrap_or(false),
             // It has no such page. After any other error nothing is known.
-            Err(error) if refused(&error).and_then(Refused::reason).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => {
-                false
-            }
+            Err(error) if reason(&error).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => false,
             Err(source) => return Err(failed("cannot read the control mode page", source)),
         };
         if !tells {
@@ -427,15 +458,5 @@ mod tests {
         assert_eq!(parse_tas(&mode[..13]), None);
         mode[7] = 8;
         assert_eq!(parse_tas(&mode), None);
-    }
-
-    #[test]
-    fn both_formats_of_sense_data_are_read() {
-        let reason = |sense: &[u8]| Refused { sense: sense.to_owned(), ..Refused::default() }.reason();
-        let fixed = [0x70, 0, 0x06, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x2a, 0x05, 0, 0, 0, 0];
-        assert_eq!(reason(&fixed), Some((6, 0x2a05)));
-        assert_eq!(reason(&[0x72, 0x05, 0x20, 0, 0, 0, 0, 0]), Some((5, 0x2000)));
-        assert_eq!(reason(&fixed[..13]), None);
-        assert_eq!(reason(&[]), None);
     }
 }

@@ -18,3 +18,5 @@ mod fences;
 mod flight_recorder;
 #[path = "../membership_rules.rs"]
 mod membership_rules;
+#[path = "../reservations.rs"]
+mod reservations;
