@@ -202,6 +202,12 @@ impl Area {
         &self.header
     }
 
+    /// The same area, accessed through a wrapper of its device.
+    #[must_use]
+    pub fn wrap_device(self, wrap: impl FnOnce(Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice>) -> Self {
+        Self { device: wrap(self.device), ..self }
+    }
+
     /// Where the area lies on its device.
     #[must_use]
     pub const fn extent(&self) -> Extent {

@@ -6,6 +6,12 @@ use std::path::{Path, PathBuf};
 
 /// So deep devices may stand on each other: more than anybody builds.
 const DEPTH_MAX: usize = 8;
+/// A partition of up to this many sectors, 1 MiB, holds no data: an extended partition or a BIOS boot partition.
+const STUB_SECTORS_MAX: u64 = 2048;
+/// A logical volume fills its physical volume if it leaves at most this many sectors, 64 MiB, to metadata and rounding.
+const SLACK_SECTORS_MAX: u64 = 131_072;
+/// Windows creates this empty partition when it initializes a disk.
+const RESERVED_PARTITION: &str = "PARTNAME=Microsoft reserved partition";
 
 /// Who knows its reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,8 +26,10 @@ pub(super) struct Disk {
     pub(super) kind: Kind,
     /// For each path its folder in sysfs, whose name is that of the device.
     pub(super) paths: Vec<PathBuf>,
-    /// The volume is the whole disk. Else a reservation shuts out whoever uses the rest.
-    pub(super) is_whole: bool,
+    /// The sysfs directory of the multipath device, which outlasts its paths.
+    pub(super) multipath: Option<PathBuf>,
+    /// What else may use the disk. A reservation would block those writes on other hosts.
+    pub(super) other_use: Option<String>,
 }
 
 impl Disk {
@@ -38,8 +46,14 @@ impl Disk {
     }
 
     fn in_sysfs(device: &Path) -> Result<Self, String> {
-        let (mut paths, mut is_whole) = (BTreeSet::new(), true);
-        descend(device, DEPTH_MAX, &mut paths, &mut is_whole);
+        let mut stack = Stack::default();
+        stack.descend(device, DEPTH_MAX);
+        let Stack { paths, multipath, other_use } = stack;
+        if paths.iter().any(|path| is_drbd(path)) {
+            return Err(
+                "the volume is on DRBD, and a reservation on the local disk cannot fence another node".to_owned()
+            );
+        }
         let kind_of = |path: &PathBuf| match path.file_name()?.to_str()? {
             name if name.starts_with("sd") => Some(Kind::Scsi),
             name if name.starts_with("nvme") => Some(Kind::Nvme),
@@ -48,32 +62,99 @@ impl Disk {
         let paths: Vec<PathBuf> = paths.into_iter().collect();
         let kind = paths.first().and_then(kind_of).filter(|kind| paths.iter().all(|path| kind_of(path) == Some(*kind)));
         let kind = kind.ok_or("the volume is not on a SCSI or NVMe disk")?;
+        // A failed path may not report its identity, so the paths of one multipath device are not compared.
+        let is_one_map = multipath.as_ref().is_some_and(|map| entries(&map.join("slaves")) == paths);
         let mut names = paths.iter().map(|path| identity(path));
         let first = names.next().flatten();
-        if paths.len() > 1 && (first.is_none() || names.any(|name| name != first)) {
+        if paths.len() > 1 && !is_one_map && (first.is_none() || names.any(|name| name != first)) {
             return Err("the volume spans several disks".to_owned());
         }
-        Ok(Self { kind, paths, is_whole })
+        Ok(Self { kind, paths, multipath, other_use })
+    }
+
+    /// The paths that the kernel has not marked as failed. A command on a blocked path waits until the transport gives up.
+    pub(super) fn working_paths(&self) -> Vec<PathBuf> {
+        let works = |path: &&PathBuf| {
+            text(&path.join("device/state")).is_none_or(|state| matches!(state.as_str(), "running" | "live"))
+        };
+        self.paths.iter().filter(works).cloned().collect()
     }
 }
 
-/// Notes the disks that a device stands on.
-fn descend(device: &Path, depth: usize, paths: &mut BTreeSet<PathBuf>, is_whole: &mut bool) {
-    if device.join("partition").exists() {
-        *is_whole = false;
-        return device.parent().into_iter().for_each(|disk| descend(disk, depth, paths, is_whole));
+/// What was found below a device.
+#[derive(Default)]
+struct Stack {
+    paths: BTreeSet<PathBuf>,
+    multipath: Option<PathBuf>,
+    other_use: Option<String>,
+}
+
+impl Stack {
+    fn descend(&mut self, device: &Path, depth: usize) {
+        if let Some(disk) = device.parent().filter(|_| is_partition(device)) {
+            self.note_siblings(device, entries(disk).into_iter().filter(|entry| is_partition(entry)));
+            return self.descend(disk, depth);
+        }
+        let below = entries(&device.join("slaves"));
+        if below.is_empty() || depth == 0 || is_drbd(device) {
+            self.paths.insert(device.to_owned());
+            return;
+        }
+        let uuid = text(&device.join("dm/uuid")).unwrap_or_default();
+        for lower in below {
+            if uuid.starts_with("mpath-") {
+                self.multipath = Some(device.to_owned());
+            } else {
+                self.note_siblings(device, entries(&lower.join("holders")).into_iter());
+                // kpartx maps all partitions. Logical volumes that are active only on other hosts are invisible here.
+                if !uuid.starts_with("part") && !fills(device, &lower) {
+                    self.other_use.get_or_insert_with(|| format!("{} does not fill {}", name(device), name(&lower)));
+                }
+            }
+            self.descend(&lower, depth - 1);
+        }
     }
-    let below = std::fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
-    let below: Vec<PathBuf> = below.filter_map(|entry| std::fs::canonicalize(entry.path()).ok()).collect();
-    if below.is_empty() || depth == 0 {
-        paths.insert(device.to_owned());
-        return;
+
+    fn note_siblings(&mut self, device: &Path, mut siblings: impl Iterator<Item = PathBuf>) {
+        if let Some(other) = siblings.find(|sibling| sibling.file_name() != device.file_name() && holds_data(sibling)) {
+            self.other_use.get_or_insert_with(|| format!("the disk also holds {}", name(&other)));
+        }
     }
-    // Several paths to one disk are one device of the device mapper; everything else that it makes is a part, or a sum.
-    *is_whole &= text(&device.join("dm/uuid")).is_some_and(|uuid| uuid.starts_with("mpath-"));
-    for device in below {
-        descend(&device, depth - 1, paths, is_whole);
-    }
+}
+
+/// The entries of a directory, sorted, with links resolved.
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let entries: BTreeSet<PathBuf> = entries.filter_map(|entry| std::fs::canonicalize(entry.path()).ok()).collect();
+    entries.into_iter().collect()
+}
+
+fn is_partition(device: &Path) -> bool {
+    device.join("partition").exists()
+}
+
+fn is_drbd(device: &Path) -> bool {
+    device.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"drbd"))
+}
+
+fn holds_data(device: &Path) -> bool {
+    let is_reserved =
+        text(&device.join("uevent")).is_some_and(|text| text.lines().any(|line| line == RESERVED_PARTITION));
+    !is_reserved && sectors(device).is_none_or(|sectors| sectors > STUB_SECTORS_MAX)
+}
+
+fn fills(device: &Path, lower: &Path) -> bool {
+    sectors(device).zip(sectors(lower)).is_some_and(|(used, all)| all.saturating_sub(used) <= SLACK_SECTORS_MAX)
+}
+
+fn sectors(device: &Path) -> Option<u64> {
+    text(&device.join("size"))?.parse().ok()
+}
+
+/// The name by which an operator knows a device.
+pub(super) fn name(device: &Path) -> String {
+    text(&device.join("dm/name"))
+        .unwrap_or_else(|| device.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
 
 /// What a disk is called by all who see it.
@@ -91,47 +172,140 @@ mod tests {
 
     use super::*;
 
+    const GIB: u64 = 1 << 21;
+
+    /// A sysfs tree of block devices.
+    struct Sysfs(tempfile::TempDir);
+
+    impl Sysfs {
+        /// With three paths: sda and sdb to one disk, sdc to another.
+        fn new() -> Self {
+            let sysfs = Self(tempfile::tempdir().unwrap());
+            for (name, wwid) in [("sda", "naa.1"), ("sdb", "naa.1"), ("sdc", "naa.2")] {
+                sysfs.write(&format!("{name}/device/wwid"), wwid);
+                sysfs.write(&format!("{name}/size"), &(10 * GIB).to_string());
+            }
+            sysfs
+        }
+
+        fn path(&self, name: &str) -> PathBuf {
+            self.0.path().canonicalize().unwrap().join(name)
+        }
+
+        fn write(&self, name: &str, text: &str) {
+            std::fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+            std::fs::write(self.path(name), format!("{text}\n")).unwrap();
+        }
+
+        fn partition(&self, name: &str, sectors: u64) {
+            self.write(&format!("{name}/partition"), "1");
+            self.write(&format!("{name}/size"), &sectors.to_string());
+        }
+
+        fn stack(&self, name: &str, uuid: &str, sectors: u64, below: &[&str]) {
+            self.write(&format!("{name}/dm/uuid"), uuid);
+            self.write(&format!("{name}/size"), &sectors.to_string());
+            for lower in below {
+                for (from, links, to) in [(name, "slaves", *lower), (*lower, "holders", name)] {
+                    std::fs::create_dir_all(self.path(from).join(links)).unwrap();
+                    symlink(self.path(to), self.path(from).join(links).join(to.replace('/', "-"))).unwrap();
+                }
+            }
+        }
+
+        fn find(&self, name: &str) -> Result<Disk, String> {
+            Disk::in_sysfs(&self.path(name))
+        }
+
+        fn other_use(&self, name: &str) -> Option<String> {
+            self.find(name).unwrap().other_use
+        }
+    }
+
     #[test]
     fn the_paths_of_a_disk_are_found_below_partitions_and_the_device_mapper() {
-        let sysfs = tempfile::tempdir().unwrap();
-        let sysfs = sysfs.path();
-        let write = |name: &str, text: &str| {
-            let path = sysfs.join(name);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        };
-        let on = |name: &str, uuid: &str, below: &[&str]| {
-            write(&format!("{name}/dm/uuid"), uuid);
-            std::fs::create_dir_all(sysfs.join(name).join("slaves")).unwrap();
-            for device in below {
-                symlink(sysfs.join(device), sysfs.join(name).join("slaves").join(device.replace('/', "-"))).unwrap();
-            }
-        };
-        for (name, wwid) in [("sda", "naa.1"), ("sdb", "naa.1"), ("sdc", "naa.2")] {
-            write(&format!("{name}/device/wwid"), wwid);
+        let sysfs = Sysfs::new();
+        sysfs.partition("sdc/sdc1", GIB);
+        sysfs.write("nvme0n1/wwid", "eui.1");
+        sysfs.write("vda/size", "1");
+        sysfs.stack("dm-0", "mpath-1", 10 * GIB, &["sda", "sdb"]);
+        sysfs.stack("dm-1", "part1-mpath-1", GIB, &["dm-0"]);
+        sysfs.stack("dm-2", "LVM-1", GIB, &["sdc/sdc1"]);
+        sysfs.stack("dm-3", "LVM-2", GIB, &["dm-0", "sdc"]);
+        sysfs.stack("dm-4", "LVM-3", GIB, &["sda", "vda"]);
+        for (device, kind, paths) in [
+            ("sda", Kind::Scsi, &["sda"][..]),
+            ("nvme0n1", Kind::Nvme, &["nvme0n1"]),
+            ("sdc/sdc1", Kind::Scsi, &["sdc"]),
+            ("dm-0", Kind::Scsi, &["sda", "sdb"]),
+            ("dm-1", Kind::Scsi, &["sda", "sdb"]),
+            ("dm-2", Kind::Scsi, &["sdc"]),
+        ] {
+            let disk = sysfs.find(device).unwrap();
+            assert_eq!((disk.kind, disk.paths), (kind, paths.iter().map(|name| sysfs.path(name)).collect()));
         }
-        write("sda/sda1/partition", "1\n");
-        write("nvme0n1/wwid", "eui.1\n");
-        write("vda/size", "1\n");
-        on("dm-0", "mpath-1\n", &["sda", "sdb"]);
-        on("dm-1", "part1-mpath-1\n", &["dm-0"]);
-        on("dm-2", "LVM-1\n", &["sda/sda1"]);
-        on("dm-3", "LVM-2\n", &["sdb", "sdc"]);
-        on("dm-4", "LVM-3\n", &["sda", "vda"]);
-
-        let find = |name: &str| Disk::in_sysfs(&sysfs.join(name));
-        let disk = |kind, paths: &[&str], is_whole| {
-            Ok(Disk { kind, paths: paths.iter().map(|name| sysfs.join(name)).collect(), is_whole })
-        };
-        assert_eq!(find("sda"), disk(Kind::Scsi, &["sda"], true));
-        assert_eq!(find("nvme0n1"), disk(Kind::Nvme, &["nvme0n1"], true));
-        assert_eq!(find("sda/sda1"), disk(Kind::Scsi, &["sda"], false));
-        assert_eq!(find("dm-0"), disk(Kind::Scsi, &["sda", "sdb"], true));
-        assert_eq!(find("dm-1"), disk(Kind::Scsi, &["sda", "sdb"], false));
-        assert_eq!(find("dm-2"), disk(Kind::Scsi, &["sda"], false));
         for none in ["dm-3", "dm-4", "vda"] {
-            assert!(find(none).is_err(), "{none}");
+            assert!(sysfs.find(none).is_err(), "{none}");
         }
         assert!(Disk::below(Path::new("/proc/self/exe")).is_err());
+    }
+
+    #[test]
+    fn a_partition_is_alone_until_another_one_can_hold_data() {
+        let sysfs = Sysfs::new();
+        sysfs.partition("sda/sda1", GIB);
+        sysfs.partition("sda/sda2", 2);
+        sysfs.partition("sda/sda3", 32_768);
+        sysfs.write("sda/sda3/uevent", "PARTN=3\nPARTNAME=Microsoft reserved partition");
+        assert_eq!(sysfs.other_use("sda/sda1"), None);
+        sysfs.partition("sda/sda4", 4096);
+        assert_eq!(sysfs.other_use("sda/sda1").unwrap(), "the disk also holds sda4");
+        assert_eq!(sysfs.other_use("sda"), None);
+    }
+
+    #[test]
+    fn a_kpartx_partition_is_alone_until_there_is_another() {
+        let sysfs = Sysfs::new();
+        sysfs.stack("dm-0", "mpath-1", 10 * GIB, &["sda", "sdb"]);
+        sysfs.stack("dm-1", "part1-mpath-1", GIB, &["dm-0"]);
+        assert_eq!(sysfs.other_use("dm-1"), None);
+        sysfs.stack("dm-2", "part2-mpath-1", GIB, &["dm-0"]);
+        sysfs.write("dm-2/dm/name", "mpatha2");
+        assert_eq!(sysfs.other_use("dm-1").unwrap(), "the disk also holds mpatha2");
+    }
+
+    #[test]
+    fn a_logical_volume_is_alone_only_if_it_fills_the_only_partition() {
+        let sysfs = Sysfs::new();
+        sysfs.partition("sda/sda1", 4 * GIB);
+        sysfs.stack("dm-0", "LVM-1", 4 * GIB - 8192, &["sda/sda1"]);
+        assert_eq!(sysfs.other_use("dm-0"), None);
+        sysfs.partition("sda/sda2", GIB);
+        assert_eq!(sysfs.other_use("dm-0").unwrap(), "the disk also holds sda2");
+        sysfs.stack("dm-1", "LVM-2", 9 * GIB, &["sdc"]);
+        assert_eq!(sysfs.other_use("dm-1").unwrap(), "dm-1 does not fill sdc");
+        sysfs.stack("dm-2", "LVM-3", 10 * GIB - 16_384, &["sdb"]);
+        sysfs.stack("dm-3", "LVM-4", 8192, &["sdb"]);
+        assert_eq!(sysfs.other_use("dm-2").unwrap(), "the disk also holds dm-3");
+    }
+
+    #[test]
+    fn the_disk_below_drbd_is_never_used() {
+        let sysfs = Sysfs::new();
+        sysfs.stack("drbd0", "", 10 * GIB, &["sda"]);
+        sysfs.stack("dm-0", "LVM-1", 10 * GIB, &["drbd0"]);
+        for device in ["drbd0", "dm-0"] {
+            assert!(sysfs.find(device).unwrap_err().contains("DRBD"), "{device}");
+        }
+    }
+
+    #[test]
+    fn a_failed_path_without_an_identity_is_skipped() {
+        let sysfs = Sysfs::new();
+        sysfs.stack("dm-0", "mpath-1", 10 * GIB, &["sda", "sdb"]);
+        sysfs.write("sda/device/wwid", "");
+        sysfs.write("sda/device/state", "transport-offline");
+        sysfs.write("sdb/device/state", "running");
+        assert_eq!(sysfs.find("dm-0").unwrap().working_paths(), [sysfs.path("sdb")]);
     }
 }

@@ -1,105 +1,147 @@
-//! This node's registration with the disk. All calls block.
+//! This node's handles to the paths of the disk. All calls block.
 //!
 //! A disk knows machines, not nodes: the registration of a second node would take the place of the first one's, and nobody could fence
 //! the first one any more. So one node of a machine registers; others write under its registration, and say that they have none.
 
 use std::fs::File;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
+use cluster::fence::FenceError;
 use cluster::fence::nvme::{Nvme, NvmeDevice};
 use cluster::fence::reservation::{ReservationFence, Reservations};
 use cluster::fence::scsi::{Scsi, SgDevice};
-use cluster::fence::{FenceError, FenceMethod, Target};
-use cluster::id::Nonce;
 use rustix::fs::{FlockOperation, flock};
 
 use super::disk::{Disk, Kind};
 
 const NAME: &str = "reservation";
 
-type PathToDisk = Box<dyn Reservations + Send>;
+pub(super) type PathToDisk = Box<dyn Reservations + Send>;
 
-fn paths_of(disk: &Disk) -> impl Iterator<Item = std::io::Result<PathToDisk>> {
-    disk.paths.iter().map(|path| {
+/// A path's sysfs directory and its inode number, which changes when the path is removed and added again.
+pub(super) type PathId = (PathBuf, u64);
+
+/// Finds and opens the paths to a disk.
+pub(super) trait Paths: Send {
+    /// The paths that work now.
+    fn list(&self) -> Vec<PathId>;
+
+    fn open(&self, path: &Path) -> std::io::Result<PathToDisk>;
+}
+
+/// The paths below a block device of this host.
+struct KernelPaths {
+    device: PathBuf,
+    kind: Kind,
+    /// Locked by the node that registers.
+    _owner: Vec<File>,
+}
+
+impl Paths for KernelPaths {
+    fn list(&self) -> Vec<PathId> {
+        let paths = Disk::below(&self.device).map(|disk| disk.working_paths()).unwrap_or_default();
+        paths.into_iter().filter_map(|path| path.metadata().ok().map(|metadata| (path, metadata.ino()))).collect()
+    }
+
+    fn open(&self, path: &Path) -> std::io::Result<PathToDisk> {
         let device = Path::new("/dev").join(path.file_name().unwrap_or_default());
         let device = File::options().read(true).write(true).open(device)?;
-        Ok(match disk.kind {
+        Ok(match self.kind {
             Kind::Scsi => Box::new(Scsi(SgDevice(device))) as PathToDisk,
             Kind::Nvme => Box::new(Nvme(NvmeDevice(device))),
         })
-    })
+    }
 }
 
-/// A disk that knows reservations. This node is the one of its machine that registers there.
+/// The sysfs directories that the nodes of a host lock, because other programs lock the device itself. Release 0.1.0 locks
+/// only the first path, which may be gone when the next node starts.
+fn lock_directories(disk: &Disk) -> impl Iterator<Item = &PathBuf> {
+    disk.multipath.iter().chain(disk.paths.first())
+}
+
+/// A disk that may support reservations. This node is the one of its machine that registers there.
 pub(super) struct Registration {
-    fence: ReservationFence<PathToDisk>,
-    is_registered: bool,
-    /// Locked by the node that registers.
-    _owner: File,
+    pub(super) fence: ReservationFence<PathToDisk>,
+    source: Box<dyn Paths>,
+    /// The paths of `fence`, in its order.
+    open: Vec<PathId>,
+    /// Whether `open` has changed since the registration of each path was verified.
+    pub(super) has_new_paths: bool,
 }
 
 impl Registration {
-    /// Opens the disk, and changes nothing there.
-    pub(super) fn open(disk: &Disk) -> Result<Self, FenceError> {
-        let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
-        let unusable = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
-        // Of the folders that the kernel has for the disk, because other programs lock its device.
-        let folder = disk.paths.first().ok_or_else(|| unusable("no path to the disk"))?;
-        let owner = File::open(folder).map_err(failed("cannot inspect the disk"))?;
-        flock(&owner, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            unusable("another node on this host is registered with the disk, and this node shares its registration")
-        })?;
-        let paths = paths_of(disk).collect::<Result<_, _>>().map_err(failed("cannot open the disk"))?;
-        Ok(Self { fence: ReservationFence::new(paths, 0), is_registered: false, _owner: owner })
+    /// Opens `disk`, which is below `device`, and changes nothing there.
+    pub(super) fn open(device: &Path, disk: &Disk) -> Result<Self, FenceError> {
+        let lock = |directory| {
+            let failed = |source| FenceError::Io { method: NAME, doing: "cannot inspect the disk", source };
+            let owner = File::open(directory).map_err(failed)?;
+            let reason = "another node on this host is registered with the disk, and this node shares its registration";
+            flock(&owner, FlockOperation::NonBlockingLockExclusive)
+                .map_err(|_| FenceError::Unusable { method: NAME, reason: reason.to_owned() })?;
+            Ok(owner)
+        };
+        let owner = lock_directories(disk).map(lock).collect::<Result<_, FenceError>>()?;
+        Ok(Self::over(Box::new(KernelPaths { device: device.to_owned(), kind: disk.kind, _owner: owner })))
     }
 
-    /// Whether the disk keeps everybody out who is not registered.
-    pub(super) fn is_reserved(&mut self) -> Result<bool, FenceError> {
-        self.fence.is_reserved()
+    pub(super) fn over(source: Box<dyn Paths>) -> Self {
+        Self { fence: ReservationFence::new(Vec::new(), 0), source, open: Vec::new(), has_new_paths: false }
     }
 
-    /// Registers a name in place of the last one, and sees to it that only registered nodes write.
-    pub(super) fn register(&mut self, nonce: Nonce) -> Result<(), FenceError> {
-        self.fence.renew(nonce.0)?;
-        self.is_registered = true;
-        Ok(())
-    }
-
-    /// The disk has forgotten that it is reserved: who was fenced may write again.
-    pub(super) fn is_forgotten(&mut self) -> bool {
-        // An error says nothing: who was fenced itself gets some, and reads why.
-        self.is_registered && matches!(self.fence.is_reserved(), Ok(false))
-    }
-
-    /// `disk`: as it is to be found now.
-    pub(super) fn fence(&mut self, target: &Target, disk: Option<&Disk>) -> Result<(), FenceError> {
-        let paths: Vec<_> = disk.into_iter().flat_map(paths_of).flatten().collect();
-        if !paths.is_empty() {
-            self.fence.use_paths(paths);
+    /// Follows added and failed paths. Unchanged paths stay open, because each close makes udev probe the device.
+    ///
+    /// # Errors
+    /// There are paths, and none can be opened.
+    pub(super) fn refresh(&mut self) -> Result<(), FenceError> {
+        let listed = self.source.list();
+        if listed == self.open {
+            return Ok(());
         }
-        self.fence.fence(target)
+        let (mut open, mut paths, mut error) = (Vec::new(), Vec::new(), None);
+        for id in listed {
+            match self.source.open(&id.0) {
+                Ok(path) => {
+                    open.push(id);
+                    paths.push(path);
+                }
+                Err(source) => error = Some(FenceError::Io { method: NAME, doing: "cannot open the disk", source }),
+            }
+        }
+        if open != self.open {
+            self.fence.use_paths(paths);
+            (self.open, self.has_new_paths) = (open, true);
+        }
+        error.filter(|_| self.open.is_empty()).map_or(Ok(()), Err)
     }
 
-    /// Nobody here writes any more.
-    pub(super) fn give_up(&mut self, users: &Users) -> Result<(), FenceError> {
-        // Other nodes of this machine write under it.
-        if std::mem::take(&mut self.is_registered) && users.is_last() { self.fence.give_up() } else { Ok(()) }
+    /// The working paths that do not have this node's key.
+    pub(super) fn unregistered_paths(&mut self) -> Vec<PathId> {
+        self.has_new_paths = false;
+        self.fence.unregistered_paths().into_iter().filter_map(|index| self.open.get(index).cloned()).collect()
+    }
+
+    /// The positions of those `paths` in `fence` that are still open.
+    pub(super) fn indexes(&self, paths: &[PathId]) -> Vec<usize> {
+        paths.iter().filter_map(|path| self.open.iter().position(|open| open == path)).collect()
     }
 }
 
 /// What each node of this machine holds that uses a disk.
 #[derive(Debug)]
-pub(super) struct Users(File);
+pub(super) struct Users(Vec<File>);
 
 impl Users {
     pub(super) fn join(disk: &Disk) -> std::io::Result<Self> {
-        let folder = disk.paths.first().ok_or(std::io::ErrorKind::NotFound)?;
-        let file = File::open(folder.join("queue"))?;
-        flock(&file, FlockOperation::NonBlockingLockShared)?;
-        Ok(Self(file))
+        let lock = |directory: &PathBuf| {
+            let file = File::open(directory.join("queue"))?;
+            flock(&file, FlockOperation::NonBlockingLockShared)?;
+            Ok(file)
+        };
+        lock_directories(disk).map(lock).collect::<std::io::Result<_>>().map(Self)
     }
 
-    fn is_last(&self) -> bool {
-        flock(&self.0, FlockOperation::NonBlockingLockExclusive).is_ok()
+    pub(super) fn is_last(&self) -> bool {
+        self.0.iter().all(|file| flock(file, FlockOperation::NonBlockingLockExclusive).is_ok())
     }
 }

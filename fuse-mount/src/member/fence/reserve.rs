@@ -1,32 +1,37 @@
-//! Fencing by persistent reservation: when a node reserves the disk, and how it keeps its registration.
+//! Fencing by persistent reservation: when a node registers and reserves, and how it fences.
 //!
 //! A node reserves a disk only if that excludes no live member. It registers with a disk that is already reserved whatever
 //! its options say, because it could not write otherwise.
 
-use std::collections::BTreeMap;
+mod retry;
+mod roster;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use block::device::DeviceError;
 use cluster::area::Area;
-use cluster::area::beat::{Beat, State};
-use cluster::area::layout::SECTOR_BYTES;
-use cluster::area::person::{Fences, Host};
-use cluster::engine::io::Piece;
+use cluster::area::beat::Beat;
+use cluster::area::person::{Fences, Host, Person};
+use cluster::fence::reservation::{Preempted, without_registration};
 use cluster::fence::{FenceError, Target};
-use cluster::id::{Nonce, SlotNo};
-use node::io::Output;
+use cluster::id::Nonce;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 use super::disk::{Disk, Kind};
 use super::registration::{Registration, Users};
-use crate::member::Member;
+pub(crate) use retry::ConflictRetry;
+use roster::Roster;
+pub(in crate::member) use upkeep::watch;
 
 /// Delay before a failed registration is retried.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// Interval of the periodic check.
-const ASK_DISK: Duration = Duration::from_secs(5);
 
 /// Whether a node reserves a disk that has no reservation yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +50,17 @@ fn unusable(reason: impl Into<String>) -> FenceError {
     FenceError::Unusable { method: "reservation", reason: reason.into() }
 }
 
+fn unreadable(error: DeviceError) -> FenceError {
+    unusable(format!("cannot read the cluster area: {error}"))
+}
+
+fn shared_initiator(peer: &str) -> FenceError {
+    unusable(format!(
+        "this node shares an initiator with node {peer}, as guests with a passthrough disk on one host do, so the disk \
+         cannot fence it. Use a fence agent"
+    ))
+}
+
 /// An error with its cause.
 fn in_words(error: &FenceError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
@@ -60,18 +76,46 @@ pub(in crate::member) struct Reserver {
     device: Option<PathBuf>,
     users: Option<Users>,
     registration: Mutex<Option<Registration>>,
+    /// The key that this node has registered; 0: none.
+    key: AtomicU64,
+    /// Held while this node registers.
+    registering: tokio::sync::Mutex<()>,
+    /// Held shared by each write in flight, and exclusively while a member registers a path.
+    writes: Arc<tokio::sync::RwLock<()>>,
+    /// Whether a path may be registered although this node was fenced. Writes fail until the next incarnation.
+    is_barred: AtomicBool,
+    /// How often paths were registered after joining.
+    repairs: AtomicU64,
     fault: Mutex<Option<String>>,
     is_over: AtomicBool,
+    runtime: Handle,
 }
 
 impl Reserver {
-    /// `host` is this process. Changes nothing on the disk.
+    /// `host` is this process. Changes nothing on the disk. Must be called within a runtime.
     pub(in crate::member) fn new(area: Area, device: Option<PathBuf>, host: Host) -> Self {
         let no_device = || Err("the volume has no backing device".to_owned());
         let disk = device.as_ref().map_or_else(no_device, |device| Disk::below(device));
-        let users = disk.as_ref().ok().and_then(|disk| Users::join(disk).ok());
-        let (registration, fault) = (Mutex::default(), Mutex::default());
-        Self { area, host, disk, device, users, registration, fault, is_over: AtomicBool::new(false) }
+        Self {
+            area,
+            host,
+            users: disk.as_ref().ok().and_then(|disk| Users::join(disk).ok()),
+            disk,
+            device,
+            registration: Mutex::default(),
+            key: AtomicU64::new(0),
+            registering: tokio::sync::Mutex::default(),
+            writes: Arc::default(),
+            is_barred: AtomicBool::new(false),
+            repairs: AtomicU64::new(0),
+            fault: Mutex::default(),
+            is_over: AtomicBool::new(false),
+            runtime: Handle::current(),
+        }
+    }
+
+    fn key(&self) -> Option<u64> {
+        Some(self.key.load(Ordering::Relaxed)).filter(|key| *key != 0)
     }
 
     /// Whether there is a disk that may support reservations.
@@ -86,9 +130,14 @@ impl Reserver {
 
     /// `Ok` confirms that no write of the victim can reach the disk any more.
     pub(in crate::member) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
-        let device = self.device.clone();
-        let disk = move || device.and_then(|device| Disk::below(&device).ok());
-        self.at_disk(move |registration| registration.fence(&target, disk().as_ref())).await
+        let victim = target.node.nonce.0;
+        if self.at_disk(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
+            return Ok(());
+        }
+        let preempted = tokio::time::Instant::now();
+        let lease = Roster::read(&self.area).await.map_err(unreadable)?.lease().unwrap_or(self.area.header().lease);
+        tokio::time::sleep_until(preempted + Duration::from_micros(lease.times().drain().0)).await;
+        self.at_disk(move |registration| registration.fence.confirm(victim)).await
     }
 
     /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence them.
@@ -97,115 +146,131 @@ impl Reserver {
         nonce: Nonce,
         mode: ReserveMode,
     ) -> Result<(), FenceError> {
+        let _registering = self.registering.lock().await;
+        *self.fault.lock() = None;
+        let answer = self.register_key(nonce.0, mode).await;
+        // The previous incarnation has no write in flight.
+        self.is_barred.store(false, Ordering::Relaxed);
+        answer
+    }
+
+    async fn register_key(self: &Arc<Self>, key: u64, mode: ReserveMode) -> Result<(), FenceError> {
         loop {
-            let is_reserved = self.at_disk(Registration::is_reserved).await?;
-            if !is_reserved {
-                self.may_reserve(mode).await?;
-            }
-            match self.at_disk(move |registration| registration.register(nonce)).await {
-                // This node could not even claim.
-                Err(error) if is_reserved && !self.is_over.load(Ordering::Relaxed) => {
+            let is_reserved = self.at_disk(|registration| registration.fence.is_reserved()).await?;
+            let reserves = !is_reserved && self.may_reserve(mode).await?;
+            self.refuse_shared_initiator().await?;
+            let reserver = Arc::clone(self);
+            let answer = self.at_disk(move |Registration { fence, .. }| {
+                let answer = fence.register(key).and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
+                // Another node may have reserved the disk meanwhile.
+                let keeps_key = answer.is_ok() || !matches!(fence.is_reserved(), Ok(false));
+                if !keeps_key {
+                    fence.give_up().ok();
+                }
+                reserver.key.store(if keeps_key { fence.key() } else { 0 }, Ordering::Relaxed);
+                answer
+            });
+            match answer.await {
+                // This node could not even write a join request.
+                Err(error @ FenceError::Io { .. }) if is_reserved && !self.is_over.load(Ordering::Relaxed) => {
                     tracing::warn!(error = %in_words(&error), "cannot register with the reserved disk; retrying");
                     tokio::time::sleep(ASK_AGAIN).await;
+                }
+                Ok(()) if !is_reserved && !reserves => {
+                    self.set_fault(Some(unusable("the disk lost its reservation")));
+                    return Ok(());
                 }
                 answer => return answer,
             }
         }
     }
 
-    /// Does something with the disk, on a thread that may block.
+    /// Registering would replace the key of a node that shares the initiator, which could then write after it was fenced.
+    async fn refuse_shared_initiator(self: &Arc<Self>) -> Result<(), FenceError> {
+        let roster = Roster::read(&self.area).await.map_err(unreadable)?;
+        let peers = roster.peers(&self.host);
+        match self.at_disk(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
+            Some(peer) => {
+                self.key.store(0, Ordering::Relaxed);
+                Err(shared_initiator(&roster.name(peer)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Does something with the disk over its current paths, on a thread that may block.
     async fn at_disk<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&mut Registration) -> Result<T, FenceError> + Send + 'static,
     ) -> Result<T, FenceError> {
         let reserver = Arc::clone(self);
-        let done = tokio::task::spawn_blocking(move || {
+        let done = self.runtime.spawn_blocking(move || {
             let disk = reserver.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
             let mut registration = reserver.registration.lock();
-            work(match &mut *registration {
+            let registration = match &mut *registration {
                 Some(open) => open,
-                none => none.insert(Registration::open(disk)?),
-            })
+                none => none.insert(Registration::open(&reserver.device.clone().unwrap_or_default(), disk)?),
+            };
+            registration.refresh()?;
+            work(registration)
         });
         done.await.unwrap_or_else(|_| Err(unusable("this node is shutting down")))
     }
 
-    /// Whether this node may reserve a disk that is not: else it says whom that would harm.
-    async fn may_reserve(&self, mode: ReserveMode) -> Result<(), FenceError> {
+    /// Whether this node reserves an unreserved disk at once. `false`: only after the members whose keys the disk has lost
+    /// have registered again.
+    ///
+    /// # Errors
+    /// The disk is not to be reserved.
+    async fn may_reserve(self: &Arc<Self>, mode: ReserveMode) -> Result<bool, FenceError> {
         let disk = self.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
-        match (mode, disk.kind) {
-            (ReserveMode::Auto, _) if disk.is_whole => {}
-            (ReserveMode::Auto, _) => {
-                let reason = "the volume covers only part of the disk, and a reservation would block other \
-                              users of the disk (fence=scsi-pr or fence=nvme reserves it anyway)";
-                return Err(unusable(reason));
+        match (mode, disk.kind, &disk.other_use) {
+            (ReserveMode::Auto, kind, Some(other_use)) => {
+                let method = if kind == Kind::Scsi { "scsi-pr" } else { "nvme" };
+                return Err(unusable(format!(
+                    "{other_use}, and a reservation would block other users of the disk (fence={method} reserves it anyway)"
+                )));
             }
-            (ReserveMode::Scsi, Kind::Scsi) | (ReserveMode::Nvme, Kind::Nvme) => {}
+            (ReserveMode::Auto, ..) | (ReserveMode::Scsi, Kind::Scsi, _) | (ReserveMode::Nvme, Kind::Nvme, _) => {}
             _ => return Err(unusable("not selected by the fence= option")),
         }
-        let read = |error| unusable(format!("cannot check that all members are registered: {error}"));
-        // Who claims at this moment is not seen. It will register when its writes are refused.
-        let before = self.unregistered().await.map_err(read)?;
-        let Some(beat) = before.values().map(|beat| beat.lease.times().beat()).max() else { return Ok(()) };
+        // A node that is joining now is not seen. It registers when its writes are refused.
+        let before = self.unregistered().await?;
+        let Some(beat) = before.iter().map(|beat| beat.lease.times().beat()).max() else { return Ok(true) };
         tokio::time::sleep(Duration::from_micros(beat.part(5, 2).0)).await;
-        let after = self.unregistered().await.map_err(read)?;
-        let lives = |(slot, beat): &(&SlotNo, &Beat)| before.get(slot).is_some_and(|before| before != *beat);
-        match after.iter().find(lives) {
-            Some((_, beat)) => Err(unusable(format!(
+        let mut live = self.unregistered().await?;
+        live.retain(|beat| before.iter().any(|before| before.nonce == beat.nonce && before != beat));
+        match live.iter().find(|beat| !beat.person.fences.has(Fences::RESERVATION)) {
+            Some(beat) => Err(unusable(format!(
                 "node {} is not registered, and a reservation would block its writes",
                 beat.person.name
             ))),
-            None => Ok(()),
+            None => Ok(live.is_empty()),
         }
     }
 
-    /// Members on other machines that have no registration, and perhaps live.
-    async fn unregistered(&self) -> Result<BTreeMap<SlotNo, Beat>, block::device::DeviceError> {
-        let header = self.area.header();
-        let slots: Vec<SlotNo> = header.layout.all_slots().collect();
-        let pieces: Vec<Piece> = slots.iter().copied().map(Piece::Slot).collect();
-        let bytes = self.area.read(&pieces).await?;
-        let beat = |(slot, bytes): (SlotNo, Vec<u8>)| {
-            let sector = bytes.get(..usize::try_from(SECTOR_BYTES).ok()?)?;
-            let beat = Beat::decode(&header.seal, header.layout.slot(slot), sector).ok()?;
-            let is_open = matches!(beat.state, State::Founding | State::Member | State::Frozen);
-            let is_meant = !beat.person.fences.has(Fences::RESERVATION) && !beat.person.host.same_boot(&self.host);
-            (is_open && is_meant).then_some((slot, beat))
-        };
-        Ok(slots.into_iter().zip(bytes).filter_map(beat).collect())
+    /// The last heartbeats of nodes on other machines that have no registration.
+    async fn unregistered(self: &Arc<Self>) -> Result<Vec<Beat>, FenceError> {
+        let mut beats = self.area.beats().await.map_err(unreadable)?;
+        let keys = self.at_disk(|registration| registration.fence.keys()).await?;
+        let nodes: Vec<(u64, Person)> = beats.iter().map(|beat| (beat.nonce.0, beat.person.clone())).collect();
+        let blocked = without_registration(&nodes, &keys);
+        beats.retain(|beat| blocked.contains(&beat.nonce.0) && !beat.person.host.same_boot(&self.host));
+        Ok(beats)
     }
 
-    /// Whether the disk has forgotten that it is reserved: then who was fenced may write again.
-    async fn is_forgotten(self: &Arc<Self>) -> bool {
-        let reserver = Arc::clone(self);
-        let look = move || reserver.registration.lock().as_mut().is_some_and(Registration::is_forgotten);
-        tokio::task::spawn_blocking(look).await.unwrap_or(false)
-    }
-
-    /// This node has left. Blocks. `is_clean`: nobody has to fence it any more.
+    /// This node has left. Blocks. `is_clean`: no node has to fence it any more.
     pub(in crate::member) fn leave(&self, is_clean: bool) {
         self.is_over.store(true, Ordering::Relaxed);
-        let Some(users) = self.users.as_ref().filter(|_| is_clean) else { return };
-        let answer = self.registration.lock().as_mut().map_or(Ok(()), |registration| registration.give_up(users));
-        answer.unwrap_or_else(
-            |error| tracing::warn!(error = %in_words(&error), "cannot remove this host's registration from the disk"),
-        );
-    }
-}
-
-/// Asks the disk now and then whether it still keeps out who was fenced, until the membership is over.
-pub(in crate::member) async fn watch(member: Member) {
-    loop {
-        tokio::time::sleep(ASK_DISK).await;
-        if member.0.state.lock().is_over {
+        let is_registered = self.key.swap(0, Ordering::Relaxed) != 0;
+        // Other nodes of this machine write with the same registration.
+        if !is_clean || !is_registered || !self.users.as_ref().is_some_and(Users::is_last) {
             return;
         }
-        if member.0.ladder.reserver().is_forgotten().await {
-            *member.0.ladder.reserver().fault.lock() = Some("reservation: the disk lost its reservation".to_owned());
-            tracing::error!(
-                "the disk lost its persistent reservation, so fenced nodes could write again; leaving the cluster"
-            );
-            return member.with(|state| state.queue.tell(Output::ReservationLost));
+        if let Some(registration) = self.registration.lock().as_mut()
+            && let Err(error) = registration.refresh().and_then(|()| registration.fence.give_up())
+        {
+            tracing::warn!(error = %in_words(&error), "cannot remove this host's registration from the disk");
         }
     }
 }

@@ -1,0 +1,64 @@
+//! The membership as the disk records it. The engine's copy may be a heartbeat old, or older after a pause.
+
+use block::device::DeviceError;
+use cluster::area::Area;
+use cluster::area::person::{Host, Person};
+use cluster::area::register::Record;
+use cluster::engine::io::Piece;
+use cluster::epoch::Epoch;
+use cluster::times::Lease;
+
+/// The Paxos registers of all slots.
+pub(super) struct Roster {
+    records: Vec<Record>,
+    /// Whether a register was unreadable. It may hold an eviction.
+    is_incomplete: bool,
+}
+
+impl Roster {
+    pub(super) async fn read(area: &Area) -> Result<Self, DeviceError> {
+        let header = area.header();
+        let pieces: Vec<Piece> = header.layout.all_slots().map(Piece::Slot).collect();
+        let slots = header.layout.all_slots().zip(area.read(&pieces).await?);
+        let records = slots.map(|(slot, bytes)| Record::of_slot(&header.seal, header.layout.slot(slot), &bytes));
+        let records: Vec<Record> = records.filter_map(Result::ok).collect();
+        Ok(Self { is_incomplete: records.len() != pieces.len(), records })
+    }
+
+    fn decided(&self) -> Option<&Epoch> {
+        self.records.iter().map(|record| &record.decided).max_by_key(|epoch| epoch.number)
+    }
+
+    /// The lease of the last decided epoch.
+    pub(super) fn lease(&self) -> Option<Lease> {
+        self.decided().filter(|epoch| epoch.number != 0).map(|epoch| epoch.lease)
+    }
+
+    /// Whether the node with this key is in the last decided epoch, and in every later one that may have been chosen.
+    pub(super) fn is_member(&self, key: u64) -> bool {
+        let Some(decided) = self.decided().filter(|_| !self.is_incomplete) else { return false };
+        let accepted = self.records.iter().filter_map(|record| record.paxos.accepted.as_ref()).map(|(_, epoch)| epoch);
+        let mut epochs = accepted.filter(|epoch| epoch.number > decided.number).chain([decided]);
+        epochs.all(|epoch| epoch.members.iter().any(|node| node.nonce.0 == key))
+    }
+
+    /// The keys of the members and unfenced victims on machines other than that of `host`.
+    pub(super) fn peers(&self, host: &Host) -> Vec<u64> {
+        let Some(epoch) = self.decided() else { return Vec::new() };
+        let victims = epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| &victim.node);
+        let is_local = |person: &Person| {
+            person.host.boot == host.boot && person.host.machine == host.machine || person.host.rebooted(host)
+        };
+        let keys = epoch.members.iter().chain(victims).map(|node| node.nonce.0);
+        keys.filter(|key| !self.person(*key).is_some_and(is_local)).collect()
+    }
+
+    fn person(&self, key: u64) -> Option<&Person> {
+        self.records.iter().find(|record| record.nonce.0 == key).map(|record| &record.person)
+    }
+
+    /// The name of the node with this key, for messages.
+    pub(super) fn name(&self, key: u64) -> String {
+        self.person(key).map_or_else(|| format!("with key {key:#x}"), |person| person.name.clone())
+    }
+}

@@ -1,0 +1,293 @@
+//! The reserver with a mock disk, which refuses the writes of unregistered paths, and a real cluster area.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture, Operation};
+use block::mem::MemDevice;
+use cluster::area::Seal;
+use cluster::area::register::Record;
+use cluster::epoch::Epoch;
+use cluster::fence::reservation::Reservations;
+use cluster::id::{Generation, NodeId, SlotNo};
+use cluster::times::Lease;
+use futures_util::FutureExt;
+
+use super::super::registration::{PathId, PathToDisk, Paths};
+use super::upkeep::Nodes;
+use super::*;
+
+#[derive(Default)]
+struct Unit {
+    /// The key of each registered nexus.
+    keys: BTreeMap<u64, u64>,
+    is_reserved: bool,
+}
+
+struct Nexus(Arc<Mutex<Unit>>, u64);
+
+impl Reservations for Nexus {
+    fn register(&mut self, key: u64) -> Result<(), FenceError> {
+        self.0.lock().keys.insert(self.1, key);
+        Ok(())
+    }
+
+    fn unregister(&mut self, _: u64) -> Result<(), FenceError> {
+        self.0.lock().keys.remove(&self.1);
+        Ok(())
+    }
+
+    fn reserve(&mut self, _: u64) -> Result<(), FenceError> {
+        self.0.lock().is_reserved = true;
+        Ok(())
+    }
+
+    fn preempt_and_abort(&mut self, _: u64, victim: u64) -> Result<(), FenceError> {
+        self.0.lock().keys.retain(|_, key| *key != victim);
+        Ok(())
+    }
+
+    fn has_key(&mut self, key: u64) -> Result<bool, FenceError> {
+        Ok(self.0.lock().keys.get(&self.1).copied().unwrap_or(0) == key)
+    }
+
+    fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
+        Ok(self.0.lock().keys.values().copied().collect())
+    }
+
+    fn is_reserved(&mut self) -> Result<bool, FenceError> {
+        Ok(self.0.lock().is_reserved)
+    }
+}
+
+/// A machine's only path to the disk. A new nexus replaces it when the path fails over.
+#[derive(Clone)]
+struct Port {
+    unit: Arc<Mutex<Unit>>,
+    medium: Arc<MemDevice>,
+    nexus: Arc<AtomicU64>,
+}
+
+impl Port {
+    fn nexus(&self) -> u64 {
+        self.nexus.load(Ordering::Relaxed)
+    }
+}
+
+impl Paths for Port {
+    fn list(&self) -> Vec<PathId> {
+        vec![("sdx".into(), self.nexus())]
+    }
+
+    fn open(&self, _: &Path) -> std::io::Result<PathToDisk> {
+        Ok(Box::new(Nexus(Arc::clone(&self.unit), self.nexus())))
+    }
+}
+
+impl BlockDevice for Port {
+    fn geometry(&self) -> Geometry {
+        self.medium.geometry()
+    }
+
+    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
+        self.medium.read(offset_bytes, buf)
+    }
+
+    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+        let unit = self.unit.lock();
+        if unit.is_reserved && !unit.keys.contains_key(&self.nexus()) {
+            let (operation, source) = (Operation::Write, rustix::io::Errno::BADE.into());
+            return Box::pin(async move { Err(DeviceError::Io { operation, offset_bytes, len_bytes: 0, source }) });
+        }
+        self.medium.write(offset_bytes, data, durability)
+    }
+
+    fn flush(&self) -> IoFuture<'_, ()> {
+        self.medium.flush()
+    }
+
+    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        self.medium.discard(offset_bytes, len_bytes)
+    }
+}
+
+/// Node `n` has key `n`, slot `n` and its own machine.
+fn node_id(n: u8) -> NodeId {
+    NodeId { slot: SlotNo(n), generation: Generation(1), nonce: Nonce(n.into()) }
+}
+
+fn person(n: u8) -> Person {
+    let host = Host { machine: [n; 16], boot: [n; 16], ..Host::default() };
+    Person { name: format!("n{n}"), host, fences: Fences::RESERVATION, ..Person::default() }
+}
+
+fn nodes(members: &[u8]) -> Nodes {
+    Nodes { members: members.iter().map(|n| (u64::from(*n), person(*n))).collect(), victims: Vec::new() }
+}
+
+fn target(n: u8) -> Target {
+    Target { node: node_id(n), person: person(n) }
+}
+
+fn epoch(number: u64, members: &[u8]) -> Epoch {
+    let members = members.iter().copied().map(node_id).collect();
+    Epoch { number, members, generations: [Generation(1); _], ..Epoch::none(Lease::MIN) }
+}
+
+struct Machine {
+    reserver: Arc<Reserver>,
+    port: Port,
+    device: Arc<dyn BlockDevice>,
+}
+
+impl Machine {
+    async fn write(&self) -> Result<(), DeviceError> {
+        let offset = self.device.geometry().size_bytes - 4096;
+        self.device.write(offset, IoBuf::copied_from(&[7; 4096]), Durability::Cached).await.map(drop)
+    }
+}
+
+struct Cluster {
+    unit: Arc<Mutex<Unit>>,
+    medium: Arc<MemDevice>,
+    area: Area,
+}
+
+impl Cluster {
+    /// With nodes 1 and 2 as members.
+    async fn of_two() -> (Self, Machine, Machine) {
+        let medium = Arc::new(MemDevice::new(128 << 20));
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        let area = Area::create(Arc::<MemDevice>::clone(&medium), seal, Lease::MIN, &[]).await.unwrap();
+        let cluster = Self { unit: Arc::default(), medium, area };
+        let (one, two) = (cluster.machine(1, 1, None), cluster.machine(2, 2, None));
+        for (n, machine) in [(1, &one), (2, &two)] {
+            machine.reserver.register(Nonce(n.into()), ReserveMode::Auto).await.unwrap();
+            cluster.record(n, epoch(1, &[1, 2]), None).await;
+        }
+        (cluster, one, two)
+    }
+
+    fn machine(&self, n: u8, nexus: u64, other_use: Option<&str>) -> Machine {
+        let port =
+            Port { unit: Arc::clone(&self.unit), medium: Arc::clone(&self.medium), nexus: Arc::new(nexus.into()) };
+        let mut reserver = Reserver::new(self.area.clone(), None, person(n).host);
+        let other_use = other_use.map(str::to_owned);
+        reserver.disk = Ok(Disk { kind: Kind::Scsi, paths: Vec::new(), multipath: None, other_use });
+        *reserver.registration.lock() = Some(Registration::over(Box::new(port.clone())));
+        let (reserver, retry) = (Arc::new(reserver), ConflictRetry::default());
+        retry.use_reserver(&reserver);
+        Machine { reserver, device: retry.over(Arc::new(port.clone())), port }
+    }
+
+    /// Writes the register of node `n`.
+    async fn record(&self, n: u8, decided: Epoch, accepted: Option<Epoch>) {
+        let mut record = Record { sequence: 1, nonce: Nonce(n.into()), person: person(n), ..Record::empty() };
+        (record.paxos.instance, record.paxos.promised) = (decided.number + 1, 1);
+        (record.decided, record.paxos.accepted) = (decided, accepted.map(|epoch| (1, epoch)));
+        let header = self.area.header();
+        let place = header.layout.register(SlotNo(n), record.copy());
+        self.area.write(place, &record.encode(&header.seal, place)).await.unwrap();
+    }
+
+    fn keys(&self) -> Vec<u64> {
+        self.unit.lock().keys.values().copied().collect()
+    }
+}
+
+#[tokio::test]
+async fn a_write_on_a_new_path_registers_it_and_succeeds() {
+    let (cluster, _one, two) = Cluster::of_two().await;
+    two.port.nexus.store(5, Ordering::Relaxed);
+    let (first, second) = tokio::join!(two.write(), two.write());
+    first.and(second).unwrap();
+    assert_eq!(cluster.keys(), [1, 2, 2]);
+}
+
+#[tokio::test]
+async fn a_path_is_not_registered_while_a_write_is_in_flight() {
+    let (cluster, _one, two) = Cluster::of_two().await;
+    two.port.nexus.store(5, Ordering::Relaxed);
+    let in_flight = two.reserver.writes.read().await;
+    let reserver = Arc::clone(&two.reserver);
+    let repair = tokio::spawn(async move { reserver.repair(None).await });
+    // New writes queue behind the repair.
+    while two.reserver.writes.read().now_or_never().is_some() {
+        assert!(!repair.is_finished());
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(cluster.keys(), [1, 2]);
+    drop(in_flight);
+    assert!(repair.await.unwrap());
+}
+
+#[tokio::test]
+async fn a_node_whose_eviction_may_be_decided_does_not_register_a_new_path() {
+    for (decided, accepted) in [(epoch(2, &[1]), None), (epoch(1, &[1, 2]), Some(epoch(2, &[1])))] {
+        let (cluster, _one, two) = Cluster::of_two().await;
+        cluster.record(1, decided, accepted).await;
+        two.port.nexus.store(5, Ordering::Relaxed);
+        assert!(two.write().await.unwrap_err().to_string().contains("reservation conflict"));
+        assert_eq!(cluster.keys(), [1, 2]);
+    }
+}
+
+#[tokio::test]
+async fn fencing_is_confirmed_after_the_drain_time_and_the_victim_stays_out() {
+    let (cluster, one, two) = Cluster::of_two().await;
+    let started = std::time::Instant::now();
+    one.reserver.fence(target(2)).await.unwrap();
+    assert!(started.elapsed() >= Duration::from_micros(Lease::MIN.times().drain().0));
+    assert!(two.write().await.is_err());
+    two.reserver.check(&nodes(&[1, 2])).await;
+    assert!(two.reserver.fault().unwrap().contains("key was removed"));
+    assert_eq!(cluster.keys(), [1]);
+}
+
+#[tokio::test]
+async fn members_restore_lost_keys_and_report_the_fault_until_then() {
+    let (cluster, one, two) = Cluster::of_two().await;
+    *cluster.unit.lock() = Unit::default();
+    assert!(one.reserver.check(&nodes(&[1, 2])).await);
+    assert!(one.reserver.fault().unwrap().contains("when node n2 has registered"));
+    assert!(!cluster.unit.lock().is_reserved);
+    assert!(two.reserver.check(&nodes(&[1, 2])).await);
+    assert!(!one.reserver.check(&nodes(&[1, 2])).await);
+    assert_eq!((one.reserver.fault(), two.reserver.fault()), (None, None));
+    assert!(cluster.unit.lock().is_reserved);
+}
+
+#[tokio::test]
+async fn a_member_whose_key_is_missing_is_reported_and_not_counted_as_fenced() {
+    let (cluster, one, _two) = Cluster::of_two().await;
+    one.reserver.check(&nodes(&[1, 2])).await;
+    assert_eq!(one.reserver.fault(), None);
+    cluster.unit.lock().keys.insert(2, 99);
+    one.reserver.check(&nodes(&[1, 2])).await;
+    assert!(one.reserver.fault().unwrap().contains("does not list the key of node n2"));
+    assert!(matches!(one.reserver.fence(target(2)).await, Err(FenceError::NotProven { .. })));
+}
+
+#[tokio::test]
+async fn a_node_that_shares_an_initiator_leaves_the_key_of_its_peer_and_has_no_method() {
+    let (cluster, _one, _two) = Cluster::of_two().await;
+    let three = cluster.machine(3, 2, None);
+    let error = three.reserver.register(Nonce(3), ReserveMode::Auto).await.unwrap_err();
+    assert!(error.to_string().contains("shares an initiator with node n2"), "{error}");
+    assert_eq!(cluster.keys(), [1, 2]);
+    // A new incarnation of node 2 does replace the key.
+    cluster.machine(2, 2, None).reserver.register(Nonce(4), ReserveMode::Auto).await.unwrap();
+    assert_eq!(cluster.keys(), [1, 4]);
+}
+
+#[tokio::test]
+async fn a_disk_with_other_data_is_reserved_only_on_request() {
+    let (cluster, _one, _two) = Cluster::of_two().await;
+    *cluster.unit.lock() = Unit::default();
+    let three = cluster.machine(3, 3, Some("the disk also holds sda2"));
+    let error = three.reserver.register(Nonce(3), ReserveMode::Auto).await.unwrap_err().to_string();
+    assert!(error.contains("sda2") && error.contains("fence=scsi-pr"), "{error}");
+    assert!(cluster.keys().is_empty());
+    three.reserver.register(Nonce(3), ReserveMode::Scsi).await.unwrap();
+    assert!(cluster.unit.lock().is_reserved);
+}
