@@ -142,6 +142,8 @@ impl Sharing {
         identity: &Identity,
         terms: Terms,
     ) -> Result<Self, MountError> {
+        let retry = Member::conflict_retry();
+        let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over(device)));
         let (gate, is_sole) = (Arc::new(Gate::default()), terms.is_sole);
         let host = Arc::new(Host {
             runtime: Handle::current(),
@@ -169,6 +171,7 @@ impl Sharing {
         let client: Arc<dyn Client> = Arc::<Host>::clone(&host);
         let member = Member::join_as(clones::own_host(&settings).await?, settings, identity.fencing.clone(), client)
             .map_err(MountError::system("joining the cluster"))?;
+        retry.attach(&member);
         let _reporting = waiting::report(&member, &host);
         let mut others_awaited = false;
         let joined = loop {

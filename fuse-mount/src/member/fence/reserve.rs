@@ -26,7 +26,6 @@ use tokio::runtime::Handle;
 
 use super::disk::{Disk, Kind};
 use super::registration::{Registration, Users};
-pub(crate) use retry::ConflictRetry;
 use roster::Roster;
 pub(in crate::member) use upkeep::watch;
 

@@ -19,6 +19,13 @@ const RETRIES_MAX: usize = 8;
 #[derive(Clone, Default)]
 pub(crate) struct ConflictRetry(Arc<OnceLock<Weak<Reserver>>>);
 
+impl Member {
+    /// Returns the wrapper for the devices of a member that is about to join.
+    pub(crate) fn conflict_retry() -> ConflictRetry {
+        ConflictRetry::default()
+    }
+}
+
 impl ConflictRetry {
     /// Wraps a device. It passes requests through until a member is [attached](Self::attach) and has registered.
     pub(crate) fn over(&self, device: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {

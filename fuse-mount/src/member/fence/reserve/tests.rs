@@ -14,6 +14,7 @@ use cluster::times::Lease;
 use futures_util::FutureExt;
 
 use super::super::registration::{PathId, PathToDisk, Paths};
+use super::retry::ConflictRetry;
 use super::upkeep::Nodes;
 use super::*;
 
