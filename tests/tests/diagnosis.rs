@@ -89,6 +89,42 @@ impl Machines {
         until("the volume is mounted", PATIENCE, || std::fs::read_to_string(&mounts).unwrap().contains(&point));
         daemon
     }
+
+    fn doctor(&self, boot: Boot, device: &Path) -> Report {
+        let mut command = self.lunfs(boot);
+        command.args(["doctor", "--json"]).arg(device);
+        let mut process = self.hosts[boot.host].run(command);
+        let json = process.wait_for("findings");
+        Report::new(process.wait(), &json)
+    }
+}
+
+struct Report(Value);
+
+impl Report {
+    fn new(status: i32, json: &str) -> Self {
+        let report = Self(serde_json::from_str(json).unwrap_or_else(|error| panic!("{error}: {json}")));
+        assert_eq!(status, i32::from(report.0["problems"] != 0), "{json}");
+        for finding in report.findings() {
+            let needs_remedy = finding["result"] == "problem" || finding["result"] == "warning";
+            assert_eq!(finding["remedy"].is_string(), needs_remedy, "{finding}");
+        }
+        report
+    }
+
+    fn findings(&self) -> &[Value] {
+        self.0["findings"].as_array().unwrap()
+    }
+
+    fn find(&self, result: &str, check: &str, parts: &[&str]) -> Option<&Value> {
+        let has_parts = |finding: &Value| parts.iter().all(|part| finding["detail"].as_str().unwrap().contains(part));
+        self.findings().iter().find(|found| found["result"] == result && found["check"] == check && has_parts(found))
+    }
+
+    #[track_caller]
+    fn assert_has(&self, result: &str, check: &str, parts: &[&str]) -> &Value {
+        self.find(result, check, parts).unwrap_or_else(|| panic!("no {result} {check} {parts:?} in {:#}", self.0))
+    }
 }
 
 fn port_of(spec: &Path, name: &str) -> u16 {
@@ -186,4 +222,61 @@ fn a_machine_upgraded_across_a_crash_recovers_its_own_node() {
     let clone = machines.start_mount(Boot { machine_id: FIRST.machine_id, ..SECOND }, "foreground,node=web");
     clone.wait_for("cannot be fenced");
     machines.mount(Boot { boot_id: 3, ..FIRST }, "web");
+}
+
+#[test]
+fn doctor_finds_duplicates_broken_links_and_a_copied_disk() {
+    let machines = Machines::new("doctor-faults", 3);
+    let (observer, image) = (Boot { host: 2, machine_id: 3, boot_id: 3, ..FIRST }, machines.volume.image());
+    machines.doctor(observer, image).assert_has("skipped", "network", &["No node"]);
+    let _first = machines.mount(FIRST, "web");
+    machines.doctor(Boot { boot_id: 3, host: 2, ..FIRST }, image).assert_has("problem", "identity", &["This host"]);
+    let second = machines.mount(Boot { host: 1, boot_id: 2, ..FIRST }, "web");
+    second.wait_for("has the same machine ID as this host");
+    second.wait_for("is also named web");
+
+    let report = machines.doctor(observer, image);
+    report.assert_has("problem", "identity", &["same machine ID"]);
+    report.assert_has("problem", "identity", &["same name"]);
+    report.assert_has("problem", "fencing", &[]);
+    report.assert_has("ok", "network", &["10.77.0.101:7450 over TCP and UDP"]);
+    report.assert_has("ok", "network", &["All 2 nodes"]);
+    report.assert_has("ok", "clock", &[]);
+
+    let copy = machines.volume.copy(machines.scratch.path("copy.img"));
+    machines.doctor(observer, copy.image()).assert_has("problem", "disk", &["replies on the network", "a copy"]);
+
+    machines.hosts.cut(Cut::Link(2, 1));
+    machines.hosts.cut(Cut::OneWay(0, 1));
+    let mut report = None;
+    until("the broken link is reported", PATIENCE, || {
+        report.insert(machines.doctor(observer, image)).find("problem", "network", &["does not receive"]).is_some()
+    });
+    let report = report.unwrap();
+    let finding = report.assert_has("problem", "network", &["10.77.0.101:7450: TCP no reply, UDP no reply"]);
+    assert!(finding["remedy"].as_str().unwrap().contains("firewall-cmd --permanent --add-port=7450-7481/tcp"));
+    report.assert_has("ok", "network", &["10.77.0.100:7450"]);
+}
+
+#[test]
+fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
+    let machines = Machines::new("doctor-healthy", 1);
+    let (host, scratch) = (&machines.hosts[0], &machines.scratch);
+    let mount = host.inside(|| Mount::foreground(&machines.volume, &scratch.path("mnt"), "node=only"));
+    let doctor = |args: &[&Path]| host.inside(|| run(need::lunfs(), [Path::new("doctor")].iter().chain(args)));
+    let json = doctor(&["--json".as_ref(), mount.dir()]).ok();
+    let report = Report::new(json.status, &json.stdout);
+    assert_eq!(report.0["mounted_here"], true);
+    for check in ["network", "disk", "identity", "clock"] {
+        report.assert_has("ok", check, &[]);
+    }
+    report.assert_has("ok", "kernel", &["FUSE 7."]);
+    let text = lunfs_tests::refusal::without_io_uring(|| doctor(&[mount.dir()])).ok().stdout;
+    assert!(text.contains("WARNING  kernel    io_uring is unavailable"), "{text}");
+    mount.umount();
+
+    std::fs::write(scratch.path("zeroes"), vec![0; 1 << 20]).unwrap();
+    for name in ["zeroes", "missing", "mnt"] {
+        assert!(doctor(&[&scratch.path(name)]).status_is(&[1]).stderr.contains(name));
+    }
 }

@@ -10,6 +10,7 @@ mod completion;
 mod debug;
 mod demo;
 mod df;
+mod doctor;
 mod events;
 mod evict;
 mod freeze;
@@ -49,6 +50,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     umount::COMMAND,
     fsck::COMMAND,
     status::COMMAND,
+    doctor::COMMAND,
     locks::COMMAND,
     events::COMMAND,
     evict::COMMAND,
