@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::catalog::{Catalog, Change, Key, Service};
-use crate::definition::quoted;
+use crate::definition::{Invalid, quoted};
 use crate::locks::{Beacon, Locks};
 use crate::manager::Manager;
 use crate::node::{Member, Node, View};
@@ -58,9 +58,23 @@ pub struct Admin {
     reading: Arc<Mutex<()>>,
 }
 
-pub(crate) async fn load(node: &dyn Node) -> Result<Catalog, String> {
-    let Some(bytes) = node.load().await? else { return Ok(Catalog::default()) };
-    Catalog::decode(&bytes).map_err(|error| format!("the service definitions on the volume are invalid: {error}"))
+/// Why the definitions are unavailable.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The volume failed or did not respond.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The stored bytes are unusable.
+    #[error(
+        "the service definitions on the volume are invalid: {0}. To delete them, run: setfattr -x \
+         trusted.lunfs.services MOUNTPOINT"
+    )]
+    Invalid(#[from] Invalid),
+}
+
+pub(crate) async fn load(node: &dyn Node) -> Result<Catalog, LoadError> {
+    let stored = node.load().await.map_err(LoadError::Unreadable)?;
+    Ok(stored.as_deref().map(Catalog::decode).transpose()?.unwrap_or_default())
 }
 
 impl Admin {
@@ -70,12 +84,11 @@ impl Admin {
         Self { node, locks, manager, reading: Arc::default() }
     }
 
-    /// Reports on all services. While the volume is blocked, it uses the manager's copy of the definitions;
-    /// without one it returns `None`.
+    /// Reports on all services. While the volume is blocked, it uses the manager's copy of the definitions.
     ///
     /// # Errors
     /// The definitions cannot be read.
-    pub async fn list(&self) -> Result<Option<Vec<Report>>, String> {
+    pub async fn list(&self) -> Result<Vec<Report>, LoadError> {
         let node = Arc::clone(&self.node);
         let read = async {
             let reading = Arc::clone(&self.reading).lock_owned().await;
@@ -86,13 +99,14 @@ impl Admin {
             Ok(Ok(loaded)) => Some(loaded?),
             _ => self.manager.as_ref().and_then(Manager::catalog),
         };
-        let Some(catalog) = catalog else { return Ok(None) };
+        let blocked = "cannot read the service definitions because the volume is blocked; see 'lunfs status'";
+        let catalog = catalog.ok_or_else(|| LoadError::Unreadable(blocked.to_owned()))?;
         if catalog.services.is_empty() {
-            return Ok(Some(Vec::new()));
+            return Ok(Vec::new());
         }
-        let view = self.view()?;
+        let view = self.view().map_err(LoadError::Unreadable)?;
         let nodes = self.survey(&view, Beacon::Status).await;
-        Ok(Some(catalog.services.iter().map(|service| self.report(service, catalog.revision, &view, &nodes)).collect()))
+        Ok(catalog.services.iter().map(|service| self.report(service, catalog.revision, &view, &nodes)).collect())
     }
 
     /// Stores a change and announces it. After a removal or a disable, it also waits until the service has stopped.
@@ -104,7 +118,8 @@ impl Admin {
         if timeout(LOCK_TIMEOUT, claim.granted()).await != Ok(true) {
             return Err("cannot lock the service definitions; nothing was changed. See 'lunfs status'".to_owned());
         }
-        let catalog = load(&*self.node).await?.with(change).map_err(|error| error.to_string())?;
+        let catalog = load(&*self.node).await.map_err(|error| error.to_string())?;
+        let catalog = catalog.with(change).map_err(|error| error.to_string())?;
         let view = self.view()?;
         self.check_against_cluster(change, &view).await?;
         self.node.store(catalog.encode().map_err(|error| error.to_string())?).await?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use fs_core::fs::Fs;
 use rustix::io::Errno;
 use serde_json::Value;
-use service::admin::Admin;
+use service::admin::{Admin, LoadError};
 use service::definition::Program;
 use service::manager::{Manager, Settings};
 use tokio::time::timeout;
@@ -107,9 +107,10 @@ impl Services {
         };
         match request {
             ServiceRequest::List => {
-                let blocked = "cannot read the service definitions because the volume is blocked; see 'lunfs status'";
-                let reports = started.admin.list().await.map_err(refusal(Errno::IO))?;
-                let mut reports = reports.ok_or_else(|| refusal(Errno::AGAIN)(blocked.to_owned()))?;
+                let mut reports = started.admin.list().await.map_err(|error| {
+                    let errno = if matches!(error, LoadError::Invalid(_)) { Errno::BADMSG } else { Errno::IO };
+                    refusal(errno)(error.to_string())
+                })?;
                 // Commands and their output may contain secrets.
                 for report in reports.iter_mut().filter(|_| !is_root) {
                     let definition = &mut report.service.definition;

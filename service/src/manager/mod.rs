@@ -57,7 +57,7 @@ pub(crate) struct Context {
 }
 
 enum Event {
-    Loaded(Result<Catalog, String>),
+    Loaded(Result<Catalog, admin::LoadError>),
     Polled(NodeId, Option<Status>),
     Swept(Key),
     Ready(Key),

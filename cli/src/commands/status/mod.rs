@@ -1,6 +1,7 @@
 //! `lunfs status`: the health of a volume and its nodes.
 
 mod disk;
+mod services;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -12,19 +13,21 @@ use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use serde_json::Value;
 
 use self::disk::DiskStatus;
+use self::services::Services;
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, Show, Worded, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 
-/// Show the health of a volume, its nodes and its fencing methods
+/// Show the health of a volume, its nodes, fencing methods and services
 ///
 /// The first line gives the health. Each problem is listed below it with its remedy.
 ///
-/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered. FROZEN: writes are blocked by
-/// 'lunfs freeze'. BLOCKED: a failed node cannot be fenced and keeps its locks until an operator acts. SUSPENDED: this
-/// node cannot renew its lease, so all its I/O is blocked. UNKNOWN: the daemon did not report its status.
+/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, or a service has failed.
+/// FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot be fenced and keeps its locks until an
+/// operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is blocked. UNKNOWN: the daemon did not
+/// report its status.
 ///
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
 /// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
@@ -62,7 +65,7 @@ impl Run for Status {
             };
             // This request never waits for another node, and a daemon that fails to reply does not hide the others.
             let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
-            show(&mut out, daemon.mounted_on(), daemon.device(), &report)?;
+            show(&mut out, daemon.mounted_on(), daemon.device(), &report, &Services::of(daemon))?;
         }
         if self.format.json {
             out.end()?;
@@ -126,9 +129,15 @@ struct Problem {
     detail: String,
 }
 
-fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report: &Report) -> io::Result<()> {
+fn show(
+    out: &mut Printer<impl Write>,
+    mounted_on: &Path,
+    device: &Path,
+    report: &Report,
+    services: &Services,
+) -> io::Result<()> {
     let place = escape(mounted_on.as_os_str().as_encoded_bytes());
-    let problems = match report {
+    let mut problems = match report {
         Ok(Some(nodes)) => problems(nodes, &place),
         Ok(None) => Vec::new(),
         Err(error) => {
@@ -136,6 +145,7 @@ fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report:
             vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
         }
     };
+    problems.extend(services.problems(&place));
     let healthy = match report {
         Ok(Some(nodes)) if !nodes.is_sole => {
             let count = nodes.nodes.len();
@@ -150,6 +160,7 @@ fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, report:
         Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,
         Err(_) => {}
     }
+    services.show(out)?;
     out.end()
 }
 
@@ -321,7 +332,7 @@ mod tests {
     fn printed(json: bool, report: &Report) -> String {
         let mut bytes = Vec::new();
         let mut out = Printer::on(&mut bytes, Format { json });
-        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report).unwrap();
+        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report, &Services::default()).unwrap();
         out.finish().unwrap();
         String::from_utf8(bytes).unwrap()
     }

@@ -1,0 +1,41 @@
+//! The services in `lunfs status`.
+
+use std::io::{self, Write};
+
+use fuse_mount::control::client::{ControlError, Daemon};
+use rustix::io::Errno;
+use service::admin::Report;
+
+use super::{Health, Problem};
+use crate::commands::service::report;
+use crate::output::Printer;
+
+/// The services of a volume, or the reason why their definitions are unusable.
+#[derive(Default)]
+pub(super) struct Services {
+    reports: Vec<Report>,
+    error: Option<String>,
+}
+
+impl Services {
+    /// Other errors are ignored: the daemon has no services, or the status of the nodes explains the error.
+    pub(super) fn of(daemon: &Daemon) -> Self {
+        match report::fetch(daemon) {
+            Ok(reports) => Self { reports, error: None },
+            Err(ControlError::Refused { errno, message }) if errno == Errno::BADMSG.raw_os_error() => {
+                Self { reports: Vec::new(), error: Some(message) }
+            }
+            Err(_) => Self::default(),
+        }
+    }
+
+    pub(super) fn problems(&self, place: &str) -> Vec<Problem> {
+        let invalid = self.error.iter().map(|error| ("invalid service definitions".to_owned(), error.clone()));
+        let problems = invalid.chain(self.reports.iter().filter_map(|report| report::problem(report, place)));
+        problems.map(|(summary, detail)| Problem { health: Health::Degraded, summary, detail }).collect()
+    }
+
+    pub(super) fn show(&self, out: &mut Printer<impl Write>) -> io::Result<()> {
+        if self.reports.is_empty() && !out.is_json() { Ok(()) } else { report::show_owners(out, &self.reports) }
+    }
+}
