@@ -36,9 +36,15 @@ fn demo(scratch: &Scratch, before: &[&str]) -> Outcome {
     command.args(&words[1..]).env("TMPDIR", &tmp).env("HOME", &tmp).env("NO_COLOR", "1").current_dir("/");
     let said = finish(command).ok();
     println!("{}", said.stdout);
-    for step in
-        ["create a volume", "mount it", "copy a directory tree", "SIGKILL", "fsync acknowledged", "fsck.lunfs -n"]
-    {
+    for step in [
+        "create a volume",
+        "mount it",
+        "copy a directory tree",
+        "SIGKILL",
+        "fsync acknowledged",
+        "moved back",
+        "fsck.lunfs -n",
+    ] {
         assert!(said.stdout.contains(step), "the demo does not show \"{step}\":\n{}", said.text());
     }
     assert_eq!(mounts_below(&tmp), 0, "the demo has left a mount");

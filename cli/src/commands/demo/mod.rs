@@ -6,6 +6,7 @@
 //! * Whatever happens, nothing is left behind, unless `--keep` asks for it.
 
 mod content;
+mod failover;
 mod interrupt;
 mod namespace;
 mod place;
@@ -44,7 +45,7 @@ const LOAD_TIME_MAX: Duration = Duration::from_secs(15);
 /// Writes that have to be acknowledged before the kill.
 const ACKNOWLEDGED_MIN: u64 = 200;
 
-/// Run a three-node cluster on this machine, kill a node under load, and verify the data
+/// Run a three-node cluster on this machine, kill a node under load, verify the data, and fail a service over
 ///
 /// Requires /dev/fuse, and either root or user namespaces. Uses a few hundred MiB under TMPDIR and takes less than a
 /// minute.
@@ -116,6 +117,7 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
         Ok(format!("rejoined the cluster, daemon PID {}", place.mount(VICTIM)?))
     })?;
     compare(steps, VICTIM)?;
+    failover::play(place, steps)?;
     steps.run("unmount it on all nodes", || {
         (0..NODES).try_for_each(|node| place.unmount(node))?;
         Ok("all data is on disk".to_owned())

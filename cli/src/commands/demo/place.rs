@@ -117,7 +117,7 @@ impl Place {
     /// Mounts the volume on a node, and returns the process that serves it there.
     pub(super) fn mount(&self, node: usize) -> anyhow::Result<u32> {
         let (image, mounted) = (self.image(), self.mount_of(node));
-        let options = format!("node={}", name_of(node));
+        let options = format!("services,node={}", name_of(node));
         self.lunfs("mount.lunfs", &[image.as_ref(), mounted.as_ref(), "-o".as_ref(), options.as_ref()])?;
         Ok(self.daemon(node)?.record.pid)
     }
