@@ -1,0 +1,275 @@
+//! `lunfs service` on real mounts, each in a network namespace of its own.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use lunfs_tests::command::{run, until};
+use lunfs_tests::mount::{Mount, process_state};
+use lunfs_tests::need;
+use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster, signal};
+use lunfs_tests::volume::called;
+use lunfs_tests::watchdog::Watchdog;
+use rustix::process::Signal;
+
+const ADDRESS: &str = "192.0.2.80/24";
+/// Daemonizes, keeps the mount busy, and appends its node, its supervisor and its own process to the file `$0`.
+const DAEMON: &str = r#"cd "$LUNFS_MOUNT"; setsid sleep 600 & echo "$LUNFS_NODE $PPID $!" >>"$0""#;
+
+/// One start of [`DAEMON`].
+#[derive(Debug)]
+struct Start {
+    node: String,
+    supervisor: u32,
+    process: u32,
+}
+
+impl Start {
+    fn is_alive(&self) -> bool {
+        !matches!(process_state(self.process), None | Some('Z'))
+    }
+}
+
+fn starts(cluster: &ServiceCluster) -> Vec<Start> {
+    let parse = |line: &str| {
+        let words: Vec<&str> = line.split(' ').collect();
+        Start { node: words[0].to_owned(), supervisor: words[1].parse().unwrap(), process: words[2].parse().unwrap() }
+    };
+    std::fs::read_to_string(cluster.path("starts")).unwrap_or_default().lines().map(parse).collect()
+}
+
+fn start_nodes(cluster: &ServiceCluster) -> Vec<String> {
+    starts(cluster).into_iter().map(|start| start.node).collect()
+}
+
+fn mounted(name: &str, options: &[&str]) -> (Watchdog, ServiceCluster) {
+    let watchdog = Watchdog::minutes("services", 5);
+    let mut cluster = ServiceCluster::new(name, options.len());
+    options.iter().enumerate().for_each(|(node, options)| cluster.mount(node, options));
+    (watchdog, cluster)
+}
+
+/// Adds [`DAEMON`] as the service `app`, with the floating address.
+fn add_daemon(cluster: &ServiceCluster, flags: &[&str]) {
+    let starts = cluster.path("starts");
+    let command = ["--address", ADDRESS, "--", "sh", "-c", DAEMON, starts.to_str().unwrap()];
+    cluster.command("add", 0, &[&["app"], flags, &command].concat()).ok();
+}
+
+fn status(cluster: &ServiceCluster, node: usize) -> String {
+    run(need::lunfs(), ["status".as_ref(), cluster.dir(node).as_os_str()]).ok().stdout
+}
+
+#[test]
+fn apache_stays_up_while_five_nodes_fail_one_by_one() {
+    let _watchdog = Watchdog::minutes("failover", 10);
+    for (event, outage) in lunfs_tests::failover::run("lease=2,dead_after=4") {
+        println!("{event}: {:.2} s without service", outage.as_secs_f64());
+    }
+}
+
+#[test]
+fn commands_place_a_service_only_on_nodes_that_allow_it() {
+    let (_watchdog, mut cluster) = mounted("service-commands", &["rw", "rw", "rw"]);
+    add_daemon(&cluster, &["--nodes", "node0,node1,node2", "--no-failback"]);
+    assert!(status(&cluster, 0).contains("DEGRADED, service app is not running"));
+    assert!(starts(&cluster).is_empty());
+    for node in [2, 1] {
+        cluster.take(node).umount();
+        cluster.mount(node, "services");
+        cluster.await_owner("app", 2);
+    }
+    until("node1 has seen the owner", PATIENCE, || cluster.report(1, "app")["node"] == "node2");
+    let listed = status(&cluster, 0);
+    let row = ["app", "running", "node2", ADDRESS];
+    assert!(listed.contains("HEALTHY") && listed.lines().any(|line| line.split_whitespace().eq(row)), "{listed}");
+
+    assert!(cluster.command("move", 0, &["app", "node0"]).status_is(&[1]).stderr.contains("-o services"));
+    assert!(cluster.command("move", 0, &["app", "node1"]).ok().stdout.contains("node1"));
+    assert!(cluster.has_address(1, FLOATING_V4) && !cluster.has_address(2, FLOATING_V4));
+    cluster.command("disable", 0, &["app"]).ok();
+    assert!(!cluster.has_address(1, FLOATING_V4) && !starts(&cluster).iter().any(Start::is_alive));
+    assert_eq!(cluster.report(2, "app")["state"], "disabled");
+    cluster.command("enable", 2, &["app"]).ok();
+    assert_eq!(start_nodes(&cluster), ["node2", "node1", "node1"]);
+    cluster.command("rm", 0, &["app"]).ok();
+    assert!(cluster.report(1, "app").is_null() && !starts(&cluster).iter().any(Start::is_alive));
+    cluster.end();
+}
+
+#[test]
+fn bad_definitions_and_other_users_change_nothing() {
+    let (_watchdog, cluster) = mounted("service-refusals", &["services"]);
+    let injected = cluster.path("injected");
+    let word = format!("; touch {0} $(touch {0})", injected.display());
+    let script = r#"printf %s "$1" >"$LUNFS_MOUNT/$LUNFS_SERVICE"; exec sleep 600"#;
+    cluster.command("add", 0, &["app", "--address", ADDRESS, "--", "sh", "-c", script, "secret", &word]).ok();
+    until("the argument arrives", PATIENCE, || {
+        std::fs::read(cluster.dir(0).join("app")).is_ok_and(|read| read == word.as_bytes())
+    });
+    assert!(!injected.exists());
+
+    let before = cluster.command("list", 0, &["--json"]).ok().stdout;
+    let own = format!("{}/24", cluster.hosts()[0].address());
+    for (arguments, reason) in [
+        (&["app", "--", "true"][..], "already exists"),
+        (&["a/b", "--", "true"], "invalid service name"),
+        (&["b", "--address", "192.0.2.9", "--", "true"], "ADDRESS/PREFIX"),
+        (&["b", "--address", ADDRESS, "--", "true"], "belongs to service app"),
+        (&["b", "--address", &own, "--", "true"], "belongs to node node0"),
+        (&["b", "--nodes", "x,x", "--", "true"], "listed twice"),
+        (&["b", "--check", "https://localhost/", "--", "true"], "curl"),
+        (&["b", "--unit", "web*"], "invalid unit name"),
+        (&["b", "--unit", "web", "--", "true"], "cannot be used with"),
+        (&["b"], "required"),
+    ] {
+        let refused = cluster.command("add", 0, arguments).status_is(&[1, 2]);
+        assert!(refused.stderr.contains(reason), "{}", refused.text());
+    }
+    assert!(cluster.command("rm", 0, &["b"]).status_is(&[1]).stderr.contains("no service is called"));
+
+    need::tools(&["setpriv", "setfattr"]);
+    let (lunfs, dir) = (cluster.path("lunfs"), cluster.dir(0));
+    std::fs::copy(need::lunfs(), &lunfs).unwrap();
+    std::fs::set_permissions(&dir, Permissions::from_mode(0o777)).unwrap();
+    let (lunfs, dir) = (lunfs.to_str().unwrap(), dir.to_str().unwrap());
+    let as_user =
+        |words: &[&str]| run("setpriv", [&["--reuid=1234", "--regid=1234", "--clear-groups"], words].concat());
+    assert!(as_user(&[lunfs, "service", "rm", dir, "app"]).status_is(&[1]).stderr.contains("only root"));
+    as_user(&["setfattr", "-n", "trusted.lunfs.services", "-v", "{}", dir]).status_is(&[1]);
+    let listed = as_user(&[lunfs, "service", "list", dir]).ok().stdout;
+    assert!(listed.contains("running") && !listed.contains("secret"), "{listed}");
+    assert_eq!(cluster.command("list", 0, &["--json"]).ok().stdout, before);
+
+    run("setfattr", ["-n", "trusted.lunfs.services", "-v", "{", dir]).ok();
+    assert!(status(&cluster, 0).contains("definitions on the volume are invalid"));
+    assert!(cluster.has_address(0, FLOATING_V4), "invalid definitions stop nothing");
+    cluster.end();
+}
+
+#[test]
+fn a_failing_service_is_restarted_and_then_relocated() {
+    let (_watchdog, cluster) = mounted("service-failures", &["services", "services"]);
+    let sick = cluster.path("sick");
+    add_daemon(&cluster, &["--nodes", "node0,node1", "--check", &format!("! rm {}", sick.display())]);
+    // The check fails three times in a row.
+    until("the check restarts the service", PATIENCE, || {
+        File::create(&sick).unwrap();
+        !starts(&cluster)[0].is_alive()
+    });
+    std::fs::remove_file(&sick).ok();
+    for count in [2, 3] {
+        until("the service is restarted", PATIENCE, || starts(&cluster).len() == count);
+        signal(starts(&cluster)[count - 1].process, Signal::KILL);
+    }
+    cluster.await_owner("app", 1);
+    assert!(status(&cluster, 1).contains("on node0, the program exited"));
+    cluster.command("enable", 1, &["app"]).ok();
+    assert_eq!(start_nodes(&cluster), ["node0", "node0", "node0", "node1", "node0"]);
+
+    let failed = cluster.command("add", 0, &["missing", "--", "/nonexistent"]).status_is(&[1]);
+    assert!(failed.stderr.contains("cannot execute /nonexistent"), "{}", failed.text());
+    let failed = cluster.command("add", 0, &["own", "--nodes", "node0", "--address", "192.0.2.10/24", "--", "true"]);
+    assert!(failed.status_is(&[1]).stderr.contains("already has the address"));
+    assert!(cluster.has_address(0, "192.0.2.10"));
+    cluster.end();
+}
+
+#[test]
+fn a_failed_unmount_resumes_the_service() {
+    let (_watchdog, cluster) = mounted("service-busy", &["services"]);
+    add_daemon(&cluster, &[]);
+    let open = File::open(cluster.dir(0)).unwrap();
+    run(called("umount.lunfs"), [cluster.dir(0)]).status_is(&[32]);
+    assert!(!starts(&cluster)[0].is_alive());
+    cluster.await_owner("app", 0);
+    drop(open);
+    cluster.end();
+}
+
+#[test]
+fn a_service_dies_with_its_supervisor_even_without_the_daemon() {
+    let options = "services,lease=2";
+    let (_watchdog, mut cluster) = mounted("service-supervisor", &[options]);
+    add_daemon(&cluster, &[]);
+    signal(starts(&cluster)[0].supervisor, Signal::KILL);
+    until("the service is restarted", PATIENCE, || starts(&cluster).len() == 2);
+    assert!(!starts(&cluster)[0].is_alive());
+
+    // A single node is never fenced, so only the kernel is left to act.
+    for fault in [Signal::KILL, Signal::STOP] {
+        cluster.await_owner("app", 0);
+        let start = starts(&cluster).pop().unwrap();
+        signal(start.supervisor, Signal::STOP);
+        signal(cluster.daemon(0), fault);
+        signal(start.supervisor, fault);
+        until("the service is dead", PATIENCE, || !start.is_alive());
+        until("the address has expired", PATIENCE, || !cluster.has_address(0, FLOATING_V4));
+        cluster.take(0).kill();
+        cluster.mount(0, options);
+    }
+    cluster.end();
+}
+
+#[test]
+fn a_peer_on_the_same_host_waits_for_the_supervisor_of_a_killed_daemon() {
+    let (_watchdog, mut cluster) = mounted("service-same-host", &["services", "services"]);
+    // The service records whether its predecessor is still alive, which the stopped supervisor allows for seconds.
+    let script = r#"flock -n 9 || echo twice >>"$0"; echo "$LUNFS_NODE $PPID $$" >>"$0"; exec sleep 600"#;
+    let (script, starts_path) = (format!(r#"exec 9>"$0.lock"; {script}"#), cluster.path("starts"));
+    let command = ["sh", "-c", &script, starts_path.to_str().unwrap()];
+    cluster.command("add", 0, &[&["app", "--nodes", "node0,node1", "--"][..], &command].concat()).ok();
+    signal(starts(&cluster)[0].supervisor, Signal::STOP);
+    cluster.take(0).kill();
+    cluster.await_owner("app", 1);
+    assert!(!std::fs::read_to_string(&starts_path).unwrap().contains("twice"));
+    assert_eq!(start_nodes(&cluster), ["node0", "node1"]);
+    cluster.end();
+}
+
+/// Stands in for systemctl with one unit, whose state is a file per node. It logs the calls that change the state.
+const SYSTEMCTL: &str = r#"#!/bin/sh
+state=$(dirname "$0")/state
+case $1 in
+is-active) cat "$state" ;;
+is-system-running) echo running ;;
+start) echo active >"$state"; echo "$*" >>"$state.log" ;;
+stop | kill) echo inactive >"$state"; echo "$*" >>"$state.log" ;;
+esac
+"#;
+
+#[test]
+fn a_unit_is_active_on_one_node_only() {
+    let _watchdog = Watchdog::minutes("services", 5);
+    let mut cluster = ServiceCluster::new("service-unit", 2);
+    let bins = [0, 1].map(|node| cluster.path(&format!("bin{node}")));
+    for (node, bin) in bins.iter().enumerate() {
+        std::fs::create_dir(bin).unwrap();
+        std::fs::write(bin.join("systemctl"), SYSTEMCTL).unwrap();
+        std::fs::set_permissions(bin.join("systemctl"), Permissions::from_mode(0o755)).unwrap();
+        std::fs::write(bin.join("state"), "active\n").unwrap();
+        // A wrapper puts the stand-in first in the daemon's PATH.
+        let wrapper = format!("#!/bin/sh\nPATH='{}':$PATH exec '{}' \"$@\"\n", bin.display(), need::lunfs().display());
+        std::fs::write(bin.join("lunfs"), wrapper).unwrap();
+        assert!(Command::new("chmod").arg("+x").arg(bin.join("lunfs")).status().unwrap().success());
+        let (dir, options) = (cluster.dir(node), format!("services,{}", cluster.identity(node)));
+        let mount = || Mount::foreground_of(&bin.join("lunfs"), cluster.volume(), &dir, &options);
+        let mount = cluster.hosts()[node].inside(mount);
+        cluster.put(node, mount);
+        until("the control socket replies", PATIENCE, || cluster.command("list", node, &[]).status == 0);
+    }
+    let read = |node: usize, name: &str| std::fs::read_to_string(bins[node].join(name)).unwrap_or_default();
+    cluster.command("add", 0, &["web", "--nodes", "node0,node1", "--unit", "web.service"]).ok();
+    until("the stray unit is stopped", PATIENCE, || read(1, "state") == "inactive\n");
+    assert_eq!(read(0, "state.log"), "stop --no-block web.service\nstart web.service\n");
+
+    std::fs::write(bins[0].join("state"), "failed\n").unwrap();
+    until("the unit is restarted", PATIENCE, || read(0, "state") == "active\n");
+    cluster.take(0).kill();
+    cluster.await_owner("web", 1);
+    assert!(read(0, "state.log").ends_with("stop --no-block web.service\nkill --signal=KILL web.service\n"));
+    assert_eq!(read(1, "state"), "active\n");
+    cluster.end();
+    assert_eq!(read(1, "state.log"), "stop --no-block web.service\nstart web.service\nstop --no-block web.service\n");
+}
