@@ -9,6 +9,7 @@ import sys
 
 # Program, or pattern of a file: Debian package.
 PACKAGES = {
+    "apache2": "apache2",
     "blkid": "util-linux",
     "cc": "gcc",
     "chattr": "e2fsprogs",
