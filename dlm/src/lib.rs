@@ -30,7 +30,7 @@ pub mod wire;
 
 pub use lockspace::{
     Counts, EpochRecord, Fault, HOLDERS_MAX, Input, Lockspace, Manner, Misuse, Output, RangeInput, RangeListing,
-    Subjects,
+    Reclaiming, Subjects,
 };
 pub use mode::Mode;
 pub use name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName, Subject};

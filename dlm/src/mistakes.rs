@@ -110,6 +110,34 @@ mistakes! {
     EveryProbeFindsCircles,
     /// Nobody looks for circles that close when a range is granted.
     NewHoldersOverlooked,
+    /// The footprint lacks the victim's directory records.
+    FootprintOmitsRecords,
+    /// The footprint stays in force after another change of membership.
+    FootprintOutlivesMembership,
+    /// The footprint lacks a resource whose migration to the victim is reported after the eviction.
+    LateMoveOmitted,
+    /// A master forgets a resource on which only a victim has a lock.
+    GhostResourceForgotten,
+    /// A master forgets a resource on which only a victim has ranges.
+    VictimRangesForgotten,
+    /// A victim's read lock does not block writers.
+    VictimReadersIgnored,
+    /// A victim without backup records counts as having mastered nothing in its buckets.
+    BackupAssumed,
+    /// A master grants before its backup node has confirmed.
+    BackupNotAwaited,
+    /// The resources of earlier epochs get no backup records.
+    BackupListOmitted,
+    /// A directory node accepts a migration that its backup node does not know of.
+    OfferTakenWithoutBackup,
+    /// A successor does not tell the master of an inherited lock.
+    ReclaimedLockNotSent,
+    /// A successor does not tell the master of an inherited range.
+    ReclaimedRangeNotSent,
+    /// A successor releases its predecessor before the masters have replied.
+    ReclaimNotAwaited,
+    /// A successor's anchor waits behind a request that waits for its predecessor.
+    AnchorQueued,
 }
 
 thread_local! {

@@ -42,8 +42,10 @@ pub(crate) struct Resource {
     pub(crate) tentative: bool,
     /// We are the new master, and not all reports are in.
     pub(crate) rebuilding: bool,
-    /// Rebuilt: what the dead had is not recorded. Until all of them are fenced nothing is granted.
+    /// Rebuilt: what the dead had is not recorded. Until all of them are fenced they count as holding `ceiling`.
     pub(crate) unrecorded: bool,
+    /// The strongest mode that was compatible with the survivors' locks when the resource was rebuilt.
+    pub(crate) ceiling: Mode,
     /// Also no survivor's lock proves that the dead had none that writes. Until all their journals are scanned nothing
     /// is granted.
     pub(crate) unknown: bool,
@@ -165,6 +167,7 @@ impl Table {
             tentative: false,
             rebuilding: false,
             unrecorded: false,
+            ceiling: Mode::Exclusive,
             unknown: false,
             haunted: false,
             uses: 0,

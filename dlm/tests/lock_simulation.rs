@@ -43,6 +43,17 @@ fn all_laws_hold_in_all_worlds() {
     println!("ranges: {} granted, {} refused because of a circle, {} other answers", ranges[0], ranges[1], ranges[2]);
 }
 
+#[test]
+fn all_invariants_hold_with_footprints_and_successors() {
+    let (mut worlds, mut resumed) = (0, 0);
+    play("successors", 3000, simulation::run_extended, |run| {
+        worlds += 1;
+        resumed += run.resumed;
+    });
+    assert!(worlds < 100 || resumed > worlds / 10, "{resumed} reclaims succeeded in {worlds} runs");
+    println!("{resumed} reclaims succeeded in {worlds} runs");
+}
+
 /// A member that also sends nonsense is named, and all laws hold all the same.
 #[test]
 fn nonsense_of_a_member_is_named_and_harms_nobody() {

@@ -28,6 +28,7 @@ fn every_mistake_is_found() {
         mistakes::make(Some(*mistake));
         let violation = |seed| {
             let honest = simulation::run(seed, false).violation;
+            let honest = honest.or_else(|| simulation::run_extended(seed, false).violation);
             honest.or_else(|| simulation::run_with_liar(seed, false).violation)
         };
         let found = (1..=most).find_map(|seed| Some((seed, violation(seed)?)));

@@ -24,7 +24,7 @@ impl Lockspace {
 
     pub(super) fn create(&mut self, lock: LockId, name: ResourceName, mode: Mode) -> Result<(), Misuse> {
         self.check_fresh(lock)?;
-        if self.leaving.contains(&self.me.slot) {
+        if self.leaving.contains(&self.me.slot) || self.phase == Phase::Suspended {
             return Err(Misuse::Leaving);
         }
         if self.table.find(name).is_some() {
@@ -45,6 +45,7 @@ impl Lockspace {
         self.unregistered.insert(name, home == Some(self.me));
         match home {
             Some(home) if home != self.me => self.send(home, &Message::Register { name }),
+            _ if self.backup_node(name).is_some() => self.back_up(name),
             _ if self.home.is_complete(name) || mistake!(RegisteredTooEarly) => self.confirm_registered(name),
             _ => (),
         }

@@ -29,7 +29,7 @@ use crate::wire::Message;
 impl Lockspace {
     pub(super) fn enter(&mut self, record: &EpochRecord) -> Result<(), Misuse> {
         let slots: BTreeSet<u16> = record.members.iter().map(|node| node.slot).collect();
-        if self.phase == Phase::Evicted {
+        if matches!(self.phase, Phase::Evicted | Phase::Suspended) {
             return Err(Misuse::Outside);
         }
         if record.epoch <= self.epoch || slots.len() != record.members.len() {
@@ -43,6 +43,8 @@ impl Lockspace {
             }
             return Ok(());
         }
+        self.take_footprint(record);
+        let unconfirmed = self.end_backup();
         self.epoch = record.epoch;
         self.phase = Phase::Flushing;
         let staying = staying(record);
@@ -68,6 +70,7 @@ impl Lockspace {
             self.abandon(index);
         }
         self.send_all(&Message::Marker { epoch: self.epoch });
+        self.announce_extensions();
         self.bury_ranges();
         for resource in concerned {
             self.settle(resource);
@@ -76,6 +79,7 @@ impl Lockspace {
         for victim in done {
             self.recovered(victim);
         }
+        unconfirmed.into_iter().for_each(|name| self.resume_named(name));
         self.ask_again();
         self.look_again();
         self.take_early();
@@ -233,7 +237,7 @@ impl Lockspace {
     }
 
     /// Our locks on a resource whose master is lost, as the next one has to know them: those that hold something.
-    fn prepare_own(&mut self, index: Index) -> Vec<(LockId, u32, Mode)> {
+    pub(super) fn prepare_own(&mut self, index: Index) -> Vec<(LockId, u32, Mode)> {
         let me = self.me.slot;
         let mine: Vec<Index> =
             self.table.locks_of(index).filter(|(_, lock)| lock.owner == me).map(|(lock, _)| lock).collect();
@@ -311,6 +315,7 @@ impl Lockspace {
 
     /// Everybody has reported.
     fn complete(&mut self) {
+        self.begin_backup();
         self.send_all(&Message::Complete);
         let parked = self.home.completed(self.me);
         self.home.confirm(self.me);
@@ -348,6 +353,9 @@ impl Lockspace {
     /// All locks on a resource that are left are known.
     fn rebuilt(&mut self, index: Index) {
         let proof = self.table.locks_of(index).filter_map(|(_, lock)| lock.held).any(Mode::excludes_writers);
+        let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
+        let possible = Mode::ALL.into_iter().filter(|mode| held().all(|held| held.compatible(*mode)));
+        let ceiling = possible.fold(Mode::Null, Mode::join);
         // What we were granted last may have arrived after the first report.
         let me = self.me.slot;
         let sure = self.table.locks_of(index).any(|(_, lock)| lock.owner == me && lock.held.is_some_and(tells_value));
@@ -357,7 +365,7 @@ impl Lockspace {
             return;
         }
         resource.rebuilding = false;
-        resource.unrecorded = unfenced;
+        (resource.unrecorded, resource.ceiling) = (unfenced, ceiling);
         resource.unknown = unscanned && !proof && !mistake!(UnrecordedGranted);
         if resource.unrecorded || resource.unknown {
             self.victims.gated.push(index);

@@ -27,7 +27,7 @@ use crate::wire::Message;
 #[derive(Debug, Default)]
 pub(super) struct Glimpses {
     open: BTreeMap<GlimpseId, Question>,
-    highest: Option<GlimpseId>,
+    pub(super) highest: Option<GlimpseId>,
 }
 
 /// What somebody wants to know of a resource.
@@ -126,13 +126,15 @@ impl Lockspace {
             }
             return;
         };
-        if self.is_gated(index) {
+        let victims = self.table.resource(index).filter(|_| holders).map(|found| self.victims.holding(index, found));
+        let victims = victims.unwrap_or_default();
+        if self.is_gated(index) && victims.is_empty() {
             return self.seen(asker, glimpse, None);
         }
         if holders {
             let held = self.table.locks_of(index).filter(|(_, lock)| lock.held.is_some_and(|held| held != Mode::Null));
             let others = held.filter(|(_, lock)| lock.owner != asker.slot);
-            let list = listed(others.filter_map(|(_, lock)| self.node_in(lock.owner)));
+            let list = listed(victims.into_iter().chain(others.filter_map(|(_, lock)| self.node_in(lock.owner))));
             return self.seen(asker, glimpse, Some(list));
         }
         let sets = self.table.locks_of(index).find(|(_, lock)| lock.held.is_some_and(|held| held.sets_value()));

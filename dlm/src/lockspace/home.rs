@@ -104,6 +104,12 @@ impl Home {
         self.terms
     }
 
+    /// The recorded names that one of `nodes` masters.
+    pub(super) fn mastered_by(&self, nodes: &[NodeId]) -> impl Iterator<Item = ResourceName> {
+        let records = self.directory.iter().filter(|record| nodes.iter().any(|node| node.slot == record.master));
+        records.map(|record| record.name)
+    }
+
     /// This member may be a home and a master.
     pub(super) fn may_master(&self, slot: u16) -> bool {
         self.staying.contains(&slot)
@@ -188,9 +194,10 @@ impl Lockspace {
         if self.home.lost {
             return self.home.parked.push((asker, name, wish));
         }
-        let unknown = self.victims.are_unscanned() && !mistake!(UnrecordedGranted);
+        let is_unscanned = self.victims.are_unscanned() && !mistake!(UnrecordedGranted);
+        let unknown = is_unscanned && self.may_be_victims(name);
         let leaves = !self.home.may_master(asker.slot);
-        if asker == self.me || unknown || leaves || self.victims.name(name.subject()) {
+        if asker == self.me || is_unscanned || leaves || self.victims.name(name.subject()) {
             return self.master_here(asker, name, wish, unknown);
         }
         let term = self.home.next_term();

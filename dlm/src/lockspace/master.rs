@@ -86,7 +86,7 @@ impl Lockspace {
         let Some(resource) = self.table.resource(resource) else { return false };
         let rebuilding = resource.rebuilding && !mistake!(GrantedWhileRebuilding);
         let offered = resource.offered.is_some() && !mistake!(GrantedWhileOffered);
-        self.is_resigning() || rebuilding || offered
+        self.is_resigning() || rebuilding || offered || self.backup.awaits(resource.name)
     }
 
     /// A wish is in the list of what we master: now it is granted, refused or queued.
@@ -107,13 +107,17 @@ impl Lockspace {
         lock.queued = true;
         let (at, stands) = self.stands(resource, index);
         // NL allows nothing, so nobody has to be recovered for it.
-        if !self.is_gated(resource) || wanted == Mode::Null {
-            if queue::can_have(&stands, at, wanted) {
+        if !self.is_gated_for(resource, wanted) || wanted == Mode::Null {
+            // A successor's anchor must pass the requests that wait for its predecessor.
+            let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
+            if is_expedited && !mistake!(AnchorQueued) || queue::can_have(&stands, at, wanted) {
                 self.grant(index, wanted);
                 // What a conversion gives up may be what others wait for.
                 return if converts { self.settle(resource) } else { self.tell_blockers(resource) };
             }
-            if let Some(alternate) = alternate.filter(|mode| queue::can_have(&stands, at, *mode)) {
+            if let Some(alternate) =
+                alternate.filter(|mode| queue::can_have(&stands, at, *mode) && !self.is_gated_for(resource, *mode))
+            {
                 self.grant(index, alternate);
                 return if converts { self.settle(resource) } else { self.tell_blockers(resource) };
             }
@@ -133,12 +137,12 @@ impl Lockspace {
         if !self.masters(resource) {
             return;
         }
-        if !self.is_gated(resource) {
+        if !self.is_gated_for(resource, Mode::Null) {
             loop {
                 let (_, stands) = self.stands(resource, Index::MAX);
                 let Some((index, wanted)) = queue::next(&stands).and_then(|at| {
                     let (index, lock) = self.table.locks_of(resource).nth(at)?;
-                    Some((index, lock.wanted?))
+                    Some((index, lock.wanted.filter(|wanted| !self.is_gated_for(resource, *wanted))?))
                 }) else {
                     break;
                 };
@@ -339,7 +343,13 @@ impl Lockspace {
 
     /// Forgets a resource on which nobody has a lock.
     pub(super) fn forget_if_unused(&mut self, index: Index) {
+        if self.guards_victim(index) {
+            return;
+        }
         let Some(resource) = self.table.remove_if_unused(index) else { return };
+        if resource.master == Master::Here {
+            self.drop_backup(resource.name);
+        }
         self.victims.forget_ghosts(index);
         self.ranges.tables.remove(&index);
         self.unregistered.remove(&resource.name);
@@ -365,6 +375,8 @@ impl Lockspace {
             // Nobody holds it: what we may still know is from before.
             resource.value = None;
         }
+        let name = resource.name;
+        self.back_up(name);
         let waiting: Vec<Index> = self.own_wishes(index);
         for lock in waiting {
             self.wish_arrived(lock);

@@ -8,7 +8,8 @@
 //! Every node is all three. A change of membership is `epoch.rs`, what the dead have left is `victims.rs`, streams between
 //! nodes are `peers.rs`, values without a master `values.rs`. Looking at a value without a lock is `glimpse.rs`;
 //! resources follow their users by `moves.rs`. Ranges of files stand beside locks: `ranges.rs`, `range_master.rs` and
-//! `circles.rs`. Everything that can happen, and everything that is asked for, is `io.rs`: read that first.
+//! `circles.rs`. `footprint.rs` and `backup.rs` limit what waits for an unfenced victim, and `reclaim.rs` lets it resume.
+//! Everything that can happen, and everything that is asked for, is `io.rs`: read that first.
 //!
 //! Laws
 //! * Of a resource there is one master at most, and only a master grants.
@@ -18,8 +19,10 @@
 //! * No clock, no randomness, no I/O; the same inputs give the same outputs, byte for byte.
 
 mod asker;
+mod backup;
 mod circles;
 mod epoch;
+mod footprint;
 mod glimpse;
 mod home;
 mod io;
@@ -29,6 +32,7 @@ mod peers;
 mod queue;
 mod range_master;
 mod ranges;
+mod reclaim;
 mod values;
 mod victims;
 
@@ -43,6 +47,7 @@ use glimpse::Question;
 pub use glimpse::HOLDERS_MAX;
 pub use io::{EpochRecord, Fault, Input, Manner, Misuse, Output, Subjects};
 pub use ranges::{RangeInput, RangeListing};
+pub use reclaim::Reclaiming;
 
 /// How far a change of membership is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +60,8 @@ enum Phase {
     Reporting,
     /// Everything is in its place.
     Settled,
+    /// Was a member, and keeps its locks for a successor.
+    Suspended,
     /// Was a member.
     Evicted,
 }
@@ -97,6 +104,10 @@ pub struct Lockspace {
     unregistered: BTreeMap<ResourceName, bool>,
     lock_highest: Option<LockId>,
     uses_before_move: u8,
+    has_extensions: bool,
+    footprint: Option<footprint::Footprint>,
+    backup: backup::Backup,
+    reclaim: Option<reclaim::Reclaim>,
     outputs: VecDeque<Output>,
 }
 
@@ -121,6 +132,10 @@ impl Lockspace {
             unregistered: BTreeMap::new(),
             lock_highest: None,
             uses_before_move: moves::USES_BEFORE_MOVE,
+            has_extensions: false,
+            footprint: None,
+            backup: backup::Backup::default(),
+            reclaim: None,
             outputs: VecDeque::new(),
         }
     }
@@ -138,6 +153,10 @@ impl Lockspace {
     /// # Errors
     /// [`Misuse`]: the caller has broken a rule that [`Input`] states; nothing has changed. Frames never fail.
     pub fn handle(&mut self, input: Input) -> Result<(), Misuse> {
+        if self.reclaiming() == Some(Reclaiming::Pending) { self.handle_as_successor(input) } else { self.apply(input) }
+    }
+
+    fn apply(&mut self, input: Input) -> Result<(), Misuse> {
         match input {
             Input::Request { lock, name, mode, manner } => self.ask(lock, name, mode, manner),
             Input::Create { lock, name, mode } => self.create(lock, name, mode),

@@ -51,7 +51,9 @@ impl Lockspace {
     /// We are the only ones who use a resource: shall we be its master? Its value has come with the last grant, just before;
     /// unless the master has not yet heard that we have given up one of our `locks`, and perhaps set another value.
     pub(super) fn on_offer(&mut self, from: NodeId, name: ResourceName, locks: u32) {
-        let calm = self.phase == Phase::Settled && self.leaving.is_empty();
+        // The backup node would not know of the resource.
+        let is_unrecorded = self.backup_node(name).is_some() && !mistake!(OfferTakenWithoutBackup);
+        let calm = self.phase == Phase::Settled && self.leaving.is_empty() && !is_unrecorded;
         let index = self.table.find(name).filter(|index| {
             let own = || self.table.locks_of(*index).map(|(_, lock)| lock);
             let theirs = |resource: &Resource| resource.master == Master::Member(from.slot) && !resource.tentative;
@@ -89,6 +91,7 @@ impl Lockspace {
         }
         resource.master = Master::Unknown;
         resource.value = None;
+        self.drop_backup(name);
         match self.home.of(bucket_of(name)) {
             Some(home) if home == self.me => self.on_moved(self.me, name, from),
             Some(home) if home != from && !mistake!(MoveNotTold) => {
@@ -143,6 +146,9 @@ impl Lockspace {
         if new == self.me || self.peers.get(new).is_none() {
             // Who has died since has no record; then nobody knows what it held.
             self.home.forget(name, old.slot);
+            if let Some(footprint) = self.footprint.as_mut().filter(|_| !mistake!(LateMoveOmitted)) {
+                footprint.insert(name);
+            }
         } else if self.home.moved(name, old.slot, new.slot) {
             self.send(new, &Message::Registered { name });
         }
@@ -152,10 +158,9 @@ impl Lockspace {
     pub(super) fn offers_of_lost(&mut self, lost: &[NodeId]) {
         for index in self.table.resource_indexes() {
             let Some(resource) = self.table.resource_mut(index) else { continue };
-            if !lost.iter().any(|node| resource.offered == Some(node.slot)) {
-                continue;
-            }
-            resource.unrecorded = self.victims.are_unfenced();
+            let Some(user) = lost.iter().find(|node| resource.offered == Some(node.slot)) else { continue };
+            resource.haunted |= self.has_extensions && self.victims.haunt(index, *user, Mode::Exclusive);
+            (resource.unrecorded, resource.ceiling) = (self.victims.are_unfenced(), Mode::Exclusive);
             resource.unknown = self.victims.are_unscanned();
             if let Some(value) = &mut resource.value {
                 value.valid = false;

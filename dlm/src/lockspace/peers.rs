@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::footprint::EXTENSIONS;
 use super::{EpochRecord, Fault, Lockspace, Output, Phase, Question};
-use crate::name::{Epoch, NodeId};
+use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
 use crate::ranges::RangeWish;
 use crate::wire::{self, Frames, Message};
@@ -24,6 +25,11 @@ pub(super) struct Peer {
     pub(super) epoch: Epoch,
     /// The epoch for which it has reported all.
     pub(super) reported: Epoch,
+    pub(super) has_extensions: bool,
+    /// The names that it masters and of which this node is the backup node.
+    pub(super) backup: BTreeSet<ResourceName>,
+    /// `backup` is complete.
+    pub(super) is_backed_up: bool,
     out: Frames,
     /// What was sent in an epoch that we have not entered; its marker comes first.
     early: VecDeque<Message>,
@@ -32,7 +38,17 @@ pub(super) struct Peer {
 
 impl Peer {
     fn new(id: NodeId) -> Self {
-        Self { id, epoch: Epoch(0), reported: Epoch(0), out: Frames::default(), early: VecDeque::new(), early_bytes: 0 }
+        Self {
+            id,
+            epoch: Epoch(0),
+            reported: Epoch(0),
+            has_extensions: false,
+            backup: BTreeSet::new(),
+            is_backed_up: false,
+            out: Frames::default(),
+            early: VecDeque::new(),
+            early_bytes: 0,
+        }
     }
 }
 
@@ -53,7 +69,7 @@ impl Peers {
         self.by_slot.get(&id.slot).filter(|peer| peer.id == id)
     }
 
-    fn get_mut(&mut self, id: NodeId) -> Option<&mut Peer> {
+    pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut Peer> {
         self.by_slot.get_mut(&id.slot).filter(|peer| peer.id == id)
     }
 
@@ -157,7 +173,7 @@ impl Lockspace {
 
     /// A frame has come.
     pub(super) fn frame(&mut self, from: NodeId, bytes: Vec<u8>) {
-        if self.phase == Phase::Evicted || from == self.me {
+        if matches!(self.phase, Phase::Evicted | Phase::Suspended) || from == self.me {
             return;
         }
         let epoch = self.epoch;
@@ -236,6 +252,10 @@ impl Lockspace {
             | Message::Look { .. }
             | Message::Show { .. }
             | Message::Offer { .. }
+            | Message::Backup { .. }
+            | Message::BackupConfirmed { .. }
+            | Message::BackupEnded { .. }
+            | Message::BackupComplete
             | Message::HoldsMaster { .. }
             | Message::HoldsLock { .. }
             | Message::HoldsValue { .. }
@@ -281,7 +301,15 @@ impl Lockspace {
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),
             Message::Register { name } => self.on_register(from, name, late),
+            Message::Registered { name: EXTENSIONS } => self.with_peer(from, |peer| peer.has_extensions = true),
             Message::Registered { name } => self.on_registered(name),
+            Message::Backup { name, confirm } => self.on_backup(from, name, confirm),
+            Message::BackupConfirmed { name } => self.on_backup_confirmed(name),
+            Message::BackupEnded { name } => self.with_peer(from, |peer| _ = peer.backup.remove(&name)),
+            Message::BackupComplete => self.with_peer(from, |peer| peer.is_backed_up = true),
+            Message::Reclaim { name, lock, op, mode, value } => self.on_reclaim(from, name, (lock, op, mode), value),
+            Message::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
+            Message::Reclaimed { granted } => self.on_reclaimed(from, granted),
             Message::Offer { name, locks } => self.on_offer(from, name, locks),
             Message::Taken { name, taken } => self.on_taken(from, name, taken),
             Message::Moved { name, new } => self.on_moved(from, name, new),
@@ -311,12 +339,19 @@ impl Lockspace {
         }
     }
 
+    fn with_peer(&mut self, id: NodeId, change: impl FnOnce(&mut Peer)) {
+        if let Some(peer) = self.peers.get_mut(id) {
+            change(peer);
+        }
+    }
+
     fn on_marker(&mut self, from: NodeId, epoch: Epoch) {
         let Some(peer) = self.peers.get_mut(from) else { return };
         if epoch <= peer.epoch {
             return self.fault(from, Fault::Order("a marker"));
         }
-        peer.epoch = epoch;
+        (peer.epoch, peer.is_backed_up) = (epoch, false);
+        peer.backup.clear();
         self.advance();
     }
 

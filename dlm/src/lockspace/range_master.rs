@@ -25,6 +25,7 @@ impl Lockspace {
         self.is_resigning()
             || resource.rebuilding
             || resource.offered.is_some()
+            || self.backup.awaits(resource.name)
             || unsure && self.victims.are_unfenced()
     }
 
@@ -66,7 +67,7 @@ impl Lockspace {
     }
 
     /// False if a node has more ranges than it may, or names those of another one.
-    fn is_sound(&mut self, from: NodeId, index: Index, owner: RangeOwner) -> bool {
+    pub(super) fn is_sound(&mut self, from: NodeId, index: Index, owner: RangeOwner) -> bool {
         let sound = owner.node == from && self.ranges.table(index).count(from) < SEEN_MAX;
         if !sound {
             self.fault(from, Fault::Ranges);
@@ -186,6 +187,7 @@ impl Lockspace {
             tables.filter_map(|(index, table)| table.forget(is_dead, is_lost).then_some(*index)).collect();
         for index in concerned {
             self.settle_ranges(index);
+            self.forget_if_unused(index);
         }
     }
 }

@@ -88,7 +88,7 @@ pub(super) struct Ranges {
     pub(super) tables: BTreeMap<Index, RangeTable>,
     /// Wishes of our owners that the master has not answered.
     pub(super) open: BTreeMap<RangeId, Index>,
-    highest: Option<RangeId>,
+    pub(super) highest: Option<RangeId>,
     /// The time of `circles.rs`.
     pub(super) clock: u64,
 }
@@ -163,21 +163,26 @@ impl Lockspace {
             return Err(Misuse::TooMany);
         }
         self.ranges.highest = Some(wish.id);
+        self.submit_range(index, wish);
+        Ok(())
+    }
+
+    pub(super) fn submit_range(&mut self, index: Index, wish: RangeWish) {
+        let table = self.ranges.table(index);
         if wish.manner != RangeManner::Test && table.has(&wish.lock) {
             self.outputs.push_back(Output::Range { wish: wish.id, answer: RangeAnswer::Granted });
             if !wish.lock.exclusive {
                 self.give_range(index, wish.lock.owner, wish.lock.range, true);
             }
-            return Ok(());
+            return;
         }
-        self.ranges.open.insert(wish.id, index);
         table.wishes.push(wish.clone());
+        self.ranges.open.insert(wish.id, index);
         if self.masters(index) {
             self.settle_ranges(index);
         } else {
             self.send_range_wish(index, &wish);
         }
-        Ok(())
     }
 
     /// Nothing is sent while there is no master: the next one is asked once it has our reports.

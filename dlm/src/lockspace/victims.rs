@@ -4,7 +4,7 @@
 //!
 //! | since | what of it is still kept |
 //! | --- | --- |
-//! | an epoch names it | all that it held (ghosts); no resource whose records are gone is granted |
+//! | an epoch names it | all that it held (ghosts); no resource that it may have mastered (`footprint.rs`) is granted |
 //! | it is fenced | what it held in modes that write |
 //! | its journal is scanned | nothing of what it held; but whatever its journal names is granted to nobody |
 //! | its journal is replayed | nothing |
@@ -22,7 +22,7 @@ use crate::table::{Index, Resource};
 #[derive(Debug, Clone, Copy)]
 struct Ghost {
     victim: NodeId,
-    writes: bool,
+    held: Mode,
 }
 
 /// Who has not ended well, and what is known of it.
@@ -56,6 +56,19 @@ impl Victims {
 
     pub(super) fn is_unfenced(&self, node: NodeId) -> bool {
         self.unfenced.contains(&node)
+    }
+
+    pub(super) fn is_named(&self, node: NodeId) -> bool {
+        self.named.contains(&node)
+    }
+
+    /// The victims for which requests for a resource may have to wait.
+    pub(super) fn holding(&self, index: Index, resource: &Resource) -> BTreeSet<NodeId> {
+        let ghosts = self.ghosts.get(&index).into_iter().flatten().map(|ghost| &ghost.victim);
+        let unfenced = self.unfenced.iter().filter(|_| resource.unrecorded && resource.ceiling != Mode::Null);
+        let unscanned = self.unscanned.iter().filter(|_| resource.unknown);
+        let scans = self.scans.iter().filter(|(_, subjects)| subjects.contain(resource.name.subject()));
+        ghosts.chain(unfenced).chain(unscanned).chain(scans.map(|(victim, _)| victim)).copied().collect()
     }
 
     /// A journal that is not replayed names this.
@@ -107,11 +120,11 @@ impl Victims {
     }
 
     /// A lock of a lost node on what we master is taken out of its queue. True if it stays as a ghost.
-    fn haunt(&mut self, resource: Index, victim: NodeId, held: Mode) -> bool {
+    pub(super) fn haunt(&mut self, resource: Index, victim: NodeId, held: Mode) -> bool {
         let stays = self.unfenced.contains(&victim) && held != Mode::Null && !mistake!(UnfencedReadersForgotten)
             || self.unscanned.contains(&victim) && held.writes() && !mistake!(GhostsForgotten);
         if stays {
-            self.ghosts.entry(resource).or_default().push(Ghost { victim, writes: held.writes() });
+            self.ghosts.entry(resource).or_default().push(Ghost { victim, held });
         }
         stays
     }
@@ -121,11 +134,12 @@ impl Victims {
         let (unfenced, unscanned) = (&self.unfenced, &self.unscanned);
         let mut free = Vec::new();
         self.ghosts.retain(|resource, ghosts| {
+            let before = ghosts.len();
             ghosts.retain(|ghost| {
                 unfenced.contains(&ghost.victim)
-                    || ghost.writes && unscanned.contains(&ghost.victim) && !mistake!(GhostsForgotten)
+                    || ghost.held.writes() && unscanned.contains(&ghost.victim) && !mistake!(GhostsForgotten)
             });
-            if ghosts.is_empty() {
+            if ghosts.len() != before {
                 free.push(*resource);
             }
             !ghosts.is_empty()
@@ -135,17 +149,29 @@ impl Victims {
 }
 
 impl Lockspace {
-    /// Nothing of this resource is granted for now.
-    pub(super) fn is_gated(&self, resource: Index) -> bool {
+    /// Some mode of this resource is not granted for now.
+    pub(super) fn is_gated(&self, index: Index) -> bool {
+        self.is_gated_for(index, Mode::Exclusive)
+            || self.table.resource(index).is_some_and(|found| found.unrecorded && self.victims.are_unfenced())
+    }
+
+    /// `mode` of this resource is not granted for now.
+    pub(super) fn is_gated_for(&self, index: Index, mode: Mode) -> bool {
+        // A victim that only reads keeps only writers waiting.
+        let conflicts = |held: Mode| {
+            !self.has_extensions || held.writes() || !held.compatible(mode) && !mistake!(VictimReadersIgnored)
+        };
+        let ghosts = || self.victims.ghosts.get(&index).into_iter().flatten();
         let gated = |resource: &Resource| {
             resource.rebuilding && !mistake!(GrantedWhileRebuilding)
-                || resource.unrecorded && self.victims.are_unfenced()
+                || resource.unrecorded && self.victims.are_unfenced() && conflicts(resource.ceiling)
                 || resource.unknown && self.victims.are_unscanned()
-                || resource.haunted
+                || resource.haunted && ghosts().any(|ghost| conflicts(ghost.held))
+                || self.backup.awaits(resource.name)
                 || resource.offered.is_some() && !mistake!(GrantedWhileOffered)
                 || self.victims.name(resource.name.subject())
         };
-        self.is_resigning() || self.table.resource(resource).is_some_and(gated)
+        self.is_resigning() || self.table.resource(index).is_some_and(gated)
     }
 
     /// News of it come too late: no epoch will name it again.
@@ -187,7 +213,7 @@ impl Lockspace {
         let mut resources = self.victims.exorcise();
         for index in &resources {
             if let Some(resource) = self.table.resource_mut(*index) {
-                resource.haunted = false;
+                resource.haunted = self.victims.ghosts.contains_key(index);
             }
         }
         if !self.victims.are_unfenced() {
@@ -211,6 +237,7 @@ impl Lockspace {
         }
         for index in resources {
             self.settle(index);
+            self.forget_if_unused(index);
         }
         self.bury_ranges();
     }

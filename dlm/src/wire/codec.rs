@@ -295,4 +295,11 @@ messages! {
     33 ProbeWish { probe, name, wish }
     34 ProbeHolders { probe, name, wanted }
     35 ProbeAnew { name, wish, clock }
+    36 Backup { name, confirm }
+    37 BackupConfirmed { name }
+    38 BackupEnded { name }
+    39 BackupComplete {}
+    40 Reclaim { name, lock, op, mode, value }
+    41 ReclaimRange { name, lock }
+    42 Reclaimed { granted }
 }

@@ -130,4 +130,19 @@ pub enum Message {
     Reported,
     /// I have everybody's reports for this epoch, and keep what they say.
     Complete,
+    /// Master and directory node to backup node: I master this resource. This and all following messages go only to
+    /// nodes that have announced the extensions.
+    Backup { name: ResourceName, confirm: bool },
+    /// The reply, if `confirm` was set.
+    BackupConfirmed { name: ResourceName },
+    /// Master to backup node: I no longer master it.
+    BackupEnded { name: ResourceName },
+    /// All my backup records for this epoch are sent, and I will keep them current.
+    BackupComplete,
+    /// Successor to master: my predecessor, an unfenced victim, held this lock.
+    Reclaim { name: ResourceName, lock: LockId, op: u32, mode: Mode, value: Option<Value> },
+    /// The same for a range.
+    ReclaimRange { name: ResourceName, lock: RangeLock },
+    /// The reply to either.
+    Reclaimed { granted: bool },
 }

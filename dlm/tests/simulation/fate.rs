@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dlm::{EpochRecord, Input, Lockspace, NodeId, Subject, Subjects};
+use dlm::{EpochRecord, Input, NodeId, Subject, Subjects};
 
 use super::invariants::values::Truth;
 use super::user::User;
@@ -14,11 +14,12 @@ impl World {
         if self.faults_over() {
             return;
         }
-        let after = self.rng.between(2_000, 60_000);
+        let after = self.rng.between(2_000, if self.has_extensions { 120_000 } else { 60_000 });
         self.at(after, Event::Fault);
         let members: Vec<NodeId> = self.cluster.members.iter().copied().collect();
         let chosen = *self.rng.pick(&members);
         match self.rng.below(100) {
+            30..65 if self.has_extensions && members.len() > 1 => self.evict(chosen),
             0..25 => {
                 let other = *self.rng.pick(&members);
                 let until = self.now + self.rng.between(1_000, 60_000);
@@ -31,7 +32,8 @@ impl World {
             45..55 if members.len() > 1 => self.evict(chosen),
             55..85 => self.join(),
             85..92 if members.len() > 1 => {
-                if let Some(node) = self.nodes.get_mut(&chosen).filter(|node| node.alive) {
+                let is_reclaiming = self.successors.contains_key(&chosen);
+                if let Some(node) = self.nodes.get_mut(&chosen).filter(|node| node.alive && !is_reclaiming) {
                     node.user.leaving = true;
                     self.tell(|| format!("node {chosen} is to leave"));
                     self.at(1_000, Event::Leave(chosen));
@@ -71,12 +73,12 @@ impl World {
         let generation = &mut self.cluster.generations[usize::from(slot)];
         *generation += 1;
         let id = NodeId { slot, generation: *generation };
-        let space = Lockspace::new(id).moving_after(self.uses_before_move);
+        let space = self.new_lockspace(id);
         self.nodes.insert(id, Node { space, user: User::default(), alive: true });
         self.cluster.members.insert(id);
         // It is told what has happened to the victims that are left.
         for victim in self.cluster.victims.clone() {
-            if !self.nodes[&victim].alive {
+            if !self.nodes[&victim].alive && (!self.has_extensions || self.fenced.contains(&victim)) {
                 self.at(0, Event::Hear(id, Box::new(News::Fenced(victim))));
             }
         }
@@ -94,13 +96,17 @@ impl World {
             let is_member = record.members.contains(&id);
             let after = if self.rng.chance(15) { self.rng.between(1_000, 80_000) } else { self.rng.between(50, 3_000) };
             if is_member || self.rng.chance(50) {
+                // A victim's locks matter most while it does not know.
+                let after = if is_member || !self.has_extensions { after } else { self.rng.between(50, 80_000) };
                 self.at(after, Event::Hear(id, Box::new(News::Epoch(record.clone()))));
             }
         }
     }
 
     fn tell_all(&mut self, news: &News) {
-        let nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.alive).map(|(id, _)| *id).collect();
+        let mut nodes: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.alive).map(|(id, _)| *id).collect();
+        // A victim must not hear that a successor's predecessor is fenced: it has missed the reclaim.
+        nodes.retain(|id| !self.has_extensions || self.cluster.members.contains(id));
         for id in nodes {
             let after = if self.rng.chance(20) { self.rng.between(1_000, 50_000) } else { self.rng.between(50, 2_000) };
             self.at(after, Event::Hear(id, Box::new(news.clone())));
@@ -115,6 +121,9 @@ impl World {
                 let newer = self.cluster.record();
                 let record = if self.rng.chance(40) { newer } else { record };
                 if record.epoch <= node.space.epoch() {
+                    return;
+                }
+                if !record.members.contains(&id) && self.resume(id) {
                     return;
                 }
                 Input::Epoch(record)
@@ -144,7 +153,9 @@ impl World {
             self.history.set(name, None, self.now);
         }
         self.tell(|| format!("node {id} is dead; its journal: {journal:?}"));
-        self.unreplayed.insert(id, journal);
+        let owner = self.successors.remove(&id).unwrap_or(id);
+        self.unreplayed.insert(owner, journal);
+        self.secrets.values_mut().filter(|node| **node == id).for_each(|node| *node = owner);
         let rng = &mut self.rng;
         self.net.cut(id, |frames| rng.below(frames));
     }
@@ -164,17 +175,23 @@ impl World {
         self.cluster.members.remove(&id);
         self.cluster.leaving.remove(&id);
         self.cluster.victims.insert(id);
+        // Grants go on while it lives, and its NL locks no longer keep a value.
+        self.gone += u64::from(self.has_extensions);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.user.names_known = Some(self.names.len());
         }
         let record = self.cluster.decide();
         self.announce(&record);
-        let after = self.rng.between(0, 40_000);
+        let after = self.rng.between(0, if self.has_extensions { 150_000 } else { 40_000 });
         self.at(after, Event::Fence(id));
     }
 
     pub fn fence(&mut self, id: NodeId) {
+        if self.spares(id) || !self.fenced.insert(id) {
+            return;
+        }
         self.tell(|| format!("node {id} is fenced"));
+        self.abandon_reclaim(id);
         self.stop(id);
         self.tell_all(&News::Fenced(id));
         let after = self.rng.between(0, 20_000);

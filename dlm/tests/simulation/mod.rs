@@ -16,6 +16,7 @@ pub mod net;
 pub mod nonsense;
 pub mod ranges;
 pub mod rng;
+pub mod successor;
 pub mod user;
 
 use std::collections::BTreeMap;
@@ -109,6 +110,16 @@ pub struct World {
     /// Who also says what makes no sense, and whether somebody has noticed.
     pub liar: Option<NodeId>,
     pub liar_named: bool,
+    /// Most nodes have the extensions.
+    pub has_extensions: bool,
+    /// Some node has lacked them, and may have queued an anchor.
+    pub has_old_nodes: bool,
+    /// Nodes that are reclaiming, and their predecessors.
+    pub successors: BTreeMap<NodeId, NodeId>,
+    /// How many reclaims have succeeded.
+    pub resumed: u64,
+    /// Victims whose fencing has happened.
+    pub fenced: std::collections::BTreeSet<NodeId>,
     pub violation: Option<String>,
     /// Of everything that happened.
     pub digest: u64,
@@ -125,17 +136,23 @@ pub struct Run {
     pub range_answers: [u64; 3],
     /// Somebody has noticed the liar.
     pub liar_named: bool,
+    pub resumed: u64,
     pub timeline: String,
 }
 
 /// One run. With `told`, there is a timeline.
 pub fn run(seed: u64, told: bool) -> Run {
-    World::new(seed, told).run()
+    World::new(seed, told, false).run()
+}
+
+/// One run with the extensions, and with victims that stay unfenced for longer.
+pub fn run_extended(seed: u64, told: bool) -> Run {
+    World::new(seed, told, true).run()
 }
 
 /// One run in which a member also says what makes no sense.
 pub fn run_with_liar(seed: u64, told: bool) -> Run {
-    let mut world = World::new(seed, told);
+    let mut world = World::new(seed, told, false);
     let members: Vec<NodeId> = world.cluster.members.iter().copied().collect();
     let liar = *world.rng.pick(&members);
     world.liar = Some(liar);
@@ -153,11 +170,12 @@ impl World {
             glimpses_told: self.glimpses_told,
             range_answers: self.range_answers,
             liar_named: self.liar_named,
+            resumed: self.resumed,
             timeline: self.timeline.unwrap_or_default(),
         }
     }
 
-    fn new(seed: u64, told: bool) -> Self {
+    fn new(seed: u64, told: bool, has_extensions: bool) -> Self {
         let mut world = Self {
             rng: Rng::new(seed),
             now: 0,
@@ -183,6 +201,11 @@ impl World {
             gone: 0,
             liar: None,
             liar_named: false,
+            has_extensions,
+            has_old_nodes: false,
+            successors: BTreeMap::new(),
+            resumed: 0,
+            fenced: Default::default(),
             violation: None,
             digest: 0,
             grants: 0,
@@ -318,12 +341,12 @@ impl World {
     pub fn drain(&mut self, id: NodeId) {
         loop {
             let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
-            let Some(output) = node.space.poll_output() else { return };
+            let Some(output) = node.space.poll_output() else { return self.follow_reclaim(id) };
             self.output(id, output);
         }
     }
 
-    fn output(&mut self, id: NodeId, output: Output) {
+    pub fn output(&mut self, id: NodeId, output: Output) {
         if let Output::Send { to, frame } = output {
             self.note(&frame);
             let delay = match self.rng.below(20) {

@@ -1,0 +1,108 @@
+//! Backup directory records.
+//!
+//! No other node knows of a resource whose master is also its directory node. If that node fails and cannot be fenced,
+//! every name in its buckets would have to wait. A node that expects this registers such resources with the bucket's
+//! *backup node*, which inherits the bucket, at the cost of one round trip per first request.
+//!
+//! ```text
+//! master ──Backup──▶ backup node ──BackupConfirmed──▶ master      the resource grants nothing until then
+//! master ──BackupEnded──▶ backup node
+//! ```
+//! The records of an epoch count from `BackupComplete`, which follows the full list, to the master's next marker.
+
+use std::collections::BTreeMap;
+
+use super::Lockspace;
+use crate::name::{NodeId, ResourceName};
+use crate::placement::{bucket_of, home_of};
+use crate::wire::Message;
+
+#[derive(Debug, Default)]
+pub(super) struct Backup {
+    is_wanted: bool,
+    /// Peers rely on the records in this epoch.
+    is_active: bool,
+    /// How many confirmations each name awaits.
+    unconfirmed: BTreeMap<ResourceName, u32>,
+}
+
+impl Backup {
+    pub(super) fn awaits(&self, name: ResourceName) -> bool {
+        self.unconfirmed.contains_key(&name) && !mistake!(BackupNotAwaited)
+    }
+}
+
+impl Lockspace {
+    /// Whether this node keeps backup records, from the next settled epoch on. Needs [`Self::with_extensions`].
+    pub const fn keep_backup_records(&mut self, is_wanted: bool) {
+        self.backup.is_wanted = is_wanted;
+    }
+
+    /// The backup node of a name, if this node needs one to master it.
+    pub(super) fn backup_node(&self, name: ResourceName) -> Option<NodeId> {
+        let bucket = Some(name).filter(|_| self.backup.is_active).map(bucket_of)?;
+        home_of(bucket, self.peers.iter().map(|peer| peer.id)).filter(|_| self.home.of(bucket) == Some(self.me))
+    }
+
+    /// The epoch is settled.
+    pub(super) fn begin_backup(&mut self) {
+        self.backup.is_active = self.backup.is_wanted && self.all_have_extensions() && self.leaving.is_empty();
+        if !self.backup.is_active {
+            return;
+        }
+        for index in self.table.resource_indexes() {
+            if let Some(name) = self.table.resource(index).map(|resource| resource.name)
+                && self.masters(index)
+                && let Some(node) = self.backup_node(name).filter(|_| !mistake!(BackupListOmitted))
+            {
+                self.send(node, &Message::Backup { name, confirm: false });
+            }
+        }
+        self.send_all(&Message::BackupComplete);
+    }
+
+    /// A new epoch voids the records. Returns the names that waited for a confirmation.
+    pub(super) fn end_backup(&mut self) -> Vec<ResourceName> {
+        self.backup.is_active = false;
+        std::mem::take(&mut self.backup.unconfirmed).into_keys().collect()
+    }
+
+    /// This node has become the master of `name`.
+    pub(super) fn back_up(&mut self, name: ResourceName) {
+        if let Some(node) = self.backup_node(name) {
+            *self.backup.unconfirmed.entry(name).or_default() += 1;
+            self.send(node, &Message::Backup { name, confirm: true });
+        }
+    }
+
+    /// This node no longer masters `name`.
+    pub(super) fn drop_backup(&mut self, name: ResourceName) {
+        if let Some(node) = self.backup_node(name) {
+            self.send(node, &Message::BackupEnded { name });
+        }
+    }
+
+    pub(super) fn on_backup(&mut self, from: NodeId, name: ResourceName, confirm: bool) {
+        let Some(peer) = self.peers.get_mut(from) else { return };
+        peer.backup.insert(name);
+        if confirm {
+            self.send(from, &Message::BackupConfirmed { name });
+        }
+    }
+
+    pub(super) fn on_backup_confirmed(&mut self, name: ResourceName) {
+        let Some(count) = self.backup.unconfirmed.get_mut(&name) else { return };
+        *count = count.saturating_sub(1);
+        if *count == 0 {
+            self.backup.unconfirmed.remove(&name);
+            self.confirm_registered(name);
+            self.resume_named(name);
+        }
+    }
+
+    pub(super) fn resume_named(&mut self, name: ResourceName) {
+        if let Some(index) = self.table.find(name) {
+            self.resume(index);
+        }
+    }
+}

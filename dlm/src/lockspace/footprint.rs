@@ -1,0 +1,103 @@
+//! Which locks the victims may hold, so that no other request waits for their fencing.
+//!
+//! A victim's lock is known to the resource's master, which keeps it as a ghost. That leaves the resources that the
+//! victim mastered. Each is in a directory record, or in a [backup record](super::backup) if the victim was also its
+//! directory node. Those names are the *footprint*.
+//!
+//! Invariants
+//! * A footprint is taken only from a settled epoch without victims, in the very next epoch.
+//! * It ends with the next change of membership, which may move or lose records and ghosts. Every unrecorded name then
+//!   waits, as it does with a 0.1.0 member.
+
+use std::collections::BTreeSet;
+
+use super::{EpochRecord, Lockspace, Phase};
+use crate::name::{Class, NodeId, ResourceName};
+use crate::placement::{BUCKETS, Bucket, bucket_of};
+use crate::table::Index;
+use crate::wire::Message;
+
+/// A node announces the extensions by confirming the registration of this name, which release 0.1.0 ignores.
+pub(super) const EXTENSIONS: ResourceName = ResourceName { class: Class(u8::MAX), number: 1, generation: u64::MAX };
+
+/// The resources that the victims mastered.
+#[derive(Debug)]
+pub(super) struct Footprint {
+    /// By bucket: `names` is complete.
+    is_known: Vec<bool>,
+    names: BTreeSet<ResourceName>,
+}
+
+impl Footprint {
+    pub(super) fn insert(&mut self, name: ResourceName) {
+        self.names.insert(name);
+    }
+
+    fn excludes(&self, name: ResourceName) -> bool {
+        self.is_known.get(usize::from(bucket_of(name).0)) == Some(&true) && !self.names.contains(&name)
+    }
+}
+
+impl Lockspace {
+    /// Turns on what release 0.1.0 lacks: only a victim's own locks wait for its fencing, and a successor can
+    /// [reclaim](Self::inherit) them. Both take effect while every member has turned them on.
+    #[must_use]
+    pub const fn with_extensions(mut self) -> Self {
+        self.has_extensions = true;
+        self
+    }
+
+    pub(super) fn announce_extensions(&mut self) {
+        if self.has_extensions {
+            self.send_all(&Message::Registered { name: EXTENSIONS });
+        }
+    }
+
+    /// Known once the epoch is settled.
+    pub(super) fn all_have_extensions(&self) -> bool {
+        self.has_extensions && self.peers.iter().all(|peer| peer.has_extensions)
+    }
+
+    /// Call before anything else changes for the new epoch.
+    pub(super) fn take_footprint(&mut self, record: &EpochRecord) {
+        let kept = self.footprint.take();
+        let lost: Vec<NodeId> = self.peers.ids().into_iter().filter(|id| !record.members.contains(id)).collect();
+        let has_joiners = record.members.iter().any(|id| *id != self.me && self.peers.get(*id).is_none());
+        let is_next = self.epoch.0.checked_add(1) == Some(record.epoch.0);
+        let is_plain = is_next && !has_joiners && record.leaving.is_empty() && self.leaving.is_empty();
+        if mistake!(FootprintOutlivesMembership) && kept.is_some() || is_plain && lost.is_empty() {
+            self.footprint = kept.filter(|_| record.victims.iter().any(|victim| self.victims.is_named(*victim)));
+            return;
+        }
+        let was_calm = self.phase == Phase::Settled && !self.victims.are_any() && self.all_have_extensions();
+        if !is_plain || !was_calm || record.victims.iter().any(|victim| !lost.contains(victim)) {
+            return;
+        }
+        // Its buckets go to their backup nodes only if no other member is lost with it.
+        let backed_up = match lost.as_slice() {
+            [victim] => self.peers.get(*victim).filter(|peer| peer.is_backed_up || mistake!(BackupAssumed)),
+            _ => None,
+        };
+        let is_known = |home: NodeId| home == self.me || backed_up.is_some_and(|peer| peer.id == home);
+        let recorded = self.home.mastered_by(&lost).filter(|_| !mistake!(FootprintOmitsRecords));
+        self.footprint = Some(Footprint {
+            is_known: (0..BUCKETS).map(|bucket| self.home.of(Bucket(bucket)).is_some_and(is_known)).collect(),
+            names: recorded.chain(backed_up.into_iter().flat_map(|peer| peer.backup.iter().copied())).collect(),
+        });
+    }
+
+    /// Whether a victim may have mastered this name, which has no directory record here.
+    pub(super) fn may_be_victims(&self, name: ResourceName) -> bool {
+        self.victims.are_unscanned() && !self.footprint.as_ref().is_some_and(|footprint| footprint.excludes(name))
+    }
+
+    /// Whether only this master knows of a victim's lock or ranges on the resource, so that it must not be forgotten.
+    pub(super) fn guards_victim(&self, index: Index) -> bool {
+        let has_ranges = || {
+            let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held());
+            held.any(|lock| self.victims.is_unfenced(lock.owner.node)) && !mistake!(VictimRangesForgotten)
+        };
+        let is_haunted = self.table.resource(index).is_some_and(|resource| resource.haunted);
+        self.has_extensions && self.masters(index) && (is_haunted && !mistake!(GhostResourceForgotten) || has_ranges())
+    }
+}
