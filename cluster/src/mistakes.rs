@@ -130,6 +130,10 @@ mistakes! {
     ShorterDeadAfterAppliedLate,
     /// Services get `dead_after` although a 0.1.0 node is a member.
     OldPeerTrustedWithServices,
+    /// A successor declares its predecessor drained before it has reclaimed the locks.
+    PredecessorDeclaredDrained,
+    /// A successor resumes although another confirmation of its predecessor was recorded first.
+    ResumedAfterFencing,
 }
 
 static MADE: AtomicUsize = AtomicUsize::new(usize::MAX);

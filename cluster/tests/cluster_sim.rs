@@ -15,6 +15,7 @@ mod world;
 use world::Mode;
 use world::faults::Fault;
 use world::run::{Focus, play, play_in};
+use world::stalls::Release;
 
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}: not a number")))
@@ -26,7 +27,7 @@ fn the_cluster_survives_bad_days() {
     let count = setting("LUNFS_CLUSTER_SEEDS", 1000);
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let failed = std::sync::Mutex::new(None::<(u64, String)>);
-    let totals = std::sync::Mutex::new((0_u64, 0_u64));
+    let totals = std::sync::Mutex::new([0_u64; 4]);
     std::thread::scope(|scope| {
         for thread in 0..threads {
             let (failed, totals) = (&failed, &totals);
@@ -37,7 +38,8 @@ fn the_cluster_survives_bad_days() {
                     }
                     let outcome = play(seed, false);
                     let mut totals = totals.lock().unwrap();
-                    (totals.0, totals.1) = (totals.0 + outcome.epochs, totals.1 + outcome.takeovers);
+                    let counts = [outcome.epochs, outcome.takeovers, outcome.resumed, outcome.stalls];
+                    *totals = std::array::from_fn(|index| totals[index] + counts[index]);
                     if let Some(text) = outcome.failure {
                         failed.lock().unwrap().get_or_insert((seed, text));
                     }
@@ -57,8 +59,10 @@ fn the_cluster_survives_bad_days() {
              cluster_sim the_cluster"
         );
     }
-    let (epochs, takeovers) = *totals.lock().unwrap();
+    let [epochs, takeovers, resumed, stalls] = *totals.lock().unwrap();
     println!("{count} seeds from {first}: {epochs} epochs, {takeovers} journals recovered");
+    println!("{resumed} nodes resumed, {stalls} routine stalls");
+    assert!(count < 500 || resumed > 0 && stalls > 0, "a part of the simulation never ran");
 }
 
 /// Worlds in which something was found. A change of the simulation gives a seed another meaning; what can be told by hand is
@@ -68,14 +72,15 @@ const FOUND: &[u64] = &[4880, 5112, 8004, 9053, 9679, 11221, 12604, 15_962, 46_8
 #[test]
 fn what_was_found_once_does_not_come_back() {
     for seed in FOUND {
-        assert_eq!(play(*seed, false).failure, None, "seed {seed}");
+        assert_eq!(play_in(*seed, &Focus::default(), false).failure, None, "seed {seed}");
     }
 }
 
 #[test]
 fn machines_with_one_identity_are_told_apart() {
     let faults = &[Fault::Pause, Fault::HangingWrite];
-    let focus = Focus { mode: Some(Mode::Nothing), faults, has_twins: true, has_split: false };
+    let focus =
+        Focus { mode: Some(Mode::Nothing), faults, has_twins: true, has_split: false, release: Release::Current };
     for seed in 1..=20 {
         assert_eq!(play_in(seed, &focus, false).failure, None, "seed {seed}");
     }

@@ -28,6 +28,7 @@ use models::agreement::{Agreement, Variant};
 use world::Mode;
 use world::faults::Fault;
 use world::run::Focus;
+use world::stalls::Release;
 
 /// The first failing seed of `count`, and what failed. Panics of the engine are finds, too.
 fn search(count: u64, focus: &Focus) -> Option<(u64, String)> {
@@ -83,11 +84,21 @@ fn focus(mistake: Mistake) -> Focus {
         Mistake::OneWayLinkCounts | Mistake::OneWayClaimLetIn => (None, &[CutLink, MendNetwork]),
         Mistake::RefusedNodeDoesNotRead => (Some(Mode::Reservation), &[Pause, Isolate, MendNetwork, Start]),
         Mistake::RecovererReplacedBeforeFenced => (Some(Mode::Agent), &[Pause, Pause, Reset, Start]),
+        Mistake::EvictedAfterTheLease | Mistake::DiskStallNotTolerated | Mistake::NetworkBlipEndsStall => {
+            (None, &[Start])
+        }
+        Mistake::ResumedAfterFencing => (Some(Mode::Reservation), &[Pause, Pause, Suspend]),
         _ => (None, &[]),
     };
     let has_twins = mistake == Mistake::TwinTakenForBoot;
     let has_split = matches!(mistake, Mistake::OneWayLinkCounts | Mistake::OneWayClaimLetIn);
-    Focus { mode, faults, has_twins, has_split }
+    let release = if is_about_stalls(mistake) { Release::Current } else { Release::First };
+    Focus { mode, faults, has_twins, has_split, release }
+}
+
+/// The mutants of stall tolerance come last.
+fn is_about_stalls(mistake: Mistake) -> bool {
+    mistake as usize >= Mistake::EvictedAfterTheLease as usize
 }
 
 /// A name, and whether it goes wrong.
@@ -115,10 +126,11 @@ fn every_mistake_is_found() {
         tried += 1;
         mistakes::make(Some(*mistake));
         let model = Agreement { processes: 2, ballots: 2, restarts: 1, variant: Variant::Right };
+        let stories: &[Story] = if is_about_stalls(*mistake) { &script::stalls::ALL } else { &STORIES };
         if !models::holds(model, "agreement").0 {
             println!("{name}: found by the model of agreement");
         } else if let Some((story, _)) =
-            STORIES.iter().find(|(_, goes_wrong)| std::panic::catch_unwind(goes_wrong).is_ok_and(|wrong| wrong))
+            stories.iter().find(|(_, goes_wrong)| std::panic::catch_unwind(goes_wrong).is_ok_and(|wrong| wrong))
         {
             println!("{name}: found by the story of {story}");
         } else if let Some((seed, text)) = search(seeds, &focus(*mistake)) {

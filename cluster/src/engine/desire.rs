@@ -305,7 +305,7 @@ impl Engine {
         let proven: Vec<(NodeId, Proof)> =
             waiting.iter().filter_map(|node| Some((*node, self.fences.proof(*node)?))).collect();
         for (node, proof) in proven {
-            let by = self.recoverer(&epoch, me);
+            let by = if self.predecessor() == Some(node) { me.slot } else { self.recoverer(&epoch, me) };
             if let Some(victim) = epoch.victims.iter_mut().find(|victim| victim.node == node) {
                 victim.fenced = Some((proof, by));
                 changed = true;

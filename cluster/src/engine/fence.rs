@@ -77,7 +77,7 @@ impl Engine {
 
     pub(super) fn unproven(&self) -> impl Iterator<Item = NodeId> {
         let waiting = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node);
-        waiting.filter(|node| !self.fences.proofs.contains_key(node))
+        waiting.filter(|node| !self.fences.proofs.contains_key(node) && !self.is_reserved(*node))
     }
 
     /// What can be done about somebody, the best first. Between nodes of one host only the last one: they share
@@ -85,6 +85,10 @@ impl Engine {
     /// another one, nor with machines that have started again.
     pub(super) fn rungs(&self, node: NodeId, its: &Person) -> Vec<Rung> {
         let mine = &self.config.person;
+        // An earlier incarnation of this process.
+        if mine.host == its.host {
+            return Vec::new();
+        }
         if mine.host.same_boot(&its.host) {
             return if its.fences.has(Known::SAME_HOST) { vec![Rung::SameHost] } else { Vec::new() };
         }

@@ -24,6 +24,7 @@ mod network;
 mod past;
 mod proof;
 mod recorder;
+pub mod resume;
 pub mod stall;
 pub mod standing;
 mod view;
@@ -120,6 +121,7 @@ pub struct Engine {
     desire: desire::Clock,
     recorder: recorder::Recorder,
     stall: stall::Stall,
+    resume: resume::Resume,
     token_next: u64,
     out: VecDeque<Output>,
 }
@@ -160,6 +162,7 @@ impl Engine {
             desire: desire::Clock::default(),
             recorder: recorder::Recorder::default(),
             stall: stall::Stall::default(),
+            resume: resume::Resume::None,
             token_next: 0,
             out: VecDeque::new(),
             config,
@@ -195,6 +198,7 @@ impl Engine {
             Input::Read { token, result } => self.read(token, result, now),
             Input::Received { from, message } => self.received(from, message, now),
             Input::Leave { clean } => {
+                self.end_resume();
                 self.leaving.get_or_insert((clean || mistake!(DirtyLeaveTakenForClean), now));
                 self.beat.hurry(now);
             }
@@ -307,6 +311,7 @@ impl Engine {
 
     /// What time, or the last input, has made due.
     fn go_on(&mut self, now: Tick) {
+        self.go_on_resuming(now);
         self.leave_if_due(now);
         self.keep_alive(now);
         self.start_recoveries();
@@ -334,6 +339,7 @@ impl Engine {
     fn expel(&mut self, reason: ExpelReason) {
         let (Phase::Member { node } | Phase::Founding { node, .. }) = self.phase else { return };
         self.frozen = true;
+        self.resume_expelled();
         self.record_own(&format!("lost its membership: {reason}"));
         self.phase = Phase::Expelled { node, is_drained: false };
         self.out.push_back(Output::Expelled { node, reason });
@@ -341,6 +347,7 @@ impl Engine {
 
     /// Nothing of this generation is on its way any more, as far as the filesystem is concerned.
     fn drained(&mut self) {
+        self.end_resume();
         if let Phase::Expelled { is_drained, .. } = &mut self.phase {
             *is_drained = true;
         }
@@ -350,6 +357,12 @@ impl Engine {
     fn bury(&mut self) {
         let Phase::Expelled { node, is_drained: true } = self.phase else { return };
         if self.beat.is_idle() && self.agree.is_idle() {
+            if self.agree.is_broken() {
+                self.fail_resume();
+            }
+            if self.is_reserved(node) && !self.agree.is_broken() && !mistake!(PredecessorDeclaredDrained) {
+                return self.begin_generation();
+            }
             self.past.bury(node);
             // Only now: a write of the register may have failed after everything else was answered.
             if self.agree.is_broken() && !mistake!(DoubtForgotten) {
@@ -413,7 +426,8 @@ impl Engine {
         if epoch.number <= self.epoch.number {
             return;
         }
-        self.recorder.previous = Some(std::mem::replace(&mut self.epoch, epoch.clone()));
+        let before = std::mem::replace(&mut self.epoch, epoch.clone());
+        self.recorder.previous = Some(before.clone());
         self.epoch_since = now;
         self.has_handed_over = false;
         self.record_epoch(false);
@@ -438,7 +452,7 @@ impl Engine {
                     self.phase = Phase::Finishing { node, clean: true };
                     self.beat.hurry(now);
                 } else {
-                    self.expel(ExpelReason::Evicted);
+                    self.evicted(node, &before, now);
                 }
             }
             Phase::Member { .. } if self.is_joined => {

@@ -45,6 +45,7 @@ impl Past {
 
     /// This life is over: its gate is closed, and what had passed it was answered.
     pub(super) fn bury(&mut self, node: NodeId) {
+        self.lives.retain(|life| life.node != node);
         self.lives.insert(0, Life { node, in_doubt: false });
     }
 

@@ -164,7 +164,9 @@ impl Engine {
                 || self.booted_again(node, &person.host).is_some()
                 || !self.rungs(node, person).is_empty() && !self.fences.have_failed(node)
         };
-        self.visible_proof(node, now).is_some() || self.view.person_of(node).is_some_and(may_come)
+        self.is_reserved(node)
+            || self.visible_proof(node, now).is_some()
+            || self.view.person_of(node).is_some_and(may_come)
     }
 
     /// Somebody who lives runs on another boot of this node's machine: since when that is a proof. What the machine had sent

@@ -5,7 +5,7 @@
 //!
 //! Services keep running without a lease, so they need a deadline of their own.
 //! * A heartbeat that renews the lease and says `runs_services` allows them `dead_after`.
-//! * A suspended node probes its peers. A reply is the peer's guarantee not to take over for `dead_after`. Replies from
+//! * A node whose renewal is late probes its peers. A reply is the peer's guarantee not to take over for `dead_after`. Replies from
 //!   all peers extend the deadline, at most to the disk stall limit after the last renewal.
 //! * A fencing confirmation that leaves the machine running takes effect only once that deadline has passed.
 
@@ -20,10 +20,10 @@ use crate::times::{DeadAfter, Lease};
 /// Probes that wait for the driver; further ones are dropped, as the network might drop them.
 const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
 
-/// A datagram between a suspended member and its peers.
+/// A datagram between a stalled member and its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
-    /// The sender is alive but has no lease.
+    /// The sender is alive but cannot renew its lease.
     Request {
         /// By the sender's clock.
         sent: Tick,
@@ -45,6 +45,10 @@ pub enum StallInput {
     SetDeadAfter(DeadAfter),
     /// Whether this node runs services. They get more than the lease from the next heartbeat on.
     RunsServices(bool),
+    /// Instead of `Drained`, under the same conditions, if [`Engine::may_resume`]: see [`resume`](super::resume).
+    Resume,
+    /// The lock manager has reclaimed the predecessor's locks, or has failed to.
+    Reclaimed(bool),
     /// An authenticated peer sent a probe.
     Received {
         /// The peer.
@@ -57,7 +61,7 @@ pub enum StallInput {
 /// The stall tolerance state of an engine.
 #[derive(Debug, Default)]
 pub(super) struct Stall {
-    is_enabled: bool,
+    pub(super) is_enabled: bool,
     setting: Option<Setting>,
     runs_services: bool,
     /// What the heartbeat in progress allows services; `None`: only the lease.
@@ -123,9 +127,18 @@ impl Engine {
                 }
                 self.stall.runs_services = runs;
             }
+            StallInput::Resume => self.begin_resume(now),
+            StallInput::Reclaimed(true) => self.reclaimed(now),
+            StallInput::Reclaimed(false) => self.fail_resume(),
             StallInput::Received { from, probe } => self.probe_received(from, probe, now),
         }
         self.handle(super::io::Input::DeadlinePassed, now);
+    }
+
+    /// Whether [`StallInput::Enable`] was given.
+    #[must_use]
+    pub const fn tolerates_stalls(&self) -> bool {
+        self.stall.is_enabled
     }
 
     /// The next probe to send, and its receiver. To be called after every input until there is none.
@@ -146,7 +159,7 @@ impl Engine {
     /// [`stop_time`](DeadAfter::stop_time) has passed after that. It may move in both directions with any input.
     #[must_use]
     pub fn service_deadline(&self) -> Tick {
-        if self.member().is_none() || !self.is_joined {
+        if self.member().is_none() || !self.is_joined || !self.is_resumed() {
             return Tick(0);
         }
         let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
@@ -234,9 +247,10 @@ impl Engine {
         self.epoch.members.iter().any(|node| is_late(node) && self.is_tolerated(*node, now))
     }
 
-    /// Sends a probe request if this node is a suspended member.
+    /// Sends a probe request if this node is a member whose renewal is late. A short `dead_after` ends the service
+    /// deadline before the lease.
     pub(super) fn probe(&mut self, to: Nonce, now: Tick) {
-        if self.member().is_some() && self.is_joined && self.frozen {
+        if self.member().is_some() && self.is_joined && now.since(self.stall.renewed) >= self.times().gap() {
             self.stall.send(to, Probe::Request { sent: now });
         }
     }

@@ -20,3 +20,5 @@ mod flight_recorder;
 mod membership_rules;
 #[path = "../reservations.rs"]
 mod reservations;
+#[path = "../stall_rules.rs"]
+mod stall_rules;

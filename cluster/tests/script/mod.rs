@@ -4,6 +4,7 @@
 pub mod claims;
 pub mod founders;
 pub mod slots;
+pub mod stalls;
 pub mod suspended;
 pub mod thaw;
 
@@ -14,7 +15,8 @@ use cluster::area::register::Record;
 use cluster::area::{Layout, Seal};
 use cluster::engine::Engine;
 use cluster::engine::io::{Config, Input, IoFailed, Output, Piece, Token};
-use cluster::id::{NodeId, SlotNo, Span, Tick};
+use cluster::engine::stall::StallInput;
+use cluster::id::{NodeId, Nonce, SlotNo, Span, Tick};
 use cluster::times::Lease;
 
 pub const LAYOUT: Layout = Layout::SMALL;
@@ -165,6 +167,18 @@ impl Script {
         self.serve();
     }
 
+    pub fn tell_stall(&mut self, node: usize, input: StallInput) {
+        let now = self.clock(node);
+        self.nodes[node].engine.handle_stall(input, now);
+        self.serve();
+    }
+
+    /// The node that gets a datagram from `sender`.
+    fn receiver(&self, sender: usize, to: Nonce) -> Option<usize> {
+        let hears = |node: &Node| node.engine.nonce() == to && !node.is_alone && !node.is_stopped;
+        self.nodes.iter().position(hears).filter(|_| !self.nodes[sender].is_alone)
+    }
+
     /// Lets a write land that hangs, and answers it.
     pub fn release(&mut self, node: usize, result: Result<(), IoFailed>) {
         for (token, place, bytes) in std::mem::take(&mut self.nodes[node].hanging) {
@@ -208,6 +222,12 @@ impl Script {
                     is_quiet = false;
                     self.obey(number, output);
                 }
+                while let Some((to, probe)) = self.nodes[number].engine.poll_probe() {
+                    let Some(target) = self.receiver(number, to) else { continue };
+                    let (from, now) = (self.nodes[number].engine.nonce(), self.clock(target));
+                    self.nodes[target].engine.handle_stall(StallInput::Received { from, probe }, now);
+                    is_quiet = false;
+                }
             }
             if is_quiet {
                 return;
@@ -246,9 +266,7 @@ impl Script {
             Output::Read { token, pieces } => Some(Input::Read { token, result: Ok(self.read(number, &pieces)) }),
             Output::Send { to, message } => {
                 let from = self.nodes[number].engine.nonce();
-                let is_heard = !self.nodes[number].is_alone;
-                let hears = |node: &Node| node.engine.nonce() == to && is_heard && !node.is_alone && !node.is_stopped;
-                if let Some(target) = self.nodes.iter().position(hears) {
+                if let Some(target) = self.receiver(number, to) {
                     let now = self.clock(target);
                     self.nodes[target].engine.handle(Input::Received { from, message }, now);
                 }

@@ -2,6 +2,7 @@
 //! watchdog, and does the filesystem's work, which is to write to journals.
 
 use cluster::engine::io::{Input, Output};
+use cluster::engine::stall::StallInput;
 use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Nonce, Tick};
 
@@ -9,6 +10,7 @@ use super::disk::{Answer, Target};
 use super::invariants::lease_is_backed::{self, LastBeat};
 use super::invariants::{end_of_lease_is_told, fenced_after_decided, lease_ends_first};
 use super::machine::WATCHDOG;
+use super::stalls::Resuming;
 use super::{Event, MS, World};
 
 impl World {
@@ -42,6 +44,7 @@ impl World {
         for output in outputs {
             self.obey(machine, number, output);
         }
+        self.follow_stall(machine);
         let Some(process) = self.process(machine, number) else { return };
         if let Some(deadline) = process.engine.next_deadline()
             && process.timer != Some(deadline)
@@ -68,6 +71,9 @@ impl World {
         let result = self.chain.knows(process, epoch);
         self.check(result);
         if epoch.number > before {
+            for victim in epoch.victims.iter().filter(|victim| victim.fenced.is_some()) {
+                self.fenced_at.entry(victim.node).or_insert(self.now);
+            }
             let result = self.generations.decided(epoch, |node| self.identities.contains_key(&node));
             self.check(result);
             let result = old.as_ref().map_or(Ok(()), |old| self.remembered.follows(old, epoch));
@@ -106,7 +112,11 @@ impl World {
                     (process.node, process.is_expelled, process.drained_said) = (Some(node), false, false);
                     process.is_frozen = false;
                     let leaves = matches!(process.leave, Some((true, _)));
+                    let reclaims = process.resuming.as_mut().map(|resuming| resuming.successor = Some(node)).is_some();
                     self.remembered.left_cleanly.extend(Some(node).filter(|_| leaves));
+                    if reclaims {
+                        self.start_reclaim(machine, number);
+                    }
                 }
             }
             Output::EpochChanged { epoch } => {
@@ -151,6 +161,8 @@ impl World {
                     process.drained_said = false;
                     process.recovering.clear();
                     process.node = None;
+                    let resuming = Resuming { predecessor: node, successor: None, reclaimed_at: None };
+                    process.resuming = Some(resuming).filter(|_| process.engine.may_resume());
                 }
             }
             Output::Fence { victim, rung, person } => {
@@ -201,6 +213,8 @@ impl World {
 
     fn recover(&mut self, machine: usize, number: u64, victim: NodeId) {
         self.takeovers += 1;
+        self.finish_resume(machine, number, victim);
+        self.check_services(victim);
         let Some(by) = self.machines[machine].process.as_ref().and_then(|process| process.node) else { return };
         self.say(|| format!("m{machine}: {by} recovers {victim}"));
         // Its gate, and that of whoever was to recover it before.
@@ -245,13 +259,16 @@ impl World {
         }
         let Some(process) = &mut self.machines[machine].process else { return };
         if process.is_expelled && drained && !process.drained_said {
-            process.drained_said = true;
+            (process.drained_said, process.services) = (true, None);
+            if process.resuming.is_some() {
+                return self.stall_input(machine, number, StallInput::Resume);
+            }
             return self.input(machine, number, Input::Drained);
         }
         if let Some((clean, false)) = process.leave
             && drained
         {
-            process.leave = Some((clean, true));
+            (process.leave, process.services, process.resuming) = (Some((clean, true)), None, None);
             let node = process.node.filter(|_| clean);
             self.remembered.left_cleanly.extend(node);
             self.input(machine, number, Input::Leave { clean });

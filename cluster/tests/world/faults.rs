@@ -3,10 +3,12 @@
 use super::disk::Disk;
 use super::machine::{Path, Trouble};
 use super::process::Process;
+use super::stalls::Release;
 use super::{Event, LAYOUT, MS, Mode, S, Us, World};
 use cluster::engine::io::Input;
+use cluster::engine::stall::StallInput;
 use cluster::id::NodeId;
-use cluster::times::Lease;
+use cluster::times::{DeadAfter, Lease};
 
 /// Kinds of faults. A run has a random choice of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,6 +163,12 @@ impl World {
             Fault::Start => self.start(machine),
             Fault::MendNetwork => self.mend_network(),
             Fault::MendDisk => self.mend_disk(),
+            Fault::ChangeLease if self.release != Release::First && self.rng.chance(500) => {
+                let dead_after = DeadAfter::from_ms([2500, 7000, 15_000][self.rng.index(3)]).unwrap();
+                if let Some(process) = self.machines[machine].process.as_ref().map(|process| process.number) {
+                    self.at(self.now, Event::Stall { machine, process, input: StallInput::SetDeadAfter(dead_after) });
+                }
+            }
             Fault::ChangeLease => {
                 let ms = [1500, 2500, 4000][self.rng.index(3)];
                 if let (Some(lease), Some(process)) = (Lease::from_ms(ms), &self.machines[machine].process) {

@@ -120,6 +120,7 @@ impl World {
         self.machines[machine].process = Some(Process::new(number, config, now));
         self.homes.insert(number, machine);
         self.say(|| format!("m{machine}: process {number} starts"));
+        self.enable_stall_tolerance(machine, number);
         self.after(machine);
         self.at(self.now + 50 * MS, Event::Work { machine, process: number });
     }

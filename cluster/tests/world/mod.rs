@@ -18,12 +18,14 @@ mod network;
 pub mod process;
 pub mod rng;
 pub mod run;
+pub mod stalls;
 mod traffic;
 
 use std::collections::BTreeMap;
 
 use cluster::area::{Layout, Seal};
 use cluster::engine::io::{Input, Message, Piece, Rung, Token};
+use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Nonce, Tick};
 use cluster::times::Lease;
 
@@ -72,6 +74,7 @@ pub fn seal() -> Seal {
 #[derive(Debug)]
 enum Event {
     Deliver { machine: usize, process: u64, input: Input },
+    Stall { machine: usize, process: u64, input: StallInput },
     Timer { machine: usize, process: u64 },
     Land { flight: u64, index: usize },
     Answered { flight: u64, failed: bool },
@@ -131,6 +134,12 @@ pub struct World {
     /// Events that have happened at this moment.
     steps: u64,
     pub takeovers: u64,
+    pub release: stalls::Release,
+    /// When an epoch first recorded each victim's fencing.
+    fenced_at: BTreeMap<NodeId, Us>,
+    /// How many nodes have resumed, and how many routine stalls were played.
+    pub resumed: u64,
+    pub stalls: u64,
 }
 
 impl World {
@@ -192,6 +201,7 @@ impl World {
                 }
                 self.input(machine, process, Input::DeadlinePassed);
             }
+            Event::Stall { machine, process, input } => self.stall_input(machine, process, input),
             Event::Land { flight, index } => self.land(flight, index),
             Event::Answered { flight, failed } => self.answered(flight, failed),
             Event::ReadStep { machine, process, token, pieces, got } => {

@@ -8,6 +8,7 @@ use cluster::id::{NodeId, Nonce, Tick};
 
 use super::Us;
 use super::invariants::lease_is_backed::LastBeat;
+use super::stalls::Resuming;
 
 /// A process on a machine.
 pub struct Process {
@@ -54,6 +55,13 @@ pub struct Process {
     pub last_beat: Option<LastBeat>,
     /// Number of the last epoch that was looked at.
     pub epoch_known: u64,
+    pub runs_services: bool,
+    /// The incarnation under which its services run, and when they have stopped at the latest.
+    pub services: Option<(NodeId, Tick)>,
+    pub service_deadline: Tick,
+    /// That deadline has passed at some time.
+    pub has_stopped_services: bool,
+    pub resuming: Option<Resuming>,
 }
 
 impl Process {
@@ -84,12 +92,22 @@ impl Process {
             has_faulted: false,
             last_beat: None,
             epoch_known: 0,
+            runs_services: false,
+            services: None,
+            service_deadline: Tick(0),
+            has_stopped_services: false,
+            resuming: None,
         }
     }
 
     /// Whether the filesystem may submit a write now.
     pub fn gate_is_open(&self, now: Tick) -> bool {
-        self.node.is_some() && !self.is_expelled && !self.is_dying && self.leave.is_none() && now < self.gate_until
+        self.node.is_some()
+            && !self.is_expelled
+            && !self.is_dying
+            && self.leave.is_none()
+            && self.resuming.is_none()
+            && now < self.gate_until
     }
 
     /// The journal that it writes to just now: one that it recovers, or its own.

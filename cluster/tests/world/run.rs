@@ -10,6 +10,7 @@ use super::invariants::heals::NodeView;
 use super::invariants::{answered, heals, last_node_serves, survivors_hear_each_other};
 use super::machine::{Clock, Machine, Path};
 use super::rng::Rng;
+use super::stalls::Release;
 use super::{LAYOUT, MS, Mode, S, Us, World};
 
 /// How a run ended.
@@ -20,6 +21,8 @@ pub struct Outcome {
     pub epochs: u64,
     pub takeovers: u64,
     pub mode: Mode,
+    pub resumed: u64,
+    pub stalls: u64,
 }
 
 /// How long healing may take: some leases, whatever a fencing method waits for, and time to join.
@@ -100,12 +103,16 @@ impl World {
             timeline: Vec::new(),
             steps: 0,
             takeovers: 0,
+            release: focus.release,
+            fenced_at: BTreeMap::new(),
+            resumed: 0,
+            stalls: 0,
             rng,
         }
     }
 
     /// Runs up to `end`, or until `done`.
-    fn run_until(&mut self, end: Us, mut done: impl FnMut(&mut Self) -> bool) -> bool {
+    pub(super) fn run_until(&mut self, end: Us, mut done: impl FnMut(&mut Self) -> bool) -> bool {
         let mut look = self.now;
         while self.failure.is_none() && self.now < end {
             if self.now >= look {
@@ -252,11 +259,17 @@ pub struct Focus {
     pub has_twins: bool,
     /// There is always a split that lasts.
     pub has_split: bool,
+    pub release: Release,
 }
 
-/// Plays one seed.
+/// Plays one seed, mostly with nodes of the current release.
 pub fn play(seed: u64, verbose: bool) -> Outcome {
-    play_in(seed, &Focus::default(), verbose)
+    let release = match seed % 7 {
+        0 => Release::First,
+        1 => Release::Mixed,
+        _ => Release::Current,
+    };
+    play_in(seed, &Focus { release, ..Focus::default() }, verbose)
 }
 
 /// Plays one seed under restrictions.
@@ -278,6 +291,9 @@ pub fn play_in(seed: u64, focus: &Focus, verbose: bool) -> Outcome {
     if world.failure.is_none() {
         world.heal();
     }
+    if world.failure.is_none() && focus.release == Release::Current && world.rng.chance(250) {
+        world.routine_stall();
+    }
     if world.failure.is_none() && (focus.has_split || world.rng.chance(200)) {
         world.split();
     }
@@ -289,6 +305,8 @@ pub fn play_in(seed: u64, focus: &Focus, verbose: bool) -> Outcome {
         digest: world.digest,
         epochs: world.chain.last().map_or(0, |epoch| epoch.number),
         takeovers: world.takeovers,
+        resumed: world.resumed,
+        stalls: world.stalls,
         timeline: world.timeline,
         mode,
     }

@@ -13,4 +13,6 @@ pub mod nobody_is_forgotten;
 pub mod one_chain;
 pub mod register_goes_forward;
 pub mod register_has_one_writer;
+pub mod resumed_before_fenced;
+pub mod services_stop_first;
 pub mod survivors_hear_each_other;

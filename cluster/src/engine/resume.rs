@@ -1,0 +1,150 @@
+//! A node that was evicted but not fenced resumes as a new incarnation, with its locks and its journal.
+//!
+//! The *successor* joins without declaring its predecessor drained, so the predecessor's locks stay reserved while the
+//! lock manager reclaims them. It then proposes that confirmation itself, with itself as the recoverer. That epoch
+//! decides the race with any other confirmation: `Recover` for the predecessor means that the node has resumed, and a
+//! second `Expelled` that it has not.
+
+use super::io::{ExpelReason, Output};
+use super::{Engine, Phase};
+use crate::area::person::{Fences, Person};
+use crate::epoch::{Epoch, Proof};
+use crate::id::{NodeId, Tick};
+
+/// The state of an attempt to resume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Resume {
+    /// There is none.
+    #[default]
+    None,
+    /// The driver may ask for one.
+    Offered,
+    /// The successor joins and reclaims, until the time limit.
+    Reclaiming { predecessor: NodeId, until: Tick },
+    /// The successor proposes the confirmation.
+    Reclaimed { predecessor: NodeId, until: Tick },
+    /// An epoch has recorded it.
+    Confirmed { predecessor: NodeId },
+    /// The driver was told, and has yet to report `Drained`.
+    Failed { predecessor: NodeId },
+}
+
+impl Engine {
+    /// After `Expelled`: whether [`StallInput::Resume`](super::stall::StallInput::Resume) may be given instead of
+    /// `Drained`.
+    #[must_use]
+    pub fn may_resume(&self) -> bool {
+        self.resume == Resume::Offered
+    }
+
+    /// The incarnation whose locks and journal this node is taking over.
+    #[must_use]
+    pub const fn predecessor(&self) -> Option<NodeId> {
+        match self.resume {
+            Resume::Reclaiming { predecessor, .. }
+            | Resume::Reclaimed { predecessor, .. }
+            | Resume::Confirmed { predecessor } => Some(predecessor),
+            Resume::None | Resume::Offered | Resume::Failed { .. } => None,
+        }
+    }
+
+    /// No attempt is undecided or has failed.
+    pub(super) const fn is_resumed(&self) -> bool {
+        matches!(self.resume, Resume::None | Resume::Confirmed { .. })
+    }
+
+    /// Whether `node` is the predecessor, while no confirmation may come from this node.
+    pub(super) const fn is_reserved(&self, node: NodeId) -> bool {
+        match self.resume {
+            Resume::Reclaiming { predecessor, .. } | Resume::Failed { predecessor } => {
+                predecessor.nonce.0 == node.nonce.0
+            }
+            _ => false,
+        }
+    }
+
+    /// This member has read its eviction; `before` is the last epoch that it knew.
+    pub(super) fn evicted(&mut self, node: NodeId, before: &Epoch, now: Tick) {
+        let is_unfenced =
+            self.epoch.victim(node.slot).is_some_and(|victim| victim.node == node && victim.fenced.is_none());
+        // A node that is cut off from the network cannot join, and its peers would wait for the attempt to end.
+        let was_stalled =
+            self.frozen || before.members.iter().all(|peer| *peer == node || self.answers(peer.nonce, now));
+        let is_idle =
+            self.is_joined && self.leaving.is_none() && self.recovering.is_empty() && self.resume == Resume::None;
+        self.expel(ExpelReason::Evicted);
+        if self.stall.is_enabled && is_idle && is_unfenced && was_stalled && !self.config.person.is_sole {
+            self.resume = Resume::Offered;
+        }
+    }
+
+    pub(super) fn begin_resume(&mut self, now: Tick) {
+        let (Resume::Offered, Phase::Expelled { node, .. }) = (self.resume, &self.phase) else { return };
+        let (node, until) = (*node, now.after(self.times().answer().part(2, 1)));
+        self.resume = Resume::Reclaiming { predecessor: node, until };
+        self.phase = Phase::Expelled { node, is_drained: true };
+    }
+
+    pub(super) fn reclaimed(&mut self, now: Tick) {
+        if let (Resume::Reclaiming { predecessor, until }, Some(_)) = (self.resume, self.member()) {
+            self.resume = Resume::Reclaimed { predecessor, until };
+            self.past.bury(predecessor);
+            self.beat.hurry(now);
+        }
+    }
+
+    /// Ends the attempt, if there is one, and tells the driver.
+    pub(super) fn fail_resume(&mut self) {
+        let Some(predecessor) = self.predecessor() else { return };
+        if matches!(self.phase, Phase::Member { .. } | Phase::Founding { .. }) {
+            return self.expel(ExpelReason::Evicted);
+        }
+        self.resume = Resume::Failed { predecessor };
+        self.out.push_back(Output::Expelled { node: predecessor, reason: ExpelReason::Evicted });
+    }
+
+    /// The successor itself is expelled.
+    pub(super) fn resume_expelled(&mut self) {
+        if let Some(predecessor) = self.predecessor() {
+            self.resume = Resume::Failed { predecessor };
+        }
+    }
+
+    /// The filesystem has ended, so the predecessor is an ordinary drained incarnation.
+    pub(super) fn end_resume(&mut self) {
+        if let Resume::Reclaiming { predecessor, .. } | Resume::Failed { predecessor } =
+            std::mem::take(&mut self.resume)
+        {
+            self.past.bury(predecessor);
+        }
+    }
+
+    pub(super) fn go_on_resuming(&mut self, now: Tick) {
+        let Some(predecessor) = self.predecessor() else { return };
+        let victim = self.epoch.victim(predecessor.slot).filter(|victim| victim.node == predecessor);
+        let own = self.member().map(|node| (Proof::Drained, node.slot));
+        match (self.resume, victim.map(|victim| victim.fenced)) {
+            (Resume::Confirmed { .. }, None) => self.resume = Resume::None,
+            (Resume::Confirmed { .. }, Some(_)) => {}
+            (Resume::Reclaimed { .. }, Some(Some(fenced))) if Some(fenced) == own => {
+                self.resume = Resume::Confirmed { predecessor };
+            }
+            (_, Some(Some(_))) if mistake!(ResumedAfterFencing) => self.resume = Resume::Confirmed { predecessor },
+            (Resume::Reclaiming { until, .. } | Resume::Reclaimed { until, .. }, Some(None)) if now < until => {}
+            _ => self.fail_resume(),
+        }
+    }
+
+    /// Whether a failure of this node may leave it unfenced for long.
+    #[must_use]
+    pub fn may_stay_unfenced(&self) -> bool {
+        let own = &self.config.person;
+        let is_remote = |node: &NodeId| {
+            let is_local =
+                |peer: &Person| peer.host.same_boot(&own.host) && peer.host.namespaces == own.host.namespaces;
+            node.nonce != self.nonce && !self.view.person(node.nonce).is_some_and(is_local)
+        };
+        let has_method = own.fences.has(Fences::RESERVATION) || own.fences.has(Fences::AGENT);
+        !has_method && self.epoch.members.iter().any(is_remote)
+    }
+}

@@ -1,0 +1,205 @@
+//! Scenarios for stall tolerance. Each returns whether it goes wrong.
+
+use cluster::area::person::Fences;
+use cluster::engine::io::{Config, Input, Output};
+use cluster::engine::stall::{Probe, StallInput};
+use cluster::id::{NodeId, Span};
+use cluster::times::DeadAfter;
+
+use super::{Fate, Kind, Script, anybody_recovers, config, member};
+
+/// A name, and the scenario.
+pub type Scenario = (&'static str, fn() -> bool);
+
+pub const ALL: [Scenario; 11] = [
+    ("a victim that misses its eviction", victim_misses_its_eviction),
+    ("a reply during the vote", reply_during_the_vote),
+    ("a newcomer beside an isolated member", newcomer_beside_isolated_member),
+    ("two members isolated together", two_isolated_together),
+    ("a delayed reply", delayed_reply),
+    ("an endless disk stall", endless_disk_stall),
+    ("a shortened dead_after", shortened_dead_after),
+    ("a 0.1.0 peer", old_peer),
+    ("a mount during the only member's stall", mount_during_stall),
+    ("a split mirror", split_mirror),
+    ("an unfenced node that returns", unfenced_node_does_not_resume),
+];
+
+/// Adds a node of this release that runs services.
+pub fn add(script: &mut Script, config: Config) -> usize {
+    let node = script.add(config);
+    script.tell_stall(node, StallInput::Enable);
+    script.tell_stall(node, StallInput::RunsServices(true));
+    node
+}
+
+/// So many such nodes, which have read each other's heartbeats.
+pub fn cluster(count: u8, config: impl Fn(u8) -> Config) -> Script {
+    let mut script = Script::new();
+    for number in 0..count {
+        let node = add(&mut script, config(number));
+        script.until("a node joins", |script| script.serves(node));
+    }
+    script.run(2000);
+    script
+}
+
+fn reserving(number: u8) -> Config {
+    config(number, Fences::RESERVATION)
+}
+
+pub fn stall_disk(script: &mut Script, node: usize) {
+    script.judge(node, |_, _| Fate::Hangs);
+    script.nodes[node].reads_hang = true;
+}
+
+pub fn is_victim(script: &Script, observer: usize, node: NodeId) -> bool {
+    script.nodes[observer].engine.epoch().victims.iter().any(|victim| victim.node == node)
+}
+
+/// Fences whatever is asked for until `victim`, an incarnation of `node`, is recovered. Returns whether the services of
+/// `node` may still run then.
+fn overlaps(script: &mut Script, node: usize, victim: NodeId) -> bool {
+    let end = script.now.after(Span::ms(200_000));
+    while anybody_recovers(script, victim).is_none() {
+        assert!(script.now < end, "no takeover");
+        for fencer in 0..script.nodes.len() {
+            let is_fence = |output: &mut Output| matches!(output, Output::Fence { .. });
+            for output in script.nodes[fencer].said.extract_if(.., is_fence).collect::<Vec<_>>() {
+                let Output::Fence { victim, rung, .. } = output else { continue };
+                script.tell(fencer, Input::Fenced { victim, rung, proven: true });
+            }
+        }
+        script.run(10);
+    }
+    script.nodes[node].engine.service_deadline().after(DeadAfter::MIN.stop_time()) > script.now
+}
+
+/// Cuts `node` off from disk and network, and continues as [`overlaps`].
+fn overlaps_when_isolated(script: &mut Script, node: usize) -> bool {
+    let victim = member(script, node);
+    stall_disk(script, node);
+    script.nodes[node].is_alone = true;
+    overlaps(script, node, victim)
+}
+
+fn victim_misses_its_eviction() -> bool {
+    let mut script = cluster(3, reserving);
+    let victim = member(&script, 2);
+    script.nodes[2].is_alone = true;
+    script.until("it is evicted", |script| is_victim(script, 0, victim));
+    script.nodes[2].engine.member().is_some() && overlaps_when_isolated(&mut script, 2)
+}
+
+fn reply_during_the_vote() -> bool {
+    let mut script = cluster(2, reserving);
+    let victim = member(&script, 1);
+    stall_disk(&mut script, 1);
+    script.nodes[1].is_alone = true;
+    script.judge(0, |kind, _| if kind == Kind::Register { Fate::Hangs } else { Fate::Lands });
+    script.until("the vote begins", |script| !script.nodes[0].hanging.is_empty());
+    script.nodes[1].is_alone = false;
+    script.run(400);
+    script.judge(0, |_, _| Fate::Lands);
+    script.release(0, Ok(()));
+    overlaps(&mut script, 1, victim)
+}
+
+fn newcomer_beside_isolated_member() -> bool {
+    let mut script = cluster(1, reserving);
+    add(&mut script, reserving(1));
+    overlaps_when_isolated(&mut script, 0)
+}
+
+fn two_isolated_together() -> bool {
+    let mut script = cluster(3, reserving);
+    let victim = member(&script, 1);
+    script.nodes[0].is_alone = true;
+    stall_disk(&mut script, 1);
+    stall_disk(&mut script, 2);
+    overlaps(&mut script, 1, victim)
+}
+
+fn delayed_reply() -> bool {
+    let mut script = cluster(2, reserving);
+    let (victim, sent) = (member(&script, 1), script.now);
+    stall_disk(&mut script, 1);
+    script.nodes[1].is_alone = true;
+    script.run(5000);
+    let from = script.nodes[0].engine.nonce();
+    script.tell_stall(1, StallInput::Received { from, probe: Probe::Reply { sent } });
+    overlaps(&mut script, 1, victim)
+}
+
+fn endless_disk_stall() -> bool {
+    let mut script = cluster(2, reserving);
+    let victim = member(&script, 1);
+    stall_disk(&mut script, 1);
+    overlaps(&mut script, 1, victim)
+}
+
+fn shortened_dead_after() -> bool {
+    let mut script = cluster(2, reserving);
+    script.nodes[1].reads_hang = true;
+    script.tell_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(2500).unwrap()));
+    overlaps_when_isolated(&mut script, 1)
+}
+
+fn old_peer() -> bool {
+    let mut script = cluster(1, reserving);
+    let old = script.add(reserving(1));
+    script.until("the 0.1.0 node joins", |script| script.serves(old));
+    script.run(2000);
+    overlaps_when_isolated(&mut script, 0)
+}
+
+fn mount_during_stall() -> bool {
+    let mut script = cluster(1, reserving);
+    let stalled = member(&script, 0);
+    stall_disk(&mut script, 0);
+    script.run(6000);
+    let newcomer = add(&mut script, reserving(1));
+    script.run(40_000);
+    is_victim(&script, newcomer, stalled)
+}
+
+/// With `fence=lease`, each node goes on with its own half of a mirror while the network works.
+fn split_mirror() -> bool {
+    let mut script = cluster(2, |number| Config { trusts_silence: true, ..config(number, Fences::default()) });
+    let nodes = [member(&script, 0), member(&script, 1)];
+    script.nodes[1].copy = Some(script.disk.clone());
+    script.run(100_000);
+    assert!(
+        is_victim(&script, 0, nodes[1])
+            || is_victim(&script, 1, nodes[0])
+            || anybody_recovers(&script, nodes[1]).is_some()
+    );
+    nodes.into_iter().any(|node| anybody_recovers(&script, node).is_some())
+}
+
+/// Two nodes without fencing, of which the second was paused until its eviction and has rejoined as a successor.
+pub fn with_successor() -> (Script, NodeId) {
+    let mut script = cluster(2, |number| config(number, Fences::default()));
+    let predecessor = member(&script, 1);
+    script.nodes[1].is_stopped = true;
+    script.until("it is evicted", |script| is_victim(script, 0, predecessor));
+    script.nodes[1].is_stopped = false;
+    script.until("it reads its eviction", |script| script.nodes[1].engine.may_resume());
+    script.nodes[1].said.clear();
+    script.tell_stall(1, StallInput::Resume);
+    script.until("its successor joins", |script| script.serves(1) || has_given_up(script));
+    (script, predecessor)
+}
+
+pub fn has_given_up(script: &Script) -> bool {
+    script.nodes[1].said.iter().any(|output| matches!(output, Output::Expelled { .. }))
+}
+
+fn unfenced_node_does_not_resume() -> bool {
+    let (mut script, predecessor) = with_successor();
+    script.run(3000);
+    let is_early = anybody_recovers(&script, predecessor).is_some();
+    script.tell_stall(1, StallInput::Reclaimed(true));
+    script.run(3000);
+    is_early || has_given_up(&script) || anybody_recovers(&script, predecessor) != Some(1)
+}

@@ -1,0 +1,97 @@
+//! Stall tolerance and resumption, as scripted scenarios.
+#![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
+
+mod script;
+
+use cluster::area::person::Fences;
+use cluster::engine::io::Input;
+use cluster::engine::stall::StallInput;
+use cluster::id::Span;
+use cluster::times::{DISK_STALL, DeadAfter, Lease};
+use script::stalls::{self, has_given_up, is_victim, stall_disk};
+use script::{Script, anybody_recovers, config, member};
+
+fn pair() -> Script {
+    stalls::cluster(2, |number| config(number, Fences::default()))
+}
+
+/// Simulated time until node 0 has evicted node 1.
+fn time_to_eviction(script: &mut Script) -> Span {
+    let (victim, began) = (member(script, 1), script.now);
+    while !is_victim(script, 0, victim) {
+        assert!(script.now.since(began) < Span::ms(100_000), "no eviction");
+        script.run(10);
+    }
+    script.now.since(began)
+}
+
+fn assert_near(time: Span, expected: Span) {
+    assert!(time.0.abs_diff(expected.0) <= Span::ms(1000).0, "{time:?} instead of {expected:?}");
+}
+
+#[test]
+fn no_scenario_goes_wrong() {
+    let wrong: Vec<&str> = stalls::ALL.iter().filter(|(_, goes_wrong)| goes_wrong()).map(|(name, _)| *name).collect();
+    assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[test]
+fn total_silence_evicts_after_dead_after() {
+    let mut script = pair();
+    script.nodes[1].is_stopped = true;
+    assert_near(time_to_eviction(&mut script), DeadAfter::DEFAULT.span());
+}
+
+#[test]
+fn a_disk_stall_evicts_after_75_seconds() {
+    let mut script = pair();
+    stall_disk(&mut script, 1);
+    assert_near(time_to_eviction(&mut script), DISK_STALL);
+}
+
+#[test]
+fn a_node_of_the_first_release_is_evicted_after_its_lease() {
+    let mut script = stalls::cluster(1, |number| config(number, Fences::default()));
+    let old = script.add(config(1, Fences::default()));
+    script.until("it joins", |script| script.serves(old));
+    script.nodes[old].is_stopped = true;
+    assert_near(time_to_eviction(&mut script), Lease::DEFAULT.times().lease);
+}
+
+#[test]
+fn the_setting_reaches_members_and_outlives_them() {
+    let mut script = pair();
+    let setting = DeadAfter::from_ms(20_000).unwrap();
+    script.tell_stall(1, StallInput::SetDeadAfter(setting));
+    script.until("the peer follows", |script| script.nodes[0].engine.dead_after() == setting);
+    for node in 0..2 {
+        script.tell(node, Input::Leave { clean: true });
+        script.until("it leaves", |script| script.nodes[node].engine.state() == "gone");
+    }
+    let next = stalls::add(&mut script, config(2, Fences::default()));
+    script.until("the next node joins", |script| script.serves(next));
+    assert_eq!(script.nodes[next].engine.dead_after(), setting);
+}
+
+#[test]
+fn a_successor_that_cannot_reclaim_lets_its_peers_recover() {
+    for is_told in [true, false] {
+        let (mut script, predecessor) = stalls::with_successor();
+        if is_told {
+            script.tell_stall(1, StallInput::Reclaimed(false));
+        }
+        script.until("it gives up", has_given_up);
+        assert_eq!(anybody_recovers(&script, predecessor), None, "its filesystem has not ended yet");
+        script.tell(1, Input::Drained);
+        script.until("the predecessor is recovered", |script| anybody_recovers(script, predecessor).is_some());
+    }
+}
+
+#[test]
+fn an_operator_confirmation_ends_the_attempt_to_resume() {
+    let (mut script, predecessor) = stalls::with_successor();
+    script.tell(0, Input::ConfirmDead { slot: predecessor.slot, generation: predecessor.generation });
+    script.run(3000);
+    assert!(has_given_up(&script));
+    assert_eq!(script.nodes[1].engine.predecessor(), None);
+}
