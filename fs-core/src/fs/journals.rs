@@ -1,6 +1,8 @@
 //! Journals of a mounted volume. It has as many as nodes can have it mounted at a time.
 
 use super::{Fs, OpFuture};
+use crate::error::FsError;
+use crate::format::log::Writer;
 use crate::ops::journals::{self, When};
 
 /// The journals of a volume.
@@ -15,6 +17,19 @@ pub struct Journals {
 }
 
 impl Fs {
+    /// This node continues as another incarnation, with all its locks. Call it before the device takes writes again.
+    pub fn set_journal_writer(&self, writer: Writer) {
+        self.volume.journal.set_writer(writer);
+    }
+
+    /// Makes the change of [`Fs::set_journal_writer`] durable: the previous incarnation has no journal afterwards.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    pub async fn record_journal_writer(&self) -> Result<(), FsError> {
+        self.volume.journal.record_writer().await
+    }
+
     /// The journal that this node writes.
     pub fn jid(&self) -> u32 {
         self.volume.journal.jid()

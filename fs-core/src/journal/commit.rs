@@ -10,7 +10,7 @@ use super::owner::{Owner, OwnerKind};
 use crate::addr::BlockAddr;
 use crate::alloc::rgrps::Rgrps;
 use crate::error::FsError;
-use crate::format::log::StatfsDelta;
+use crate::format::log::{StatfsDelta, Writer};
 
 impl Journal {
     /// Applies `change`, all of it or nothing. On return everybody sees it; it is durable after [`Journal::flush`] up
@@ -164,6 +164,20 @@ impl Journal {
             self.write_log(Header::Tail, 0).await?;
         }
         Ok(())
+    }
+
+    /// Headers name this writer from now on.
+    pub(crate) fn set_writer(&self, writer: Writer) {
+        *self.writer.lock() = writer;
+    }
+
+    /// On return, a recovery finds the journal by its current writer, or the journal is clean.
+    pub(crate) async fn record_writer(&self) -> Result<(), FsError> {
+        // An empty log that no operation fills has space for the header.
+        let _place = Queued::at_the_end_of(self);
+        let _turn = self.room.lock().await;
+        self.make_room(true).await?;
+        self.write_log(Header::Writer, 0).await
     }
 
     /// On return, nothing that was in the log before the call would be replayed after a crash: it is in its place.

@@ -28,6 +28,8 @@ pub(super) enum Header {
     Tail,
     /// Says that the journal is clean.
     Clean,
+    /// Names a new writer, unless the journal is clean.
+    Writer,
 }
 
 /// A transaction on its way to the disk.
@@ -153,7 +155,7 @@ impl Journal {
         let needless = match header {
             Header::IfNeeded => nothing,
             Header::Tail => nothing && state.tail == state.tail_next,
-            Header::Clean => nothing && state.clean,
+            Header::Clean | Header::Writer => nothing && state.clean,
         };
         if needless {
             // What was asked for is durable: the running transaction is empty.
@@ -322,7 +324,7 @@ impl Journal {
                 statfs_addr: self.statfs_change.get(),
                 quota_addr: self.quota_change.get(),
                 local: sealed.local,
-                writer: self.writer,
+                writer: *self.writer.lock(),
             },
         );
         let durability = if mistake!(HeaderNotDurable) { Durability::Cached } else { Durability::Durable };

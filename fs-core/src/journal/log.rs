@@ -105,7 +105,7 @@ pub struct Journal {
     pub(super) rgrps: Arc<Rgrps>,
     pub(super) env: Arc<dyn Env>,
     pub(super) map: JournalMap,
-    pub(super) writer: Writer,
+    pub(super) writer: Mutex<Writer>,
     /// Others may want the locks of this node.
     pub(super) is_shared: bool,
     pub(super) statfs_change: InodeNo,
@@ -182,7 +182,7 @@ impl Journal {
             rgrps,
             env,
             map,
-            writer: start.writer,
+            writer: Mutex::new(start.writer),
             is_shared: start.writer != Writer::ALONE,
             statfs_change: files.statfs_change,
             quota_change: files.quota_change,
