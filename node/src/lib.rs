@@ -15,7 +15,8 @@
 //! * A journal is read after its node was fenced, and by one node: the one that the epoch names.
 //! * Nothing that a dead node may have changed is granted before its journal is replayed; everything else is granted as soon as the
 //!   journal has been read.
-//! * A node is another one after each loss of membership: locks, frames and recoveries of its former life are void.
+//! * A node is another one after each loss of membership: frames and recoveries of the former incarnation are void, and so
+//!   are its locks unless the node [resumes](cluster::engine::resume).
 
 /// A test build was told to make this mistake: see `mistakes.rs`. Any other build makes none.
 #[cfg(mistakes)]
@@ -48,7 +49,7 @@ use cluster::engine::io as membership;
 use cluster::engine::stall::{Probe, StallInput};
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Tick};
-use dlm::{EpochRecord, Lockspace, Misuse, NodeId};
+use dlm::{EpochRecord, Lockspace, Misuse, NodeId, Reclaiming};
 
 use frame::{Frame, Part};
 use io::{Input, Nonsense, Output};
@@ -66,6 +67,8 @@ struct Life {
     has_used_locks: bool,
     /// This node is about to leave, and nothing is lost with it.
     has_handed_over: bool,
+    /// The membership has yet to hear how the reclaim of inherited locks has ended.
+    is_reclaiming: bool,
 }
 
 /// One node.
@@ -73,6 +76,8 @@ struct Life {
 pub struct Node {
     membership: Engine,
     life: Option<Life>,
+    /// The locks of an evicted incarnation that may have a successor.
+    suspended: Option<Lockspace>,
     /// What was said last of the streams that are needed.
     peers: Vec<(NodeId, Vec<SocketAddrV6>)>,
     out: VecDeque<Output>,
@@ -88,8 +93,13 @@ impl Node {
     /// A node that wants to join.
     #[must_use]
     pub fn new(config: membership::Config, now: Tick) -> Self {
-        let mut node =
-            Self { membership: Engine::new(config, now), life: None, peers: Vec::new(), out: VecDeque::new() };
+        let mut node = Self {
+            membership: Engine::new(config, now),
+            life: None,
+            suspended: None,
+            peers: Vec::new(),
+            out: VecDeque::new(),
+        };
         node.follow_membership();
         node
     }
@@ -101,23 +111,35 @@ impl Node {
             Input::Frame { from, bytes } => {
                 self.frame(from, bytes);
                 self.follow_locks();
+                self.follow_reclaim(now);
                 return self.hand_over(now);
             }
             Input::Membership(input) => self.membership.handle(input, now),
             Input::Scanned { victim, subjects } => self.scanned(victim, subjects, now),
             Input::Replayed { victim } => self.replayed(victim, now),
         }
+        self.follow(now);
+    }
+
+    fn follow(&mut self, now: Tick) {
         self.follow_membership();
         self.follow_locks();
+        self.follow_reclaim(now);
         self.hand_over(now);
+    }
+
+    /// Tells the membership, once, whether the inherited locks are held again.
+    fn follow_reclaim(&mut self, now: Tick) {
+        let Some(life) = self.life.as_mut().filter(|life| life.is_reclaiming) else { return };
+        let Some(state) = life.locks.reclaiming().filter(|state| *state != Reclaiming::Pending) else { return };
+        life.is_reclaiming = false;
+        self.handle_stall(StallInput::Reclaimed(state == Reclaiming::Done), now);
     }
 
     /// As [`Node::handle`]; see [`Engine::handle_stall`].
     pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
         self.membership.handle_stall(input, now);
-        self.follow_membership();
-        self.follow_locks();
-        self.hand_over(now);
+        self.follow(now);
     }
 
     /// See [`Engine::poll_probe`].
@@ -133,9 +155,10 @@ impl Node {
     pub fn lock(&mut self, input: dlm::Input) -> Result<(), Misuse> {
         use dlm::Input::{Epoch, Fenced, Frame, Recovered, Scanned};
         let is_own = matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
-        let life = self.life.as_mut().filter(|_| !is_own).ok_or(Misuse::Outside)?;
-        let result = life.locks.handle(input);
-        life.has_used_locks = true;
+        let result = self.locks_mut().filter(|_| !is_own).ok_or(Misuse::Outside)?.handle(input);
+        if let Some(life) = &mut self.life {
+            life.has_used_locks = true;
+        }
         self.follow_locks();
         result
     }
@@ -166,7 +189,21 @@ impl Node {
     /// Its locks, to look at; `None`: it is not a member.
     #[must_use]
     pub fn locks(&self) -> Option<&Lockspace> {
-        self.life.as_ref().map(|life| &life.locks)
+        self.life.as_ref().map(|life| &life.locks).or(self.suspended.as_ref())
+    }
+
+    fn locks_mut(&mut self) -> Option<&mut Lockspace> {
+        self.life.as_mut().map(|life| &mut life.locks).or(self.suspended.as_mut())
+    }
+
+    /// The lockspace of a new incarnation.
+    fn new_locks(&mut self, node: cluster::id::NodeId) -> Lockspace {
+        let locks = Lockspace::new(lock_node(node));
+        let mut locks = if self.membership.tolerates_stalls() { locks.with_extensions() } else { locks };
+        if let Some(predecessor) = self.suspended.take() {
+            locks.inherit(predecessor);
+        }
+        locks
     }
 
     /// Does what the membership asks for.
@@ -182,7 +219,8 @@ impl Node {
             match output {
                 membership::Output::Joined { node, epoch } => {
                     self.life = Some(Life {
-                        locks: Lockspace::new(lock_node(node)),
+                        is_reclaiming: self.suspended.is_some(),
+                        locks: self.new_locks(node),
                         epoch: Epoch::none(epoch.lease),
                         recoveries: Recoveries::default(),
                         news: News::default(),
@@ -192,17 +230,23 @@ impl Node {
                     self.enter(&epoch);
                 }
                 membership::Output::EpochChanged { epoch } => self.enter(&epoch),
-                membership::Output::Expelled { .. } | membership::Output::Left { .. } => self.life = None,
+                membership::Output::Expelled { .. } | membership::Output::Left { .. } => {
+                    self.follow_locks();
+                    self.suspended = self.life.take().map(|life| life.locks).filter(|_| self.membership.may_resume());
+                    self.suspended.iter_mut().for_each(Lockspace::suspend);
+                }
                 _ => {}
             }
+        }
+        if !self.membership.may_resume() && self.membership.predecessor().is_none() {
+            self.suspended = None;
         }
         self.name_peers();
     }
 
     /// Hands on what the locks ask for.
     fn follow_locks(&mut self) {
-        let Some(life) = &mut self.life else { return };
-        while let Some(output) = life.locks.poll_output() {
+        while let Some(output) = self.locks_mut().and_then(Lockspace::poll_output) {
             self.out.push_back(match output {
                 dlm::Output::Send { to, frame } => Output::Send { to, bytes: frame::of_locks(frame) },
                 dlm::Output::Fault { peer, fault } => Output::Nonsense { peer, what: Nonsense::Locks(fault) },
@@ -216,6 +260,7 @@ impl Node {
         let Some(life) = &mut self.life else { return };
         let before = std::mem::replace(&mut life.epoch, epoch.clone());
         (life.has_used_locks, life.has_handed_over) = (false, false);
+        life.locks.keep_backup_records(self.membership.may_stay_unfenced());
         tell(&mut life.locks, dlm::Input::Epoch(record(&before, epoch)));
         for victim in epoch.victims.iter().filter(|victim| victim.fenced.is_some() || mistake!(FencedWithoutProof)) {
             tell(&mut life.locks, dlm::Input::Fenced { victim: lock_node(victim.node) });

@@ -369,6 +369,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     runtime.spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
     if let Some(sharing) = sharing.as_ref().filter(|_| fs.is_shared()) {
         runtime.spawn(Arc::clone(&fs).share());
+        sharing.resume_with(&fs);
         let (fs, resign, disk) = (Arc::clone(&fs), sharing.resign(), share::Listed::of(&places.device));
         let corruption = Arc::clone(&corruption);
         runtime.spawn(async move {

@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 
 use super::gate::Gate;
 use super::questions::Questions;
+use super::resume::Resume;
 use crate::coherence::{self, Beliefs, LeaseClock, Pages};
 use crate::member::Member;
 
@@ -46,6 +47,8 @@ pub(super) struct Locks {
     gate: Arc<Gate>,
     pub(super) beliefs: Arc<Beliefs>,
     pub(super) pages: Arc<Pages>,
+    /// The attempt to keep these locks across an eviction.
+    pub(super) resume: Resume,
 }
 
 #[derive(Default)]
@@ -86,6 +89,7 @@ impl Locks {
             gate,
             beliefs,
             pages: Arc::default(),
+            resume: Resume::default(),
         }
     }
 

@@ -23,6 +23,7 @@ mod nodes;
 pub(crate) mod place;
 mod questions;
 mod recovery;
+mod resume;
 mod services;
 pub(crate) mod waiting;
 
@@ -362,7 +363,11 @@ impl Host {
     fn hear_of_membership(&self, member: &Member, news: membership::Output) {
         match news {
             membership::Output::Joined { node, epoch } => {
-                if self.me.lock().replace(node).is_some() {
+                let is_later = self.me.lock().replace(node).is_some();
+                if is_later && self.locks.resume.joined(node) {
+                    return self.locks.enter(writer(node), &epoch);
+                }
+                if is_later {
                     // Another life, of which the mounted volume knows nothing.
                     member.tell(Input::Membership(membership::Input::Leave { clean: true }));
                     return;
@@ -379,11 +384,12 @@ impl Host {
                     self.locks.enter(writer(me), &epoch);
                 }
             }
+            membership::Output::LeaseUntil { until } if self.locks.resume.withholds(until) => {}
             membership::Output::LeaseUntil { until } => self.gate.open_until(until),
             membership::Output::Frozen if *self.stage.borrow() == Stage::Member => {
                 if !self.has_ended.load(Ordering::Relaxed) {
                     tracing::warn!(
-                        "cannot renew the lease on the disk; I/O is suspended. Check the storage path (dmesg)"
+                        "the lease has expired; I/O is suspended until it is renewed. Unless this machine was paused, check the storage path (dmesg)"
                     );
                 }
                 self.take_pages_back().detach_all();
@@ -395,6 +401,7 @@ impl Host {
                 });
             }
             membership::Output::Thawed => tracing::info!("lease renewed; I/O resumed"),
+            membership::Output::Expelled { node, .. } if self.try_resume(member, node) => {}
             membership::Output::Expelled { reason, .. } => {
                 self.end(&reason.to_string());
                 let (member, gate) = (member.clone(), Arc::clone(&self.gate));
@@ -433,6 +440,8 @@ impl Client for Host {
                     self.locks.hear(news);
                 }
             }
+            Output::Scan { victim } if self.locks.resume.is_predecessor(victim) => self.finish_resume(member, victim),
+            Output::Replay { victim } if self.locks.resume.is_predecessor(victim) => {}
             Output::Scan { victim } if !self.replays => {
                 let member = member.clone();
                 self.runtime.spawn(async move { member.tell(recovery::nothing_scanned(victim)) });

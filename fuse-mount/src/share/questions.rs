@@ -45,18 +45,24 @@ impl Questions {
 
     /// The other nodes that have a lock. None: nobody can tell now.
     pub(super) async fn holders(&self, member: &Member, name: Name) -> Vec<dlm::NodeId> {
+        self.ask_holders(member, name).await.unwrap_or_default()
+    }
+
+    async fn ask_holders(&self, member: &Member, name: Name) -> Option<Vec<dlm::NodeId>> {
         let (sender, answer) = oneshot::channel();
         let name = bridge::resource(name);
-        if self.ask(member, Asked::Holders(sender), |glimpse| dlm::Input::WhoHolds { glimpse, name }).is_err() {
-            return Vec::new();
-        }
-        tokio::time::timeout(HOLDERS_MAX, answer).await.map_or(Vec::new(), Result::unwrap_or_default)
+        self.ask(member, Asked::Holders(sender), |glimpse| dlm::Input::WhoHolds { glimpse, name }).ok()?;
+        tokio::time::timeout(HOLDERS_MAX, answer).await.ok()?.ok()
     }
 
     /// The same, by their names.
     pub(super) async fn names_of_holders(&self, member: &Member, name: Name) -> Vec<String> {
-        let holders = self.holders(member, name).await;
-        let standings = member.look(|node| node.membership().standings(now()));
+        let answer = self.ask_holders(member, name).await;
+        let (standings, times) =
+            member.look(|node| (node.membership().standings(now()), node.membership().epoch().lease.times()));
+        // Without an answer, the request waits for a member that does not respond: the master or the directory node.
+        let silent = standings.iter().filter(|standing| !standing.is_heard && standing.silent >= times.net_silent());
+        let holders = answer.unwrap_or_else(|| silent.map(|standing| node::lock_node(standing.node)).collect());
         let called = |holder: &dlm::NodeId| {
             let known = standings.iter().find(|standing| node::lock_node(standing.node) == *holder);
             known.map_or_else(|| holder.to_string(), |standing| standing.person.name.clone())

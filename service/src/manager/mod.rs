@@ -94,6 +94,7 @@ impl Manager {
             reload_at: None,
             is_loading: false,
             epoch: None,
+            incarnation: None,
             peers: Peers::default(),
             slots: BTreeMap::new(),
             beacons: Vec::new(),
@@ -152,6 +153,8 @@ struct Task {
     reload_at: Option<Instant>,
     is_loading: bool,
     epoch: Option<u64>,
+    /// The identity after which the beacons are named.
+    incarnation: Option<NodeId>,
     peers: Peers,
     slots: BTreeMap<Key, Slot>,
     beacons: Vec<Claim>,
@@ -164,9 +167,12 @@ struct Task {
 
 impl Task {
     async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>) {
-        while let Some(view) = self.context.node.view().filter(|_| !self.context.interlock.is_closed()) {
-            self.refresh(&view);
-            self.place(&view);
+        while !self.context.interlock.is_closed() {
+            // A node that is resuming after an eviction is not a member for a moment.
+            if let Some(view) = self.context.node.view() {
+                self.refresh(&view);
+                self.place(&view);
+            }
             tokio::select! {
                 event = events.recv() => match event {
                     Some(Event::Exit) | None => break,
@@ -242,7 +248,7 @@ impl Task {
         if self.epoch.replace(view.epoch) != Some(view.epoch) || notices.catalog_changed {
             self.reload_at = Some(Instant::now());
         }
-        if self.beacons.is_empty() {
+        if self.incarnation.replace(view.own.id) != Some(view.own.id) {
             self.beacons = Beacon::ALL.map(|beacon| self.locks.claim_beacon(view.own.id, beacon)).into();
         }
         // A change between the first read and the grant of the beacons would go unnoticed.

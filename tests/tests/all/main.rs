@@ -107,6 +107,8 @@ mod several_nodes;
 mod shared_load;
 #[path = "../shared_programs.rs"]
 mod shared_programs;
+#[path = "../stalls.rs"]
+mod stalls;
 #[path = "../throttled_disk.rs"]
 mod throttled_disk;
 #[path = "../transports.rs"]

@@ -1,0 +1,184 @@
+//! Pauses and disk stalls with default options, on nodes that cannot fence each other.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use lunfs_tests::command::{bash, run, until};
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::need;
+use lunfs_tests::nodes::Io;
+use lunfs_tests::watchdog::Watchdog;
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A program with open, locked and unlinked files.
+struct Holder(Child, BufReader<ChildStdout>);
+
+impl Holder {
+    fn start(dir: &Path) -> Self {
+        need::tools(&["python3", "pgrep", "flock"]);
+        std::fs::create_dir(dir).unwrap();
+        let mut command = Command::new("python3");
+        command.args(["-c", include_str!("stalls/holder.py")]).arg(dir).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let mut holder = Self(child, output);
+        holder.expect("opened");
+        holder
+    }
+
+    fn ask(&mut self, line: &str) {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{line}").unwrap();
+    }
+
+    fn expect(&mut self, line: &str) {
+        let mut answer = String::new();
+        self.1.read_line(&mut answer).unwrap();
+        assert_eq!(answer.trim_end(), line, "the open files do not work");
+    }
+
+    fn check(&mut self, line: &str) {
+        self.ask(line);
+        self.expect(line);
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        if !std::thread::panicking() {
+            self.0.wait().unwrap();
+        }
+    }
+}
+
+/// The daemon and the guardian of a node.
+struct Processes(Vec<String>);
+
+impl Processes {
+    fn of(nodes: &Mounts, node: usize) -> Self {
+        let pattern = format!("{} .*--detached", nodes.dir(node).display());
+        let pids: Vec<String> = run("pgrep", ["-f", "--", &pattern]).ok().stdout.lines().map(str::to_owned).collect();
+        assert_eq!(pids.len(), 2, "{pids:?}");
+        Self(pids)
+    }
+
+    fn signal(&self, name: &str) {
+        bash(&format!("kill -{name} \"$@\""), &self.0).ok();
+    }
+}
+
+impl Drop for Processes {
+    fn drop(&mut self) {
+        // Nothing can be cleaned up while the daemon is stopped.
+        if std::thread::panicking() {
+            bash("kill -CONT \"$@\"", &self.0);
+        }
+    }
+}
+
+fn json(command: &str, dir: &Path) -> Value {
+    serde_json::from_str(&run(need::lunfs(), [command.as_ref(), "--json".as_ref(), dir.as_os_str()]).stdout).unwrap()
+}
+
+/// The first object in `value` that is described by `is_it`.
+fn find<'a>(value: &'a Value, is_it: &dyn Fn(&Value) -> bool) -> Option<&'a Value> {
+    match value {
+        Value::Object(_) if is_it(value) => Some(value),
+        Value::Object(fields) => fields.values().find_map(|value| find(value, is_it)),
+        Value::Array(items) => items.iter().find_map(|value| find(value, is_it)),
+        _ => None,
+    }
+}
+
+/// Node 0 as node 1 reports it.
+fn first_node(nodes: &Mounts) -> Value {
+    let status = json("status", &nodes.dir(1));
+    let is_it = |node: &Value| node["name"] == "node0" && node.get("silent_ms").is_some();
+    find(&status, &is_it).unwrap_or_else(|| panic!("{status}")).clone()
+}
+
+fn wait_for_silence(nodes: &Mounts, ms: u64) {
+    until("the heartbeats are missed", PATIENCE, || first_node(nodes)["silent_ms"].as_u64().unwrap() >= ms);
+}
+
+fn wait_until_unfenced(nodes: &Mounts) {
+    until("node0 is evicted", PATIENCE, || first_node(nodes)["state"] == "in doubt");
+}
+
+#[test]
+fn a_pause_and_a_disk_stall_evict_no_one() {
+    let _watchdog = Watchdog::minutes("routine stalls", 5);
+    let Some(nodes) = Mounts::apart("routine-stalls", 2) else { return };
+    let mut holder = Holder::start(&nodes.dir(0).join("held"));
+    let (incarnation, processes) = (first_node(&nodes)["id"].clone(), Processes::of(&nodes, 0));
+    assert!(incarnation.is_string());
+
+    processes.signal("STOP");
+    wait_for_silence(&nodes, 3500);
+    processes.signal("CONT");
+    holder.check("paused");
+
+    nodes.hosts()[0].disk().set(Io::Held);
+    holder.ask("stalled");
+    wait_for_silence(&nodes, 12_000);
+    nodes.hosts()[0].disk().set(Io::Works);
+    holder.expect("stalled");
+
+    assert_eq!(first_node(&nodes)["id"], incarnation);
+    assert_eq!(std::fs::read_to_string(nodes.dir(1).join("held/log")).unwrap(), "opened\npaused\nstalled\n");
+    drop(holder);
+    nodes.end();
+}
+
+#[test]
+fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
+    let _watchdog = Watchdog::minutes("an unfenced node that returns", 5);
+    let Some(mut nodes) = Mounts::apart("unfenced-returns", 3) else { return };
+    for node in [1, 2] {
+        std::fs::create_dir(nodes.dir(node).join(format!("own{node}"))).unwrap();
+        std::fs::write(nodes.dir(node).join(format!("own{node}/old")), "old").unwrap();
+    }
+    std::fs::write(nodes.dir(1).join("page"), "read by all").unwrap();
+    let mut holder = Holder::start(&nodes.dir(0).join("held"));
+    assert_eq!(std::fs::read(nodes.dir(0).join("page")).unwrap(), b"read by all");
+    // The root directory is now shared by all.
+    nodes.all(|_, dir| assert!(dir.join("page").exists()));
+    let processes = Processes::of(&nodes, 0);
+    processes.signal("STOP");
+    wait_until_unfenced(&nodes);
+
+    let work = r#"cd "$1"; for n in $(seq 100); do echo $n > new$n; done; sync new100; cat old ../page"#;
+    for node in [1, 2] {
+        let done =
+            bash(&format!("timeout 30 bash -ec '{work}' work \"$1\""), [nodes.dir(node).join(format!("own{node}"))]);
+        assert_eq!(done.stdout, "oldread by all", "node{node} waits for {}", json("locks", &nodes.dir(node)));
+    }
+    let log = nodes.dir(1).join("held/log");
+    let reader = Command::new("cat").arg(&log).stdout(Stdio::piped()).spawn().unwrap();
+    until("the holder is named", PATIENCE, || {
+        find(&json("locks", &nodes.dir(1)), &|wait| wait["held_by"] == "node0").is_some()
+    });
+
+    processes.signal("CONT");
+    assert_eq!(reader.wait_with_output().unwrap().stdout, b"opened\n", "the unsynced write survives");
+    holder.check("resumed");
+    run("flock", ["--nonblock".as_ref(), nodes.dir(2).join("held/locked").as_os_str(), "true".as_ref()])
+        .status_is(&[1]);
+    let try_lock = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)";
+    assert!(run("python3", ["-c".as_ref(), try_lock.as_ref(), log.as_os_str()]).text().contains("BlockingIOError"));
+
+    // The journal now belongs to the new incarnation.
+    holder.check("synced");
+    processes.signal("KILL");
+    drop(holder);
+    wait_until_unfenced(&nodes);
+    run(need::lunfs(), ["evict".as_ref(), nodes.dir(1).as_os_str(), "node0".as_ref(), "--confirm-dead".as_ref()]).ok();
+    assert_eq!(std::fs::read_to_string(&log).unwrap(), "opened\nresumed\nsynced\n");
+    drop(nodes.mounts.remove(0));
+    nodes.end();
+}
