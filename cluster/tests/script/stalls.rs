@@ -84,11 +84,22 @@ fn overlaps_when_isolated(script: &mut Script, node: usize) -> bool {
 }
 
 fn victim_misses_its_eviction() -> bool {
-    let mut script = cluster(3, reserving);
-    let victim = member(&script, 2);
-    script.nodes[2].is_alone = true;
-    script.until("it is evicted", |script| is_victim(script, 0, victim));
-    script.nodes[2].engine.member().is_some() && overlaps_when_isolated(&mut script, 2)
+    let mut script = cluster(2, reserving);
+    // In a partition, the node with the higher slot is evicted.
+    let node = usize::from(member(&script, 1).slot > member(&script, 0).slot);
+    let victim = member(&script, node);
+    script.nodes[node].is_alone = true;
+    during_the_vote(&mut script, 1 - node, |script| stall_disk(script, node));
+    overlaps(&mut script, node, victim)
+}
+
+/// Calls `act` when `proposer` has begun to vote on its next epoch.
+fn during_the_vote(script: &mut Script, proposer: usize, act: impl FnOnce(&mut Script)) {
+    script.judge(proposer, |kind, _| if kind == Kind::Register { Fate::Hangs } else { Fate::Lands });
+    script.until("the vote begins", |script| !script.nodes[proposer].hanging.is_empty());
+    act(script);
+    script.judge(proposer, |_, _| Fate::Lands);
+    script.release(proposer, Ok(()));
 }
 
 fn reply_during_the_vote() -> bool {
@@ -96,12 +107,10 @@ fn reply_during_the_vote() -> bool {
     let victim = member(&script, 1);
     stall_disk(&mut script, 1);
     script.nodes[1].is_alone = true;
-    script.judge(0, |kind, _| if kind == Kind::Register { Fate::Hangs } else { Fate::Lands });
-    script.until("the vote begins", |script| !script.nodes[0].hanging.is_empty());
-    script.nodes[1].is_alone = false;
-    script.run(400);
-    script.judge(0, |_, _| Fate::Lands);
-    script.release(0, Ok(()));
+    during_the_vote(&mut script, 0, |script| {
+        script.nodes[1].is_alone = false;
+        script.run(400);
+    });
     overlaps(&mut script, 1, victim)
 }
 

@@ -5,7 +5,7 @@ use cluster::id::{NodeId, Nonce, Tick};
 use cluster::times::{DISK_STALL, DeadAfter};
 
 use super::invariants::{resumed_before_fenced, services_stop_first};
-use super::{Event, MS, S, World};
+use super::{Event, MS, Mode, S, World};
 
 /// Which release the nodes of a run are of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -132,21 +132,21 @@ impl World {
             };
             machine.process.as_ref().is_some_and(is_well) && !machine.reset_in_write
         };
-        if epoch(self) != before || !self.machines.iter().all(is_calm) {
+        // A watchdog resets a machine whose write stays in flight.
+        if self.mode == Mode::Watchdog || epoch(self) != before || !self.machines.iter().all(is_calm) {
             return;
         }
         let machine = self.rng.index(self.machines.len());
         let engine = &self.machines[machine].process.as_ref().unwrap().engine;
         let (dead_after, beat) = (engine.dead_after(), engine.epoch().lease.times().beat());
         let silence = dead_after.span().0.saturating_sub(dead_after.stop_time().0 + beat.0 + 300 * MS);
-        let stall = self.rng.within(S, DISK_STALL.0 - 5 * S);
+        let stall = self.rng.within(6 * S, DISK_STALL.0 - 5 * S);
         self.machines.iter_mut().flat_map(|machine| &mut machine.process).for_each(|process| {
             process.has_stopped_services = false;
         });
         self.say(|| format!("== a routine stall of m{machine}"));
         self.stalls += 1;
-        // A paused daemon may run into its watchdog, which is the operator's choice.
-        match self.rng.within(u64::from(self.machines[machine].watchdog.is_some()), 4) {
+        match self.rng.within(0, 4) {
             0 => self.pause(machine, silence, false),
             1 => self.machines[machine].path.cut_until = self.now + stall,
             2 => self.machines.iter_mut().for_each(|machine| machine.path.cut_until = self.now + stall),
