@@ -158,6 +158,8 @@ fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
             bash(&format!("timeout 30 bash -ec '{work}' work \"$1\""), [nodes.dir(node).join(format!("own{node}"))]);
         assert_eq!(done.stdout, "oldread by all", "node{node} waits for {}", json("locks", &nodes.dir(node)));
     }
+    let listed = bash("timeout 30 ls \"$1\"", [nodes.dir(1)]);
+    assert_eq!(listed.stdout, "held\nown1\nown2\npage\n", "a listing waits for one of its entries");
     let log = nodes.dir(1).join("held/log");
     let reader = Command::new("cat").arg(&log).stdout(Stdio::piped()).spawn().unwrap();
     until("the holder is named", PATIENCE, || {

@@ -247,6 +247,13 @@ impl Engine {
         self.epoch.members.iter().any(|node| is_late(node) && self.is_tolerated(*node, now))
     }
 
+    /// Whether a peer has failed or has let its lease expire, so that a request for its locks may wait for long.
+    #[must_use]
+    pub fn is_degraded(&self) -> bool {
+        let is_late = |node: &NodeId| self.view.stale(node.slot) >= self.times().disk_silent();
+        !self.epoch.victims.is_empty() || self.epoch.members.iter().any(is_late)
+    }
+
     /// Sends a probe request if this node is a member whose renewal is late. A short `dead_after` ends the service
     /// deadline before the lease.
     pub(super) fn probe(&mut self, to: Nonce, now: Tick) {

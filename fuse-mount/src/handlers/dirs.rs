@@ -1,6 +1,6 @@
 //! Listing directories.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fs_core::attr::{Attr, DirEntry, FileKind};
 use fs_core::error::FsError;
@@ -42,6 +42,12 @@ impl Handlers {
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
         let (ino, asked) = (self.inode(node)?, Instant::now());
+        if (self.is_degraded)() {
+            // A listing must not wait for an entry that a failed node holds. The kernel ignores the attributes of node 0.
+            let attr = self.fs.getattr(ino).await.map_err(refused)?;
+            let absent = Entry { node: NodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO };
+            return self.readdir(node, after, &mut |name| add(name, &absent)).await;
+        }
         let mut found: Vec<(DirEntry, Attr)> = Vec::new();
         let mut gather = |name: &DirEntry, attr: &Attr| {
             let has_room = found.len() < count_max;

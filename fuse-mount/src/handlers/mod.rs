@@ -43,6 +43,8 @@ pub struct Handlers {
     is_unseen: bool,
     /// This node may use the volume as long as it has a lease.
     is_leased: bool,
+    /// Whether a peer has failed or is stalled.
+    is_degraded: Box<dyn Fn() -> bool + Send + Sync>,
     /// The locks that programs of all nodes have on files.
     file_locks: Option<Arc<FileLocks>>,
     /// What the kernel believes all the same.
@@ -75,6 +77,7 @@ impl Handlers {
             is_leased: fs.is_shared(),
             hides_blocks: AtomicBool::new(fs.is_shared()),
             fs,
+            is_degraded: Box::new(|| false),
             file_locks: None,
             beliefs: None,
             inodes: None,
@@ -92,7 +95,8 @@ impl Handlers {
     #[must_use]
     pub(crate) fn with_others(self, sharing: &Sharing) -> Self {
         let (inodes, beliefs) = (Some(sharing.beliefs().inodes()), Some(sharing.beliefs()));
-        Self { file_locks: sharing.file_locks(), beliefs, inodes, pages: Some(sharing.pages()), ..self }
+        let is_degraded = sharing.is_degraded();
+        Self { is_degraded, file_locks: sharing.file_locks(), beliefs, inodes, pages: Some(sharing.pages()), ..self }
     }
 
     /// The same, allowing idmapped mounts or not.

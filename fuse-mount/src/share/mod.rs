@@ -152,6 +152,12 @@ impl Sharing {
         }
     }
 
+    /// See [`Engine::is_degraded`](cluster::engine::Engine::is_degraded).
+    pub(crate) fn is_degraded(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
+        let member = self.member.clone();
+        Box::new(move || member.look(|node| node.membership().is_degraded()))
+    }
+
     /// Changes the volume's `dead_after`.
     pub fn set_dead_after(&self, dead_after: DeadAfter) {
         self.member.tell_stall(StallInput::SetDeadAfter(dead_after));
@@ -384,7 +390,7 @@ impl Host {
                     self.locks.enter(writer(me), &epoch);
                 }
             }
-            membership::Output::LeaseUntil { until } if self.locks.resume.withholds(until) => {}
+            membership::Output::LeaseUntil { until } if self.intercept_lease(member, until) => {}
             membership::Output::LeaseUntil { until } => self.gate.open_until(until),
             membership::Output::Frozen if *self.stage.borrow() == Stage::Member => {
                 if !self.has_ended.load(Ordering::Relaxed) {
@@ -458,10 +464,7 @@ impl Client for Host {
             }
             // The others go as well.
             Output::StreamLost { .. } if matches!(*self.stage.borrow(), Stage::Leaving | Stage::Over) => {}
-            Output::StreamLost { peer } => {
-                self.end(&format!("messages to or from node {peer} were lost"));
-                self.leave_to_others(member);
-            }
+            Output::StreamLost { peer } => self.on_stream_lost(member, peer),
             // The member has said it.
             Output::ReservationLost | Output::Nonsense { .. } | Output::Send { .. } | Output::Peers(_) => {}
         }

@@ -16,11 +16,14 @@ use parking_lot::Mutex;
 use super::locks::writer;
 use super::{Host, Sharing, Stage, recovery};
 use crate::member::Member;
+use crate::member::clock::now;
 
 #[derive(Default)]
 pub(super) struct Resume {
     fs: OnceLock<Weak<Fs>>,
     attempt: Mutex<Option<Attempt>>,
+    /// A peer whose stream was lost, and the earliest end of a lease that is renewed after that.
+    lost_stream: Mutex<Option<(dlm::NodeId, Tick)>>,
 }
 
 struct Attempt {
@@ -42,7 +45,7 @@ impl Resume {
     }
 
     /// Whether the gate must stay closed although there is a lease until `until`.
-    pub(super) fn withholds(&self, until: Tick) -> bool {
+    fn withholds(&self, until: Tick) -> bool {
         let mut attempt = self.attempt.lock();
         attempt.as_mut().and_then(|attempt| attempt.withheld.as_mut()).map(|withheld| *withheld = until).is_some()
     }
@@ -59,12 +62,31 @@ impl Resume {
 }
 
 impl Host {
+    /// Peers drop the stream of a node that they evict, and the node may notice that first. It therefore leaves only
+    /// if its next heartbeat shows that it is still a member. Until then the loss can only delay lock requests.
+    pub(super) fn on_stream_lost(&self, member: &Member, peer: dlm::NodeId) {
+        let times = member.look(|node| node.membership().epoch().lease.times());
+        let until = Tick(now().after(times.lease).0.saturating_sub(times.gate_guard().0));
+        self.locks.resume.lost_stream.lock().get_or_insert((peer, until));
+    }
+
+    /// The lease was renewed. Returns whether the gate must stay as it is.
+    pub(super) fn intercept_lease(&self, member: &Member, until: Tick) -> bool {
+        let lost = self.locks.resume.lost_stream.lock().take_if(|(_, earliest)| until >= *earliest);
+        if let Some((peer, _)) = lost {
+            self.end(&format!("messages to or from node {peer} were lost"));
+            self.leave_to_others(member);
+        }
+        lost.is_some() || self.locks.resume.withholds(until)
+    }
+
     /// The incarnation `node` is over. Returns whether this node tries to resume.
     pub(super) fn try_resume(&self, member: &Member, node: NodeId) -> bool {
         let is_serving = *self.stage.borrow() == Stage::Member && !self.has_ended.load(Ordering::Relaxed);
         let (may_resume, lease) = member.look(|node| (node.membership().may_resume(), node.membership().epoch().lease));
         let resumes = may_resume && is_serving && self.locks.resume.fs().is_some();
         *self.locks.resume.attempt.lock() = resumes.then_some(Attempt { predecessor: node, withheld: Some(Tick(0)) });
+        *self.locks.resume.lost_stream.lock() = None;
         if resumes {
             tracing::warn!("this node was evicted but not fenced; I/O is suspended while it rejoins with its locks");
             self.gate.open_until(Tick(0));
