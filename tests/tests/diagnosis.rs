@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use lunfs_tests::command::{run, until};
-use lunfs_tests::mount::{Mount, mount_lunfs};
+use lunfs_tests::mount::{Mount, detach, mount_lunfs};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::{Cut, Nodes, Process};
@@ -148,6 +148,7 @@ fn a_node_takes_the_first_free_default_port_even_that_of_a_dead_node() {
     assert_eq!([port_of(survivor.dir(), "survivor"), port_of(survivor.dir(), "victim")], [7452, 7453]);
     std::fs::write(victim.path("file"), "old").unwrap();
     victim.kill();
+    detach(&machines.scratch.path("victim"));
     let successor = mount("successor");
     assert_eq!(port_of(successor.dir(), "successor"), 7453);
     std::fs::write(successor.path("file"), "new").unwrap();
@@ -191,8 +192,9 @@ fn a_mount_names_the_holder_of_a_lock_and_is_silent_when_quick() {
     let mut command = Command::new(need::lunfs());
     command.args(["mount", "-o", "node=second"]).args([image, &dir]).stderr(Stdio::piped());
     let mut mount = command.spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(mount.stderr.take().unwrap()).read_line(&mut line).unwrap();
+    // On a busy host, other reasons come first.
+    let mut lines = BufReader::new(mount.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let line = lines.find(|line| line.contains("held by")).unwrap_or_default();
     lunfs("thaw", nodes.mounts[0].dir());
     if mount.wait().unwrap().success() {
         lunfs("umount", &dir);
