@@ -285,6 +285,7 @@ fn the_previous_key_of_a_failed_path_does_not_survive_fencing() {
     let (mut one, mut two) = (disk.join(&[1], 11), disk.join(&[3, 4], 22));
     disk.unit().failed_paths = [3].into();
     two.renew(33).unwrap();
+    assert_eq!(disk.writers(), [1, 4]);
     one.fence(&target(33)).unwrap();
     assert_eq!(disk.writers(), [1]);
 }

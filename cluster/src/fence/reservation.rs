@@ -239,8 +239,17 @@ impl<R: Reservations> ReservationFence<R> {
         // A failed path keeps the previous key, and could write after the new key has been preempted.
         if previous != key && previous != 0 && keys.contains(&previous) {
             let removed = any(&mut self.paths, |path| path.preempt(key, previous));
-            if self.keys()?.contains(&previous) {
+            let keys = self.keys()?;
+            if keys.contains(&previous) {
                 removed?;
+            }
+            // LIO refuses the writes of all sessions of an initiator from the removal of one registration until the next
+            // new one. The other keys keep the reservation meanwhile.
+            if keys.iter().any(|other| *other != key) {
+                any(&mut self.paths, |path| {
+                    path.unregister(key).ok();
+                    path.register(key)
+                })?;
             }
         }
         Ok(())
