@@ -493,7 +493,7 @@ fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
 
 /// Does something on every path. Succeeds if it does on one.
 fn each<R>(paths: &mut [R], action: impl FnMut(&mut R) -> Result<(), FenceError>) -> Result<(), FenceError> {
-    paths.iter_mut().map(action).fold(Err(unusable(NO_PATH)), |so_far, answer| so_far.or(answer))
+    paths.iter_mut().map(action).reduce(Result::or).unwrap_or_else(|| Err(unusable(NO_PATH)))
 }
 
 /// Does something on the first path where that works.
