@@ -137,6 +137,12 @@ pub enum MountError {
     /// The nodes have no place to meet.
     #[error("the volume cannot be shared: {0}; to mount it on one node only, use '-o single'")]
     Area(#[source] cluster::area::AreaError),
+    /// This host's fence agent or watchdog is configured wrongly.
+    #[error("fencing is misconfigured: {reason}")]
+    Fencing {
+        /// The cause and the remedy.
+        reason: String,
+    },
     /// Others may have the volume mounted, and cannot be reached.
     #[error(
         "{nodes} did not unmount the volume and cannot be fenced. Mount it again on each of these nodes, or verify \
@@ -397,6 +403,7 @@ impl MountError {
             | Self::Claim(_)
             | Self::Open(_)
             | Self::Area(_)
+            | Self::Fencing { .. }
             | Self::NodesMayLive { .. }
             | Self::InUseElsewhere { .. }
             | Self::HadAlone { .. }

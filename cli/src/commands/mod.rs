@@ -13,6 +13,7 @@ mod df;
 mod doctor;
 mod events;
 mod evict;
+mod fence;
 mod freeze;
 mod fsck;
 mod grow;
@@ -53,6 +54,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     doctor::COMMAND,
     locks::COMMAND,
     events::COMMAND,
+    fence::COMMAND,
     evict::COMMAND,
     service::COMMAND,
     quota::COMMAND,

@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use fuse_mount::control::client::Daemon;
 use fuse_mount::daemon::{self, MountRequest, guardian};
 use fuse_mount::error::{MountError, one_line, status};
 use fuse_mount::mount::options::Options;
 use fuse_mount::mount::remount::remount;
+use fuse_mount::mount::secret_option;
 
 use super::{Command, Run};
+use crate::output::escape;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command {
@@ -81,7 +84,8 @@ Cluster:
   port=PORT          TCP and UDP port (default: first free of 7450-7481)
   lease=SECONDS      how long a node may miss heartbeats before it can be
                      evicted; applies to all nodes (default: 2.5)
-  fence=METHOD       how failed nodes on other hosts are fenced:
+  fence=METHOD       a fencing method for this node, in addition to the
+                     volume's policy (see lunfs fence):
     auto             persistent reservations, if the disk supports them
                      and the volume covers the whole disk (default)
     scsi-pr, nvme    persistent reservations, even if they block other
@@ -91,6 +95,8 @@ Cluster:
     lease            assume that a node is dead after a minute without
                      heartbeats; UNSAFE: a node that was only paused can
                      corrupt the volume
+  watchdog=DEVICE    arm this watchdog; it resets the machine if the node
+                     hangs for 90 seconds, and peers then take over
 
 Filesystem:
   ro, rw             read-only or read-write (default: rw)
@@ -157,6 +163,9 @@ impl Run for Mount {
         if request.options.remount {
             return Ok(remount(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
+        if let Err(error) = secret_option::hide(&request.options) {
+            return Ok(failed(&error));
+        }
         if request.options.foreground {
             return Ok(daemon::run_in_front(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
@@ -164,6 +173,9 @@ impl Run for Mount {
         daemon_arguments.push(DETACHED.into());
         if let Err(error) = daemon::start(&request, &daemon_arguments) {
             return Ok(failed(&error));
+        }
+        if !self.f {
+            warn_about_fencing(&self.dir);
         }
         if self.v {
             println!("{NAME}: {} mounted on {}", self.spec.display(), self.dir.display());
@@ -174,12 +186,20 @@ impl Run for Mount {
 
 impl Mount {
     fn request(&self) -> Result<MountRequest, MountError> {
-        let mut lists = self.o.clone();
+        let mut lists: Vec<String> = self.o.iter().map(|list| secret_option::reveal(list)).collect();
         lists.extend(self.r.then(|| "ro".to_owned()));
         lists.extend(self.w.then(|| "rw".to_owned()));
         lists.extend(self.foreground.then(|| "foreground".to_owned()));
         let options = Options::parse(&lists, self.s)?;
         Ok(MountRequest { spec: self.spec.clone(), target: self.dir.clone(), options, fake: self.f })
+    }
+}
+
+/// A mount without a control socket or a cluster area has nothing to report.
+fn warn_about_fencing(dir: &std::path::Path) {
+    let report = Daemon::of(dir).and_then(|daemon| daemon.fencing()).unwrap_or_default();
+    for line in report.problems.iter().chain(&report.warnings) {
+        eprintln!("{NAME}: warning: {}", escape(line.as_bytes()));
     }
 }
 

@@ -29,6 +29,7 @@ use serde_json::Value;
 use crate::mount::settings::Settings;
 
 pub mod client;
+pub mod fence;
 pub(crate) mod server;
 pub mod sync;
 
@@ -101,6 +102,18 @@ pub enum Command {
         /// Peers that do not report their device size do not prevent the grow.
         assume_rescanned: bool,
     },
+    /// The fencing state of the node: a [`fence::FenceReport`].
+    Fencing,
+    /// Stores the volume's fencing policy: a [`fence::FenceReport`].
+    SetFencing {
+        /// The methods, as `lunfs fence set` takes them, without values.
+        methods: Vec<String>,
+    },
+    /// Fences a member: a [`fence::FenceTest`].
+    TestFencing {
+        /// Its name, or slot and generation.
+        node: String,
+    },
     /// Lists, changes or drains services.
     Service {
         /// The subcommand.
@@ -127,6 +140,8 @@ impl Command {
     const fn needs_root(&self) -> bool {
         match self {
             Self::Service { request } => !matches!(request, ServiceRequest::List),
+            Self::Fencing => false,
+            Self::SetFencing { .. } | Self::TestFencing { .. } => true,
             Self::Volume | Self::Nodes | Self::Locks | Self::Sync | Self::Journals { add: 0 } => false,
             Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
             Self::Grow | Self::GrowChecked { .. } | Self::Label { .. } | Self::Trim { .. } => true,

@@ -212,9 +212,15 @@ impl Served {
             }
             Command::Bury { node } => self.nodes()?.bury(&node).await.map(|()| Value::Null),
             Command::Service { request } => self.services.handle(request, is_root).await,
+            Command::Fencing => reply(self.nodes()?.fence_report(&self.mounted_on.to_string_lossy())),
+            Command::SetFencing { methods } => {
+                reply(self.nodes()?.set_fencing(&methods, &self.mounted_on.to_string_lossy()).await?)
+            }
+            Command::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),
             Command::Thaw => self.thaw().await.map(|()| Value::Null),
             command => interruptible(Box::new(Unmounting(Arc::clone(&self.fs))), self.carry_out(command, client))
                 .await
+                .map(|reply| if is_root { reply } else { without_secrets(reply) })
                 .map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) }),
         }
     }
@@ -258,7 +264,14 @@ impl Served {
     /// What concerns the filesystem.
     async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
         match command {
-            Command::Service { .. } | Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
+            Command::Service { .. }
+            | Command::Nodes
+            | Command::Locks
+            | Command::Bury { .. }
+            | Command::Fencing
+            | Command::SetFencing { .. }
+            | Command::TestFencing { .. }
+            | Command::Thaw => {
                 return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
             }
             Command::Volume => return value(self.volume().await?),
@@ -327,6 +340,18 @@ impl Served {
 
 fn value(answer: impl Serialize) -> Result<Value, FsError> {
     serde_json::to_value(answer).map_err(|_| FsError::Bug("a control reply cannot be serialised"))
+}
+
+fn reply(answer: impl Serialize) -> Result<Value, Refusal> {
+    serde_json::to_value(answer).map_err(|error| refusal(Errno::IO, error.to_string()))
+}
+
+/// Removes the agent's options, which may include a password, from the settings in a [`Volume`].
+fn without_secrets(mut reply: Value) -> Value {
+    if let Some(Value::String(option)) = reply.pointer_mut("/settings/fence") {
+        option.truncate(option.find(',').unwrap_or(option.len()));
+    }
+    reply
 }
 
 fn refusal(errno: Errno, message: String) -> Refusal {

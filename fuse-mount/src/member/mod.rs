@@ -175,7 +175,7 @@ impl Member {
         let sockets = Sockets::bind(settings.port, settings.is_sole)?;
         let executable = std::fs::read_link("/proc/self/exe")?;
         let same_host = SameHostFence { own: host, executable, timeout: EXIT_TIMEOUT };
-        let ladder = Ladder::new(settings.area.clone(), fencing, same_host);
+        let ladder = Ladder::new(settings.area.clone(), fencing, settings.name.clone(), same_host);
         let header = settings.area.header();
         let config = membership::Config {
             seal: header.seal.clone(),
@@ -230,6 +230,7 @@ impl Member {
         member.tell_stall(StallInput::Enable);
         let receiver = tokio::spawn(hints::receive(member.clone())).abort_handle();
         tokio::spawn(keep_time(member.clone(), receiver));
+        tokio::spawn(fence::follow::follow_policy(member.clone()));
         if member.0.ladder.has_disk() {
             tokio::spawn(fence::reserve::watch(member.clone()));
         }

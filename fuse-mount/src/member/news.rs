@@ -138,6 +138,7 @@ impl Member {
                     self.tell(Input::Membership(membership::Input::Leave { clean: false }));
                 }
             }
+            (Duty::DisarmWatchdog, _) if ladder.drill().is_hanging() => {}
             (Duty::DisarmWatchdog, Some(watchdog)) => {
                 watchdog.disarm().unwrap_or_else(
                     |error| tracing::error!(%error, "cannot disarm the watchdog; it will reset this host"),

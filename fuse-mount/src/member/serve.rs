@@ -19,9 +19,7 @@ impl Member {
     pub(super) fn serve(&self, state: &mut State, output: membership::Output) {
         match output {
             membership::Output::Register { nonce } => self.later(async move |member| {
-                if let Some(equipped) = member.0.ladder.clone().equip(nonce).await {
-                    member.tell(Input::Membership(equipped));
-                }
+                member.equip(nonce).await;
                 Some(membership::Input::Registered)
             }),
             membership::Output::Write { token, place, bytes } => {
@@ -29,6 +27,7 @@ impl Member {
                 let is_register = u64::try_from(bytes.len()).is_ok_and(|len| len > SECTOR_BYTES);
                 state.register_writes += u32::from(is_register);
                 self.later(async move |member| {
+                    member.0.ladder.drill().resumed().await;
                     let result = member.0.area.write(place, &bytes).await;
                     let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot write the cluster area"));
                     let result = failed.map_err(|_| membership::IoFailed);
@@ -39,10 +38,12 @@ impl Member {
                 });
             }
             membership::Output::Read { token, pieces } => self.later(async move |member| {
+                member.0.ladder.drill().resumed().await;
                 let result = member.0.area.read(&pieces).await;
                 let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
                 Some(membership::Input::Read { token, result: failed.map_err(|_| membership::IoFailed) })
             }),
+            membership::Output::Send { .. } if self.0.ladder.drill().is_hanging() => {}
             membership::Output::Send { to, message } => {
                 let from = state.node.membership().nonce();
                 let datagram = state.hints.next(&self.0.area.header().seal.key, from, to, message);
@@ -110,6 +111,9 @@ impl Member {
                 state.queue.tell(Output::Membership(membership::Output::Left { clean }));
             }
             news => {
+                if let membership::Output::EpochChanged { epoch } = &news {
+                    self.0.ladder.drill().note_epoch(epoch);
+                }
                 if let membership::Output::Full(Some(full)) = &news {
                     tracing::warn!("{full}");
                 }

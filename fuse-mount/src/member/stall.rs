@@ -28,6 +28,9 @@ impl Member {
         let deadline = state.node.membership().service_deadline();
         self.0.service_deadline.send_if_modified(|old| std::mem::replace(old, deadline) != deadline);
         while let Some((to, probe)) = state.node.poll_probe() {
+            if self.0.ladder.drill().is_hanging() {
+                continue;
+            }
             let from = state.node.membership().nonce();
             let datagram = Datagram { from, to, probe }.encode(&self.0.area.header().seal.key);
             self.0.sockets.send(&datagram, &state.addresses_of(to));

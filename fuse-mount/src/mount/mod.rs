@@ -8,6 +8,7 @@ pub mod leftover;
 pub mod mountinfo;
 pub mod options;
 pub mod remount;
+pub mod secret_option;
 pub mod settings;
 pub mod spec;
 pub mod syscall;

@@ -122,7 +122,6 @@ const MEANINGLESS_WITH_VALUE: &[&str] = &[
 /// Options that are understood and cannot be honoured yet.
 const NOT_YET: &[(&str, &str)] = &[
     ("meta", "the metadata filesystem cannot be mounted"),
-    ("watchdog", "watchdog fencing is not implemented for mounts"),
     ("iface", "addr=IP selects the address instead"),
     ("metrics", "metrics are not implemented"),
 ];
@@ -153,6 +152,7 @@ impl Options {
                 }
             }
         }
+        options.identity.fencing.is_mount = true;
         options.fs.nodiratime = options.flags.contains(MountFlags::NODIRATIME);
         // As GFS2 has it; mount(8) says rw whether somebody has written it or not.
         options.fs.read_only |= options.fs.replay == Replay::Never;
@@ -186,7 +186,7 @@ impl Options {
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
         self.mentioned.extend(settings::of_option(name));
-        if matches!(name, "lease" | "dead_after" | "fence") {
+        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog") {
             self.terms.push(option.to_owned());
         }
         match (name, value) {
@@ -220,6 +220,10 @@ impl Options {
             ("dead_after", Some(value)) => _ = dead_after(option, value)?,
             ("lease", Some(value)) => self.identity.lease = Some(lease(option, value)?),
             ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
+            ("watchdog", Some(value)) => {
+                self.identity.fencing.watchdog =
+                    Some(parsed(option, value, "expected a device, for example watchdog=/dev/watchdog")?)
+            }
             ("remount", None) => self.remount = true,
             // Recorded in `mentioned`.
             ("noidmap" | "services", None) => {}
@@ -353,7 +357,9 @@ fn lease(option: &str, value: &str) -> Result<Lease, MountError> {
 }
 
 fn fence(option: &str, value: &str) -> Result<Method, MountError> {
-    value.parse().map_err(|expected| MountError::BadValue { option: option.to_owned(), expected })
+    // The options of an agent may be secret.
+    let option = option.split_once(',').map_or_else(|| option.to_owned(), |(start, _)| format!("{start},..."));
+    value.parse().map_err(|expected| MountError::BadValue { option, expected })
 }
 
 fn transport(option: &str, value: &str) -> Result<Transport, MountError> {

@@ -129,7 +129,7 @@ fn no_error_takes_a_machine_down() {
 
 #[test]
 fn what_cannot_be_honoured_is_refused_by_name() {
-    for option in ["watchdog=/dev/watchdog", "meta", "metrics=127.0.0.1:1"] {
+    for option in ["meta", "metrics=127.0.0.1:1"] {
         match parse(option) {
             Err(MountError::NotYet { option: named, .. }) => assert_eq!(named, option),
             other => panic!("{option}: {other:?}"),

@@ -40,6 +40,7 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("single", &["single", "lockproto"]),
     ("suiddir", &["suiddir", "nosuiddir"]),
     ("transport", &["transport"]),
+    ("watchdog", &["watchdog"]),
 ];
 
 /// The setting that an option of this name is about.

@@ -144,6 +144,10 @@ impl Sharing {
     ) -> Result<Self, MountError> {
         let retry = Member::conflict_retry();
         let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over(device)));
+        let mut fencing = identity.fencing.clone();
+        if fencing.is_mount {
+            fencing.prepare(&area).await?;
+        }
         let (gate, is_sole) = (Arc::new(Gate::default()), terms.is_sole);
         let host = Arc::new(Host {
             runtime: Handle::current(),
@@ -169,7 +173,7 @@ impl Sharing {
         let name = identity.name.clone().unwrap_or_else(host_name);
         let settings = member::Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
         let client: Arc<dyn Client> = Arc::<Host>::clone(&host);
-        let member = Member::join_as(clones::own_host(&settings).await?, settings, identity.fencing.clone(), client)
+        let member = Member::join_as(clones::own_host(&settings).await?, settings, fencing, client)
             .map_err(MountError::system("joining the cluster"))?;
         retry.attach(&member);
         let _reporting = waiting::report(&member, &host);

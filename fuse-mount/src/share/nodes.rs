@@ -1,5 +1,7 @@
 //! The nodes of a volume, for those who ask this daemon about them.
 
+mod fencing;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

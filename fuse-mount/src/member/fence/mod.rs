@@ -5,38 +5,47 @@
 //! ```
 //! Laws
 //! * What blocks does so on threads that may, and never with the node locked.
-//! * What works is looked at anew for each life.
+//! * The methods of the mount options and of the volume's policy add up. The policy is followed while mounted.
 
 mod disk;
+mod drill;
+pub(super) mod follow;
+pub mod host_file;
+pub mod methods;
 mod neighbour;
 mod registration;
+mod report;
 pub(super) mod reserve;
 mod setting;
+mod setup;
 mod timer;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use cluster::area::Area;
 use cluster::area::person::Fences;
+use cluster::area::policy::Reserve;
 use cluster::engine::io::{Input, Rung};
-use cluster::fence::agent::AgentFence;
+use cluster::fence::agent::CheckedAgents;
 use cluster::fence::same_host::SameHostFence;
 use cluster::fence::{FenceError, FenceMethod, Target};
 use cluster::id::{Nonce, Span};
 use parking_lot::Mutex;
 
+use drill::Drill;
 use reserve::{ReserveMode, Reserver};
 pub use setting::{Fencing, Method, Timer};
+pub use setup::Setup;
 use timer::Armed;
 
 use super::under_way::Notes;
 
 const RESERVATION: &str = "reservation";
-/// An agent that does not answer a mere question within this time is taken for one that does not work. Joining waits for it.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT: &str = "fence agent";
+const WATCHDOG: &str = "watchdog";
 
 /// What was found out about a rung, for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,8 +66,8 @@ impl fmt::Display for Finding {
     }
 }
 
-fn unusable(reason: impl Into<String>) -> FenceError {
-    FenceError::Unusable { method: RESERVATION, reason: reason.into() }
+fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
+    FenceError::Unusable { method, reason: reason.into() }
 }
 
 /// An error with its cause.
@@ -69,33 +78,59 @@ fn in_words(error: &FenceError) -> String {
 /// What this node has of the ladder.
 pub(super) struct Ladder {
     area: Area,
-    method: Method,
+    /// The mount options.
+    options: Fencing,
+    /// The name of this node.
+    name: String,
     same_host: SameHostFence,
     reserver: Arc<Reserver>,
-    watchdog: Option<Armed>,
+    setup: Mutex<Setup>,
+    /// Held while `setup` or `watchdog` is being changed.
+    turn: tokio::sync::Mutex<()>,
+    /// The watchdog that peers may count on.
+    watchdog: Mutex<Option<Arc<Armed>>>,
+    drill: Drill,
+    /// The methods that are probed once per incarnation.
     findings: Mutex<Vec<Finding>>,
     /// Why fencing has failed. It is tried again and again, and each reason said once.
     failures: Mutex<BTreeSet<String>>,
 }
 
 impl Ladder {
-    pub(super) fn new(area: Area, fencing: Fencing, same_host: SameHostFence) -> Self {
-        let Fencing { method, watchdog, device } = fencing;
-        let reserver = Arc::new(Reserver::new(area.clone(), device, same_host.own));
-        let watchdog = watchdog.map(|timer| Armed::new(timer, area.header().lease));
-        Self { area, method, same_host, reserver, watchdog, findings: Mutex::default(), failures: Mutex::default() }
+    pub(super) fn new(area: Area, options: Fencing, name: String, same_host: SameHostFence) -> Self {
+        Self {
+            reserver: Arc::new(Reserver::new(area.clone(), options.device.clone(), same_host.own)),
+            setup: Mutex::new(options.prepared.clone().unwrap_or_default()),
+            turn: tokio::sync::Mutex::default(),
+            watchdog: Mutex::default(),
+            drill: Drill::default(),
+            findings: Mutex::default(),
+            failures: Mutex::default(),
+            area,
+            options,
+            name,
+            same_host,
+        }
     }
 
-    pub(super) const fn trusts_silence(&self) -> bool {
-        matches!(self.method, Method::Lease)
+    pub(super) fn trusts_silence(&self) -> bool {
+        matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
     }
 
     pub(super) const fn same_host(&self) -> &SameHostFence {
         &self.same_host
     }
 
-    pub(super) const fn watchdog(&self) -> Option<&Armed> {
-        self.watchdog.as_ref()
+    pub(super) fn watchdog(&self) -> Option<Arc<Armed>> {
+        self.watchdog.lock().clone()
+    }
+
+    pub(super) const fn drill(&self) -> &Drill {
+        &self.drill
+    }
+
+    fn agent(&self) -> Option<Arc<CheckedAgents>> {
+        self.setup.lock().agent.clone()
     }
 
     /// Whether there is a disk that may have reservations.
@@ -115,19 +150,25 @@ impl Ladder {
         {
             finding.answer = Err(fault);
         }
+        findings.extend(self.setup.lock().findings());
+        if self.trusts_silence() {
+            findings.push(Finding { rung: "silence", answer: Ok(()) });
+        }
         findings
     }
 
-    /// Registers the name of a new life with the disk, and looks what else works.
-    pub(super) async fn equip(self: Arc<Self>, nonce: Nonce) -> Option<Input> {
-        let mode = match self.method {
-            Method::Auto => ReserveMode::Auto,
-            Method::ScsiPr => ReserveMode::Scsi,
-            Method::Nvme => ReserveMode::Nvme,
-            Method::Lease | Method::Agent(_) => ReserveMode::Never,
+    /// Registers a new incarnation with the disk and probes the other methods.
+    async fn equip(self: &Arc<Self>, nonce: Nonce) -> Option<Input> {
+        let mode = match (&self.options.method, self.setup.lock().stored.policy.reserve) {
+            (Method::ScsiPr, _) => ReserveMode::Scsi,
+            (Method::Nvme, _) => ReserveMode::Nvme,
+            (_, Reserve::Auto) => ReserveMode::Auto,
+            (_, Reserve::Never) => ReserveMode::Never,
+            (_, Reserve::Scsi) => ReserveMode::Scsi,
+            (_, Reserve::Nvme) => ReserveMode::Nvme,
         };
-        let registered = self.reserver.register(nonce, mode).await;
-        tokio::task::spawn_blocking(move || self.probe(registered)).await.ok()
+        let (registered, ladder) = (self.reserver.register(nonce, mode).await, Arc::clone(self));
+        tokio::task::spawn_blocking(move || ladder.probe(registered)).await.ok()
     }
 
     fn probe(&self, registered: Result<(), FenceError>) -> Input {
@@ -139,22 +180,23 @@ impl Ladder {
             findings.push(Finding { rung, answer: answer.map_err(|error| in_words(&error)) });
         };
         found(RESERVATION, registered, Fences::RESERVATION);
-        if let Method::Agent(agent) = &self.method {
-            let mut agent = AgentFence { timeout: PROBE_TIMEOUT, ..agent.clone() };
-            found("fence agent", agent.probe(), Fences::AGENT);
-        }
         found("same host", self.same_host.clone().probe(), Fences::SAME_HOST);
-        let mut watchdog = Span::default();
-        if let Some(armed) = &self.watchdog {
-            let answer = armed.look().map(|within| watchdog = within);
-            found("watchdog", answer, Fences::default());
-        }
+        let has_agent = self.agent().is_some();
+        let fences = if has_agent { fences.with(Fences::AGENT) } else { fences };
+        let watchdog = self.watchdog().map_or(Span(0), |armed| armed.fires_within());
         let mut before = self.findings.lock();
         if *before != findings {
             findings.iter().for_each(|finding| tracing::info!("fencing method {finding}"));
             *before = findings;
         }
-        Input::Equipped { fences, watchdog, has_agent: fences.has(Fences::AGENT) }
+        Input::Equipped { fences, watchdog, has_agent }
+    }
+
+    fn power_off(&self, target: &Target) -> Result<(), FenceError> {
+        if target.person.name == self.name {
+            return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
+        }
+        self.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?.fence(target)
     }
 
     /// Ends the process of a neighbour, if it has not ended by itself.
@@ -177,12 +219,9 @@ impl Ladder {
             Rung::Reservation => self.reserver.fence(target).await,
             Rung::Agent | Rung::SameHost => {
                 let ladder = Arc::clone(&self);
-                let done = tokio::task::spawn_blocking(move || match &ladder.method {
-                    Method::Agent(agent) if rung == Rung::Agent => agent.clone().fence(&target),
-                    _ if rung == Rung::Agent => Err(unusable("no fence agent is configured")),
-                    _ => ladder.kill(&target),
-                });
-                done.await.unwrap_or_else(|_| Err(unusable("this node is shutting down")))
+                let fence = move || if rung == Rung::Agent { ladder.power_off(&target) } else { ladder.kill(&target) };
+                let done = tokio::task::spawn_blocking(fence).await;
+                done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))
             }
         };
         let took = started.elapsed().as_millis();
@@ -190,7 +229,10 @@ impl Ladder {
             Ok(()) => tracing::info!(node = %who, method = %rung, elapsed_ms = took, "node fenced"),
             Err(error) => {
                 let error = in_words(error);
-                if self.failures.lock().insert(format!("{who} {rung} {error}")) {
+                self.drill.note_failure(&error);
+                // An agent's output differs in each attempt; the text before it does not.
+                let kind = error.split_once("): ").map_or(error.as_str(), |(kind, _)| kind);
+                if self.failures.lock().insert(format!("{who} {rung} {kind}")) {
                     tracing::warn!(node = %who, method = %rung, %error, "fencing failed; see lunfs status");
                 }
             }
@@ -200,10 +242,8 @@ impl Ladder {
 
     /// Lets a machine come back that an agent has switched off.
     pub(super) async fn switch_on(self: Arc<Self>, target: Target) {
-        let done = tokio::task::spawn_blocking(move || match &self.method {
-            Method::Agent(agent) => agent.switch_on(&target).map_err(|error| in_words(&error)),
-            _ => Ok(()),
-        });
+        let Some(agent) = self.agent() else { return };
+        let done = tokio::task::spawn_blocking(move || agent.switch_on(&target).map_err(|error| in_words(&error)));
         if let Ok(Err(why)) = done.await {
             tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
         }

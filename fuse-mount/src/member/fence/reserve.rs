@@ -231,7 +231,7 @@ impl Reserver {
                 )));
             }
             (ReserveMode::Auto, ..) | (ReserveMode::Scsi, Kind::Scsi, _) | (ReserveMode::Nvme, Kind::Nvme, _) => {}
-            _ => return Err(unusable("not selected by the fence= option")),
+            _ => return Err(unusable("not selected by the fencing policy or the fence= option")),
         }
         // A node that is joining now is not seen. It registers when its writes are refused.
         let before = self.unregistered().await?;

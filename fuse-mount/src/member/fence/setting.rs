@@ -1,14 +1,15 @@
-//! The mount option `fence=`, and the setting of a watchdog, which mounts do not take yet.
+//! The mount options `fence=` and `watchdog=`.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use cluster::fence::agent::AgentFence;
 
-/// How long a fence agent may take: longer than any power switch that works.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+use super::setup::Setup;
+
+/// Default limit for one action of a fence agent. Cloud agents wait up to 150 s for a machine to stop.
+pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The option of an agent that says what it calls each node's machine, as Pacemaker has it: `web:3;db:4`.
 const PLUGS: &str = "pcmk_host_map";
 /// What an agent is told for each victim anew.
@@ -23,9 +24,13 @@ pub struct Fencing {
     pub watchdog: Option<Timer>,
     /// The block device that the volume is opened by. Without it there are no reservations.
     pub device: Option<PathBuf>,
+    /// Whether the host's fencing file is used. Commands that join for a moment, such as fsck, do not use it.
+    pub is_mount: bool,
+    /// Set by [`Fencing::prepare`].
+    pub prepared: Option<Setup>,
 }
 
-/// What is done about a node of another host. On one host, processes are killed and waited for, whatever stands here.
+/// A fencing method against nodes on other hosts, in addition to those of the volume's policy.
 #[derive(Debug, Clone, Default)]
 pub enum Method {
     /// Reservations, where the disk has them and the volume has it for itself.
@@ -68,7 +73,7 @@ fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
         return Err("expected a program name, for example agent:fence_virsh");
     }
     let mut agent =
-        AgentFence { program: found(program), options: Vec::new(), plugs: Vec::new(), timeout: AGENT_TIMEOUT };
+        AgentFence { program: program.into(), options: Vec::new(), plugs: Vec::new(), timeout: AGENT_TIMEOUT };
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').ok_or("expected name=value for each agent option")?;
         if name == PLUGS {
@@ -85,20 +90,12 @@ fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
     Ok(agent)
 }
 
-/// Where a program is. Looking for it while somebody is dead may need what he has locked.
-fn found(program: &str) -> OsString {
-    let folders = std::env::var_os("PATH").filter(|_| !program.contains('/')).unwrap_or_default();
-    let mut files = std::env::split_paths(&folders).map(|folder| folder.join(program));
-    files.find(|file| file.is_file()).map_or_else(|| program.into(), PathBuf::into_os_string)
-}
-
 /// A hardware watchdog: it resets this machine when the lease is not renewed, and others may count on that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timer {
     /// Its device.
     pub path: PathBuf,
-    /// The user says that it goes on while this machine is stopped, which cannot be seen from within: also that of a guest, or
-    /// the kernel's own.
+    /// The operator accepts that softdog or the watchdog of a guest may stop with the machine; no warning is given.
     pub is_trusted: bool,
 }
 

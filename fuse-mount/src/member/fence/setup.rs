@@ -1,0 +1,183 @@
+//! Combines the mount options, the volume's policy and the host's fencing file into this node's agent and watchdog.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use cluster::area::Area;
+use cluster::area::policy::Stored;
+use cluster::fence::agent::{AgentSet, CheckedAgents};
+use cluster::times::DeadAfter;
+
+use super::host_file::{self, HostConfig, HostFile};
+use super::timer::{Armed, Bounds, WatchdogChoice};
+use super::{AGENT, Fencing, Finding, Method, WATCHDOG, in_words};
+use crate::error::MountError;
+
+/// A mount or `lunfs fence set` waits this long for the first probe. A slower one is repeated in the background.
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before a configuration that failed its checks is checked again.
+const RECHECK: Duration = Duration::from_secs(30);
+
+/// The local configuration of one method.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Choice<T> {
+    /// Neither the options nor the policy name the method.
+    #[default]
+    Off,
+    /// The policy names the method, and this host has not configured it.
+    Missing(String),
+    /// The host's file cannot be used.
+    Invalid(String),
+    Chosen(T),
+}
+
+impl<T> Choice<T> {
+    fn problem(&self, method: &str) -> Option<String> {
+        match self {
+            Self::Missing(reason) | Self::Invalid(reason) => Some(format!("{method}: {reason}")),
+            Self::Off | Self::Chosen(_) => None,
+        }
+    }
+}
+
+/// The outcome of the last probe of the agent.
+#[derive(Debug, Clone)]
+pub(super) struct Probe {
+    pub(super) at: Instant,
+    pub(super) failure: Option<String>,
+}
+
+impl Probe {
+    /// Blocks.
+    pub(super) fn of(agent: &CheckedAgents, limit: Duration) -> Self {
+        let failure = agent.probe(limit).err().map(|error| in_words(&error));
+        Self { at: Instant::now(), failure }
+    }
+}
+
+/// The fencing methods that a node is configured to use.
+#[derive(Debug, Clone, Default)]
+pub struct Setup {
+    pub(super) stored: Stored,
+    agent_choice: Choice<AgentSet>,
+    /// The last configuration that passed its checks. A mistake in the file does not disarm a mounted node.
+    pub(super) agent: Option<Arc<CheckedAgents>>,
+    /// When and why `agent_choice` failed its checks.
+    agent_refusal: Option<(Instant, String)>,
+    pub(super) agent_probe: Option<Probe>,
+    pub(super) watchdog_choice: Choice<WatchdogChoice>,
+    /// Why the chosen watchdog is not in use.
+    pub(super) watchdog_refusal: Option<String>,
+}
+
+impl Setup {
+    /// The setup for `stored`. Reads the host's file, and runs the agent if its configuration has changed or
+    /// `is_forced`. Blocks.
+    pub(super) fn updated(mut self, stored: Stored, sources: &Sources<'_>, is_forced: bool) -> Self {
+        let (agent, watchdog) = sources.choices(&stored);
+        let is_due = self.agent_refusal.as_ref().is_some_and(|(at, _)| at.elapsed() >= RECHECK);
+        if is_forced || is_due || agent != self.agent_choice {
+            self.choose_agent(agent);
+        }
+        Self { stored, watchdog_choice: watchdog, ..self }
+    }
+
+    fn choose_agent(&mut self, choice: Choice<AgentSet>) {
+        self.agent_refusal = None;
+        match &choice {
+            Choice::Off | Choice::Missing(_) => (self.agent, self.agent_probe) = (None, None),
+            Choice::Invalid(_) => {}
+            Choice::Chosen(set) => match set.check() {
+                Ok(agent) => {
+                    self.agent_probe = Some(Probe::of(&agent, FIRST_PROBE_TIMEOUT));
+                    self.agent = Some(Arc::new(agent));
+                }
+                Err(error) => self.agent_refusal = Some((Instant::now(), in_words(&error))),
+            },
+        }
+        self.agent_choice = choice;
+    }
+
+    /// The state of the agent and the watchdog, if the options or the policy name them.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let agent = (self.agent_choice.problem(AGENT))
+            .or_else(|| Some(self.agent_refusal.clone()?.1))
+            .or_else(|| self.agent_probe.clone()?.failure);
+        let watchdog = self.watchdog_choice.problem(WATCHDOG).or_else(|| self.watchdog_refusal.clone());
+        [(AGENT, self.agent_choice != Choice::Off, agent), (WATCHDOG, self.watchdog_choice != Choice::Off, watchdog)]
+            .into_iter()
+            .filter(|(_, is_named, _)| *is_named)
+            .map(|(rung, _, problem)| Finding { rung, answer: problem.map_or(Ok(()), Err) })
+            .collect()
+    }
+
+    /// A mistake in the local configuration. Arms and disarms the watchdog once. Blocks.
+    fn mistake(&self, bounds: Bounds) -> Option<String> {
+        match (&self.agent_choice, &self.agent_refusal, &self.watchdog_choice) {
+            (Choice::Invalid(reason), ..) | (.., Choice::Invalid(reason)) | (_, Some((_, reason)), _) => {
+                Some(reason.clone())
+            }
+            (.., Choice::Chosen(choice)) => Armed::try_out(choice.clone(), bounds).err().map(|error| in_words(&error)),
+            _ => None,
+        }
+    }
+}
+
+/// The local inputs of a setup.
+pub(super) struct Sources<'a> {
+    pub(super) options: &'a Fencing,
+    pub(super) volume: [u8; 16],
+}
+
+impl Sources<'_> {
+    /// A mount option takes precedence over the file. The policy only enables what the file configures.
+    fn choices(&self, stored: &Stored) -> (Choice<AgentSet>, Choice<WatchdogChoice>) {
+        let agent = match &self.options.method {
+            Method::Agent(agent) => {
+                Choice::Chosen(AgentSet { common: agent.clone(), nodes: BTreeMap::new(), is_strict: false })
+            }
+            _ => self.read_choice(stored.policy.agent, "agent=FILE", |config| config.agent),
+        };
+        let watchdog = match &self.options.watchdog {
+            Some(timer) => Choice::Chosen(WatchdogChoice { timer: timer.clone(), timeout: None }),
+            None => self.read_choice(stored.policy.watchdog, "watchdog=DEVICE", |config| config.watchdog),
+        };
+        (agent, watchdog)
+    }
+
+    fn read_choice<T>(&self, is_in_policy: bool, word: &str, table: fn(HostConfig) -> Option<T>) -> Choice<T> {
+        if !is_in_policy || !self.options.is_mount {
+            return Choice::Off;
+        }
+        let path = host_file::path_of(self.volume);
+        match HostFile::read(&path).and_then(|file| file.config()).map(table) {
+            Ok(Some(chosen)) => Choice::Chosen(chosen),
+            Ok(None) => Choice::Missing(format!(
+                "not configured on this host; copy {} from another node, or run lunfs fence set here with {word}",
+                path.display()
+            )),
+            Err(error) => Choice::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl Fencing {
+    /// Reads the volume's policy and the host's fencing file, and checks the agent and the watchdog. Call it before
+    /// joining.
+    ///
+    /// # Errors
+    /// The local configuration is wrong. A method that only the policy names, or an unreachable fence device, is no error.
+    pub async fn prepare(&mut self, area: &Area) -> Result<(), MountError> {
+        let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
+        let (options, header) = (self.clone(), area.header().clone());
+        let prepared = tokio::task::spawn_blocking(move || {
+            let sources = Sources { options: &options, volume: header.seal.cluster };
+            let setup = Setup::default().updated(stored, &sources, false);
+            setup.mistake(Bounds::new(header.lease, DeadAfter::DEFAULT)).map_or(Ok(setup), Err)
+        });
+        let prepared = prepared.await.unwrap_or_else(|_| Err("internal error: the check panicked".to_owned()));
+        self.prepared = Some(prepared.map_err(|reason| MountError::Fencing { reason })?);
+        Ok(())
+    }
+}

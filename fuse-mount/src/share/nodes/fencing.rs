@@ -1,0 +1,30 @@
+//! The fencing commands of the control socket.
+
+use rustix::io::Errno;
+
+use super::Neighbourhood;
+use crate::control::Refusal;
+use crate::control::fence::{FenceReport, FenceTest};
+use crate::member::fence::methods;
+
+impl Neighbourhood {
+    /// `place` names the volume in remedies.
+    pub(crate) fn fence_report(&self, place: &str) -> FenceReport {
+        self.member.fence_report(place)
+    }
+
+    pub(crate) async fn set_fencing(&self, words: &[String], place: &str) -> Result<FenceReport, Refusal> {
+        let refusal = |errno: Errno, message| Refusal { errno: errno.raw_os_error(), message };
+        let policy = methods::parse(words).map_err(|message| refusal(Errno::INVAL, message))?;
+        if !self.host.gate.is_open() {
+            return Err(refusal(Errno::AGAIN, "this node has no lease; see lunfs status".to_owned()));
+        }
+        let stored = self.member.set_fencing_policy(policy).await;
+        stored.map_err(|error| refusal(Errno::IO, format!("cannot write the fencing policy: {error}")))?;
+        Ok(self.fence_report(place))
+    }
+
+    pub(crate) async fn test_fencing(&self, node: &str) -> Result<FenceTest, Refusal> {
+        self.member.test_fencing(node).await
+    }
+}
