@@ -42,15 +42,24 @@ pub(crate) fn repair(
         seal.key.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
         let lease = found.area().map_or(Lease::DEFAULT, |area| area.header().lease);
         let device: Arc<dyn BlockDevice> = disk.changes.clone();
-        block_on(Area::create_in(device, extent, seal, lease, &[]))
+        let stored = found.area().and_then(|area| block_on(area.policy()).ok());
+        let policy = stored.filter(|stored| stored.corruption.is_none()).map(|stored| stored.policy);
+        let area = block_on(Area::create_in(device, extent, seal, lease, &[]))
             .map_err(|error| Error::Undecided(error.to_string()))?;
+        if let Some(policy) = policy.filter(|policy| *policy != Default::default()) {
+            block_on(area.set_policy(policy)).map_err(|error| Error::Undecided(error.to_string()))?;
+        }
         if file.is_none() {
             write(POINTER_BYTES, &zeroes)?;
         }
         return Ok(Some(Action::new(
             Risk::Review,
             "reset-area",
-            "reinitialize the cluster area; its event log is lost",
+            if policy.is_some() {
+                "reinitialize the cluster area; its event log is lost"
+            } else {
+                "reinitialize the cluster area; its event log is lost, and its fencing policy (see lunfs fence)"
+            },
         )));
     }
     let Some(area) = found.area() else { return Ok(None) };
