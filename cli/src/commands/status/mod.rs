@@ -24,10 +24,10 @@ pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 ///
 /// The first line gives the health. Each problem is listed below it with its remedy.
 ///
-/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, or a service has failed.
-/// FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot be fenced and keeps its locks until an
-/// operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is blocked. UNKNOWN: the daemon did not
-/// report its status.
+/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, a service has failed, or a
+/// node could not be fenced if it failed. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot be
+/// fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
+/// blocked. UNKNOWN: the daemon did not report its status.
 ///
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
 /// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
@@ -65,7 +65,9 @@ impl Run for Status {
             };
             // This request never waits for another node, and a daemon that fails to reply does not hide the others.
             let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
-            show(&mut out, daemon.mounted_on(), daemon.device(), &report, &Services::of(daemon))?;
+            // An older daemon does not report on fencing.
+            let fencing = daemon.fencing().unwrap_or_default().problems;
+            show(&mut out, daemon.mounted_on(), daemon.device(), &report, &Services::of(daemon), &fencing)?;
         }
         if self.format.json {
             out.end()?;
@@ -135,6 +137,7 @@ fn show(
     device: &Path,
     report: &Report,
     services: &Services,
+    fencing: &[String],
 ) -> io::Result<()> {
     let place = escape(mounted_on.as_os_str().as_encoded_bytes());
     let mut problems = match report {
@@ -146,6 +149,11 @@ fn show(
         }
     };
     problems.extend(services.problems(&place));
+    problems.extend(fencing.iter().map(|detail| Problem {
+        health: Health::Degraded,
+        summary: "fencing is incomplete".to_owned(),
+        detail: escape(detail.as_bytes()),
+    }));
     let healthy = match report {
         Ok(Some(nodes)) if !nodes.is_sole => {
             let count = nodes.nodes.len();
@@ -332,7 +340,7 @@ mod tests {
     fn printed(json: bool, report: &Report) -> String {
         let mut bytes = Vec::new();
         let mut out = Printer::on(&mut bytes, Format { json });
-        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report, &Services::default()).unwrap();
+        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report, &Services::default(), &[]).unwrap();
         out.finish().unwrap();
         String::from_utf8(bytes).unwrap()
     }
