@@ -37,6 +37,8 @@ mod durable_sync;
 mod end_of_file;
 #[path = "../endings.rs"]
 mod endings;
+#[path = "../fence_command.rs"]
+mod fence_command;
 #[path = "../file_handles.rs"]
 mod file_handles;
 #[path = "../file_locks.rs"]

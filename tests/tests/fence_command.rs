@@ -1,0 +1,287 @@
+//! `lunfs fence`: the policy on the volume, and agents and watchdogs in mounts.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+#[path = "fence_command/machines.rs"]
+mod machines;
+#[path = "fence_command/mock_watchdog.rs"]
+mod mock_watchdog;
+
+use std::fs::{File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use cluster::area::layout::{Layout, START_BYTES};
+use cluster::id::SlotNo;
+use lunfs_tests::command::{Outcome, bash, finish, until};
+use lunfs_tests::need;
+use lunfs_tests::nodes::Io;
+use lunfs_tests::scratch::Scratch;
+use lunfs_tests::volume::Volume;
+use lunfs_tests::watchdog::Watchdog;
+use machines::{Machines, PATIENCE};
+use serde_json::{Value, json};
+
+/// A power agent. It logs its calls and kills the process in `PLUG.pid`; with the file `refuse` it fails.
+const AGENT: &str = r#"#!/bin/sh
+cd "$(dirname "$0")" || exit 1
+while IFS='=' read -r name value; do export "$name=$value"; done
+echo "$action $plug" >> calls
+case $action in
+  metadata) echo '<resource-agent><parameter name="plug"/><parameter name="password"/>
+    <action name="off"/><action name="status"/></resource-agent>' ;;
+  off) [ ! -e refuse ] || { echo "login with $password refused" >&2; exit 1; }
+    [ ! -e "$plug.pid" ] || kill -9 "$(cat "$plug.pid")"; touch "$plug.off" ;;
+  on) rm "$plug.off" ;;
+  status) [ ! -e "$plug.off" ] || exit 2 ;;
+esac
+"#;
+const SECRET: &str = "correct-horse-battery";
+
+/// Installs [`AGENT`]. Returns its path and the argument of `lunfs fence set` that configures it.
+fn install_agent(scratch: &Scratch) -> (PathBuf, String) {
+    let (program, config) = (scratch.path("fence_mock"), scratch.path("agent.toml"));
+    // Written by another process: a child of this one could inherit the open file and make it busy.
+    bash(r#"printf %s "$2" > "$1" && chmod 755 "$1""#, [program.as_os_str(), AGENT.as_ref()]).ok();
+    let text = format!(
+        "[agent]\nprogram = '{}'\noptions.password = '{SECRET}'\nnodes.node0.plug = 'vm0'\nnodes.node1.plug = 'vm1'\n",
+        program.display()
+    );
+    std::fs::write(&config, text).unwrap();
+    std::fs::set_permissions(&config, Permissions::from_mode(0o600)).unwrap();
+    (program, format!("agent={}", config.display()))
+}
+
+fn calls(scratch: &Scratch) -> String {
+    std::fs::read_to_string(scratch.path("calls")).unwrap_or_default()
+}
+
+fn parsed(outcome: Outcome) -> Value {
+    serde_json::from_str(&outcome.ok().stdout).unwrap()
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is missing in: {text}");
+}
+
+fn write_synced(path: &Path, text: &str) {
+    let mut file = File::create(path).unwrap();
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).unwrap();
+}
+
+#[test]
+fn the_policy_survives_bad_input_and_repair_but_not_a_metadata_image() {
+    need::root();
+    let scratch = Scratch::new("fence-offline");
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let lunfs = |arguments: &[&str]| {
+        let mut command = Command::new(need::lunfs());
+        command.args(arguments).current_dir(scratch.dir()).env("LUNFS_FENCE_DIR", scratch.path("etc"));
+        finish(command)
+    };
+    let policy = |image| parsed(lunfs(&["fence", "show", image, "--json"]))["policy"].clone();
+    assert_eq!(policy("volume.img"), json!(["reservation"]));
+    let (_, agent) = install_agent(&scratch);
+    assert_contains(
+        &lunfs(&["fence", "set", "volume.img", "silence", "no-reservation"]).ok().stdout,
+        "corrupt the volume",
+    );
+    let stored = json!(["no-reservation", "silence"]);
+    for (methods, reason) in [
+        (&["stonith"][..], "unknown method"),
+        (&["nvme", "no-reservation"], "contradict"),
+        (&["agent"], "no agent is configured"),
+        (&["agent:fence_pve,password=x"], "only agent=FILE"),
+        (&["agent=fence_mock"], "users other than root"),
+        (&[&agent, "watchdog=/dev/null"], "not a watchdog device"),
+        (&["watchdog=on"], "expected a device"),
+    ] {
+        let refused = lunfs(&[&["fence", "set", "volume.img"], methods].concat()).status_is(&[1]);
+        assert_contains(&refused.stderr, reason);
+        assert!(policy("volume.img") == stored && !scratch.path("etc").exists(), "{methods:?}");
+    }
+    volume.assert_clean();
+
+    lunfs(&["image", "save", "volume.img", "saved"]).ok();
+    lunfs(&["image", "restore", "saved", "copy.img"]).ok();
+    assert_eq!(policy("copy.img"), json!(["reservation"]));
+
+    // A slot without a valid register makes fsck reinitialize the cluster area.
+    let image = File::options().write(true).open(volume.image()).unwrap();
+    image.write_all_at(&[0xff; 16384], START_BYTES + Layout::SMALL.register(SlotNo(0), 0)).unwrap();
+    assert_contains(&lunfs(&["fsck", "-f", "-y", "volume.img"]).status_is(&[1]).text(), "reinitialize");
+    assert_eq!(policy("volume.img"), stored);
+}
+
+#[test]
+fn an_agent_is_added_without_a_remount_and_really_fences() {
+    let _watchdog = Watchdog::minutes("fencing by agent", 5);
+    let machines = Machines::new("fence-agent", 2);
+    let scratch = &machines.scratch;
+    let mut victim = machines.mount_in_foreground(1, "lease=1");
+    assert_contains(&machines.status(1), "HEALTHY");
+    let (status, warning) = machines.mount(0, "rw");
+    assert_eq!(status, 0, "{warning}");
+    assert_contains(&warning, "warning: No fencing method covers node");
+    assert_contains(&machines.status(0), "DEGRADED");
+    assert_contains(&machines.status(0), &format!("lunfs fence set {}", machines.dir()));
+    assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, "no fencing method");
+
+    let (_, agent) = install_agent(scratch);
+    machines.fence(0, "set", &[&agent]).ok();
+    let before = calls(scratch);
+    until("node1 has read the policy", PATIENCE, || machines.status(1).contains("not configured on this host"));
+    assert_eq!(calls(scratch), before, "the policy alone runs no program");
+    // Copying the file is enough.
+    bash(r#"cp -a "$1" "$2""#, [scratch.path("etc0"), scratch.path("etc1")]).ok();
+    for node in 0..2 {
+        machines.wait_for_coverage(node, 2, "fence agent");
+        assert_contains(&machines.status(node), "HEALTHY");
+    }
+
+    for (arguments, reason) in
+        [(&["node1"][..], "add --yes"), (&["node0", "-y"], "itself"), (&["node7", "-y"], "no such node")]
+    {
+        assert_contains(&machines.fence(0, "test", arguments).status_is(&[1]).stderr, reason);
+    }
+    assert!(!calls(scratch).contains("off"));
+    write_synced(&machines.file(1, "file"), "synced");
+    std::fs::write(scratch.path("vm1.pid"), victim.pid().to_string()).unwrap();
+    let result = parsed(machines.fence(0, "test", &["node1", "--yes"]));
+    assert_eq!(result["method"], "fence agent", "{result}");
+    assert!(result["evicted_ms"].as_u64() < result["fenced_ms"].as_u64(), "{result}");
+    assert!(victim.status().is_some() && !calls(scratch).contains("off vm0"));
+    assert_eq!(std::fs::read_to_string(machines.file(0, "file")).unwrap(), "synced");
+    until("the machine is powered on", PATIENCE, || calls(scratch).contains("on vm1"));
+    machines.unmount(0);
+    machines.volume.assert_clean();
+}
+
+#[test]
+fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
+    let _watchdog = Watchdog::minutes("a fencing test that fails", 5);
+    let machines = Machines::new("fence-failing", 2);
+    let (_, agent) = install_agent(&machines.scratch);
+    for node in 0..2 {
+        assert_eq!(machines.mount(node, "lease=1").0, 0);
+        machines.fence(node, "set", &[&agent]).ok();
+    }
+    write_synced(&machines.file(1, "file"), "synced");
+    std::fs::write(machines.scratch.path("refuse"), "").unwrap();
+    for reason in ["login with *** refused", "is still running"] {
+        machines.wait_for_coverage(0, 2, "fence agent");
+        until("both nodes are healthy", PATIENCE, || machines.status(0).contains("HEALTHY, 2 nodes"));
+        assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, reason);
+        std::fs::remove_file(machines.scratch.path("refuse")).ok();
+        let is_back = || std::fs::read_to_string(machines.file(1, "file")).is_ok_and(|text| text == "synced");
+        until("node1 has mounted again", PATIENCE, || is_back() && machines.status(1).contains("HEALTHY, 2 nodes"));
+    }
+    (0..2).for_each(|node| machines.unmount(node));
+    machines.volume.assert_clean();
+}
+
+#[test]
+fn a_mount_refuses_a_wrong_configuration_and_hides_secrets() {
+    let _watchdog = Watchdog::minutes("mounts with a fence agent", 5);
+    let machines = Machines::new("fence-refused", 1);
+    let refused = |options: &str, reason: &str| {
+        let (status, message) = machines.mount(0, options);
+        assert!(status == 32 && message.contains(reason) && !message.contains(SECRET), "{status}: {message}");
+    };
+    refused(&format!("fence=\"agent:fence_missing,password={SECRET}\""), "fence_missing is not in PATH");
+    refused("watchdog=/dev/null", "not a watchdog device");
+
+    let (program, agent) = install_agent(&machines.scratch);
+    let option = format!("fence=\"agent:{},password={SECRET}\"", program.display());
+    assert_eq!(machines.mount(0, &option), (0, String::new()));
+    machines.wait_for_coverage(0, 1, "fence agent");
+    let commands =
+        std::fs::read_dir("/proc").unwrap().filter_map(|entry| std::fs::read(entry.ok()?.path().join("cmdline")).ok());
+    let commands = commands.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let ours: Vec<String> = commands.filter(|line| line.contains(&machines.dir())).collect();
+    assert!(ours.iter().any(|line| line.contains("--guard")) && !ours.concat().contains(SECRET), "{ours:?}");
+    machines.lunfs(0, &["mount", "none", &machines.dir(), "-o", &format!("remount,noatime,{option}")]).ok();
+
+    let file = PathBuf::from(parsed(machines.fence(0, "set", &[&agent]))["host_file"].as_str().unwrap());
+    machines.unmount(0);
+    for (path, mode, good) in [(&*file, 0o640, 0o600), (&file, 0o602, 0o600), (file.parent().unwrap(), 0o777, 0o755)] {
+        std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        refused("rw", "users other than root");
+        std::fs::set_permissions(path, Permissions::from_mode(good)).unwrap();
+    }
+    // The file of another volume does not count.
+    std::fs::rename(&file, file.with_file_name(format!("{}.toml", uuid::Uuid::nil()))).unwrap();
+    let before = calls(&machines.scratch);
+    let (status, warning) = machines.mount(0, "rw");
+    assert!(status == 0 && warning.contains("not configured on this host"), "{warning}");
+    assert_eq!(calls(&machines.scratch), before);
+    machines.unmount(0);
+}
+
+#[test]
+fn the_watchdog_is_armed_only_while_a_reset_may_be_needed() {
+    let _watchdog = Watchdog::minutes("a mock watchdog", 5);
+    let machines = Machines::new("fence-armed", 1);
+    let (mock, disk) = (&machines.watchdog, machines.hosts[0].disk());
+    let choice = format!("watchdog={}", mock.path.display());
+    let is_petted = || {
+        let pets = mock.state().pets;
+        until("the watchdog is petted", PATIENCE, || mock.state().pets > pets + 1 && mock.state().is_armed());
+    };
+    let is_disarmed =
+        |why: &str| until(&format!("the watchdog is disarmed {why}"), PATIENCE, || !mock.state().is_armed());
+
+    assert_eq!(machines.mount(0, "lease=1").0, 0);
+    machines.fence(0, "set", &[&choice]).ok();
+    is_petted();
+    assert_eq!(mock.state().timeout_s, 90);
+    disk.set(Io::Held);
+    is_disarmed("in a stall without writes in flight");
+    disk.set(Io::Works);
+    is_petted();
+    machines.fence(0, "set", &["reservation"]).ok();
+    is_disarmed("when the policy drops it");
+    write_synced(&machines.file(0, "file"), "still mounted");
+    machines.fence(0, "set", &["watchdog"]).ok();
+    is_petted();
+    machines.unmount(0);
+    is_disarmed("by an unmount");
+
+    std::fs::remove_dir_all(machines.scratch.path("etc0")).unwrap();
+    let opens = mock.state().opens;
+    assert_contains(&machines.mount(0, "rw").1, "not configured on this host");
+    machines.unmount(0);
+    assert_eq!(mock.state().opens, opens, "the policy alone opens no watchdog");
+
+    let mut daemon = machines.mount_in_foreground(0, &choice);
+    is_petted();
+    daemon.kill();
+    is_disarmed("when the daemon is killed");
+}
+
+#[test]
+fn a_node_that_hangs_is_fenced_by_its_watchdog() {
+    let _watchdog = Watchdog::minutes("fencing by watchdog", 5);
+    let machines = Machines::new("fence-watchdog", 2);
+    assert_eq!(machines.mount(0, "lease=1").0, 0);
+    let mut victim = machines.mount_in_foreground(1, "rw");
+    let file = PathBuf::from(machines.show(1)["host_file"].as_str().unwrap());
+    let text = format!("[watchdog]\ndevice = '{}'\ntimeout = 4\n", machines.watchdog.path.display());
+    bash(r#"umask 077; mkdir "$(dirname "$1")"; printf %s "$2" > "$1""#, [file.as_os_str(), text.as_ref()]).ok();
+    assert_contains(&machines.fence(1, "set", &["watchdog"]).ok().stdout, "a disk stall of 4 s");
+    machines.wait_for_coverage(0, 1, "watchdog");
+    write_synced(&machines.file(1, "file"), "synced");
+    let result = std::thread::scope(|scope| {
+        let test = scope.spawn(|| parsed(machines.fence(0, "test", &["node1", "--yes"])));
+        until("the watchdog expires", PATIENCE, || machines.watchdog.state().has_expired() || test.is_finished());
+        assert!(!test.is_finished(), "the takeover came before the reset");
+        victim.kill();
+        test.join().unwrap()
+    });
+    assert_eq!(result["method"], "watchdog", "{result}");
+    assert_eq!(std::fs::read_to_string(machines.file(0, "file")).unwrap(), "synced");
+    machines.unmount(0);
+    machines.volume.assert_clean();
+}
