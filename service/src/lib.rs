@@ -18,12 +18,16 @@ pub mod admin;
 pub mod catalog;
 mod clock;
 pub mod definition;
+#[cfg(test)]
+mod formats_test;
 mod health;
 mod interlock;
 pub mod locks;
 pub mod manager;
 pub mod node;
 mod placement;
+#[cfg(test)]
+mod placement_test;
 mod protocol;
 mod runner;
 pub mod status;
