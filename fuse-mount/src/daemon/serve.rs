@@ -130,7 +130,7 @@ pub(super) fn serve(
         registration.set_state(State::Stopping).ok();
         utab::leave(&places.device, &places.target);
     }
-    runtime.block_on(services.end());
+    runtime.block_on(std::mem::take(&mut stops.services).end());
     following.end();
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
         tracing::error!("internal error: the mount table watcher panicked; please report this bug");
