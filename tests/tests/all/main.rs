@@ -103,6 +103,8 @@ mod quotas;
 mod removed_elsewhere;
 #[path = "../semantics.rs"]
 mod semantics;
+#[path = "../services.rs"]
+mod services;
 #[path = "../several_nodes.rs"]
 mod several_nodes;
 #[path = "../shared_load.rs"]
