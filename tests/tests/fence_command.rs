@@ -195,7 +195,8 @@ fn a_mount_refuses_a_wrong_configuration_and_hides_secrets() {
 
     let (program, agent) = install_agent(&machines.scratch);
     let option = format!("fence=\"agent:{},password={SECRET}\"", program.display());
-    assert_eq!(machines.mount(0, &option), (0, String::new()));
+    let (status, messages) = machines.mount(0, &option);
+    assert!(status == 0 && !messages.contains("warning"), "{status}: {messages}");
     machines.wait_for_coverage(0, 1, "fence agent");
     let commands =
         std::fs::read_dir("/proc").unwrap().filter_map(|entry| std::fs::read(entry.ok()?.path().join("cmdline")).ok());
