@@ -13,7 +13,7 @@ from .errors import Failure
 REPOSITORY = Path(__file__).resolve().parents[3]
 PACKAGES = (
     "binutils", "busybox-static", "cpio", "debian-archive-keyring", "e2fsprogs", "fdisk", "gfs2-utils", "kmod",
-    "mmdebstrap", "qemu-system-x86", "xz-utils", "zstd",
+    "mmdebstrap", "openssl", "qemu-system-x86", "xz-utils", "zstd",
 )
 
 
