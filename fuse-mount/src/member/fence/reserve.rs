@@ -1,6 +1,6 @@
 //! Fencing by persistent reservation: when a node registers and reserves, and how it fences.
 //!
-//! A node reserves a disk only if that excludes no live member. It registers with a disk that is already reserved whatever
+//! A node reserves a disk only if that excludes no member. It registers with a disk that is already reserved whatever
 //! its options say, because it could not write otherwise.
 
 mod retry;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use block::device::DeviceError;
 use cluster::area::Area;
 use cluster::area::beat::Beat;
-use cluster::area::person::{Fences, Host, Person};
+use cluster::area::person::{Host, Person};
 use cluster::fence::reservation::{Preempted, without_registration};
 use cluster::fence::{FenceError, Target};
 use cluster::id::Nonce;
@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::disk::{Disk, Kind};
+use super::in_words;
 use super::registration::{Registration, Users};
 use roster::Roster;
 pub(in crate::member) use upkeep::watch;
@@ -58,11 +59,6 @@ fn shared_initiator(peer: &str) -> FenceError {
         "this node shares an initiator with node {peer}, as guests with a passthrough disk on one host do, so the disk \
          cannot fence it. Use a fence agent"
     ))
-}
-
-/// An error with its cause.
-fn in_words(error: &FenceError) -> String {
-    std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
 }
 
 /// This node's use of the disk's persistent reservations.
@@ -176,7 +172,7 @@ impl Reserver {
                     tokio::time::sleep(ASK_AGAIN).await;
                 }
                 Ok(()) if !is_reserved && !reserves => {
-                    self.set_fault(Some(unusable("the disk lost its reservation")));
+                    self.set_fault(Some(unusable("the disk is not reserved until all other nodes have registered")));
                     return Ok(());
                 }
                 answer => return answer,
@@ -216,8 +212,8 @@ impl Reserver {
         done.await.unwrap_or_else(|_| Err(unusable("this node is shutting down")))
     }
 
-    /// Whether this node reserves an unreserved disk at once. `false`: only after the members whose keys the disk has lost
-    /// have registered again.
+    /// Whether this node reserves an unreserved disk at once. `false`: it only registers, and the periodic check
+    /// reserves when all members have registered or were evicted.
     ///
     /// # Errors
     /// The disk is not to be reserved.
@@ -234,18 +230,9 @@ impl Reserver {
             _ => return Err(unusable("not selected by the fencing policy or the fence= option")),
         }
         // A node that is joining now is not seen. It registers when its writes are refused.
-        let before = self.unregistered().await?;
-        let Some(beat) = before.iter().map(|beat| beat.lease.times().beat()).max() else { return Ok(true) };
-        tokio::time::sleep(Duration::from_micros(beat.part(5, 2).0)).await;
-        let mut live = self.unregistered().await?;
-        live.retain(|beat| before.iter().any(|before| before.nonce == beat.nonce && before != beat));
-        match live.iter().find(|beat| !beat.person.fences.has(Fences::RESERVATION)) {
-            Some(beat) => Err(unusable(format!(
-                "node {} is not registered, and a reservation would block its writes",
-                beat.person.name
-            ))),
-            None => Ok(live.is_empty()),
-        }
+        let peers = Roster::read(&self.area).await.map_err(unreadable)?.peers(&self.host);
+        // Missing heartbeats prove nothing, because a member may be stalled.
+        Ok(!self.unregistered().await?.iter().any(|beat| peers.contains(&beat.nonce.0)))
     }
 
     /// The last heartbeats of nodes on other machines that have no registration.

@@ -6,10 +6,12 @@ use std::path::Path;
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture, Operation};
 use block::mem::MemDevice;
 use cluster::area::Seal;
+use cluster::area::beat::State;
+use cluster::area::person::Fences;
 use cluster::area::register::Record;
 use cluster::epoch::Epoch;
 use cluster::fence::reservation::Reservations;
-use cluster::id::{Generation, NodeId, SlotNo};
+use cluster::id::{Generation, NodeId, SlotNo, SlotSet, Span};
 use cluster::times::Lease;
 use futures_util::FutureExt;
 
@@ -279,6 +281,36 @@ async fn a_node_that_shares_an_initiator_leaves_the_key_of_its_peer_and_has_no_m
     // A new incarnation of node 2 does replace the key.
     cluster.machine(2, 2, None).reserver.register(Nonce(4), ReserveMode::Auto).await.unwrap();
     assert_eq!(cluster.keys(), [1, 4]);
+}
+
+/// As in a rolling upgrade. The other member's heartbeat does not move, as during a stall.
+#[tokio::test]
+async fn an_unregistered_member_defers_the_reservation_until_it_has_mounted_again() {
+    let (cluster, one, two) = Cluster::of_two().await;
+    *cluster.unit.lock() = Unit::default();
+    let header = cluster.area.header();
+    let beat = Beat {
+        nonce: Nonce(2),
+        generation: Generation(1),
+        sequence: 1,
+        state: State::Member,
+        lease: Lease::MIN,
+        hears: SlotSet(0),
+        epoch: 1,
+        latency: Span(0),
+        person: Person { fences: Fences::default(), ..person(2) },
+    };
+    let place = header.layout.slot(SlotNo(2));
+    cluster.area.write(place, &beat.encode(&header.seal, place)).await.unwrap();
+    one.reserver.register(Nonce(1), ReserveMode::Auto).await.unwrap();
+    one.reserver.check(&nodes(&[1, 2])).await;
+    two.write().await.unwrap();
+    assert!(one.reserver.fault().unwrap().contains("when node n2 has registered"));
+
+    cluster.machine(2, 2, None).reserver.register(Nonce(2), ReserveMode::Auto).await.unwrap();
+    one.reserver.check(&nodes(&[1, 2])).await;
+    assert!(cluster.unit.lock().is_reserved);
+    assert_eq!((cluster.keys(), one.reserver.fault()), (vec![1, 2], None));
 }
 
 #[tokio::test]

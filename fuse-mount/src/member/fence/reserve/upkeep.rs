@@ -99,8 +99,8 @@ impl Reserver {
             Ok(Audit::InForce) => self.set_fault(self.verify_members(nodes, Vec::new()).await.err()),
             Ok(Audit::KeysMissing(keys)) => self.set_fault(self.verify_members(nodes, keys).await.err()),
             Ok(Audit::Unreserved(keys)) => self.set_fault(Some(unusable(format!(
-                "the disk lost its reservation, which is renewed when node {} has registered again. If this persists, \
-                 unmount and mount the volume there",
+                "the disk will be reserved when node {} has registered. If this persists, unmount and mount the \
+                 volume there",
                 nodes.names(&keys)
             )))),
             Ok(Audit::Preempted) => self.set_fault(Some(unusable(
