@@ -147,8 +147,14 @@ impl Admin {
                 }
             }
             Change::Move { node, .. } => {
-                let nodes = self.survey(view, Beacon::Status).await;
-                if !nodes.iter().any(|(member, status)| member.name == *node && status.is_available) {
+                // A node that has just mounted needs a moment to read the definitions.
+                let is_available = async {
+                    let is_it = |(member, status): &(&Member, Status)| member.name == *node && status.is_available;
+                    while !self.survey(view, Beacon::Status).await.iter().any(is_it) {
+                        tokio::time::sleep(REPLY_TIMEOUT / 10).await;
+                    }
+                };
+                if timeout(REPLY_TIMEOUT * 3, is_available).await.is_err() {
                     return Err(format!("node {node} is not available; mount the volume there with -o services"));
                 }
             }
@@ -158,7 +164,7 @@ impl Admin {
     }
 
     fn view(&self) -> Result<View, String> {
-        self.node.view().ok_or_else(|| "this node is no longer a cluster member; mount the volume again".to_owned())
+        self.node.view().ok_or_else(|| "this node is not a cluster member at present; see 'lunfs status'".to_owned())
     }
 
     /// The status of all nodes that run services and reply in time.

@@ -270,6 +270,7 @@ fn a_unit_is_active_on_one_node_only() {
     cluster.await_owner("web", 1);
     assert!(read(0, "state.log").ends_with("stop --no-block web.service\nkill --signal=KILL web.service\n"));
     assert_eq!(read(1, "state"), "active\n");
-    cluster.end();
+    cluster.take(1).umount();
     assert_eq!(read(1, "state.log"), "stop --no-block web.service\nstart web.service\nstop --no-block web.service\n");
+    cluster.end();
 }
