@@ -465,13 +465,16 @@ async fn take_part(
     // Who is no volume at all is told so, and not what it lacks to be shared.
     read_superblock(&**device).await.map_err(|error| not_mounted(path, error))?;
     let identity = share::Identity { ended: Some(ended), ..options.identity.clone().with_device(path) };
+    // A lease in the identity would set `dead_after` as well.
+    let times = identity.lease.zip(options.dead_after());
+    let identity = share::Identity { lease: identity.lease.filter(|_| times.is_none()), ..identity };
     let sharing = if options.single {
         keep_out(device, &identity, how).await?
     } else {
         Some(share::Sharing::join(Arc::clone(device), &identity).await?)
     };
-    if let (Some(sharing), Some(dead_after)) = (&sharing, options.dead_after()) {
-        sharing.set_dead_after(dead_after);
+    if let (Some(sharing), Some((lease, dead_after))) = (&sharing, times) {
+        sharing.set_times(lease, dead_after);
     }
     Ok(sharing)
 }

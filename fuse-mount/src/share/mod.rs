@@ -36,7 +36,7 @@ use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
 use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Tick};
-use cluster::times::DeadAfter;
+use cluster::times::{DeadAfter, Lease};
 use fs_core::glock::service::LockService;
 use node::io::{Input, Output};
 use parking_lot::Mutex;
@@ -158,9 +158,10 @@ impl Sharing {
         Box::new(move || member.look(|node| node.membership().is_degraded()))
     }
 
-    /// Changes the volume's `dead_after`.
-    pub fn set_dead_after(&self, dead_after: DeadAfter) {
+    /// Changes the volume's lease and `dead_after`.
+    pub fn set_times(&self, lease: Lease, dead_after: DeadAfter) {
         self.member.tell_stall(StallInput::SetDeadAfter(dead_after));
+        self.member.tell(Input::Membership(membership::Input::SetLease(lease)));
     }
 
     /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
