@@ -76,11 +76,12 @@ pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
     }
     let attributes = attributes_of(path).filter(|_| kind.is_char_device());
     let class = attributes.as_ref().map(|attributes| std::fs::read_link(attributes.join("subsystem")));
-    // Drivers with the legacy interface, such as ipmi_watchdog, have no class.
     if class.is_none_or(|class| class.is_ok_and(|class| !class.ends_with("watchdog"))) {
         return Err(refuse("not a watchdog device".to_owned()));
     }
-    let Some((identity, is_so)) = attributes.as_deref().and_then(look) else { return Ok(None) };
+    // Opening a device with `nowayout` would arm it for good.
+    let unknown = || refuse("sysfs does not say whether it can be disarmed (CONFIG_WATCHDOG_SYSFS)".to_owned());
+    let (identity, is_so) = attributes.as_deref().and_then(look).ok_or_else(unknown)?;
     can_be_disarmed(is_so).map(|()| Some(identity))
 }
 

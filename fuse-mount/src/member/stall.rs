@@ -12,6 +12,8 @@ impl Member {
     /// See [`StallInput`].
     pub fn tell_stall(&self, input: StallInput) {
         self.with(|state| {
+            // Like `Drained`, it is given when no write is in flight.
+            state.is_quiet |= input == StallInput::Resume;
             state.node.handle_stall(input, now());
             self.follow_stall(state);
         });
