@@ -106,13 +106,13 @@ mistakes! {
     LatePet,
     /// Total silence evicts after the lease instead of `dead_after`.
     EvictedAfterTheLease,
-    /// A node that is heard on the network gets only four leases for a disk stall.
+    /// A reachable node gets only four leases for a disk stall.
     DiskStallNotTolerated,
     /// One second without datagrams evicts a node whose disk is stalled.
     NetworkBlipEndsStall,
     /// A joining node evicts the only member while that one is paused or stalled.
     BootstrapEvictsStalledNode,
-    /// With `fence=lease`, missing disk heartbeats confirm the death of a node that is heard on the network.
+    /// With `fence=lease`, missing disk heartbeats confirm the death of a reachable node.
     HeardNodeCountsAsSilent,
     /// A reservation confirms fencing while the victim's services may still run.
     ServicesNotAwaited,

@@ -39,7 +39,7 @@ impl Lease {
     }
 }
 
-/// How long a node that is heard on the network may be without its disk. Longer than the 60 s of an ESXi path failover.
+/// How long a reachable node may be without its disk. Longer than the 60 s of an ESXi path failover.
 pub const DISK_STALL: Span = Span::ms(75_000);
 
 /// Total silence, on the disk and on the network, after which a node is evicted.
@@ -72,7 +72,7 @@ impl DeadAfter {
         Span::ms(self.0.into())
     }
 
-    /// How long a node that is heard on the network may be without a lease.
+    /// How long a reachable node may be without a lease.
     #[must_use]
     pub fn disk_stall(self) -> Span {
         self.span().max(DISK_STALL)

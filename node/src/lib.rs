@@ -15,8 +15,8 @@
 //! * A journal is read after its node was fenced, and by one node: the one that the epoch names.
 //! * Nothing that a dead node may have changed is granted before its journal is replayed; everything else is granted as soon as the
 //!   journal has been read.
-//! * A node is another one after each loss of membership: frames and recoveries of the former incarnation are void, and so
-//!   are its locks unless the node [resumes](cluster::engine::resume).
+//! * A node is another one after each loss of membership: frames and recoveries of the former incarnation are void, and
+//!   so are its locks unless the node [resumes](cluster::engine::resume).
 
 /// A test build was told to make this mistake: see `mistakes.rs`. Any other build makes none.
 #[cfg(mistakes)]

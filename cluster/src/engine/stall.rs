@@ -1,12 +1,12 @@
 //! Stall tolerance: eviction has its own times, and a node knows until when its services are safe.
 //!
 //! The lease protects the filesystem and stays short. Eviction waits longer: `dead_after` for total silence, and
-//! [`DISK_STALL`](crate::times::DISK_STALL) for a node that is heard on the network.
+//! [`DISK_STALL`](crate::times::DISK_STALL) for a node that is reachable on the network.
 //!
 //! Services keep running without a lease, so they need a deadline of their own.
 //! * A heartbeat that renews the lease and says `runs_services` allows them `dead_after`.
-//! * A node whose renewal is late probes its peers. A reply is the peer's guarantee not to take over for `dead_after`. Replies from
-//!   all peers extend the deadline, at most to the disk stall limit after the last renewal.
+//! * A node whose renewal is late probes its peers. A reply is the peer's guarantee not to take over for `dead_after`.
+//!   Replies from all peers extend the deadline, at most to the disk stall limit after the last renewal.
 //! * A fencing confirmation that leaves the machine running takes effect only once that deadline has passed.
 
 use std::collections::{BTreeMap, VecDeque};

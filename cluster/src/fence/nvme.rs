@@ -216,8 +216,9 @@ impl Carrier for NvmeDevice {
         command.namespace = u32::try_from(namespace).map_err(not_nvme)?;
         command.data_len = u32::try_from(data.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
         command.data = data.as_mut_ptr().expose_provenance() as u64;
-        // `timeout_ms` stays 0, the driver's I/O timeout. A shorter one would reset the controller during a routine stall.
-        // SAFETY: the kernel reads and writes the command, and `data_len` bytes at `data`; both live until it returns.
+        // `timeout_ms` stays 0, the driver's I/O timeout. A shorter one would reset the controller during a routine
+        // stall. SAFETY: the kernel reads and writes the command, and `data_len` bytes at `data`; both live until it
+        // returns.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), NVME_IOCTL_IO_CMD, &raw mut command) } {
             -1 => Err(io::Error::last_os_error()),
             0 => Ok(()),

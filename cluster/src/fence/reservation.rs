@@ -1,5 +1,5 @@
-//! Fencing by the disk itself: all nodes register, a reservation lets only registered nodes write, and a preempt removes the
-//! victim's registration.
+//! Fencing by the disk itself: all nodes register, a reservation lets only registered nodes write, and a preempt
+//! removes the victim's registration.
 //!
 //! The type is "write exclusive, all registrants": it does not end when the node that made it leaves. The key is the nonce
 //! of the mount, so a late preemption never hits a victim's next life.
@@ -56,7 +56,8 @@ pub trait Reservations {
         Ok(true)
     }
 
-    /// Whether a successful [`preempt_and_abort`](Self::preempt_and_abort) can be trusted to have ended the victim's writes.
+    /// Whether a successful [`preempt_and_abort`](Self::preempt_and_abort) can be trusted to have ended the victim's
+    /// writes.
     fn aborts_writes(&self) -> bool {
         false
     }
@@ -243,8 +244,8 @@ impl<R: Reservations> ReservationFence<R> {
             if keys.contains(&previous) {
                 removed?;
             }
-            // LIO refuses the writes of all sessions of an initiator from the removal of one registration until the next
-            // new one. The other keys keep the reservation meanwhile.
+            // LIO refuses the writes of all sessions of an initiator from the removal of one registration until the
+            // next new one. The other keys keep the reservation meanwhile.
             if keys.iter().any(|other| *other != key) {
                 any(&mut self.paths, |path| {
                     path.unregister(key).ok();
@@ -292,7 +293,8 @@ impl<R: Reservations> ReservationFence<R> {
         self.verified.retain(keep);
     }
 
-    /// Compares the disk's keys with `members`, by key and descriptor. Renews a lost reservation once that blocks none of them.
+    /// Compares the disk's keys with `members`, by key and descriptor. Renews a lost reservation once that blocks none
+    /// of them.
     ///
     /// # Errors
     /// The disk's.
@@ -330,9 +332,9 @@ impl<R: Reservations> ReservationFence<R> {
     /// Registers this node's key on `paths`, which are new or have lost it. Does not reserve. `peers` is as for
     /// [`shared_initiator`](Self::shared_initiator).
     ///
-    /// A fenced node must not regain access. The caller therefore has no write in flight during the call, and `is_member`
-    /// reads from the disk whether no eviction of this node has been proposed. A preempt follows the eviction, so if
-    /// `is_member` holds after the registration, any preempt comes later and removes it.
+    /// A fenced node must not regain access. The caller therefore has no write in flight during the call, and
+    /// `is_member` reads from the disk whether no eviction of this node has been proposed. A preempt follows the
+    /// eviction, so if `is_member` holds after the registration, any preempt comes later and removes it.
     ///
     /// # Errors
     /// The disk's, before anything was registered.
@@ -398,7 +400,8 @@ impl<R: Reservations> ReservationFence<R> {
         Ok(!self.paths.is_empty() && self.keys()?.contains(&self.key) && self.is_reserved()?)
     }
 
-    /// Removes the key `victim`, unless another survivor has done so. Afterwards the disk accepts no write of the victim.
+    /// Removes the key `victim`, unless another survivor has done so. Afterwards the disk accepts no write of the
+    /// victim.
     ///
     /// # Errors
     /// The victim may still be able to write.

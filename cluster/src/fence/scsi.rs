@@ -25,7 +25,8 @@ const TYPE: u8 = 0x07;
 const APTPL: u8 = 0x01;
 /// The registration applies to all target ports. Some arrays accept no other.
 const ALL_TG_PT: u8 = 0x04;
-/// Flags of a registration, in order of preference. The last APTPL value that a target receives applies to all its keys.
+/// Flags of a registration, in order of preference. The last APTPL value that a target receives applies to all its
+/// keys.
 const REGISTER_FLAGS: [u8; 4] = [APTPL, APTPL | ALL_TG_PT, 0, ALL_TG_PT];
 /// Standard INQUIRY data, up to the product revision.
 const INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
@@ -159,7 +160,8 @@ impl<C: Carrier> Scsi<C> {
         self.send(action, &parameters(action, key, other, 0)).map_err(|source| failed(doing, source))
     }
 
-    /// Sends a registering command with the first flags that the target accepts. A path error does not change the flags.
+    /// Sends a registering command with the first flags that the target accepts. A path error does not change the
+    /// flags.
     fn send_register(&mut self, action: Out, key: u64, new_key: u64) -> io::Result<()> {
         let mut answer = Ok(());
         for flags in REGISTER_FLAGS {

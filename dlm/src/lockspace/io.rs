@@ -195,8 +195,9 @@ pub enum Output {
         /// What.
         value: Option<Arc<[u8]>>,
     },
-    /// The other nodes that had locks on a resource at some time since the question, at most [`HOLDERS_MAX`](crate::HOLDERS_MAX). Victims
-    /// that may hold it come first. Empty also while the resource has no master.
+    /// The other nodes that had locks on a resource at some time since the question, at most
+    /// [`HOLDERS_MAX`](crate::HOLDERS_MAX). Victims that may hold it come first. Empty also while the resource has no
+    /// master.
     Holders {
         /// Which question.
         glimpse: GlimpseId,

@@ -8,8 +8,8 @@
 //! Every node is all three. A change of membership is `epoch.rs`, what the dead have left is `victims.rs`, streams between
 //! nodes are `peers.rs`, values without a master `values.rs`. Looking at a value without a lock is `glimpse.rs`;
 //! resources follow their users by `moves.rs`. Ranges of files stand beside locks: `ranges.rs`, `range_master.rs` and
-//! `circles.rs`. `footprint.rs` and `backup.rs` limit what waits for an unfenced victim, and `reclaim.rs` lets it resume.
-//! Everything that can happen, and everything that is asked for, is `io.rs`: read that first.
+//! `circles.rs`. `footprint.rs` and `backup.rs` limit what waits for an unfenced victim, and `reclaim.rs` lets it
+//! resume. Everything that can happen, and everything that is asked for, is `io.rs`: read that first.
 //!
 //! Laws
 //! * Of a resource there is one master at most, and only a master grants.

@@ -3,7 +3,8 @@
 //! Until a victim is fenced, no master grants anything that conflicts with its locks. Its *successor*, the same process
 //! under a new identity, may therefore assert them without queueing.
 //!
-//! 1. [`Lockspace::suspend`] reduces the victim's lockspace to its own locks. It goes on serving its user, without masters.
+//! 1. [`Lockspace::suspend`] reduces the victim's lockspace to its own locks. It goes on serving its user, without
+//!    masters.
 //! 2. The successor [inherits](Lockspace::inherit) it and takes an NL lock, an *anchor*, on each resource with a held
 //!    lock. That finds or makes the master and keeps it in place.
 //! 3. In a settled epoch, it moves all locks over in one step and sends them to their masters (`Reclaim`,

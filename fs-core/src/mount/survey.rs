@@ -24,8 +24,8 @@ pub(super) async fn look(volume: &Volume) -> Result<(), FsError> {
     Ok(())
 }
 
-/// Finds them and frees them, once. A damaged volume may be full of them: so group by group. An interrupted scan resumes
-/// where it stopped.
+/// Finds them and frees them, once. A damaged volume may be full of them: so group by group. An interrupted scan
+/// resumes where it stopped.
 ///
 /// # Errors
 /// `Interrupted`; device errors, `Corrupt`, `Withdrawn`.

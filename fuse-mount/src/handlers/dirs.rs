@@ -43,7 +43,8 @@ impl Handlers {
     ) -> Result<(), Errno> {
         let (ino, asked) = (self.inode(node)?, Instant::now());
         if (self.is_degraded)() {
-            // A listing must not wait for an entry that a failed node holds. The kernel ignores the attributes of node 0.
+            // A listing must not wait for an entry that a failed node holds. The kernel ignores the attributes of node
+            // 0.
             let attr = self.fs.getattr(ino).await.map_err(refused)?;
             let absent = Entry { node: NodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO };
             return self.readdir(node, after, &mut |name| add(name, &absent)).await;

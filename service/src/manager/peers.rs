@@ -54,8 +54,8 @@ impl Peers {
         self.0.iter_mut().filter(|(_, peer)| is_due(peer)).map(begin).collect()
     }
 
-    /// Records a reply, and returns the peer's catalog revision if it has changed. An empty reply keeps the last status,
-    /// because a beacon is only unreadable during a lock recovery.
+    /// Records a reply, and returns the peer's catalog revision if it has changed. An empty reply keeps the last
+    /// status, because a beacon is only unreadable during a lock recovery.
     pub(super) fn on_reply(&mut self, id: NodeId, status: Option<Status>) -> Option<u64> {
         let peer = self.0.get_mut(&id)?;
         (peer.is_polling, peer.new_since) = (false, None);

@@ -25,8 +25,8 @@ pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 /// The first line gives the health. Each problem is listed below it with its remedy.
 ///
 /// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, a service has failed, or a
-/// node could not be fenced if it failed. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot be
-/// fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
+/// node could not be fenced if it failed. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot
+/// be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
 /// blocked. UNKNOWN: the daemon did not report its status.
 ///
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume

@@ -72,7 +72,8 @@ impl Disk {
         Ok(Self { kind, paths, multipath, other_use })
     }
 
-    /// The paths that the kernel has not marked as failed. A command on a blocked path waits until the transport gives up.
+    /// The paths that the kernel has not marked as failed. A command on a blocked path waits until the transport gives
+    /// up.
     pub(super) fn working_paths(&self) -> Vec<PathBuf> {
         let works = |path: &&PathBuf| {
             text(&path.join("device/state")).is_none_or(|state| matches!(state.as_str(), "running" | "live"))

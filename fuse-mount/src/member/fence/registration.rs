@@ -54,8 +54,8 @@ impl Paths for KernelPaths {
     }
 }
 
-/// The sysfs directories that the nodes of a host lock, because other programs lock the device itself. Release 0.1.0 locks
-/// only the first path, which may be gone when the next node starts.
+/// The sysfs directories that the nodes of a host lock, because other programs lock the device itself. Release 0.1.0
+/// locks only the first path, which may be gone when the next node starts.
 fn lock_directories(disk: &Disk) -> impl Iterator<Item = &PathBuf> {
     disk.multipath.iter().chain(disk.paths.first())
 }

@@ -135,7 +135,8 @@ impl Reserver {
         self.at_disk(move |registration| registration.fence.confirm(victim)).await
     }
 
-    /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence them.
+    /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence
+    /// them.
     pub(in crate::member) async fn register(
         self: &Arc<Self>,
         nonce: Nonce,
@@ -180,7 +181,8 @@ impl Reserver {
         }
     }
 
-    /// Registering would replace the key of a node that shares the initiator, which could then write after it was fenced.
+    /// Registering would replace the key of a node that shares the initiator, which could then write after it was
+    /// fenced.
     async fn refuse_shared_initiator(self: &Arc<Self>) -> Result<(), FenceError> {
         let roster = Roster::read(&self.area).await.map_err(unreadable)?;
         let peers = roster.peers(&self.host);

@@ -167,7 +167,8 @@ impl Fencing {
     /// joining.
     ///
     /// # Errors
-    /// The local configuration is wrong. A method that only the policy names, or an unreachable fence device, is no error.
+    /// The local configuration is wrong. A method that only the policy names, or an unreachable fence device, is no
+    /// error.
     pub async fn prepare(&mut self, area: &Area) -> Result<(), MountError> {
         let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
         let (options, header) = (self.clone(), area.header().clone());

@@ -1,7 +1,7 @@
 //! Retries a write that failed with a reservation conflict, after registering the path that lacked this node's key.
 //!
-//! The kernel does not retry such a write on another path. A retry is equivalent to a slow write: it stays in flight for
-//! the lease gate, and the disk refuses it once this node is fenced.
+//! The kernel does not retry such a write on another path. A retry is equivalent to a slow write: it stays in flight
+//! for the lease gate, and the disk refuses it once this node is fenced.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
