@@ -73,6 +73,7 @@ impl Post {
         let mut line = Line::new(line)?;
         line.tell(Word::Of(self.fs, std::process::id()));
         line.tell((self.well)());
+        let _inherited = super::superblock::pin_namespace_for_child();
         // The file of this program, even if it has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
@@ -152,7 +153,6 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
     let (started, is_in_front) = (Instant::now(), request.options.foreground);
     crate::log::start(is_in_front);
     super::memory::stay();
-    super::superblock::pin_namespace();
     let (ending, daemon) = match Watch::begin(is_in_front) {
         Ok(watch) => watch.until_it_ends(),
         Err(error) => {

@@ -23,6 +23,7 @@ use crate::mount::{anchor, leftover};
 
 /// The first kernel that sends SYNCFS to `fuseblk` mounts. INIT does not announce it.
 const SYNCFS_FROM: (u32, u32) = (6, 18);
+const NAMESPACE: &str = "/proc/self/ns/mnt";
 /// How long umount(2) waits for a node to leave the cluster.
 const UMOUNT_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -92,7 +93,12 @@ pub(crate) fn sends_syncfs(release: &str) -> bool {
 /// `fuseblk` it would wait forever for a reply to DESTROY on the process's own `/dev/fuse`. A descriptor of the
 /// namespace defers the unmount until all files are released.
 pub(super) fn pin_namespace() {
-    std::mem::forget(std::fs::File::open("/proc/self/ns/mnt"));
+    std::mem::forget(std::fs::File::open(NAMESPACE));
+}
+
+/// The same for a child that gets `/dev/fuse`, from before its first instruction. Keep the result until it is spawned.
+pub(super) fn pin_namespace_for_child() -> Option<OwnedFd> {
+    rustix::fs::open(NAMESPACE, rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty()).ok()
 }
 
 /// The reply to DESTROY, for which umount(2) waits on `fuseblk`. It is sent when this is dropped.
