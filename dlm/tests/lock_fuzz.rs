@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 
 use dlm::wire::{FRAME_BYTES_MAX, Frames, Message, VERSION, decode};
-use nonsense::{KINDS, Nonsense};
+use nonsense::{EXTENSION_KINDS, KINDS, Nonsense};
 use rng::Rng;
 
 thread_local! {
@@ -82,8 +82,8 @@ fn input(rng: &mut Rng) -> Vec<u8> {
     let nonsense = Nonsense { names: &[], nodes: &[], lock_first: 0 };
     let messages: Vec<Message> = (0..=rng.below(6))
         .map(|_| {
-            let kind = u8::try_from(rng.below(u64::from(KINDS))).unwrap();
-            nonsense.message(rng, kind)
+            let kind = u8::try_from(rng.below(u64::from(KINDS + EXTENSION_KINDS))).unwrap();
+            if kind < KINDS { nonsense.message(rng, kind) } else { nonsense.extension(rng, kind - KINDS) }
         })
         .collect();
     let mut frame = frame_of(&messages);
@@ -138,7 +138,7 @@ fn any_input_is_read_or_refused() {
     assert_eq!(USED.get(), before, "something is kept");
     if inputs >= 10_000 {
         let seen = kinds.iter().filter(|count| **count > 0).count();
-        assert_eq!(seen, usize::from(KINDS), "some kinds of messages were never read: {kinds:?}");
+        assert_eq!(seen, usize::from(KINDS + EXTENSION_KINDS), "some kinds of messages were never read: {kinds:?}");
         assert!(read > inputs / 10 && read < inputs / 10 * 9, "{read} of {inputs} were read");
     }
     println!("{inputs} inputs, {read} read");

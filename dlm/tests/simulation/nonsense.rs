@@ -10,6 +10,9 @@ use super::rng::Rng;
 
 /// Kinds of messages.
 pub const KINDS: u8 = 35;
+/// Further kinds, which only nodes with the extensions exchange.
+#[allow(dead_code)] // Only the decoder fuzzer generates them.
+pub const EXTENSION_KINDS: u8 = 7;
 
 /// What messages are about.
 pub struct Nonsense<'a> {
@@ -66,6 +69,24 @@ impl Nonsense<'_> {
         let length = usize::try_from(rng.below(65)).unwrap_or(0);
         let bytes: Vec<u8> = (0..length).map(|_| rng.next().to_le_bytes()[0]).collect();
         rng.chance(60).then(|| Value { sequence: Self::number(rng), valid: rng.chance(50), bytes: bytes.into() })
+    }
+
+    /// `kind` is below [`EXTENSION_KINDS`].
+    #[allow(dead_code)] // As above.
+    pub fn extension(&self, rng: &mut Rng, kind: u8) -> Message {
+        let name = self.name(rng);
+        match kind {
+            0 => Message::Backup { name, confirm: rng.chance(50) },
+            1 => Message::BackupConfirmed { name },
+            2 => Message::BackupEnded { name },
+            3 => Message::BackupComplete,
+            4 => {
+                let Wish { lock, op, mode, .. } = self.wish(rng);
+                Message::Reclaim { name, lock, op, mode, value: Self::value(rng) }
+            }
+            5 => Message::ReclaimRange { name, lock: self.range_lock(rng) },
+            _ => Message::Reclaimed { granted: rng.chance(50) },
+        }
     }
 
     fn range(rng: &mut Rng) -> ByteRange {
