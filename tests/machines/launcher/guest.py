@@ -142,7 +142,7 @@ class Guest:
         arguments = [
             *qemu.accelerator(platform.kernel), "-name", self.name, "-m", str(hardware.memory_mib),
             "-kernel", str(platform.kernel.image), "-initrd", str(platform.kernel.initramfs),
-            "-append", f"{KERNEL_OPTIONS} {identity}",
+            "-append", f"{KERNEL_OPTIONS} {qemu.clock_options()} {identity}",
             "-chardev", f"file,id=console,append=on,path={qemu.escape(self.directory)}/console.log",
             "-serial", "chardev:console",
             "-chardev", f"socket,id=agent,fd={agent}",

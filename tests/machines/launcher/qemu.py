@@ -3,6 +3,8 @@
 import functools
 import json
 import os
+import platform
+import re
 import socket
 import subprocess
 import threading
@@ -32,6 +34,16 @@ def accelerator(kernel: Kernel) -> tuple[str, ...]:
     except subprocess.TimeoutExpired:
         return EMULATION
     return KVM if b"Unable to mount root fs" in console else EMULATION
+
+
+def clock_options() -> str:
+    """Kernel options that give a guest the frequency of the host's TSC, which QEMU passes through.
+
+    On a busy host, the guest's own calibration can make its clock run ten times too fast.
+    """
+    # On x86, Linux derives BogoMIPS from the TSC: twice its frequency in MHz.
+    found = re.search(r"^bogomips\s*: ([\d.]+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return f"tsc_early_khz={float(found[1]) * 500:.0f}" if found and platform.machine() == "x86_64" else ""
 
 
 def escape(value: object) -> str:
