@@ -15,7 +15,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 
-use dlm::wire::{FRAME_BYTES_MAX, Frames, Message, VERSION, decode};
+use dlm::wire::{AnyMessage, FRAME_BYTES_MAX, Frames, VERSION, decode_any};
 use nonsense::{EXTENSION_KINDS, KINDS, Nonsense};
 use rng::Rng;
 
@@ -50,10 +50,10 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-fn frame_of(messages: &[Message]) -> Vec<u8> {
+fn frame_of(messages: &[AnyMessage]) -> Vec<u8> {
     let mut frames = Frames::default();
     for message in messages {
-        frames.push(message);
+        frames.push_any(message);
     }
     frames.pop().unwrap_or_else(|| vec![VERSION, 0, 0, 0])
 }
@@ -80,10 +80,14 @@ fn input(rng: &mut Rng) -> Vec<u8> {
         return bytes;
     }
     let nonsense = Nonsense { names: &[], nodes: &[], lock_first: 0 };
-    let messages: Vec<Message> = (0..=rng.below(6))
+    let messages: Vec<AnyMessage> = (0..=rng.below(6))
         .map(|_| {
             let kind = u8::try_from(rng.below(u64::from(KINDS + EXTENSION_KINDS))).unwrap();
-            if kind < KINDS { nonsense.message(rng, kind) } else { nonsense.extension(rng, kind - KINDS) }
+            if kind < KINDS {
+                AnyMessage::Base(nonsense.message(rng, kind))
+            } else {
+                AnyMessage::Extension(nonsense.extension(rng, kind - KINDS))
+            }
         })
         .collect();
     let mut frame = frame_of(&messages);
@@ -116,11 +120,11 @@ fn any_input_is_read_or_refused() {
         let frame = input(&mut Rng::new(seed));
         let used = USED.get();
         PEAK.set(used);
-        let result = std::panic::catch_unwind(AssertUnwindSafe(|| decode(&frame)));
+        let result = std::panic::catch_unwind(AssertUnwindSafe(|| decode_any(&frame)));
         let needed = PEAK.get() - used;
         let repeat = format!("repeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_FRAMES=1 cargo test -p dlm --test lock_fuzz");
         // A message of one byte becomes one in memory; a value needs some bytes beside those that came.
-        let most = frame.len() * (size_of::<Message>() + 16) + 1024;
+        let most = frame.len() * (size_of::<AnyMessage>() + 16) + 1024;
         assert!(needed <= most.cast_signed(), "{} bytes need {needed} bytes of memory\n{repeat}", frame.len());
         match result {
             Ok(Ok(messages)) => {

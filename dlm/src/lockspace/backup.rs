@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use super::Lockspace;
 use crate::name::{NodeId, ResourceName};
 use crate::placement::{bucket_of, home_of};
-use crate::wire::Message;
+use crate::wire::Extension;
 
 #[derive(Debug, Default)]
 pub(super) struct Backup {
@@ -55,10 +55,10 @@ impl Lockspace {
                 && self.masters(index)
                 && let Some(node) = self.backup_node(name).filter(|_| !mistake!(BackupListOmitted))
             {
-                self.send(node, &Message::Backup { name, confirm: false });
+                self.send(node, &Extension::Backup { name, confirm: false });
             }
         }
-        self.send_all(&Message::BackupComplete);
+        self.send_all(&Extension::BackupComplete);
     }
 
     /// A new epoch voids the records. Returns the names that waited for a confirmation.
@@ -71,14 +71,14 @@ impl Lockspace {
     pub(super) fn back_up(&mut self, name: ResourceName) {
         if let Some(node) = self.backup_node(name) {
             *self.backup.unconfirmed.entry(name).or_default() += 1;
-            self.send(node, &Message::Backup { name, confirm: true });
+            self.send(node, &Extension::Backup { name, confirm: true });
         }
     }
 
     /// This node no longer masters `name`.
     pub(super) fn drop_backup(&mut self, name: ResourceName) {
         if let Some(node) = self.backup_node(name) {
-            self.send(node, &Message::BackupEnded { name });
+            self.send(node, &Extension::BackupEnded { name });
         }
     }
 
@@ -86,7 +86,7 @@ impl Lockspace {
         let Some(peer) = self.peers.get_mut(from) else { return };
         peer.backup.insert(name);
         if confirm {
-            self.send(from, &Message::BackupConfirmed { name });
+            self.send(from, &Extension::BackupConfirmed { name });
         }
     }
 

@@ -11,7 +11,7 @@ use super::{EpochRecord, Fault, Lockspace, Output, Phase, Question};
 use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
 use crate::ranges::RangeWish;
-use crate::wire::{self, Frames, Message};
+use crate::wire::{self, AnyMessage, Encoded, Extension, Frames, Message};
 
 /// Most bytes of frames that one node may send before we have entered its epoch.
 const EARLY_BYTES_MAX: usize = 256 << 20;
@@ -32,7 +32,7 @@ pub(super) struct Peer {
     pub(super) is_backed_up: bool,
     out: Frames,
     /// What was sent in an epoch that we have not entered; its marker comes first.
-    early: VecDeque<Message>,
+    early: VecDeque<AnyMessage>,
     early_bytes: usize,
 }
 
@@ -147,21 +147,21 @@ impl Peers {
 }
 
 impl Lockspace {
-    pub(super) fn send(&mut self, to: NodeId, message: &Message) {
+    pub(super) fn send(&mut self, to: NodeId, message: &impl Encoded) {
         if let Some(peer) = self.peers.get_mut(to) {
-            peer.out.push(message);
+            peer.out.append(message);
             self.peers.sending.insert(to.slot);
         }
     }
 
-    pub(super) fn send_slot(&mut self, slot: u16, message: &Message) {
+    pub(super) fn send_slot(&mut self, slot: u16, message: &impl Encoded) {
         if let Some(peer) = self.peers.by_slot.get_mut(&slot) {
-            peer.out.push(message);
+            peer.out.append(message);
             self.peers.sending.insert(slot);
         }
     }
 
-    pub(super) fn send_all(&mut self, message: &Message) {
+    pub(super) fn send_all(&mut self, message: &impl Encoded) {
         for peer in self.peers.ids() {
             self.send(peer, message);
         }
@@ -183,7 +183,7 @@ impl Lockspace {
             }
             return;
         };
-        let messages = match wire::decode(&bytes) {
+        let messages = match wire::decode_any(&bytes) {
             Ok(messages) => messages,
             Err(error) => return self.fault(from, Fault::Frame(error)),
         };
@@ -195,9 +195,9 @@ impl Lockspace {
             peer.early.extend(messages);
             return;
         }
-        let mut messages: VecDeque<Message> = messages.into();
+        let mut messages: VecDeque<AnyMessage> = messages.into();
         while let Some(message) = messages.pop_front() {
-            if let Message::Marker { epoch: sent } = message
+            if let AnyMessage::Base(Message::Marker { epoch: sent }) = message
                 && sent > epoch
                 && !mistake!(EarlyMessagesBelieved)
             {
@@ -218,7 +218,7 @@ impl Lockspace {
             while let Some(peer) = self.peers.get_mut(id)
                 && let Some(message) = peer.early.pop_front()
             {
-                if matches!(message, Message::Marker { epoch } if epoch > self.epoch) {
+                if matches!(message, AnyMessage::Base(Message::Marker { epoch }) if epoch > self.epoch) {
                     peer.early.push_front(message);
                     break;
                 }
@@ -238,7 +238,33 @@ impl Lockspace {
     }
 
     /// A message that is not early.
-    fn message(&mut self, from: NodeId, message: Message) {
+    fn message(&mut self, from: NodeId, message: AnyMessage) {
+        match message {
+            AnyMessage::Base(message) => self.base_message(from, message),
+            AnyMessage::Extension(message) => self.extension(from, message),
+        }
+    }
+
+    fn extension(&mut self, from: NodeId, message: Extension) {
+        let Some(peer) = self.peers.get(from) else { return };
+        match message {
+            // The sender repeats its backup records in this epoch.
+            Extension::Backup { .. }
+            | Extension::BackupConfirmed { .. }
+            | Extension::BackupEnded { .. }
+            | Extension::BackupComplete
+                if peer.epoch != self.epoch => {}
+            Extension::Backup { name, confirm } => self.on_backup(from, name, confirm),
+            Extension::BackupConfirmed { name } => self.on_backup_confirmed(name),
+            Extension::BackupEnded { name } => self.with_peer(from, |peer| _ = peer.backup.remove(&name)),
+            Extension::BackupComplete => self.with_peer(from, |peer| peer.is_backed_up = true),
+            Extension::Reclaim { name, lock, op, mode, value } => self.on_reclaim(from, name, (lock, op, mode), value),
+            Extension::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
+            Extension::Reclaimed { granted } => self.on_reclaimed(from, granted),
+        }
+    }
+
+    fn base_message(&mut self, from: NodeId, message: Message) {
         let Some(peer) = self.peers.get(from) else { return };
         let late = peer.epoch != self.epoch;
         // It may still believe in reports that we have not kept.
@@ -252,10 +278,6 @@ impl Lockspace {
             | Message::Look { .. }
             | Message::Show { .. }
             | Message::Offer { .. }
-            | Message::Backup { .. }
-            | Message::BackupConfirmed { .. }
-            | Message::BackupEnded { .. }
-            | Message::BackupComplete
             | Message::HoldsMaster { .. }
             | Message::HoldsLock { .. }
             | Message::HoldsValue { .. }
@@ -303,13 +325,6 @@ impl Lockspace {
             Message::Register { name } => self.on_register(from, name, late),
             Message::Registered { name: EXTENSIONS } => self.with_peer(from, |peer| peer.has_extensions = true),
             Message::Registered { name } => self.on_registered(name),
-            Message::Backup { name, confirm } => self.on_backup(from, name, confirm),
-            Message::BackupConfirmed { name } => self.on_backup_confirmed(name),
-            Message::BackupEnded { name } => self.with_peer(from, |peer| _ = peer.backup.remove(&name)),
-            Message::BackupComplete => self.with_peer(from, |peer| peer.is_backed_up = true),
-            Message::Reclaim { name, lock, op, mode, value } => self.on_reclaim(from, name, (lock, op, mode), value),
-            Message::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
-            Message::Reclaimed { granted } => self.on_reclaimed(from, granted),
             Message::Offer { name, locks } => self.on_offer(from, name, locks),
             Message::Taken { name, taken } => self.on_taken(from, name, taken),
             Message::Moved { name, new } => self.on_moved(from, name, new),

@@ -23,7 +23,7 @@ use crate::name::{LockId, NodeId, ResourceName};
 use crate::ranges::{RangeLock, RangeOwner, RangeWish};
 use crate::table::{Index, Master};
 use crate::value::Value;
-use crate::wire::Message;
+use crate::wire::Extension;
 
 /// How far a successor is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +169,7 @@ impl Lockspace {
                 let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
                 let (lock, value) = (lock.id, resource.value.as_deref().cloned());
                 self.reinstate(self.table.find(name)?, self.me, (lock, op, mode), value.clone())?;
-                messages.extend((!mistake!(ReclaimedLockNotSent)).then_some(Message::Reclaim {
+                messages.extend((!mistake!(ReclaimedLockNotSent)).then_some(Extension::Reclaim {
                     name,
                     lock,
                     op,
@@ -180,7 +180,7 @@ impl Lockspace {
             for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held()) {
                 let lock = self.as_own(*lock);
                 self.ranges.table(self.table.find(name)?).put(&lock);
-                messages.extend((!mistake!(ReclaimedRangeNotSent)).then_some(Message::ReclaimRange { name, lock }));
+                messages.extend((!mistake!(ReclaimedRangeNotSent)).then_some(Extension::ReclaimRange { name, lock }));
             }
             reclaim.created.extend(resource.unregistered.then_some(name));
             let Some(index) = self.table.find(name).filter(|_| !messages.is_empty()) else { continue };
@@ -262,14 +262,14 @@ impl Lockspace {
         value: Option<Value>,
     ) {
         let index = self.anchored(from, name).filter(|index| self.reinstate(*index, from, lock, value).is_some());
-        self.send(from, &Message::Reclaimed { granted: index.is_some() });
+        self.send(from, &Extension::Reclaimed { granted: index.is_some() });
         index.into_iter().for_each(|index| self.settle(index));
     }
 
     pub(super) fn on_reclaim_range(&mut self, from: NodeId, name: ResourceName, lock: RangeLock) {
         let index = self.anchored(from, name).filter(|index| self.is_sound(from, *index, lock.owner));
         index.into_iter().for_each(|index| self.ranges.table(index).put(&lock));
-        self.send(from, &Message::Reclaimed { granted: index.is_some() });
+        self.send(from, &Extension::Reclaimed { granted: index.is_some() });
     }
 
     pub(super) fn on_reclaimed(&mut self, from: NodeId, granted: bool) {

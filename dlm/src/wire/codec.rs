@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{FrameError, Message, Probe, Refusal, Wish};
+use super::{AnyMessage, Extension, FrameError, Message, Probe, Refusal, Wish};
 use crate::mode::Mode;
 use crate::name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName};
 use crate::ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner, RangeOwner};
@@ -16,7 +16,7 @@ trait Field: Sized {
 }
 
 /// Reads a frame's messages one after the other, never past its end.
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     kind: u8,
 }
@@ -234,32 +234,62 @@ impl Field for Option<Arc<[u8]>> {
     }
 }
 
-macro_rules! messages {
-    ($($number:literal $name:ident { $($field:ident),* })+) => {
-        /// Appends a message.
-        pub(super) fn write(out: &mut Vec<u8>, message: &Message) {
-            match message {
-                $(Message::$name { $($field),* } => {
-                    out.push($number);
-                    $($field.write(out);)*
-                })+
-            }
-        }
+/// A set of messages that a frame can hold.
+pub(crate) trait Encoded: Sized {
+    /// Appends the message.
+    fn encode(&self, out: &mut Vec<u8>);
+    /// Reads the fields of a message whose type the reader has just read. `None`: the type is not in this set.
+    fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FrameError>;
+}
 
-        impl Reader<'_> {
-            /// The next message.
-            pub(super) fn message(&mut self) -> Result<Message, FrameError> {
-                self.kind = u8::read(self, "kind")?;
-                Ok(match self.kind {
-                    $($number => Message::$name { $($field: Field::read(self, stringify!($field))?),* },)+
-                    other => return Err(FrameError::Kind(other)),
-                })
+impl Reader<'_> {
+    /// The next message.
+    pub(super) fn message<M: Encoded>(&mut self) -> Result<M, FrameError> {
+        self.kind = u8::read(self, "kind")?;
+        M::decode(self)?.ok_or(FrameError::Kind(self.kind))
+    }
+}
+
+impl Encoded for AnyMessage {
+    fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Base(message) => message.encode(out),
+            Self::Extension(message) => message.encode(out),
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FrameError> {
+        match Message::decode(reader)? {
+            Some(message) => Ok(Some(Self::Base(message))),
+            None => Ok(Extension::decode(reader)?.map(Self::Extension)),
+        }
+    }
+}
+
+macro_rules! messages {
+    ($set:ident: $($number:literal $name:ident { $($field:ident),* })+) => {
+        impl Encoded for $set {
+            fn encode(&self, out: &mut Vec<u8>) {
+                match self {
+                    $(Self::$name { $($field),* } => {
+                        out.push($number);
+                        $($field.write(out);)*
+                    })+
+                }
+            }
+
+            fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FrameError> {
+                Ok(Some(match reader.kind {
+                    $($number => Self::$name { $($field: Field::read(reader, stringify!($field))?),* },)+
+                    _ => return Ok(None),
+                }))
             }
         }
     };
 }
 
 messages! {
+    Message:
     1 Marker { epoch }
     2 Request { name, wish }
     3 Forward { asker, term, name, wish }
@@ -295,6 +325,10 @@ messages! {
     33 ProbeWish { probe, name, wish }
     34 ProbeHolders { probe, name, wanted }
     35 ProbeAnew { name, wish, clock }
+}
+
+messages! {
+    Extension:
     36 Backup { name, confirm }
     37 BackupConfirmed { name }
     38 BackupEnded { name }

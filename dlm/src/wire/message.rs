@@ -130,8 +130,14 @@ pub enum Message {
     Reported,
     /// I have everybody's reports for this epoch, and keep what they say.
     Complete,
-    /// Master and directory node to backup node: I master this resource. This and all following messages go only to
-    /// nodes that have announced the extensions.
+}
+
+/// Messages that release 0.1.0 does not know. They go only to nodes that have announced the extensions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs)] // Each variant describes its fields.
+#[non_exhaustive]
+pub enum Extension {
+    /// Master and directory node to backup node: I master this resource.
     Backup { name: ResourceName, confirm: bool },
     /// The reply, if `confirm` was set.
     BackupConfirmed { name: ResourceName },
@@ -145,4 +151,13 @@ pub enum Message {
     ReclaimRange { name: ResourceName, lock: RangeLock },
     /// The reply to either.
     Reclaimed { granted: bool },
+}
+
+/// Any message of a frame.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AnyMessage {
+    /// One that every release knows.
+    Base(Message),
+    /// A later one.
+    Extension(Extension),
 }

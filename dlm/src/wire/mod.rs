@@ -14,7 +14,8 @@
 mod codec;
 mod message;
 
-pub use message::{Message, Probe, Refusal, Wish};
+pub(crate) use codec::Encoded;
+pub use message::{AnyMessage, Extension, Message, Probe, Refusal, Wish};
 
 use std::ops::RangeInclusive;
 
@@ -56,11 +57,23 @@ pub enum FrameError {
     },
 }
 
-/// The messages of a frame.
+/// The messages of a frame without [extensions](Extension).
 ///
 /// # Errors
 /// [`FrameError`]: the first rule that it breaks.
 pub fn decode(frame: &[u8]) -> Result<Vec<Message>, FrameError> {
+    decode_as(frame)
+}
+
+/// The messages of any frame.
+///
+/// # Errors
+/// As [`decode`].
+pub fn decode_any(frame: &[u8]) -> Result<Vec<AnyMessage>, FrameError> {
+    decode_as(frame)
+}
+
+fn decode_as<M: Encoded>(frame: &[u8]) -> Result<Vec<M>, FrameError> {
     let Some((header, body)) = frame.split_first_chunk::<HEADER_BYTES>() else { return Err(FrameError::Short) };
     let [version, zero, low, high] = *header;
     if !VERSIONS.contains(&version) {
@@ -93,13 +106,22 @@ pub struct Frames {
 impl Frames {
     /// Adds a message behind the others.
     pub fn push(&mut self, message: &Message) {
+        self.append(message);
+    }
+
+    /// As [`Frames::push`], for any message.
+    pub fn push_any(&mut self, message: &AnyMessage) {
+        self.append(message);
+    }
+
+    pub(crate) fn append(&mut self, message: &impl Encoded) {
         if self.count == u16::MAX || self.open.len() + MESSAGE_BYTES_MAX > FRAME_BYTES_MAX {
             self.close();
         }
         if self.count == 0 {
             self.open.extend_from_slice(&[VERSION, 0, 0, 0]);
         }
-        codec::write(&mut self.open, message);
+        message.encode(&mut self.open);
         self.count += 1;
     }
 

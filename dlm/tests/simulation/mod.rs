@@ -315,7 +315,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.alive) else { return };
         let what = self.timeline.is_some().then(|| match &input {
             Input::Frame { from, bytes } => {
-                format!("node {id} <- {from}: {:?}", dlm::wire::decode(bytes).unwrap_or_default())
+                format!("node {id} <- {from}: {:?}", dlm::wire::decode_any(bytes).unwrap_or_default())
             }
             other => format!("node {id}: {other:?}"),
         });

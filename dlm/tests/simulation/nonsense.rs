@@ -1,6 +1,6 @@
 //! Messages that can be read and make no sense: each kind, with fields that are anything, or nearly right.
 
-use dlm::wire::{Message, Probe, Refusal, Wish};
+use dlm::wire::{Extension, Message, Probe, Refusal, Wish};
 use dlm::{
     ByteRange, Class, Epoch, GlimpseId, LockId, Mode, NodeId, RangeAnswer, RangeId, RangeLock, RangeManner, RangeOwner,
     ResourceName, Value,
@@ -73,19 +73,19 @@ impl Nonsense<'_> {
 
     /// `kind` is below [`EXTENSION_KINDS`].
     #[allow(dead_code)] // As above.
-    pub fn extension(&self, rng: &mut Rng, kind: u8) -> Message {
+    pub fn extension(&self, rng: &mut Rng, kind: u8) -> Extension {
         let name = self.name(rng);
         match kind {
-            0 => Message::Backup { name, confirm: rng.chance(50) },
-            1 => Message::BackupConfirmed { name },
-            2 => Message::BackupEnded { name },
-            3 => Message::BackupComplete,
+            0 => Extension::Backup { name, confirm: rng.chance(50) },
+            1 => Extension::BackupConfirmed { name },
+            2 => Extension::BackupEnded { name },
+            3 => Extension::BackupComplete,
             4 => {
                 let Wish { lock, op, mode, .. } = self.wish(rng);
-                Message::Reclaim { name, lock, op, mode, value: Self::value(rng) }
+                Extension::Reclaim { name, lock, op, mode, value: Self::value(rng) }
             }
-            5 => Message::ReclaimRange { name, lock: self.range_lock(rng) },
-            _ => Message::Reclaimed { granted: rng.chance(50) },
+            5 => Extension::ReclaimRange { name, lock: self.range_lock(rng) },
+            _ => Extension::Reclaimed { granted: rng.chance(50) },
         }
     }
 
