@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use fs_core::quota;
 use fuse_mount::control::client::{Daemon, Place};
-use fuse_mount::control::{Command as Request, Grown};
+use fuse_mount::control::{Command as Request, ExtendedCommand, Grown};
 use fuse_mount::offline::{Access, Offline};
 
 use super::{Command, Run};
@@ -60,7 +60,9 @@ impl Grow {
     }
 
     fn grow_mounted(&self, daemon: &Daemon) -> anyhow::Result<Grown> {
-        let answer = match daemon.call(Request::GrowChecked { assume_rescanned: self.assume_rescanned }) {
+        let answer = match daemon
+            .call_extended(ExtendedCommand::GrowChecked { assume_rescanned: self.assume_rescanned })
+        {
             Err(error) if error.is_unknown_command() => {
                 if !self.assume_rescanned && daemon.nodes()?.is_some_and(|cluster| cluster.nodes.len() > 1) {
                     bail!(

@@ -5,9 +5,13 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+use serde::Serialize;
 use serde_json::Value;
 
-use super::{Command, LINE_MAX_BYTES, Locks, NOT_UNDERSTOOD, Nodes, Outcome, Request, Response, VERSION, Volume};
+use super::{
+    Command, ExtendedCommand, ExtendedRequest, LINE_MAX_BYTES, Locks, NOT_UNDERSTOOD, Nodes, Outcome, Request,
+    Response, VERSION, Volume,
+};
 use crate::daemon::registry::{Registered, State};
 use crate::error::MountError;
 use crate::mount::{spec, umount};
@@ -133,10 +137,20 @@ impl Daemon {
     /// # Errors
     /// `Unreachable`, `Foreign`, `Refused`.
     pub fn call(&self, command: Command) -> Result<Value, ControlError> {
+        self.send(&Request { version: VERSION, command })
+    }
+
+    /// The same for a later command.
+    ///
+    /// # Errors
+    /// As [`Daemon::call`]; see [`ControlError::is_unknown_command`].
+    pub fn call_extended(&self, command: ExtendedCommand) -> Result<Value, ControlError> {
+        self.send(&ExtendedRequest { version: VERSION, command })
+    }
+
+    fn send(&self, request: &impl Serialize) -> Result<Value, ControlError> {
         let device = || self.registered.record.device.clone();
-        let line = self
-            .exchange(&Request { version: VERSION, command })
-            .map_err(|source| ControlError::Unreachable { device: device(), source })?;
+        let line = self.exchange(request).map_err(|source| ControlError::Unreachable { device: device(), source })?;
         let response: Response = serde_json::from_slice(&line)
             .map_err(|error| ControlError::Foreign { device: device(), problem: error.to_string() })?;
         match response.outcome {
@@ -180,7 +194,7 @@ impl Daemon {
         serde_json::from_value(value).map_err(|error| ControlError::Foreign { device, problem: error.to_string() })
     }
 
-    fn exchange(&self, request: &Request) -> io::Result<Vec<u8>> {
+    fn exchange(&self, request: &impl Serialize) -> io::Result<Vec<u8>> {
         let mut stream = UnixStream::connect(self.registered.socket())?;
         let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');

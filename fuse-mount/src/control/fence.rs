@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::client::{ControlError, Daemon};
-use super::{Command, Fencing};
+use super::{ExtendedCommand, Fencing};
 
 /// The fencing policy of a volume and its effect on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +61,7 @@ impl Daemon {
     /// # Errors
     /// As [`Daemon::call`]. A daemon of release 0.1.0 lacks the command.
     pub fn fencing(&self) -> Result<FenceReport, ControlError> {
-        self.reply_to(Command::Fencing)
+        self.reply_to(ExtendedCommand::Fencing)
     }
 
     /// Stores a policy on the volume, and returns the resulting state of the node.
@@ -69,7 +69,7 @@ impl Daemon {
     /// # Errors
     /// As [`Daemon::fencing`].
     pub fn set_fencing(&self, methods: Vec<String>) -> Result<FenceReport, ControlError> {
-        self.reply_to(Command::SetFencing { methods })
+        self.reply_to(ExtendedCommand::SetFencing { methods })
     }
 
     /// Fences a node.
@@ -77,14 +77,14 @@ impl Daemon {
     /// # Errors
     /// As [`Daemon::fencing`]; `Refused` if the test fails.
     pub fn test_fencing(&self, node: String) -> Result<FenceTest, ControlError> {
-        self.reply_to(Command::TestFencing { node })
+        self.reply_to(ExtendedCommand::TestFencing { node })
     }
 
-    fn reply_to<T: DeserializeOwned>(&self, command: Command) -> Result<T, ControlError> {
+    fn reply_to<T: DeserializeOwned>(&self, command: ExtendedCommand) -> Result<T, ControlError> {
         let foreign = |error: serde_json::Error| ControlError::Foreign {
             device: self.device().to_owned(),
             problem: error.to_string(),
         };
-        serde_json::from_value(self.call(command)?).map_err(foreign)
+        serde_json::from_value(self.call_extended(command)?).map_err(foreign)
     }
 }

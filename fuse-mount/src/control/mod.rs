@@ -50,6 +50,14 @@ pub struct Request {
     pub command: Command,
 }
 
+/// A [`Request`] with an [`ExtendedCommand`].
+#[derive(Debug, Serialize, Deserialize)]
+struct ExtendedRequest {
+    version: u32,
+    #[serde(flatten)]
+    command: ExtendedCommand,
+}
+
 /// What a daemon can be asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
@@ -95,9 +103,16 @@ pub enum Command {
         /// Whether they are refused.
         read_only: bool,
     },
+}
+
+/// Commands that release 0.1.0 does not have. On the socket, they have the same form as a [`Command`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ExtendedCommand {
     /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
     Sync,
-    /// As `Grow`. Only daemons that check the device size of their peers know this command.
+    /// As [`Command::Grow`]. Only daemons that check the device size of their peers know this command.
     GrowChecked {
         /// Peers that do not report their device size do not prevent the grow.
         assume_rescanned: bool,
@@ -139,12 +154,19 @@ impl Command {
     /// Whether only root may ask for it.
     const fn needs_root(&self) -> bool {
         match self {
-            Self::Service { request } => !matches!(request, ServiceRequest::List),
-            Self::Fencing => false,
-            Self::SetFencing { .. } | Self::TestFencing { .. } => true,
-            Self::Volume | Self::Nodes | Self::Locks | Self::Sync | Self::Journals { add: 0 } => false,
+            Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
             Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
-            Self::Grow | Self::GrowChecked { .. } | Self::Label { .. } | Self::Trim { .. } => true,
+            Self::Grow | Self::Label { .. } | Self::Trim { .. } => true,
+        }
+    }
+}
+
+impl ExtendedCommand {
+    const fn needs_root(&self) -> bool {
+        match self {
+            Self::Sync | Self::Fencing => false,
+            Self::Service { request } => !matches!(request, ServiceRequest::List),
+            Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
         }
     }
 }

@@ -29,8 +29,8 @@ use crate::mount::settings::Settings;
 use crate::share::Neighbourhood;
 
 use super::{
-    Command, Grown, Journals, LINE_MAX_BYTES, NOT_UNDERSTOOD, Outcome, Refusal, Request, Response, Trimmed, VERSION,
-    Volume, Waiting,
+    Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, NOT_UNDERSTOOD, Outcome, Refusal,
+    Request, Response, Trimmed, VERSION, Volume, Waiting,
 };
 
 /// Connections of users without privileges that are served at a time.
@@ -189,19 +189,18 @@ impl Served {
     }
 
     async fn answer(&self, line: &[u8], is_root: bool, client: &Client) -> Result<Value, Refusal> {
-        let request: Request = serde_json::from_slice(line)
-            .map_err(|error| refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}")))?;
-        if request.version != VERSION {
-            let message = format!(
-                "control protocol version {} is not supported; this daemon uses version {VERSION}",
-                request.version
-            );
-            return Err(refusal(Errno::PROTONOSUPPORT, message));
-        }
-        if request.command.needs_root() && !is_root {
-            return Err(refusal(Errno::PERM, "only root can run this command; use sudo".to_owned()));
-        }
-        match request.command {
+        let not_understood = |error| refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
+        let Request { version, command } = match serde_json::from_slice(line) {
+            Ok(request) => request,
+            Err(error) if error.to_string().starts_with("unknown variant") => {
+                let ExtendedRequest { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
+                admit(version, is_root || !command.needs_root())?;
+                return self.answer_extended(command, is_root, client).await;
+            }
+            Err(error) => return Err(not_understood(error)),
+        };
+        admit(version, is_root || !command.needs_root())?;
+        match command {
             Command::Nodes => {
                 let nodes = self.nodes()?.report(&self.fs).await;
                 serde_json::to_value(nodes).map_err(|error| refusal(Errno::IO, error.to_string()))
@@ -211,18 +210,41 @@ impl Served {
                 serde_json::to_value(locks).map_err(|error| refusal(Errno::IO, error.to_string()))
             }
             Command::Bury { node } => self.nodes()?.bury(&node).await.map(|()| Value::Null),
-            Command::Service { request } => self.services.handle(request, is_root).await,
-            Command::Fencing => reply(self.nodes()?.fence_report(&self.mounted_on.to_string_lossy())),
-            Command::SetFencing { methods } => {
-                reply(self.nodes()?.set_fencing(&methods, &self.mounted_on.to_string_lossy()).await?)
-            }
-            Command::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),
             Command::Thaw => self.thaw().await.map(|()| Value::Null),
-            command => interruptible(Box::new(Unmounting(Arc::clone(&self.fs))), self.carry_out(command, client))
+            command => self
+                .until_unmounting(self.carry_out(command, client))
                 .await
-                .map(|reply| if is_root { reply } else { without_secrets(reply) })
-                .map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) }),
+                .map(|reply| if is_root { reply } else { without_secrets(reply) }),
         }
+    }
+
+    async fn answer_extended(
+        &self,
+        command: ExtendedCommand,
+        is_root: bool,
+        client: &Client,
+    ) -> Result<Value, Refusal> {
+        let place = self.mounted_on.to_string_lossy();
+        match command {
+            ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
+            ExtendedCommand::Fencing => reply(self.nodes()?.fence_report(&place)),
+            ExtendedCommand::SetFencing { methods } => reply(self.nodes()?.set_fencing(&methods, &place).await?),
+            ExtendedCommand::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),
+            ExtendedCommand::GrowChecked { assume_rescanned } => {
+                let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
+                reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
+            }
+            ExtendedCommand::Sync => {
+                self.wait_for_writeback(client).await;
+                self.until_unmounting(self.fs.sync()).await.map(|()| Value::Null)
+            }
+        }
+    }
+
+    /// Runs filesystem operations whose lock requests an unmount interrupts.
+    async fn until_unmounting<T>(&self, work: impl Future<Output = Result<T, FsError>> + Send) -> Result<T, Refusal> {
+        let result = interruptible(Box::new(Unmounting(Arc::clone(&self.fs))), work).await;
+        result.map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) })
     }
 
     /// What programs wait for.
@@ -264,33 +286,18 @@ impl Served {
     /// What concerns the filesystem.
     async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
         match command {
-            Command::Service { .. }
-            | Command::Nodes
-            | Command::Locks
-            | Command::Bury { .. }
-            | Command::Fencing
-            | Command::SetFencing { .. }
-            | Command::TestFencing { .. }
-            | Command::Thaw => {
+            Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
                 return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
             }
             Command::Volume => return value(self.volume().await?),
             Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
             Command::Grow => return value(Grown::by(&self.fs).await?),
-            Command::GrowChecked { assume_rescanned } => {
-                let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
-                return value(Grown::with(&self.fs, unreported).await?);
-            }
             Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
             Command::Label { label } => self.fs.set_label(label.as_bytes(), Capabilities::ALL).await?,
             Command::Trim { start_bytes, len_bytes, min_bytes } => {
                 let go_on = || !client.is_gone.load(Ordering::Relaxed);
                 let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &go_on).await?;
                 return value(Trimmed { trimmed_bytes: trimmed });
-            }
-            Command::Sync => {
-                self.wait_for_writeback(client).await;
-                self.fs.sync().await?;
             }
             Command::Freeze => {
                 self.fs.freeze().await?;
@@ -336,6 +343,18 @@ impl Served {
             settings: self.settings.clone(),
         })
     }
+}
+
+fn admit(version: u32, is_permitted: bool) -> Result<(), Refusal> {
+    if version != VERSION {
+        let message =
+            format!("control protocol version {version} is not supported; this daemon uses version {VERSION}");
+        return Err(refusal(Errno::PROTONOSUPPORT, message));
+    }
+    if !is_permitted {
+        return Err(refusal(Errno::PERM, "only root can run this command; use sudo".to_owned()));
+    }
+    Ok(())
 }
 
 fn value(answer: impl Serialize) -> Result<Value, FsError> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::Command;
+use super::ExtendedCommand;
 use super::client::{ControlError, Daemon};
 use crate::error::MountError;
 use crate::mount::mountinfo::{self, Mount};
@@ -66,7 +66,7 @@ fn sync_mount(mount: &Mount) -> Result<(), SyncError> {
     }
     let daemon = Daemon::of(&mount.point).map_err(|_| SyncError::NoDaemon(point()))?;
     let written = write_back(&mount.point);
-    daemon.call(Command::Sync).map_err(|error| {
+    daemon.call_extended(ExtendedCommand::Sync).map_err(|error| {
         if error.is_unknown_command() { SyncError::OldDaemon(point()) } else { SyncError::Commit(error) }
     })?;
     written.map_err(|error| SyncError::Writeback(point(), error))

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use crate::control::client::Daemon;
-use crate::control::{Command, ServiceRequest};
+use crate::control::{ExtendedCommand, ServiceRequest};
 use crate::daemon::registry::Record;
 use crate::daemon::services::DRAIN_TIMEOUT;
 use crate::member::supervisors;
@@ -32,6 +32,6 @@ pub(super) fn resume(point: &Path) {
 fn call(point: &Path, request: ServiceRequest, timeout: Duration) {
     let Ok(daemon) = Daemon::of(point) else { return };
     let (sender, reply) = mpsc::channel();
-    std::thread::spawn(move || sender.send(daemon.call(Command::Service { request })).ok());
+    std::thread::spawn(move || sender.send(daemon.call_extended(ExtendedCommand::Service { request })).ok());
     reply.recv_timeout(timeout).ok();
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::{ArgGroup, Args, Subcommand};
 use fuse_mount::control::client::Daemon;
-use fuse_mount::control::{Command as Request, ServiceRequest};
+use fuse_mount::control::{ExtendedCommand, ServiceRequest};
 use fuse_mount::daemon::services::{LAUNCH, SUPERVISE, run_as_supervisor};
 use service::admin::Report;
 use service::catalog::Change;
@@ -135,7 +135,9 @@ impl Run for Service {
 impl Named {
     fn change(self, change: impl FnOnce(String) -> Change) -> anyhow::Result<ExitCode> {
         let (daemon, change) = (Daemon::of(&self.spec)?, change(self.name.clone()));
-        daemon.call(Request::Service { request: ServiceRequest::Change(change.clone()) }).map_err(report::explain)?;
+        daemon
+            .call_extended(ExtendedCommand::Service { request: ServiceRequest::Change(change.clone()) })
+            .map_err(report::explain)?;
         let (state, node) = match &change {
             Change::Remove(_) => ("removed", None),
             Change::Disable(_) => ("disabled", None),

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use fuse_mount::control::client::{ControlError, Daemon};
-use fuse_mount::control::{Command, ServiceRequest};
+use fuse_mount::control::{ExtendedCommand, ServiceRequest};
 use serde_json::Value;
 use service::admin::{Failure, Report};
 use service::definition::Program;
@@ -12,7 +12,7 @@ use service::status::Phase;
 use crate::output::{Printer, Show, escape};
 
 pub(crate) fn fetch(daemon: &Daemon) -> Result<Vec<Report>, ControlError> {
-    serde_json::from_value(daemon.call(Command::Service { request: ServiceRequest::List })?)
+    serde_json::from_value(daemon.call_extended(ExtendedCommand::Service { request: ServiceRequest::List })?)
         .map_err(|error| ControlError::Foreign { device: daemon.device().to_owned(), problem: error.to_string() })
 }
 
