@@ -75,8 +75,10 @@ pub(in crate::member) struct Reserver {
     key: AtomicU64,
     /// Held while this node registers.
     registering: tokio::sync::Mutex<()>,
-    /// Held shared by each write in flight, and exclusively while a member registers a path.
+    /// Held shared by each filesystem write in flight, and exclusively while a member registers a path.
     writes: Arc<tokio::sync::RwLock<()>>,
+    /// The same for the cluster area. It is taken second, so heartbeats continue while filesystem writes drain.
+    area_writes: Arc<tokio::sync::RwLock<()>>,
     /// Whether a path may be registered although this node was fenced. Writes fail until the next incarnation.
     is_barred: AtomicBool,
     /// How often paths were registered after joining.
@@ -101,6 +103,7 @@ impl Reserver {
             key: AtomicU64::new(0),
             registering: tokio::sync::Mutex::default(),
             writes: Arc::default(),
+            area_writes: Arc::default(),
             is_barred: AtomicBool::new(false),
             repairs: AtomicU64::new(0),
             fault: Mutex::default(),

@@ -29,7 +29,12 @@ impl Member {
 impl ConflictRetry {
     /// Wraps a device. It passes requests through until a member is [attached](Self::attach) and has registered.
     pub(crate) fn over(&self, device: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
-        Arc::new(RetryDevice { device, retry: self.clone() })
+        Arc::new(RetryDevice { device, retry: self.clone(), is_area: false })
+    }
+
+    /// The same for the device of the cluster area.
+    pub(crate) fn over_area(&self, device: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
+        Arc::new(RetryDevice { device, retry: self.clone(), is_area: true })
     }
 
     /// `member` writes through the wrapped devices.
@@ -45,6 +50,7 @@ impl ConflictRetry {
 struct RetryDevice {
     device: Arc<dyn BlockDevice>,
     retry: ConflictRetry,
+    is_area: bool,
 }
 
 impl RetryDevice {
@@ -59,12 +65,13 @@ fn is_conflict<T>(result: &Result<T, DeviceError>) -> bool {
 
 async fn with_retry<'a, T>(
     reserver: Arc<Reserver>,
+    is_area: bool,
     operation: Operation,
     request: impl Fn() -> IoFuture<'a, T>,
 ) -> Result<T, DeviceError> {
     let mut retries = 0;
     loop {
-        let in_flight = reserver.writes.read().await;
+        let in_flight = if is_area { &reserver.area_writes } else { &reserver.writes }.read().await;
         if reserver.is_barred.load(Ordering::Relaxed) {
             return Err(DeviceError::Closed { operation });
         }
@@ -99,16 +106,18 @@ impl BlockDevice for RetryDevice {
         let Some(reserver) = self.registered() else { return self.device.write(offset_bytes, data, durability) };
         // A failed write does not return its buffer.
         let request = move || self.device.write(offset_bytes, IoBuf::copied_from(&data), durability);
-        Box::pin(with_retry(reserver, Operation::Write, request))
+        Box::pin(with_retry(reserver, self.is_area, Operation::Write, request))
     }
 
     fn flush(&self) -> IoFuture<'_, ()> {
         let Some(reserver) = self.registered() else { return self.device.flush() };
-        Box::pin(with_retry(reserver, Operation::Flush, || self.device.flush()))
+        Box::pin(with_retry(reserver, self.is_area, Operation::Flush, || self.device.flush()))
     }
 
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         let Some(reserver) = self.registered() else { return self.device.discard(offset_bytes, len_bytes) };
-        Box::pin(with_retry(reserver, Operation::Discard, move || self.device.discard(offset_bytes, len_bytes)))
+        Box::pin(with_retry(reserver, self.is_area, Operation::Discard, move || {
+            self.device.discard(offset_bytes, len_bytes)
+        }))
     }
 }

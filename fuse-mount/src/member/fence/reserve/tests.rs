@@ -225,6 +225,25 @@ async fn a_path_is_not_registered_while_a_write_is_in_flight() {
 }
 
 #[tokio::test]
+async fn heartbeats_continue_while_a_registration_waits_for_filesystem_writes() {
+    let (cluster, _one, two) = Cluster::of_two().await;
+    let (old_path, retry) = (Port { nexus: Arc::new(2.into()), ..two.port.clone() }, ConflictRetry::default());
+    retry.use_reserver(&two.reserver);
+    let area = cluster.area.clone().wrap_device(|_| retry.over_area(Arc::new(old_path)));
+    two.port.nexus.store(5, Ordering::Relaxed);
+    let in_flight = two.reserver.writes.read().await;
+    let reserver = Arc::clone(&two.reserver);
+    let repair = tokio::spawn(async move { reserver.repair(None).await });
+    while two.reserver.writes.read().now_or_never().is_some() {
+        tokio::task::yield_now().await;
+    }
+    let heartbeat = area.write(area.header().layout.slot(SlotNo(2)), &[0; 4096]);
+    tokio::time::timeout(Duration::from_secs(10), heartbeat).await.expect("the heartbeat is blocked").unwrap();
+    drop(in_flight);
+    assert!(repair.await.unwrap());
+}
+
+#[tokio::test]
 async fn a_node_whose_eviction_may_be_decided_does_not_register_a_new_path() {
     for (decided, accepted) in [(epoch(2, &[1]), None), (epoch(1, &[1, 2]), Some(epoch(2, &[1])))] {
         let (cluster, _one, two) = Cluster::of_two().await;

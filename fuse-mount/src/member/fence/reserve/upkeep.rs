@@ -169,7 +169,8 @@ impl Reserver {
         }
         let names = paths.iter().map(|(path, _)| disk::name(path)).collect::<Vec<_>>().join(", ");
         let (reserver, peers) = (Arc::clone(self), roster.peers(&self.host));
-        let no_writes = Arc::clone(&self.writes).write_owned().await;
+        let no_writes =
+            (Arc::clone(&self.writes).write_owned().await, Arc::clone(&self.area_writes).write_owned().await);
         let restored = self.at_disk(move |registration| {
             let read = || reserver.runtime.block_on(Roster::read(&reserver.area));
             let is_member = || reserver.key() == Some(key) && read().is_ok_and(|roster| roster.is_member(key));
