@@ -15,6 +15,7 @@ use std::cell::Cell;
 use cluster::area::beat::{Beat, State};
 use cluster::area::person::{Fences, Protocols};
 use cluster::engine::io::{Config, ExpelReason, Input, IoFailed, Output, Rung};
+use cluster::engine::stall::StallInput;
 use cluster::id::{Generation, NodeId, Nonce, SlotNo, Span};
 use cluster::times::Lease;
 use script::{Fate, Kind, LAYOUT, Script, anybody_recovers, cluster, config, member, recovers, seal};
@@ -616,7 +617,7 @@ fn a_changed_watchdog_reaches_heartbeat_and_register_without_a_new_epoch() {
     script.run(1000);
     let (slot, epoch) = (member(&script, 1).slot, script.nodes[0].engine.epoch().number);
     for (has_agent, watchdog) in [(true, Span::ms(91_000)), (false, Span(0))] {
-        script.tell(1, Input::FencingChanged { has_agent, trusts_silence: false, watchdog });
+        script.tell_stall(1, StallInput::FencingChanged { has_agent, trusts_silence: false, watchdog });
         script.run(1000);
         for person in [script.beat(slot).unwrap().person, script.register(slot).person] {
             assert_eq!((person.watchdog, person.fences.has(Fences::AGENT)), (watchdog, has_agent));

@@ -137,12 +137,6 @@ pub enum MountError {
     /// The nodes have no place to meet.
     #[error("the volume cannot be shared: {0}; to mount it on one node only, use '-o single'")]
     Area(#[source] cluster::area::AreaError),
-    /// This host's fence agent or watchdog is configured wrongly.
-    #[error("fencing is misconfigured: {reason}")]
-    Fencing {
-        /// The cause and the remedy.
-        reason: String,
-    },
     /// Others may have the volume mounted, and cannot be reached.
     #[error(
         "{nodes} did not unmount the volume and cannot be fenced. Mount it again on each of these nodes, or verify \
@@ -190,19 +184,6 @@ pub enum MountError {
     OutOfReach {
         /// Their names and addresses.
         nodes: String,
-    },
-    /// The members have published addresses, but do not reply there.
-    #[error(
-        "cannot join the cluster: no network connection to {nodes}. Check the addresses (-o addr=IP), and open the \
-         firewall on every node with '{firewalld}' or '{ufw}'"
-    )]
-    PeersUnreachable {
-        /// Their names and addresses.
-        nodes: String,
-        /// The command that opens the ports in firewalld.
-        firewalld: String,
-        /// The same for ufw.
-        ufw: String,
     },
     /// FUSE is not there.
     #[error("cannot open /dev/fuse; load the module (modprobe fuse), or give this container access to the device")]
@@ -310,7 +291,7 @@ pub enum MountError {
     /// The daemon ended before it could say anything.
     #[error("the daemon exited before the volume was mounted ({0}); see its log (journalctl -t lunfs, or dmesg)")]
     DaemonEnded(std::process::ExitStatus),
-    /// The daemon reported an error to the process that started it.
+    /// An error that the daemon reported to the process that started it, or one without a variant of its own.
     #[error("{message}")]
     Reported {
         /// Its exit status.
@@ -403,14 +384,12 @@ impl MountError {
             | Self::Claim(_)
             | Self::Open(_)
             | Self::Area(_)
-            | Self::Fencing { .. }
             | Self::NodesMayLive { .. }
             | Self::InUseElsewhere { .. }
             | Self::HadAlone { .. }
             | Self::OtherVersion { .. }
             | Self::NotAdmitted
             | Self::OutOfReach { .. }
-            | Self::PeersUnreachable { .. }
             | Self::Volume { .. }
             | Self::Foreign { .. }
             | Self::Refused { .. }
@@ -425,6 +404,11 @@ impl MountError {
             | Self::Outdated { .. }
             | Self::NotClean { .. } => status::FAILED,
         }
+    }
+
+    /// A failed mount. New kinds of errors use this, because callers may match on all variants.
+    pub(crate) const fn failed(message: String) -> Self {
+        Self::Reported { status: status::FAILED, message }
     }
 
     /// What failed, for `map_err`.

@@ -50,7 +50,7 @@ impl Offline {
         let size_bytes = device.geometry().size_bytes;
         let runtime = runtime()?;
         let mut options = MountOptions { read_only: access == Access::Look, quota, ..Default::default() };
-        let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options))?;
+        let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, false))?;
         let device = others.as_ref().map_or(device, share::Sharing::device);
         match runtime.block_on(Fs::mount(device, options, Arc::new(Clock))) {
             Ok(fs) => {
@@ -129,7 +129,7 @@ pub fn open_raw(path: &Path, access: Access) -> Result<(Kept, Arc<dyn BlockDevic
     let (claim, device) = claim(path, access)?;
     let runtime = runtime()?;
     let mut how = MountOptions { read_only: access == Access::Look, ..Default::default() };
-    let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut how))?;
+    let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut how, false))?;
     let device = others.as_ref().map_or(device, share::Sharing::device);
     Ok((Kept { runtime, others, _claim: claim }, device))
 }

@@ -247,17 +247,6 @@ pub enum Input {
     },
     /// An administrator wants another lease.
     SetLease(Lease),
-    /// The fencing policy has changed. A new watchdog must be armed before this, unless the node has no lease. A
-    /// removed one must stay armed until neither the node's heartbeat nor its register announces it; the engine
-    /// rewrites both.
-    FencingChanged {
-        /// This node has a fence agent, and agents of its peers may power it off.
-        has_agent: bool,
-        /// See [`Config::trusts_silence`].
-        trusts_silence: bool,
-        /// As in [`Input::Equipped`].
-        watchdog: Span,
-    },
 }
 
 /// Everything that the engine asks for.

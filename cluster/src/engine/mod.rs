@@ -218,13 +218,6 @@ impl Engine {
             }
             Input::ConfirmDead { slot, generation } => self.confirm_dead(slot, generation, now),
             Input::SetLease(lease) => self.lease_wanted = Some(lease),
-            Input::FencingChanged { has_agent, trusts_silence, watchdog } => {
-                let person = &mut self.config.person;
-                let agent = crate::area::person::Fences::AGENT.0;
-                person.fences.0 = if has_agent { person.fences.0 | agent } else { person.fences.0 & !agent };
-                person.watchdog = watchdog;
-                (self.config.has_agent, self.config.trusts_silence) = (has_agent, trusts_silence);
-            }
         }
         self.go_on(now);
     }

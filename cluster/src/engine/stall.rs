@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Engine;
+use crate::area::person::Fences;
 use crate::area::tolerance::{Setting, Tolerance};
 use crate::epoch::MEMBER_COUNT_MAX;
 use crate::id::{NodeId, Nonce, Span, Tick};
@@ -55,6 +56,17 @@ pub enum StallInput {
         from: Nonce,
         /// The probe.
         probe: Probe,
+    },
+    /// The fencing policy has changed. A new watchdog must be armed before this, unless the node has no lease. A
+    /// removed one must stay armed until neither the node's heartbeat nor its register announces it; the engine
+    /// rewrites both.
+    FencingChanged {
+        /// This node has a fence agent, and agents of its peers may power it off.
+        has_agent: bool,
+        /// See [`Config::trusts_silence`](super::io::Config::trusts_silence).
+        trusts_silence: bool,
+        /// As in [`Input::Equipped`](super::io::Input::Equipped).
+        watchdog: Span,
     },
 }
 
@@ -131,6 +143,13 @@ impl Engine {
             StallInput::Reclaimed(true) => self.reclaimed(now),
             StallInput::Reclaimed(false) => self.fail_resume(),
             StallInput::Received { from, probe } => self.probe_received(from, probe, now),
+            StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
+                let person = &mut self.config.person;
+                let agent = Fences::AGENT.0;
+                person.fences.0 = if has_agent { person.fences.0 | agent } else { person.fences.0 & !agent };
+                person.watchdog = watchdog;
+                (self.config.has_agent, self.config.trusts_silence) = (has_agent, trusts_silence);
+            }
         }
         self.handle(super::io::Input::DeadlinePassed, now);
     }

@@ -469,9 +469,9 @@ async fn take_part(
     let times = identity.lease.zip(options.dead_after());
     let identity = share::Identity { lease: identity.lease.filter(|_| times.is_none()), ..identity };
     let sharing = if options.single {
-        keep_out(device, &identity, how).await?
+        keep_out(device, &identity, how, true).await?
     } else {
-        Some(share::Sharing::join(Arc::clone(device), &identity).await?)
+        Some(share::Sharing::join_as(Arc::clone(device), &identity, true).await?)
     };
     if let (Some(sharing), Some((lease, dead_after))) = (&sharing, times) {
         sharing.set_times(lease, dead_after);
@@ -484,6 +484,7 @@ pub(crate) async fn keep_out(
     device: &Arc<dyn BlockDevice>,
     identity: &share::Identity,
     how: &mut MountOptions,
+    is_mount: bool,
 ) -> Result<Option<share::Sharing>, MountError> {
     let device = Arc::clone(device);
     // Who only looks may look at anything.
@@ -493,7 +494,7 @@ pub(crate) async fn keep_out(
     if device.geometry().read_only {
         return share::refuse_if_used(device).await.map(|()| None);
     }
-    match share::Sharing::alone(device, identity).await {
+    match share::Sharing::alone_as(device, identity, is_mount).await {
         // Mostly a copy of a volume that is mounted. Its journals are not touched: whose they are may come back.
         Err(error @ MountError::NodesMayLive { .. }) if how.read_only => {
             tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));

@@ -162,20 +162,21 @@ impl Member {
     /// # Errors
     /// As above.
     pub fn join_fenced(settings: Settings, fencing: Fencing, client: Arc<dyn Client>) -> io::Result<Self> {
-        Self::join_as(host_of(std::process::id())?, settings, fencing, client)
+        Self::join_as(host_of(std::process::id())?, settings, fencing, None, client)
     }
 
-    /// The same with a given description of this process.
+    /// The same with a given description of this process, and the fencing `setup` of a mount.
     pub(crate) fn join_as(
         host: Host,
         settings: Settings,
         fencing: Fencing,
+        setup: Option<fence::Setup>,
         client: Arc<dyn Client>,
     ) -> io::Result<Self> {
         let sockets = Sockets::bind(settings.port, settings.is_sole)?;
         let executable = std::fs::read_link("/proc/self/exe")?;
         let same_host = SameHostFence { own: host, executable, timeout: EXIT_TIMEOUT };
-        let ladder = Ladder::new(settings.area.clone(), fencing, settings.name.clone(), same_host);
+        let ladder = Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host);
         let header = settings.area.header();
         let config = membership::Config {
             seal: header.seal.clone(),

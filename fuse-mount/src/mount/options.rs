@@ -152,7 +152,6 @@ impl Options {
                 }
             }
         }
-        options.identity.fencing.is_mount = true;
         options.fs.nodiratime = options.flags.contains(MountFlags::NODIRATIME);
         // As GFS2 has it; mount(8) says rw whether somebody has written it or not.
         options.fs.read_only |= options.fs.replay == Replay::Never;

@@ -76,6 +76,11 @@ fn moved<'a>(before: &'a [Beat], now: &'a [Beat]) -> impl Iterator<Item = &'a Be
 pub(super) async fn unreachable(area: &Area, own_port: u16) -> MountError {
     let mut members = area.beats().await.unwrap_or_default();
     members.retain(|beat| beat.state != State::Founding);
+    if members.is_empty() {
+        let message = "cannot join the cluster: no other node has the volume mounted, but the disk did not complete this \
+                       node's heartbeats in time. Check the storage path (dmesg) and other load on the disk";
+        return MountError::failed(message.to_owned());
+    }
     let described = members.iter().map(|beat| {
         let addresses: Vec<String> = beat.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
         format!("{} ({})", beat.person.name, addresses.join(", "))
@@ -86,5 +91,24 @@ pub(super) async fn unreachable(area: &Area, own_port: u16) -> MountError {
         return MountError::OutOfReach { nodes };
     }
     let [firewalld, ufw] = member::ports::firewall_commands(ports.into_iter().chain([own_port]));
-    MountError::PeersUnreachable { nodes, firewalld, ufw }
+    MountError::failed(format!(
+        "cannot join the cluster: no network connection to {nodes}. Check the addresses (-o addr=IP), and open the \
+         firewall on every node with '{firewalld}' or '{ufw}'"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use block::mem::MemDevice;
+    use cluster::area::Seal;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_join_that_times_out_without_peers_blames_the_disk() {
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        let area = Area::create(Arc::new(MemDevice::new(128 << 20)), seal, Lease::MIN, &[]).await.unwrap();
+        let message = unreachable(&area, 7450).await.to_string();
+        assert!(message.contains("storage path") && !message.contains("network"), "{message}");
+    }
 }

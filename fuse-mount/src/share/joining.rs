@@ -77,6 +77,8 @@ impl Identity {
 /// On which terms a node comes.
 struct Terms {
     is_sole: bool,
+    /// Whether it is a mount, which uses the host's fencing file, and not a command.
+    is_mount: bool,
     /// Whether this node replays the journals of failed nodes.
     replays: bool,
     dead: Vec<String>,
@@ -88,9 +90,15 @@ impl Sharing {
     /// # Errors
     /// The volume cannot be shared, no socket can be had, or nodes that may be alive cannot be reached.
     pub async fn join(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self, MountError> {
+        Self::join_as(device, identity, false).await
+    }
+
+    /// As [`Sharing::join`]. Only a mount uses the host's fencing file.
+    pub(crate) async fn join_as(device: Device, identity: &Identity, is_mount: bool) -> Result<Self, MountError> {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
-        Self::take_part(device, area, identity, Terms { is_sole: false, replays: true, dead: Vec::new() }).await
+        Self::take_part(device, area, identity, Terms { is_sole: false, is_mount, replays: true, dead: Vec::new() })
+            .await
     }
 
     /// Keeps everybody else out, once nobody has the volume and the journals of the dead are replayed. `None`: it has no place where
@@ -99,12 +107,21 @@ impl Sharing {
     /// # Errors
     /// Others have it, or may have it.
     pub async fn alone(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Option<Self>, MountError> {
+        Self::alone_as(device, identity, false).await
+    }
+
+    /// As [`Sharing::alone`]. Only a mount uses the host's fencing file.
+    pub(crate) async fn alone_as(
+        device: Device,
+        identity: &Identity,
+        is_mount: bool,
+    ) -> Result<Option<Self>, MountError> {
         let (device, lane) = lanes(device)?;
         let area = match area_of(&lane).await {
             Ok(area) => area,
             Err(error) => return unknown(error).map_or_else(|_| Ok(None), Err),
         };
-        Self::take_part(device, area, identity, Terms { is_sole: true, replays: true, dead: Vec::new() })
+        Self::take_part(device, area, identity, Terms { is_sole: true, is_mount, replays: true, dead: Vec::new() })
             .await
             .map(Some)
     }
@@ -117,7 +134,7 @@ impl Sharing {
     pub async fn recover(device: Arc<dyn BlockDevice>, identity: &Identity, dead: &[String]) -> Result<(), MountError> {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(MountError::Area)?;
-        let terms = Terms { is_sole: true, replays: true, dead: dead.to_vec() };
+        let terms = Terms { is_sole: true, is_mount: false, replays: true, dead: dead.to_vec() };
         Self::take_part(device, area, identity, terms).await?.leave(true).await;
         Ok(())
     }
@@ -133,7 +150,13 @@ impl Sharing {
         let (device, lane) = lanes(device)?;
         let area = Area::find(lane, area, &[]).await.map_err(MountError::Area)?;
         let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
-        Self::take_part(device, area, &identity, Terms { is_sole: true, replays: false, dead: dead.to_vec() }).await
+        Self::take_part(
+            device,
+            area,
+            &identity,
+            Terms { is_sole: true, is_mount: false, replays: false, dead: dead.to_vec() },
+        )
+        .await
     }
 
     async fn take_part(
@@ -143,11 +166,9 @@ impl Sharing {
         terms: Terms,
     ) -> Result<Self, MountError> {
         let retry = Member::conflict_retry();
-        let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over(device)));
-        let mut fencing = identity.fencing.clone();
-        if fencing.is_mount {
-            fencing.prepare(&area).await?;
-        }
+        let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over_area(device)));
+        let fencing = identity.fencing.clone();
+        let setup = if terms.is_mount { Some(fencing.prepare(&area).await?) } else { None };
         let (gate, is_sole) = (Arc::new(Gate::default()), terms.is_sole);
         let host = Arc::new(Host {
             runtime: Handle::current(),
@@ -173,7 +194,7 @@ impl Sharing {
         let name = identity.name.clone().unwrap_or_else(host_name);
         let settings = member::Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
         let client: Arc<dyn Client> = Arc::<Host>::clone(&host);
-        let member = Member::join_as(clones::own_host(&settings).await?, settings, fencing, client)
+        let member = Member::join_as(clones::own_host(&settings).await?, settings, fencing, setup, client)
             .map_err(MountError::system("joining the cluster"))?;
         retry.attach(&member);
         let _reporting = waiting::report(&member, &host);

@@ -11,7 +11,8 @@ use cluster::area::beat::Beat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::Policy;
 use cluster::area::register::Record;
-use cluster::engine::io::{self as membership, Piece};
+use cluster::engine::io::Piece;
+use cluster::engine::stall::StallInput;
 use cluster::id::{Nonce, Span};
 use node::io::Input;
 
@@ -121,7 +122,7 @@ impl Member {
             if old.stored.policy != stored.policy {
                 tracing::info!(methods = super::methods::words(stored.policy).join(" "), "fencing policy changed");
             }
-            let sources = Sources { options, volume: ladder.area.header().seal.cluster };
+            let sources = Sources { options, volume: ladder.area.header().seal.cluster, is_mount: ladder.is_mount };
             let mut new = old.updated(stored, &sources, is_forced);
             let mut setup = ladder.setup.lock();
             // A background probe may have finished meanwhile.
@@ -134,18 +135,18 @@ impl Member {
         Ok(())
     }
 
-    fn methods_with(&self, watchdog: Option<&Armed>) -> Input {
+    fn methods_with(&self, watchdog: Option<&Armed>) -> StallInput {
         let ladder = &self.0.ladder;
-        Input::Membership(membership::Input::FencingChanged {
+        StallInput::FencingChanged {
             has_agent: ladder.agent().is_some(),
             trusts_silence: ladder.trusts_silence(),
             watchdog: watchdog.map_or(Span(0), Armed::fires_within),
-        })
+        }
     }
 
     /// Tells the engine the current methods.
     fn announce(&self) {
-        self.tell(self.methods_with(self.0.ladder.watchdog().as_deref()));
+        self.tell_stall(self.methods_with(self.0.ladder.watchdog().as_deref()));
     }
 
     /// The chosen watchdog, not armed, if there is one and it works.
@@ -168,7 +169,7 @@ impl Member {
                 let has_lease = state.node.membership().has_lease();
                 if has_lease {
                     *member.0.ladder.watchdog.lock() = Some(Arc::clone(&armed));
-                    state.node.handle(input, now());
+                    state.node.handle_stall(input, now());
                 }
                 has_lease
             });
@@ -186,7 +187,7 @@ impl Member {
 
     /// Stops announcing the watchdog, waits until the disk shows that, and disarms it.
     async fn retract_watchdog(&self, armed: Arc<Armed>) {
-        self.tell(self.methods_with(None));
+        self.tell_stall(self.methods_with(None));
         let started = Instant::now();
         while self.announces_watchdog().await {
             tokio::time::sleep(RETRACT_POLL).await;

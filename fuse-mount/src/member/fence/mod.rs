@@ -38,7 +38,7 @@ use parking_lot::Mutex;
 use drill::Drill;
 use reserve::{ReserveMode, Reserver};
 pub use setting::{Fencing, Method, Timer};
-pub use setup::Setup;
+pub(crate) use setup::Setup;
 use timer::Armed;
 
 use super::under_way::Notes;
@@ -80,6 +80,7 @@ pub(super) struct Ladder {
     area: Area,
     /// The mount options.
     options: Fencing,
+    is_mount: bool,
     /// The name of this node.
     name: String,
     same_host: SameHostFence,
@@ -97,10 +98,18 @@ pub(super) struct Ladder {
 }
 
 impl Ladder {
-    pub(super) fn new(area: Area, options: Fencing, name: String, same_host: SameHostFence) -> Self {
+    /// `setup` is that of a mount; see [`Fencing::prepare`].
+    pub(super) fn new(
+        area: Area,
+        options: Fencing,
+        setup: Option<Setup>,
+        name: String,
+        same_host: SameHostFence,
+    ) -> Self {
         Self {
             reserver: Arc::new(Reserver::new(area.clone(), options.device.clone(), same_host.own)),
-            setup: Mutex::new(options.prepared.clone().unwrap_or_default()),
+            is_mount: setup.is_some(),
+            setup: Mutex::new(setup.unwrap_or_default()),
             turn: tokio::sync::Mutex::default(),
             watchdog: Mutex::default(),
             drill: Drill::default(),

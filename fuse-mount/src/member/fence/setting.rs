@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use cluster::fence::agent::AgentFence;
 
-use super::setup::Setup;
-
 /// Default limit for one action of a fence agent. Cloud agents wait up to 150 s for a machine to stop.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The option of an agent that says what it calls each node's machine, as Pacemaker has it: `web:3;db:4`.
@@ -24,10 +22,6 @@ pub struct Fencing {
     pub watchdog: Option<Timer>,
     /// The block device that the volume is opened by. Without it there are no reservations.
     pub device: Option<PathBuf>,
-    /// Whether the host's fencing file is used. Commands that join for a moment, such as fsck, do not use it.
-    pub is_mount: bool,
-    /// Set by [`Fencing::prepare`].
-    pub prepared: Option<Setup>,
 }
 
 /// A fencing method against nodes on other hosts, in addition to those of the volume's policy.

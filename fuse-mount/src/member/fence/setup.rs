@@ -58,7 +58,7 @@ impl Probe {
 
 /// The fencing methods that a node is configured to use.
 #[derive(Debug, Clone, Default)]
-pub struct Setup {
+pub(crate) struct Setup {
     pub(super) stored: Stored,
     agent_choice: Choice<AgentSet>,
     /// The last configuration that passed its checks. A mistake in the file does not disarm a mounted node.
@@ -128,6 +128,8 @@ impl Setup {
 pub(super) struct Sources<'a> {
     pub(super) options: &'a Fencing,
     pub(super) volume: [u8; 16],
+    /// Only mounts use the host's fencing file. Commands that join for a moment, such as fsck, do not.
+    pub(super) is_mount: bool,
 }
 
 impl Sources<'_> {
@@ -147,7 +149,7 @@ impl Sources<'_> {
     }
 
     fn read_choice<T>(&self, is_in_policy: bool, word: &str, table: fn(HostConfig) -> Option<T>) -> Choice<T> {
-        if !is_in_policy || !self.options.is_mount {
+        if !is_in_policy || !self.is_mount {
             return Choice::Off;
         }
         let path = host_file::path_of(self.volume);
@@ -163,22 +165,21 @@ impl Sources<'_> {
 }
 
 impl Fencing {
-    /// Reads the volume's policy and the host's fencing file, and checks the agent and the watchdog. Call it before
-    /// joining.
+    /// Reads the volume's policy and the host's fencing file, and checks the agent and the watchdog. A mount calls
+    /// it before joining.
     ///
     /// # Errors
     /// The local configuration is wrong. A method that only the policy names, or an unreachable fence device, is no
     /// error.
-    pub async fn prepare(&mut self, area: &Area) -> Result<(), MountError> {
+    pub(crate) async fn prepare(&self, area: &Area) -> Result<Setup, MountError> {
         let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
         let (options, header) = (self.clone(), area.header().clone());
         let prepared = tokio::task::spawn_blocking(move || {
-            let sources = Sources { options: &options, volume: header.seal.cluster };
+            let sources = Sources { options: &options, volume: header.seal.cluster, is_mount: true };
             let setup = Setup::default().updated(stored, &sources, false);
             setup.mistake(Bounds::new(header.lease, DeadAfter::DEFAULT)).map_or(Ok(setup), Err)
         });
         let prepared = prepared.await.unwrap_or_else(|_| Err("internal error: the check panicked".to_owned()));
-        self.prepared = Some(prepared.map_err(|reason| MountError::Fencing { reason })?);
-        Ok(())
+        prepared.map_err(|reason| MountError::failed(format!("fencing is misconfigured: {reason}")))
     }
 }
