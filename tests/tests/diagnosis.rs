@@ -264,7 +264,7 @@ fn doctor_finds_duplicates_broken_links_and_a_copied_disk() {
 fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
     let machines = Machines::new("doctor-healthy", 1);
     let (host, scratch) = (&machines.hosts[0], &machines.scratch);
-    let mount = host.inside(|| Mount::foreground(&machines.volume, &scratch.path("mnt"), "node=only"));
+    let mount = host.inside(|| Mount::foreground(&machines.volume, &scratch.path("mnt"), "node=only,fence=lease"));
     let doctor = |args: &[&Path]| host.inside(|| run(need::lunfs(), [Path::new("doctor")].iter().chain(args)));
     let json = doctor(&["--json".as_ref(), mount.dir()]).ok();
     let report = Report::new(json.status, &json.stdout);
@@ -272,6 +272,7 @@ fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
     for check in ["network", "disk", "identity", "clock"] {
         report.assert_has("ok", check, &[]);
     }
+    report.assert_has("ok", "fencing", &["silence"]);
     report.assert_has("ok", "kernel", &["FUSE 7."]);
     let text = lunfs_tests::refusal::without_io_uring(|| doctor(&[mount.dir()])).ok().stdout;
     assert!(text.contains("WARNING  kernel    io_uring is unavailable"), "{text}");

@@ -5,19 +5,27 @@ use std::path::Path;
 use cluster::area::Area;
 use cluster::area::person::Fences;
 use cluster::id::Span;
+use fuse_mount::control::client::Daemon;
 
 use super::{Finding, label, text};
 use crate::disk_state::presence::Node;
 
 const CHECK: &str = "fencing";
 
-/// Judges by the methods that each node has published on the disk.
-pub(super) async fn check(area: &Area, path: &Path, nodes: &[Node]) -> anyhow::Result<Vec<Finding>> {
+/// Judges by the methods that each node has published on the disk. `fence=lease` is not published, so the mount of
+/// `daemon` stands in for all.
+pub(super) async fn check(
+    area: &Area,
+    path: &Path,
+    nodes: &[Node],
+    daemon: Option<&Daemon>,
+) -> anyhow::Result<Vec<Finding>> {
     let live: Vec<&Node> = nodes.iter().filter(|node| node.is_live()).collect();
     if live.is_empty() {
         return Ok(vec![Finding::skipped(CHECK, "Fencing methods are probed at mount, and no node is mounted.")]);
     }
-    let trusts_silence = area.policy().await?.policy.silence;
+    let local = daemon.and_then(|daemon| daemon.fencing().ok()).unwrap_or_default().methods;
+    let trusts_silence = area.policy().await?.policy.silence || local.iter().any(|found| found.method == "silence");
     let judge = |node: &&Node| {
         let (name, person) = (label(node), &node.person);
         let remote: Vec<&&Node> =

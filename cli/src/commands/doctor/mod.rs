@@ -14,7 +14,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use block::device::BlockDevice;
 use clap::Args;
-use fuse_mount::control::client::Place;
+use fuse_mount::control::client::{Daemon, Place};
 
 use super::debug::device;
 use super::debug::volume::Volume;
@@ -106,7 +106,7 @@ impl Run for Doctor {
             Place::Device(path) => (path, None),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let examined = examine_cluster(device::open(&path)?, &path);
+        let examined = examine_cluster(device::open(&path)?, &path, daemon.as_ref());
         let mut findings = runtime.block_on(examined).with_context(|| text(&path))?;
         findings.extend(storage::check(&path));
         findings.extend(kernel::check(daemon.as_ref()));
@@ -117,7 +117,11 @@ impl Run for Doctor {
     }
 }
 
-async fn examine_cluster(device: Arc<dyn BlockDevice>, path: &Path) -> anyhow::Result<Vec<Finding>> {
+async fn examine_cluster(
+    device: Arc<dyn BlockDevice>,
+    path: &Path,
+    daemon: Option<&Daemon>,
+) -> anyhow::Result<Vec<Finding>> {
     Volume::open(Arc::clone(&device)).await?;
     let area = match cluster_area::find(&device).await {
         Ok(area) => area,
@@ -132,7 +136,7 @@ async fn examine_cluster(device: Arc<dyn BlockDevice>, path: &Path) -> anyhow::R
     };
     let (survey, nodes) = presence::observe(&area).await?;
     let mut findings = network::check(&area, &survey, &nodes).await?;
-    findings.extend(fencing::check(&area, path, &nodes).await?);
+    findings.extend(fencing::check(&area, path, &nodes, daemon).await?);
     findings.extend(identity::check(&nodes));
     Ok(findings)
 }
