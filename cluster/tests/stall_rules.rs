@@ -36,6 +36,14 @@ fn no_scenario_goes_wrong() {
 }
 
 #[test]
+fn an_idle_member_sends_one_datagram_per_peer_and_keepalive() {
+    let mut script = pair();
+    let before = script.datagrams;
+    script.run(100 * Lease::DEFAULT.times().keepalive().as_ms());
+    assert!((script.datagrams - before).abs_diff(2 * 100) <= 4, "{}", script.datagrams - before);
+}
+
+#[test]
 fn total_silence_evicts_after_dead_after() {
     let mut script = pair();
     script.nodes[1].is_stopped = true;

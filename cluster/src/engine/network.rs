@@ -47,14 +47,23 @@ impl Engine {
         self.heard.retain(|_, at| now.since(*at) < silent);
         self.answered.retain(|_, at| now.since(*at) < silent);
         if !matches!(self.phase, Phase::Expelled { .. } | Phase::Finishing { .. }) {
-            self.tell_members(Message::Ping);
             for node in self.epoch.members.clone() {
                 if node.nonce != self.nonce {
+                    self.ping(node.nonce, now);
                     self.probe(node.nonce, now);
                 }
             }
             // They learn where this node can be reached, if it has another address than it has published.
             self.tell_claimants(Message::Ping);
+        }
+    }
+
+    /// Skips one ping after a reply. With the replies to its own pings, the peer still gets a datagram per keepalive.
+    fn ping(&mut self, to: Nonce, now: Tick) {
+        let has_replied =
+            self.answered.get(&to).is_some_and(|at| now.since(*at) < self.times().keepalive().part(11, 10));
+        if !has_replied || !self.tolerates_stalls() {
+            self.out.push_back(Output::Send { to, message: Message::Ping });
         }
     }
 

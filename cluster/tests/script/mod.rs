@@ -72,6 +72,8 @@ pub struct Script {
     pub disk: Vec<u8>,
     pub now: Tick,
     pub nodes: Vec<Node>,
+    /// The number of datagrams sent, without probes.
+    pub datagrams: u64,
 }
 
 pub fn config(number: u8, fences: Fences) -> Config {
@@ -131,7 +133,7 @@ pub fn anybody_recovers(script: &Script, victim: NodeId) -> Option<usize> {
 
 impl Script {
     pub fn new() -> Self {
-        Self { disk: vec![0; LAYOUT.len as usize], now: Tick(1_000_000), nodes: Vec::new() }
+        Self { disk: vec![0; LAYOUT.len as usize], now: Tick(1_000_000), nodes: Vec::new(), datagrams: 0 }
     }
 
     pub fn add(&mut self, config: Config) -> usize {
@@ -265,6 +267,7 @@ impl Script {
             }
             Output::Read { token, pieces } => Some(Input::Read { token, result: Ok(self.read(number, &pieces)) }),
             Output::Send { to, message } => {
+                self.datagrams += 1;
                 let from = self.nodes[number].engine.nonce();
                 if let Some(target) = self.receiver(number, to) {
                     let now = self.clock(target);

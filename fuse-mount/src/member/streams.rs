@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddrV6;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::id::{NodeId, Span, Tick};
@@ -15,6 +16,9 @@ use transport::secure::{Credentials, PreSharedKey};
 use super::backlog::{self, Backlog};
 use super::clock::now;
 use super::{Member, Shared, State, socket};
+
+/// The interval between frames on an idle stream. Release 0.1.0 reconnects after 1 s without one.
+const KEEPALIVE: Duration = Duration::from_millis(400);
 
 /// The network of one life.
 #[derive(Default)]
@@ -153,7 +157,8 @@ impl Member {
         let name = node::lock_node(node);
         let credentials =
             Credentials { key: PreSharedKey(seal.key), volume: VolumeId(seal.cluster), node: transport_node(name) };
-        let config = mesh::Config::new(credentials, now().0);
+        let mut config = mesh::Config::new(credentials, now().0);
+        (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
         Mesh::on(config, self.0.sockets.listener()?, Arc::new(Inbox(Arc::downgrade(&self.0))))
     }
 }

@@ -94,6 +94,7 @@ impl Manager {
             reload_at: None,
             is_loading: false,
             epoch: None,
+            stable_since: Instant::now(),
             incarnation: None,
             peers: Peers::default(),
             slots: BTreeMap::new(),
@@ -153,6 +154,8 @@ struct Task {
     reload_at: Option<Instant>,
     is_loading: bool,
     epoch: Option<u64>,
+    /// The end of the last stall, or the start of the epoch.
+    stable_since: Instant,
     /// The identity after which the beacons are named.
     incarnation: Option<NodeId>,
     peers: Peers,
@@ -240,7 +243,10 @@ impl Task {
         let notices = self.locks.take_notices();
         self.peers.set_members(&view.peers);
         notices.changed_peers.into_iter().for_each(|peer| self.peers.invalidate(peer));
-        for peer in self.peers.begin_polls() {
+        if view.is_stalled || self.epoch != Some(view.epoch) {
+            self.stable_since = Instant::now();
+        }
+        for peer in self.peers.begin_polls(self.stable_since.elapsed()) {
             let reply = self.locks.glimpse(peer, Beacon::Status);
             self.spawn(async move { Event::Polled(peer, reply.await) });
         }

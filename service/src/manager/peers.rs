@@ -12,6 +12,8 @@ use crate::status::Status;
 
 /// Peers announce their changes. Polling over the network repairs notifications that a lock recovery has lost.
 const POLL_EVERY: Duration = Duration::from_secs(1);
+/// The interval once the cluster has been stable for this long.
+const IDLE_POLL_EVERY: Duration = Duration::from_secs(10);
 /// A new peer that has not replied within this time is assumed to run no services.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -45,8 +47,9 @@ impl Peers {
     }
 
     /// The peers to poll now. Each has one poll in flight at most, so its replies stay in order.
-    pub(super) fn begin_polls(&mut self) -> Vec<NodeId> {
-        let is_due = |peer: &Peer| !peer.is_polling && peer.polled_at.is_none_or(|at| at.elapsed() >= POLL_EVERY);
+    pub(super) fn begin_polls(&mut self, stable_for: Duration) -> Vec<NodeId> {
+        let interval = if stable_for < IDLE_POLL_EVERY { POLL_EVERY } else { IDLE_POLL_EVERY };
+        let is_due = |peer: &Peer| !peer.is_polling && peer.polled_at.is_none_or(|at| at.elapsed() >= interval);
         let begin = |(id, peer): (&NodeId, &mut Peer)| {
             (peer.is_polling, peer.polled_at) = (true, Some(Instant::now()));
             *id

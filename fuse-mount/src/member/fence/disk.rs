@@ -93,7 +93,7 @@ struct Stack {
 impl Stack {
     fn descend(&mut self, device: &Path, depth: usize) {
         if let Some(disk) = device.parent().filter(|_| is_partition(device)) {
-            self.note_siblings(device, entries(disk).into_iter().filter(|entry| is_partition(entry)));
+            self.note_siblings(device, partitions(disk).into_iter());
             return self.descend(disk, depth);
         }
         let below = entries(&device.join("slaves"));
@@ -128,6 +128,13 @@ fn entries(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let entries: BTreeSet<PathBuf> = entries.filter_map(|entry| std::fs::canonicalize(entry.path()).ok()).collect();
     entries.into_iter().collect()
+}
+
+/// The partitions of a disk, sorted. This runs periodically, so it examines only the subdirectories.
+fn partitions(disk: &Path) -> BTreeSet<PathBuf> {
+    let entries = std::fs::read_dir(disk).into_iter().flatten().flatten();
+    let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    directories.map(|entry| entry.path()).filter(|entry| is_partition(entry)).collect()
 }
 
 fn is_partition(device: &Path) -> bool {

@@ -62,7 +62,10 @@ pub(in crate::member) async fn watch(member: Member) {
             return;
         }
         let Some(nodes) = Nodes::of(&member).filter(|_| reserver.key().is_some()) else { continue };
-        let has_new_paths = reserver.at_disk(|registration| Ok(registration.has_new_paths)).await.unwrap_or(false);
+        // A single path is looked up again by each audit, and by a write that the disk refuses.
+        let is_multipath = reserver.disk.as_ref().is_ok_and(|disk| disk.multipath.is_some() || disk.paths.len() > 1);
+        let has_new_paths = (is_multipath || audited.elapsed() >= AUDIT_INTERVAL)
+            && reserver.at_disk(|registration| Ok(registration.has_new_paths)).await.unwrap_or(false);
         if has_new_paths || verified.elapsed() >= VERIFY_INTERVAL {
             verified = Instant::now();
             reserver.repair(None).await;
