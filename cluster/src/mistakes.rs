@@ -134,6 +134,32 @@ mistakes! {
     PredecessorDeclaredDrained,
     /// A successor resumes although another confirmation of its predecessor was recorded first.
     ResumedAfterFencing,
+    /// A network partition evicts after four leases, although `dead_after` is longer.
+    PartitionIgnoresDeadAfter,
+    /// Services get a longer `dead_after` while a failed heartbeat with a shorter one may still reach the disk.
+    FailedHeartbeatForgotten,
+    /// A successor fences its predecessor, which is its own machine.
+    PredecessorFenced,
+    /// A node that was evicted because it is cut off from the network tries to resume.
+    CutOffNodeResumes,
+    /// An attempt to resume has no time limit.
+    EndlessResume,
+    /// The register keeps announcing a watchdog that the policy has removed.
+    RemovedWatchdogAnnounced,
+    /// The absence of a key that the disk has never listed confirms fencing.
+    UnverifiedKeyCounts,
+    /// Fencing is confirmed although the disk has lost its reservation.
+    LostReservationCounts,
+    /// Fencing does not wait for the writes that the target has accepted.
+    AcceptedWritesNotAwaited,
+    /// A failed path keeps the key of the previous incarnation.
+    PreviousKeyKept,
+    /// A node whose key was preempted registers again.
+    PreemptedNodeRegisters,
+    /// A node does not check its membership again after it has registered a path.
+    RegistrationNotRechecked,
+    /// The disk is reserved although a member has no registration.
+    ReservedWithoutAllKeys,
 }
 
 static MADE: AtomicUsize = AtomicUsize::new(usize::MAX);

@@ -17,6 +17,9 @@ mod models;
 #[path = "../../tests/script/mod.rs"]
 #[allow(dead_code)] // its stories that are told here are in `STORIES`, the others in `membership_rules`
 mod script;
+#[path = "../../tests/scsi/mod.rs"]
+#[allow(dead_code)] // The other tests of the mock target are in `reservations`.
+mod scsi;
 #[path = "../../tests/world/mod.rs"]
 mod world;
 
@@ -96,7 +99,12 @@ fn focus(mistake: Mistake) -> Focus {
     Focus { mode, faults, has_twins, has_split, release }
 }
 
-/// The mutants of stall tolerance come last.
+/// The mutants of reservations come last.
+fn is_about_reservations(mistake: Mistake) -> bool {
+    mistake as usize >= Mistake::UnverifiedKeyCounts as usize
+}
+
+/// Those of stall tolerance precede them.
 fn is_about_stalls(mistake: Mistake) -> bool {
     mistake as usize >= Mistake::EvictedAfterTheLease as usize
 }
@@ -127,7 +135,10 @@ fn every_mistake_is_found() {
         mistakes::make(Some(*mistake));
         let model = Agreement { processes: 2, ballots: 2, restarts: 1, variant: Variant::Right };
         let stories: &[Story] = if is_about_stalls(*mistake) { &script::stalls::ALL } else { &STORIES };
-        if !models::holds(model, "agreement").0 {
+        let mut rules = scsi::rules::ALL.iter().filter(|_| is_about_reservations(*mistake));
+        if let Some((rule, _)) = rules.find(|(_, scenario)| std::panic::catch_unwind(scenario).is_err()) {
+            println!("{name}: found by the scenario of {rule}");
+        } else if !models::holds(model, "agreement").0 {
             println!("{name}: found by the model of agreement");
         } else if let Some((story, _)) =
             stories.iter().find(|(_, goes_wrong)| std::panic::catch_unwind(goes_wrong).is_ok_and(|wrong| wrong))

@@ -146,7 +146,8 @@ impl Engine {
             return;
         }
         // Peers read the register's descriptor if the heartbeat is torn, so it must not promise a removed watchdog.
-        let is_outdated = self.agree.mine.as_ref().is_some_and(|it| it.person.watchdog != self.config.person.watchdog);
+        let is_outdated = self.agree.mine.as_ref().is_some_and(|it| it.person.watchdog != self.config.person.watchdog)
+            && !mistake!(RemovedWatchdogAnnounced);
         if (self.agree.signed_at.is_none() || is_outdated) && matches!(self.phase, Phase::Member { .. }) {
             if !self.agree.is_seen || mistake!(NotSigned) {
                 return;

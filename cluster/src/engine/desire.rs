@@ -180,7 +180,8 @@ impl Engine {
         let before = before.map(|(since, before)| (since, before.and(outside)));
         let (since, outside) = before.filter(|(_, still)| !still.is_empty()).unwrap_or((now, outside));
         self.desire.outside = Some((since, outside));
-        if now.since(since) < times.single_evidence().max(self.dead_after().span()) || outside.contains(me.slot) {
+        let dead_after = if mistake!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
+        if now.since(since) < times.single_evidence().max(dead_after) || outside.contains(me.slot) {
             return Vec::new();
         }
         outside.iter().filter_map(|slot| self.epoch.member(slot)).collect()

@@ -86,7 +86,7 @@ impl Engine {
     pub(super) fn rungs(&self, node: NodeId, its: &Person) -> Vec<Rung> {
         let mine = &self.config.person;
         // An earlier incarnation of this process.
-        if mine.host == its.host {
+        if mine.host == its.host && !mistake!(PredecessorFenced) {
             return Vec::new();
         }
         if mine.host.same_boot(&its.host) {

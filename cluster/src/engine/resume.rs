@@ -68,8 +68,9 @@ impl Engine {
         let is_unfenced =
             self.epoch.victim(node.slot).is_some_and(|victim| victim.node == node && victim.fenced.is_none());
         // A node that is cut off from the network cannot join, and its peers would wait for the attempt to end.
-        let was_stalled =
-            self.frozen || before.members.iter().all(|peer| *peer == node || self.answers(peer.nonce, now));
+        let was_stalled = self.frozen
+            || before.members.iter().all(|peer| *peer == node || self.answers(peer.nonce, now))
+            || mistake!(CutOffNodeResumes);
         let is_idle =
             self.is_joined && self.leaving.is_none() && self.recovering.is_empty() && self.resume == Resume::None;
         self.expel(ExpelReason::Evicted);
@@ -130,7 +131,8 @@ impl Engine {
                 self.resume = Resume::Confirmed { predecessor };
             }
             (_, Some(Some(_))) if mistake!(ResumedAfterFencing) => self.resume = Resume::Confirmed { predecessor },
-            (Resume::Reclaiming { until, .. } | Resume::Reclaimed { until, .. }, Some(None)) if now < until => {}
+            (Resume::Reclaiming { until, .. } | Resume::Reclaimed { until, .. }, Some(None))
+                if now < until || mistake!(EndlessResume) => {}
             _ => self.fail_resume(),
         }
     }

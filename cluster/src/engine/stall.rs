@@ -213,7 +213,7 @@ impl Engine {
     pub(super) fn tolerance_renewed(&mut self, began: Tick) {
         self.stall.renewed = began;
         self.stall.joined_epoch.get_or_insert(self.epoch.number);
-        if began >= self.stall.late_until {
+        if began >= self.stall.late_until || mistake!(FailedHeartbeatForgotten) {
             self.stall.allowed = self.stall.stated;
         }
     }

@@ -1,7 +1,7 @@
 //! Scenarios for stall tolerance. Each returns whether it goes wrong.
 
 use cluster::area::person::Fences;
-use cluster::engine::io::{Config, Input, Output};
+use cluster::engine::io::{Config, Input, IoFailed, Output};
 use cluster::engine::stall::{Probe, StallInput};
 use cluster::id::{NodeId, Span};
 use cluster::times::DeadAfter;
@@ -11,7 +11,7 @@ use super::{Fate, Kind, Script, anybody_recovers, config, member};
 /// A name, and the scenario.
 pub type Scenario = (&'static str, fn() -> bool);
 
-pub const ALL: [Scenario; 11] = [
+pub const ALL: [Scenario; 17] = [
     ("a victim that misses its eviction", victim_misses_its_eviction),
     ("a reply during the vote", reply_during_the_vote),
     ("a newcomer beside an isolated member", newcomer_beside_isolated_member),
@@ -23,6 +23,12 @@ pub const ALL: [Scenario; 11] = [
     ("a mount during the only member's stall", mount_during_stall),
     ("a split mirror", split_mirror),
     ("an unfenced node that returns", unfenced_node_does_not_resume),
+    ("a partition shorter than dead_after", short_partition),
+    ("a failed heartbeat that lands late", late_heartbeat),
+    ("a successor that could fence", successor_that_could_fence),
+    ("a node that is cut off", cut_off_node),
+    ("a successor that never reclaims", successor_never_reclaims),
+    ("a removed watchdog", removed_watchdog),
 ];
 
 /// Adds a node of this release that runs services.
@@ -188,7 +194,11 @@ fn split_mirror() -> bool {
 
 /// Two nodes without fencing, of which the second was paused until its eviction and has rejoined as a successor.
 pub fn with_successor() -> (Script, NodeId) {
-    let mut script = cluster(2, |number| config(number, Fences::default()));
+    with_successor_of(Fences::default())
+}
+
+fn with_successor_of(fences: Fences) -> (Script, NodeId) {
+    let mut script = cluster(2, |number| config(number, fences));
     let predecessor = member(&script, 1);
     script.nodes[1].is_stopped = true;
     script.until("it is evicted", |script| is_victim(script, 0, predecessor));
@@ -211,4 +221,62 @@ fn unfenced_node_does_not_resume() -> bool {
     script.tell_stall(1, StallInput::Reclaimed(true));
     script.run(3000);
     is_early || has_given_up(&script) || anybody_recovers(&script, predecessor) != Some(1)
+}
+
+fn short_partition() -> bool {
+    let mut script = cluster(2, reserving);
+    script.tell_stall(0, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
+    script.run(10_000);
+    let epoch = script.nodes[0].engine.epoch().number;
+    script.nodes[1].is_alone = true;
+    script.run(25_000);
+    script.nodes.iter().any(|node| node.engine.epoch().number != epoch)
+}
+
+/// The peer judges the node by a failed heartbeat that overwrites a later one with a longer `dead_after`.
+fn late_heartbeat() -> bool {
+    let mut script = cluster(2, reserving);
+    script.judge(1, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });
+    script.until("a heartbeat is in flight", |script| !script.nodes[1].hanging.is_empty());
+    let (_, place, bytes) = script.nodes[1].hanging[0].clone();
+    script.judge(1, |_, _| Fate::Lands);
+    script.release(1, Err(IoFailed));
+    script.tell_stall(1, StallInput::SetDeadAfter(DeadAfter::from_ms(30_000).unwrap()));
+    script.put(1, place, &bytes);
+    overlaps_when_isolated(&mut script, 1)
+}
+
+fn successor_that_could_fence() -> bool {
+    let (mut script, predecessor) = with_successor_of(Fences::SAME_HOST);
+    // The confirmation is not read back, so the predecessor stays unfenced.
+    script.nodes[1].reads_hang = true;
+    script.nodes[0].is_stopped = true;
+    script.run(1000);
+    script.tell_stall(1, StallInput::Reclaimed(true));
+    script.run(3000);
+    script.nodes[1].said.iter().any(|output| matches!(output, Output::Fence { victim, .. } if *victim == predecessor))
+}
+
+fn cut_off_node() -> bool {
+    let mut script = cluster(2, |number| config(number, Fences::default()));
+    script.nodes[1].is_alone = true;
+    script.until("a node reads its eviction", |script| script.nodes.iter().any(|node| node.engine.member().is_none()));
+    script.nodes.iter().any(|node| node.engine.may_resume())
+}
+
+fn successor_never_reclaims() -> bool {
+    let (mut script, _) = with_successor();
+    script.run(60_000);
+    !has_given_up(&script)
+}
+
+/// Peers read the register's descriptor if the heartbeat is torn.
+fn removed_watchdog() -> bool {
+    let mut script = cluster(2, reserving);
+    let slot = member(&script, 1).slot;
+    [Span::ms(91_000), Span(0)].into_iter().any(|watchdog| {
+        script.tell_stall(1, StallInput::FencingChanged { has_agent: false, trusts_silence: false, watchdog });
+        script.run(1000);
+        script.register(slot).person.watchdog != watchdog
+    })
 }
