@@ -26,7 +26,17 @@ const PR_SET_IO_FLUSHER: libc::c_int = 57;
 /// Keeps what the daemon uses in memory, and the daemon alive, when there is too little. To be called before threads are started. Where it is
 /// not allowed, as in a container, everything works as long as there is enough.
 pub(super) fn stay() {
-    if let Err(error) = lock() {
+    stay_with(MlockAllFlags::CURRENT);
+}
+
+/// The same for a child of the daemon. The daemon keeps the executable in memory, so the child need not map all of it
+/// before it can start.
+pub(super) fn stay_beside_daemon() {
+    stay_with(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
+}
+
+fn stay_with(current: MlockAllFlags) {
+    if let Err(error) = lock(current) {
         tracing::debug!(%error, "cannot lock memory; the daemon may be paged out");
     }
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
@@ -38,9 +48,9 @@ pub(super) fn stay() {
     }
 }
 
-fn lock() -> rustix::io::Result<()> {
+fn lock(current: MlockAllFlags) -> rustix::io::Result<()> {
     // The program itself, wherever it has not been yet.
-    rustix::mm::mlockall(MlockAllFlags::CURRENT)?;
+    rustix::mm::mlockall(current)?;
     // Of what is to come only what is touched: stacks and heaps reserve far more than they use.
     let locked = rustix::mm::mlockall(MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).and_then(|()| go_beyond_limit());
     // Else there would be no memory at all when the limit is reached.

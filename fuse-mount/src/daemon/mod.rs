@@ -34,6 +34,7 @@ pub mod detach;
 pub(crate) mod follow;
 pub mod guardian;
 mod memory;
+mod priority;
 pub mod registry;
 mod serve;
 pub mod services;
@@ -286,6 +287,9 @@ fn mounted_already(record: Record) -> MountError {
 fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
     memory::keep_large_buffers();
     memory::stay();
+    if request.options.runs_services() {
+        priority::raise();
+    }
     superblock::pin_namespace();
     let places = Places::find(request)?;
     if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {

@@ -38,7 +38,7 @@ pub fn run_as_supervisor() -> io::Result<()> {
     // The daemon passes on its standard error only if it runs in the foreground.
     let is_null = std::fs::read_link("/proc/self/fd/2").is_ok_and(|target| target == Path::new("/dev/null"));
     crate::log::start(!is_null);
-    super::memory::stay();
+    super::memory::stay_beside_daemon();
     service::supervisor::run()
 }
 

@@ -48,6 +48,9 @@ pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallib
     std::fs::write("/proc/self/oom_score_adj", "0").ok();
     // SAFETY: clears a flag of this thread. It fails only without the privilege that setting the flag needs.
     unsafe { libc::prctl(PR_SET_IO_FLUSHER, 0, 0, 0, 0) };
+    if rustix::process::getpriority_process(None)? < 0 {
+        rustix::process::setpriority_process(None, 0)?;
+    }
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     Err(Command::new(program).args(arguments).stdin(Stdio::null()).exec())
 }

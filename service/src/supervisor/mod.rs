@@ -27,7 +27,7 @@ use crate::protocol::{End, Job, Report};
 use crate::status::Cause;
 use crate::unit::Unit;
 
-const TICK: Duration = Duration::from_millis(50);
+const TICK: Duration = Duration::from_millis(100);
 const STOP_POLL: Duration = Duration::from_millis(5);
 const UNIT_POLL: Duration = Duration::from_secs(1);
 /// A program without a check is ready when it has run this long.
