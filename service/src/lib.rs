@@ -16,6 +16,7 @@
 mod address;
 pub mod admin;
 pub mod catalog;
+mod cgroup;
 mod clock;
 pub mod definition;
 #[cfg(test)]

@@ -1,11 +1,10 @@
 //! The messages between the daemon and a supervisor, one JSON value per line. Both run the same executable.
 
-use std::path::PathBuf;
-
 use serde::{Deserialize, Serialize};
 
 use crate::definition::Definition;
 use crate::status::Cause;
+use crate::unit::Unit;
 
 /// From the daemon. A closed socket kills the service.
 #[derive(Debug, Serialize, Deserialize)]
@@ -27,7 +26,8 @@ pub(crate) struct Job {
     pub(crate) mount: std::ffi::OsString,
     /// The arguments that make this executable call [`launch`](crate::supervisor::launch).
     pub(crate) launcher: Vec<String>,
-    pub(crate) systemctl: Option<PathBuf>,
+    /// `None`: the program is a command, or the host has no systemctl.
+    pub(crate) unit: Option<Unit>,
     pub(crate) deadline: u64,
 }
 

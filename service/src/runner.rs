@@ -48,15 +48,19 @@ pub(crate) async fn run(
         node,
         mount: context.settings.mount.clone().into(),
         launcher: context.settings.launcher.clone(),
-        systemctl: unit.as_ref().map(|unit| unit.systemctl.clone()),
+        unit: unit.clone(),
         deadline: context.deadline.borrow().0,
     };
-    let end = converse(&context, socket, job, stop, on_ready).await;
+    let mut armed = job.deadline;
+    let end = converse(&context, socket, job, (stop, on_ready), &mut armed).await;
+    // The kernel kills the supervisor of a command that has missed its deadline. The service is not at fault then.
+    let is_overdue = unit.is_none() && now().0 >= armed;
     let is_confirmed = end.is_ok();
     let cleaned = tokio::task::spawn_blocking(move || {
         // The exit of the supervisor kills the processes of a command.
         child.kill().and_then(|()| child.wait()).ok();
         if !is_confirmed {
+            unit.iter().for_each(Unit::kill_processes);
             address::remove_orphans(&definition.addresses);
             unit.iter()
                 .filter(|unit| unit.state(&mut unit::sleep).is_ok_and(|state| state.is_ok()))
@@ -85,7 +89,7 @@ pub(crate) fn stop_stray_unit(context: &Context, definition: &Definition) {
 
 fn unit_of(context: &Context, definition: &Definition) -> Option<Unit> {
     let Program::Unit(name) = &definition.program else { return None };
-    Some(Unit { systemctl: unit::find_systemctl(&context.settings.mount)?, name: name.clone() })
+    Unit::find(name, &context.settings.mount)
 }
 
 fn spawn(context: &Context) -> io::Result<(Child, UnixStream)> {

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
+
+use crate::cgroup;
 use crate::definition::quoted;
 
 /// Longer than systemd's default limit for a start or a stop.
@@ -25,7 +28,7 @@ pub(crate) fn search_path() -> String {
 }
 
 /// Finds systemctl outside `mount`, because stopping a unit must not depend on the volume.
-pub(crate) fn find_systemctl(mount: &Path) -> Option<PathBuf> {
+fn find_systemctl(mount: &Path) -> Option<PathBuf> {
     let path = search_path();
     let directories = std::env::split_paths(&path).filter(|dir| dir.is_absolute() && !dir.starts_with(mount));
     directories.map(|dir| dir.join("systemctl")).find(|program| program.is_file())
@@ -48,13 +51,35 @@ struct Reply {
     stderr: String,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Unit {
-    pub(crate) systemctl: PathBuf,
+    systemctl: PathBuf,
     pub(crate) name: String,
+    /// The name of its control group: with the type suffix, and not an alias.
+    id: String,
 }
 
 impl Unit {
+    /// `None`: there is no systemctl outside `mount`. Blocks.
+    pub(crate) fn find(name: &str, mount: &Path) -> Option<Self> {
+        let id = if name.ends_with(".service") { name.to_owned() } else { format!("{name}.service") };
+        let unit = Self { systemctl: find_systemctl(mount)?, name: name.to_owned(), id };
+        let Ok(reply) = unit.run(&["show", "--property=Id", name], QUERY_TIMEOUT, &mut sleep);
+        match reply
+            .stdout
+            .strip_prefix("Id=")
+            .filter(|id| !id.starts_with('.') && id.contains('.') && !id.contains('/'))
+        {
+            Some(id) => Some(Self { id: id.to_owned(), ..unit }),
+            None => Some(unit),
+        }
+    }
+
+    /// Kills the unit's processes without systemd, which may start them again.
+    pub(crate) fn kill_processes(&self) {
+        cgroup::kill(&self.id);
+    }
+
     /// The unit's `ActiveState`, or the reason why systemd did not report it.
     pub(crate) fn state<E>(&self, wait: Wait<'_, E>) -> Result<Result<String, String>, E> {
         let reply = self.run(&["is-active", &self.name], QUERY_TIMEOUT, wait)?;
@@ -82,11 +107,14 @@ impl Unit {
 
     /// Kills the unit, and returns only when systemd confirms that it has stopped.
     pub(crate) fn kill(&self) {
+        self.kill_processes();
+        // Until systemd has the stop job, it may restart the unit or carry out a pending start.
+        let wait = &mut |time| sleep(time).map(|()| self.kill_processes());
         for attempt in 0_u64.. {
             // The stop job keeps Restart= from starting the unit again.
-            let Ok(_) = self.run(&["stop", "--no-block", &self.name], QUERY_TIMEOUT, &mut sleep);
-            let Ok(_) = self.run(&["kill", "--signal=KILL", &self.name], QUERY_TIMEOUT, &mut sleep);
-            if self.wait_until_stopped(KILL_TIMEOUT, &mut sleep) == Ok(true) {
+            let Ok(_) = self.run(&["stop", "--no-block", &self.name], QUERY_TIMEOUT, wait);
+            let Ok(_) = self.run(&["kill", "--signal=KILL", &self.name], QUERY_TIMEOUT, wait);
+            if self.wait_until_stopped(KILL_TIMEOUT, wait) == Ok(true) {
                 return;
             }
             if attempt % 30 == 0 {

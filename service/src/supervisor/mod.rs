@@ -122,9 +122,8 @@ impl Supervisor {
         added.map_err(|detail| End::Failed(Cause::Address, detail))?;
         match &job.definition.program {
             Program::Command(words) => self.processes.start(job, words).map_err(|error| not_started(error.to_string())),
-            Program::Unit(name) => {
-                let systemctl = job.systemctl.clone().ok_or_else(|| not_started("systemctl not found".to_owned()))?;
-                let unit = Unit { systemctl, name: name.clone() };
+            Program::Unit(_) => {
+                let unit = job.unit.clone().ok_or_else(|| not_started("systemctl not found".to_owned()))?;
                 let wait = &mut |time| self.guard.wait(time);
                 // A unit whose state is unknown could never be confirmed as stopped.
                 unit.state(wait)?.map_err(not_started)?;
@@ -161,6 +160,7 @@ impl Supervisor {
     /// Ends whatever is left.
     fn kill(&mut self) {
         self.processes.kill();
+        self.unit.iter().for_each(Unit::kill_processes);
         let await_addresses = self.guard.addresses.remove();
         self.guard.timer = None;
         self.unit.iter().for_each(Unit::kill);
