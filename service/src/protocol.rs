@@ -36,6 +36,8 @@ pub(crate) struct Job {
 pub(crate) enum Report {
     /// The first check has passed or, without a check, the program has survived its start.
     Ready,
+    /// The kernel kills the supervisor shortly after this deadline.
+    Armed(u64),
     /// The result of a check.
     Checked(Result<(), String>),
     /// The last message: nothing of the service is left.

@@ -68,7 +68,7 @@ pub(crate) async fn run(
         }
     });
     cleaned.await.ok();
-    end.unwrap_or_else(|error| End::Failed(Cause::Supervisor, error.to_string()))
+    end.unwrap_or_else(|error| if is_overdue { End::Killed } else { End::Failed(Cause::Supervisor, error.to_string()) })
 }
 
 /// Stops the unit of a service if it is active on this host without a supervisor. Blocks.
@@ -107,13 +107,13 @@ fn spawn(context: &Context) -> io::Result<(Child, UnixStream)> {
     Ok((child, socket))
 }
 
-/// Returns the end that the supervisor has confirmed.
+/// Returns the end that the supervisor has confirmed. `armed` follows the deadline of its kill timer.
 async fn converse(
     context: &Context,
     socket: UnixStream,
     job: Job,
-    mut stop: oneshot::Receiver<()>,
-    on_ready: impl Fn(),
+    (mut stop, on_ready): (oneshot::Receiver<()>, impl Fn()),
+    armed: &mut u64,
 ) -> io::Result<End> {
     let service = job.definition.name.clone();
     let (reports, mut orders) = socket.into_split();
@@ -144,6 +144,7 @@ async fn converse(
         }
         health.observe(context.node.view().is_none_or(|view| view.is_stalled), now());
         match report {
+            Some(Report::Armed(deadline)) => *armed = deadline,
             Some(Report::Ready) => on_ready(),
             Some(Report::Checked(result)) if health.on_check(result.is_ok(), now()) && !is_stopping => {
                 (failed_check, is_stopping, order) = (result.err(), true, Some(Order::Stop));

@@ -1,8 +1,10 @@
 //! `lunfs service` on real mounts, each in a network namespace of its own.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
+use std::collections::BTreeSet;
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use lunfs_tests::command::{run, until};
@@ -11,7 +13,7 @@ use lunfs_tests::need;
 use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster, signal};
 use lunfs_tests::volume::called;
 use lunfs_tests::watchdog::Watchdog;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, getpriority_process};
 
 const ADDRESS: &str = "192.0.2.80/24";
 /// Daemonizes, keeps the mount busy, and appends its node, its supervisor and its own process to the file `$0`.
@@ -213,6 +215,32 @@ fn a_service_dies_with_its_supervisor_even_without_the_daemon() {
 }
 
 #[test]
+fn missed_deadlines_do_not_count_toward_the_restart_limit() {
+    let (_watchdog, cluster) = mounted("service-deadline", &["services,lease=1,dead_after=2"; 2]);
+    add_daemon(&cluster, &["--nodes", "node0,node1"]);
+    for count in 1..=3 {
+        signal(starts(&cluster)[count - 1].supervisor, Signal::STOP);
+        until("the service is restarted", PATIENCE, || starts(&cluster).len() > count);
+    }
+    let report = cluster.report(0, "app");
+    assert_eq!(report["failures"].as_array().map(Vec::len), Some(0), "{report}");
+    cluster.end();
+}
+
+#[test]
+fn the_daemon_and_the_supervisor_have_priority_over_the_service() {
+    let (_watchdog, cluster) = mounted("service-priority", &["services"]);
+    add_daemon(&cluster, &[]);
+    let nice = |thread: u32| getpriority_process(Pid::from_raw(thread.cast_signed()));
+    let start = starts(&cluster).remove(0);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.daemon(0))).unwrap();
+    let threads = threads.map(|thread| thread.unwrap().file_name().to_str().unwrap().parse().unwrap());
+    let values: BTreeSet<i32> = threads.chain([start.supervisor]).flat_map(nice).collect();
+    assert_eq!((values, nice(start.process)), ([-15].into(), Ok(0)));
+    cluster.end();
+}
+
+#[test]
 fn a_peer_on_the_same_host_waits_for_the_supervisor_of_a_killed_daemon() {
     let (_watchdog, mut cluster) = mounted("service-same-host", &["services", "services"]);
     // The service records whether its predecessor is still alive, which the stopped supervisor allows for seconds.
@@ -239,25 +267,30 @@ stop | kill) echo inactive >"$state"; echo "$*" >>"$state.log" ;;
 esac
 "#;
 
+/// Mounts a node on which the script `systemctl`, installed in `bin`, stands in for systemctl.
+fn mount_with_systemctl(cluster: &mut ServiceCluster, node: usize, bin: &Path, systemctl: &str, options: &str) {
+    std::fs::create_dir(bin).unwrap();
+    std::fs::write(bin.join("systemctl"), systemctl).unwrap();
+    std::fs::set_permissions(bin.join("systemctl"), Permissions::from_mode(0o755)).unwrap();
+    std::fs::write(bin.join("state"), "active\n").unwrap();
+    // A wrapper puts the stand-in first in the daemon's PATH.
+    let wrapper = format!("#!/bin/sh\nPATH='{}':$PATH exec '{}' \"$@\"\n", bin.display(), need::lunfs().display());
+    std::fs::write(bin.join("lunfs"), wrapper).unwrap();
+    assert!(Command::new("chmod").arg("+x").arg(bin.join("lunfs")).status().unwrap().success());
+    let (dir, options) = (cluster.dir(node), format!("{options},{}", cluster.identity(node)));
+    let mount = || Mount::foreground_of(&bin.join("lunfs"), cluster.volume(), &dir, &options);
+    let mount = cluster.hosts()[node].inside(mount);
+    cluster.put(node, mount);
+    until("the control socket replies", PATIENCE, || cluster.command("list", node, &[]).status == 0);
+}
+
 #[test]
 fn a_unit_is_active_on_one_node_only() {
     let _watchdog = Watchdog::minutes("services", 5);
     let mut cluster = ServiceCluster::new("service-unit", 2);
     let bins = [0, 1].map(|node| cluster.path(&format!("bin{node}")));
     for (node, bin) in bins.iter().enumerate() {
-        std::fs::create_dir(bin).unwrap();
-        std::fs::write(bin.join("systemctl"), SYSTEMCTL).unwrap();
-        std::fs::set_permissions(bin.join("systemctl"), Permissions::from_mode(0o755)).unwrap();
-        std::fs::write(bin.join("state"), "active\n").unwrap();
-        // A wrapper puts the stand-in first in the daemon's PATH.
-        let wrapper = format!("#!/bin/sh\nPATH='{}':$PATH exec '{}' \"$@\"\n", bin.display(), need::lunfs().display());
-        std::fs::write(bin.join("lunfs"), wrapper).unwrap();
-        assert!(Command::new("chmod").arg("+x").arg(bin.join("lunfs")).status().unwrap().success());
-        let (dir, options) = (cluster.dir(node), format!("services,{}", cluster.identity(node)));
-        let mount = || Mount::foreground_of(&bin.join("lunfs"), cluster.volume(), &dir, &options);
-        let mount = cluster.hosts()[node].inside(mount);
-        cluster.put(node, mount);
-        until("the control socket replies", PATIENCE, || cluster.command("list", node, &[]).status == 0);
+        mount_with_systemctl(&mut cluster, node, bin, SYSTEMCTL, "services");
     }
     let read = |node: usize, name: &str| std::fs::read_to_string(bins[node].join(name)).unwrap_or_default();
     cluster.command("add", 0, &["web", "--nodes", "node0,node1", "--unit", "web.service"]).ok();
@@ -272,5 +305,57 @@ fn a_unit_is_active_on_one_node_only() {
     assert_eq!(read(1, "state"), "active\n");
     cluster.take(1).umount();
     assert_eq!(read(1, "state.log"), "stop --no-block web.service\nstart web.service\nstop --no-block web.service\n");
+    cluster.end();
+}
+
+/// A systemd that hangs while the file `hangs` exists. The unit `alias` is another name of `real.service`.
+const SLOW_SYSTEMCTL: &str = r#"#!/bin/sh
+while [ -e "$(dirname "$0")/hangs" ]; do sleep 0.1; done
+case $1 in
+show) echo Id=real.service ;;
+is-active) grep -q . 'GROUP/cgroup.procs' && echo active || echo inactive ;;
+start) setsid sleep 600 >/dev/null 2>&1 & echo $! >'GROUP/cgroup.procs' ;;
+stop | kill) xargs -r kill -KILL <'GROUP/cgroup.procs' ;;
+esac
+"#;
+
+/// The control group of a unit, in a slice of its own.
+struct UnitGroup(PathBuf);
+
+impl UnitGroup {
+    fn create(hierarchy: &Path) -> Option<Self> {
+        let group = hierarchy.join(format!("lunfstest{}.slice/real.service", std::process::id()));
+        (hierarchy.join("cgroup.procs").exists() && std::fs::create_dir_all(&group).is_ok()).then_some(Self(group))
+    }
+
+    fn processes(&self) -> Vec<u32> {
+        std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap().lines().flat_map(str::parse).collect()
+    }
+}
+
+impl Drop for UnitGroup {
+    fn drop(&mut self) {
+        self.processes().into_iter().for_each(|process| signal(process, Signal::KILL));
+        self.0.ancestors().take(2).for_each(|group| _ = std::fs::remove_dir(group));
+    }
+}
+
+#[test]
+fn a_unit_is_killed_at_the_deadline_although_systemd_hangs() {
+    let _watchdog = Watchdog::minutes("services", 5);
+    let mut cluster = ServiceCluster::new("service-slow-systemd", 1);
+    let hierarchies = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd"].map(Path::new);
+    let Some(group) = hierarchies.into_iter().find_map(UnitGroup::create) else {
+        need::skip("needs a writable cgroup hierarchy");
+    };
+    let (bin, systemctl) = (cluster.path("bin"), SLOW_SYSTEMCTL.replace("GROUP", group.0.to_str().unwrap()));
+    mount_with_systemctl(&mut cluster, 0, &bin, &systemctl, "services,lease=2");
+    cluster.command("add", 0, &["web", "--unit", "alias"]).ok();
+    assert!(!group.processes().is_empty());
+    File::create(bin.join("hangs")).unwrap();
+    signal(cluster.daemon(0), Signal::STOP);
+    until("the unit is dead", PATIENCE, || group.processes().is_empty());
+    std::fs::remove_file(bin.join("hangs")).unwrap();
+    signal(cluster.daemon(0), Signal::CONT);
     cluster.end();
 }

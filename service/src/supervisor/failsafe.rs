@@ -57,9 +57,10 @@ impl KillTimer {
         Ok(Self { timer, deadline: None })
     }
 
-    pub(super) fn arm(&mut self, deadline: Tick) {
+    /// Returns whether the deadline has changed.
+    pub(super) fn arm(&mut self, deadline: Tick) -> bool {
         if self.deadline.replace(deadline) == Some(deadline) {
-            return;
+            return false;
         }
         let micros = deadline.0.saturating_add(TIMER_DELAY.0);
         let it_value = libc::timespec {
@@ -69,6 +70,7 @@ impl KillTimer {
         let setting = libc::itimerspec { it_interval: libc::timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
         // SAFETY: the timer exists and the setting is valid, so the call cannot fail.
         unsafe { libc::timer_settime(self.timer, libc::TIMER_ABSTIME, &raw const setting, std::ptr::null_mut()) };
+        true
     }
 }
 

@@ -75,8 +75,8 @@ impl Guard {
     /// Waits for at most `time`, and returns an error if the service has to end.
     fn wait(&mut self, time: Duration) -> Result<(), End> {
         let remaining = self.link.receive(time.min(TICK)).ok_or(End::Killed)?;
-        if let Some(timer) = &mut self.timer {
-            timer.arm(self.link.deadline());
+        if self.timer.as_mut().is_some_and(|timer| timer.arm(self.link.deadline())) {
+            self.link.report(&Report::Armed(self.link.deadline().0));
         }
         if self.link.is_stop_ordered() && !self.is_stopping {
             return Err(End::Stopped);
