@@ -42,7 +42,8 @@ class Cluster:
 
     def mount(self, node: Guest, options: str = "defaults") -> str:
         """Returns the warnings that mount(8) prints."""
-        return node.run(f"mount -t lunfs -o {shlex.quote(options)} {self.device} {MOUNT_POINT} 2>&1", 180)
+        command = f"LUNFS_LOG=info mount -t lunfs -o {shlex.quote(options)} {self.device} {MOUNT_POINT} 2>&1"
+        return node.run(command, 180)
 
     def unmount(self, node: Guest) -> None:
         node.run(f"umount {MOUNT_POINT}")

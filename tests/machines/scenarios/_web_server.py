@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 from launcher import Cluster, Guest, IscsiDisk, Lab, wait_until
 
+from ._timeline import Timeline
+
 ADDRESS = "10.77.0.50"
 PAGE = "/mydata/html/index.html"
 
@@ -15,12 +17,14 @@ class AddressWatch:
 
     def __init__(self) -> None:
         self.owners: list[str] = []
+        self.on_move: Callable[[], None] = lambda: None
 
     def __call__(self, sender: int, frame: bytes) -> None:
         # The source address of IPv4, or the sender address of ARP.
         source = {b"\x08\x00": frame[26:30], b"\x08\x06": frame[28:32]}.get(frame[12:14])
         if source == socket.inet_aton(ADDRESS) and self.owners[-1:] != [f"node{sender}"]:
             self.owners.append(f"node{sender}")
+            self.on_move()
 
 
 class Client:
@@ -33,10 +37,16 @@ class Client:
     def wait_for(self, node: Guest) -> None:
         wait_until(f"{node.name} serves", lambda: [name for _, name in self.replies()[-10:]] == [node.name] * 10, 120)
 
-    def outage(self, step: Callable[[], object], successor: Guest) -> float:
+    def outage(self, step: Callable[[], object], successor: Guest, timeline: Timeline) -> float:
         """The longest time between two replies, from before `step` until `successor` serves."""
         first = len(self.replies()) - 1
-        step()
+
+        def take_over() -> None:
+            step()
+            wait_until(f"{successor.name} replies", lambda: self.replies()[-1][1] == successor.name, 120, 0.1)
+            timeline.mark("first reply")
+
+        timeline.record(take_over)
         self.wait_for(successor)
         return max(after[0] - before[0] for before, after in itertools.pairwise(self.replies()[first:]))
 
@@ -80,9 +90,11 @@ def run(lab: Lab, options: str) -> None:
         ("node4 is powered off", four.power_off, five),
         ("node1 boots", one.boot, one),
     )
+    timeline = Timeline(lab, cluster.nodes)
+    watch.on_move = lambda: timeline.mark("address announced")
     for event, step, successor in steps:
         lab.note(event)
-        lab.note(f"{successor.name} serves; time without service: {client.outage(step, successor):.1f} s")
+        lab.note(f"{successor.name} serves; time without service: {client.outage(step, successor, timeline):.1f} s")
 
     five.shut_down()
     one.run("lunfs service disable /mydata web; while pgrep apache2; do sleep 1; done")
@@ -91,4 +103,7 @@ def run(lab: Lab, options: str) -> None:
     owners = [one.name, *(successor.name for _, _, successor in steps)]
     lab.check(watch.owners == owners, f"one node had the address at a time: {' '.join(watch.owners)}")
     check_records(lab, cluster, page, owners)
+    ends = [line for node in cluster.nodes for line in node.log().splitlines()
+            if "service killed" in line or "service failed" in line]
+    lab.check(not ends, f"no running node lost the service {ends or ''}")
     cluster.check_volume()
