@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Instant;
 
+pub mod counter;
 mod end;
 mod file;
 mod names;

@@ -17,6 +17,8 @@ mod adopting;
 mod big_directory;
 #[path = "../big_files.rs"]
 mod big_files;
+#[path = "../cache_coherence.rs"]
+mod cache_coherence;
 #[path = "../coherence.rs"]
 mod coherence;
 #[path = "../compatibility.rs"]
