@@ -57,10 +57,25 @@ def install_packages() -> None:
     run("apt-get", "update")
     install = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--yes", "--no-install-recommends")
     # qemu-utils from backports conflicts with the release's own qemu-system.
-    qemu_utils = "installed qemu-utils" in listing and run("dpkg-query", "--show", "qemu-utils")
-    if qemu_utils and "~bpo" in qemu_utils:
-        missing = [f"{name}/{suite()}-backports" if name.startswith("qemu") else name for name in missing]
+    if "qemu-system-x86" in missing and "installed qemu-utils" in listing \
+            and "~bpo" in run("dpkg-query", "--show", "qemu-utils"):
+        # apt on this machine may no longer have a source for backports.
+        with tempfile.TemporaryDirectory() as work:
+            options = apt_options(Path(work), suite(), f"{suite()}-backports")
+            run("apt-get", *options, "--error-on=any", "update")
+            run(*install, *options, "--target-release", f"{suite()}-backports", "qemu-system-x86")
     run(*install, *missing)
+
+
+def apt_options(work: Path, *suites: str) -> list[str]:
+    """Options that make apt use only these Debian suites, and keep its lists and downloads in `work`."""
+    for name in ("lists/partial", "cache/archives/partial"):
+        (work / name).mkdir(parents=True)
+    source = f"deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] {mirror()}"
+    (work / "sources.list").write_text("".join(f"{source} {name} main\n" for name in suites))
+    settings = (f"Dir::Etc::sourcelist={work}/sources.list", "Dir::Etc::sourceparts=/dev/null",
+                f"Dir::State::lists={work}/lists", f"Dir::Cache={work}/cache")
+    return [word for setting in settings for word in ("-o", setting)]
 
 
 def prepare() -> None:

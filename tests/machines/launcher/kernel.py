@@ -56,13 +56,7 @@ def _build(directory: Path, suite: str) -> None:
 
 def _download(work: Path, suite: str) -> Path:
     """Unpacks the suite's current kernel, with apt state of its own."""
-    for name in ("lists/partial", "cache/archives/partial"):
-        (work / name).mkdir(parents=True)
-    keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
-    (work / "sources.list").write_text(f"deb [signed-by={keyring}] {host.mirror()} {suite} main\n")
-    settings = (f"Dir::Etc::sourcelist={work}/sources.list", "Dir::Etc::sourceparts=/dev/null",
-                f"Dir::State::lists={work}/lists", "Dir::State::status=/dev/null", f"Dir::Cache={work}/cache")
-    options = [word for setting in settings for word in ("-o", setting)]
+    options = [*host.apt_options(work, suite), "-o", "Dir::State::status=/dev/null"]
     host.run("apt-get", *options, "--error-on=any", "update")
     packages = ["linux-image-amd64"]
     for package in packages:
