@@ -24,6 +24,7 @@ pub mod nodes;
 pub mod ops;
 pub mod quota;
 pub mod refusal;
+pub mod requests;
 pub mod rng;
 pub mod scratch;
 pub mod services;

@@ -12,6 +12,7 @@ use lunfs_tests::command::{Outcome, run, until};
 use lunfs_tests::files::errno;
 use lunfs_tests::mount::{Mount, process_state};
 use lunfs_tests::need;
+use lunfs_tests::requests::Counter;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::{Kind, Volume, assert_fsck_clean, kind};
 use lunfs_tests::watchdog::Watchdog;
@@ -358,5 +359,26 @@ fn users_cannot_keep_root_from_the_socket() {
     on("freeze", mount.dir()).ok();
     on("thaw", mount.dir()).ok();
     drop(crowd);
+    mount.umount();
+}
+
+#[test]
+fn requests_are_counted_by_opcode() {
+    let _watchdog = Watchdog::minutes("request counts", 5);
+    need::root_and_fuse();
+    if kind() == Kind::Ext4 {
+        need::skip("the stand-in has no daemon");
+    }
+    let scratch = Scratch::new("control-counts");
+    let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "1", "-J", "8M"]);
+    let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,transport=native");
+    let counter = Counter::of(mount.dir());
+    fs::create_dir(mount.path("before")).unwrap();
+    let requests = counter.during(|| {
+        fs::create_dir(mount.path("one")).unwrap();
+        fs::create_dir(mount.path("two")).unwrap();
+        fs::remove_dir(mount.path("one")).unwrap();
+    });
+    assert_eq!(["MKDIR", "RMDIR", "WRITE"].map(|opcode| requests.of(&[opcode])), [2, 1, 0], "{requests}");
     mount.umount();
 }

@@ -134,6 +134,9 @@ pub enum ExtendedCommand {
         /// The subcommand.
         request: ServiceRequest,
     },
+    /// The FUSE requests since the mount: an object with a count for each opcode name that has occurred. Messages
+    /// without a reply (FORGET) are not counted, nor is anything with `transport=fuser`.
+    RequestCounts,
 }
 
 /// A command about services. Only `List` has a result.
@@ -164,7 +167,7 @@ impl Command {
 impl ExtendedCommand {
     const fn needs_root(&self) -> bool {
         match self {
-            Self::Sync | Self::Fencing => false,
+            Self::Sync | Self::Fencing | Self::RequestCounts => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
         }

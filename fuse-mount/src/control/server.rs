@@ -227,6 +227,7 @@ impl Served {
         let place = self.mounted_on.to_string_lossy();
         match command {
             ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
+            ExtendedCommand::RequestCounts => reply(self.requests.counts()),
             ExtendedCommand::Fencing => reply(self.nodes()?.fence_report(&place)),
             ExtendedCommand::SetFencing { methods } => reply(self.nodes()?.set_fencing(&methods, &place).await?),
             ExtendedCommand::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),

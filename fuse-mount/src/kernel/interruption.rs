@@ -1,6 +1,6 @@
 //! Requests under way: how long each has waited, and whether its process has given up.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -15,6 +15,7 @@ use super::patience::is_dying;
 #[derive(Debug, Default)]
 pub struct UnderWay {
     requests: Mutex<HashMap<u64, State>>,
+    counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 /// A request, as people know it.
@@ -44,6 +45,12 @@ impl UnderWay {
     pub(super) fn begin(&self, unique: u64, wish: Wish) {
         let state = State { wish, since: Instant::now(), interrupted: false, abandoned: false, waiting: Vec::new() };
         self.requests.lock().insert(unique, state);
+        *self.counts.lock().entry(wish.call).or_default() += 1;
+    }
+
+    /// How many requests have arrived, by opcode name.
+    pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.counts.lock().clone()
     }
 
     /// What has waited for longer than `least`, longest first.
