@@ -149,7 +149,7 @@ async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one
     let (second, mut heard) = connect(2).await;
     while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
     while !member.0.state.lock().streams.up.contains(&life(2)) {
-        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     // It hears of the two epochs one after the other.
     member.with(|state| state.streams.set_peers(Vec::new()));
