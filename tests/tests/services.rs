@@ -217,13 +217,15 @@ fn a_service_dies_with_its_supervisor_even_without_the_daemon() {
 #[test]
 fn missed_deadlines_do_not_count_toward_the_restart_limit() {
     let (_watchdog, cluster) = mounted("service-deadline", &["services,lease=1,dead_after=2"; 2]);
-    add_daemon(&cluster, &["--nodes", "node0,node1"]);
+    // It does not daemonize: a supervisor that is stopped at once would not know the new process group yet.
+    let (script, log) = (r#"echo "$LUNFS_NODE $PPID $$" >>"$0"; exec sleep 600"#, cluster.path("starts"));
+    cluster.command("add", 0, &["app", "--nodes", "node0,node1", "--", "sh", "-c", script, log.to_str().unwrap()]).ok();
     for count in 1..=3 {
         signal(starts(&cluster)[count - 1].supervisor, Signal::STOP);
         until("the service is restarted", PATIENCE, || starts(&cluster).len() > count);
     }
     let report = cluster.report(0, "app");
-    assert_eq!(report["failures"].as_array().map(Vec::len), Some(0), "{report}");
+    assert!(report["node"] == "node0" && report.get("failures").is_none(), "{report}");
     cluster.end();
 }
 
@@ -325,7 +327,7 @@ struct UnitGroup(PathBuf);
 impl UnitGroup {
     fn create(hierarchy: &Path) -> Option<Self> {
         let group = hierarchy.join(format!("lunfstest{}.slice/real.service", std::process::id()));
-        (hierarchy.join("cgroup.procs").exists() && std::fs::create_dir_all(&group).is_ok()).then_some(Self(group))
+        (hierarchy.join("cgroup.procs").exists() && std::fs::create_dir_all(&group).is_ok()).then(|| Self(group))
     }
 
     fn processes(&self) -> Vec<u32> {
