@@ -182,6 +182,27 @@ fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
     machines.volume.assert_clean();
 }
 
+/// A daemon in the foreground does not mount again, and may write no further heartbeat.
+#[test]
+fn a_test_reveals_an_agent_that_misses_although_the_victim_does_not_return() {
+    let _watchdog = Watchdog::minutes("an agent that does nothing", 5);
+    let machines = Machines::new("fence-missing", 2);
+    let (_, agent) = install_agent(&machines.scratch);
+    assert_eq!(machines.mount(0, "lease=1").0, 0);
+    machines.fence(0, "set", &[&agent]).ok();
+    for _ in 0..2 {
+        let mut victim = machines.mount_in_foreground(1, "rw");
+        machines.fence(1, "set", &[&agent]).ok();
+        machines.wait_for_coverage(0, 2, "fence agent");
+        until("both nodes are healthy", PATIENCE, || machines.status(0).contains("HEALTHY, 2 nodes"));
+        assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, "is still running");
+        until("the victim knows of its eviction", PATIENCE, || victim.lines().concat().contains("no longer a cluster"));
+        machines.lunfs(1, &["umount", &machines.dir()]);
+        until("the victim has exited", PATIENCE, || victim.status().is_some());
+    }
+    machines.unmount(0);
+}
+
 #[test]
 fn a_mount_refuses_a_wrong_configuration_and_hides_secrets() {
     let _watchdog = Watchdog::minutes("mounts with a fence agent", 5);

@@ -6,6 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Layout, RING_BYTES, SECTOR_BYTES};
 use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, record_of};
+use crate::epoch::Proof;
 use crate::id::{Generation, NodeId, Nonce, SlotNo};
 
 const HEAD_BYTES: usize = 32;
@@ -107,6 +108,12 @@ impl Event {
     /// The text of the event that a node has joined.
     pub(crate) fn joined(name: &str, node: NodeId) -> String {
         format!("node {name} joined as {node}")
+    }
+
+    /// The text of the event that a node is fenced.
+    #[must_use]
+    pub fn fenced(label: &str, proof: Proof) -> String {
+        format!("node {label} is fenced: {proof}")
     }
 
     /// The name and ID of the node that has joined, if this event is a join. Accepts the earlier wording too.

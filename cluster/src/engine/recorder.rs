@@ -130,7 +130,7 @@ impl Engine {
             let fenced_before = before.and_then(|before| before.fenced);
             let Some((proof, by)) = victim.fenced.filter(|fenced| fenced_before != Some(*fenced)) else { continue };
             if fenced_before.is_none() {
-                lines.push(format!("node {name} is fenced: {proof}"));
+                lines.push(Event::fenced(&name, proof));
             }
             lines.extend(new.member(by).map(|by| format!("recovery of node {name} assigned to {}", self.label(by))));
         }

@@ -45,7 +45,7 @@ fn no_reply() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "no reply")
 }
 
-async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::Result<Reply> {
+pub(super) async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::Result<Reply> {
     // Not connected: a host with several addresses may reply from another one.
     let socket = match address {
         SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,

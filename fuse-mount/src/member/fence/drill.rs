@@ -4,23 +4,24 @@
 //! cluster area I/O and its datagrams, and leaves its watchdog armed, until the request on the disk is withdrawn. Its
 //! lease gate closes as in any stall, so a method that fails harms no data.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use block::device::DeviceError;
-use cluster::area::beat::Beat;
 use cluster::area::policy::TestRequest;
-use cluster::engine::io::Piece;
+use cluster::area::ring::Event;
 use cluster::engine::standing::{Part, Standing};
 use cluster::epoch::{Epoch, Proof};
-use cluster::id::NodeId;
+use cluster::id::{NodeId, Nonce};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::watch;
 
 use crate::control::Refusal;
 use crate::control::fence::FenceTest;
-use crate::member::Member;
 use crate::member::clock::now;
+use crate::member::{Member, address, reachability};
 
 /// Longest simulated hang without a watchdog: eviction, and two actions of a slow agent.
 const HANG_MAX: Duration = Duration::from_secs(900);
@@ -178,32 +179,31 @@ impl Member {
             Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node)).await,
             Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),
         };
-        let last_beat = self.last_beat(victim.node).await;
-        area.set_test_request(None).await.map_err(|error| disk_failed(&error))?;
         let recovered_at = Instant::now();
         let failed = |reason: &str| refusal(Errno::IO, format!("fencing test of node {name} failed: {reason}"));
-        let stopped_at =
-            waited.map_err(|_| failed("timed out; the node resumes"))?.map_err(|reason| failed(&reason))?;
-        let observed = self.0.ladder.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
-        let (proof, fenced_at) = match observed.fenced {
-            Some(fenced) => fenced,
-            None => (
-                self.logged_proof(victim, first_epoch)
-                    .await
-                    .ok_or_else(|| failed("it left the cluster; see lunfs events"))?,
-                recovered_at,
-            ),
-        };
-        let method = method_of(proof).ok_or_else(|| failed(&format!("no method fenced it; {proof}")))?;
-        if matches!(proof, Proof::Agent | Proof::Watchdog) {
-            tokio::time::sleep(self.lease() + SETTLE).await;
-            if self.last_beat(victim.node).await.is_some_and(|sequence| Some(sequence) != last_beat) {
+        let outcome = async {
+            let stopped_at =
+                waited.map_err(|_| failed("timed out; the node resumes"))?.map_err(|reason| failed(&reason))?;
+            let observed = self.0.ladder.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
+            let fenced = match observed.fenced {
+                None => self.logged_proof(victim, first_epoch).await.map(|proof| (proof, recovered_at)),
+                fenced => fenced,
+            };
+            let (proof, fenced_at) = fenced.ok_or_else(|| failed("it left the cluster; see lunfs events"))?;
+            let method = method_of(proof).ok_or_else(|| failed(&format!("no method fenced it; {proof}")))?;
+            if matches!(proof, Proof::Agent | Proof::Watchdog)
+                && self.is_running(victim).await.map_err(|error| disk_failed(&error))?
+            {
                 return Err(failed(&format!(
                     "it counted as fenced ({proof}) but is still running. A real failure could corrupt the volume; \
                      correct the configuration of the {method}"
                 )));
             }
-        }
+            Ok((stopped_at, observed, method, fenced_at))
+        };
+        let outcome = outcome.await;
+        area.set_test_request(None).await.map_err(|error| disk_failed(&error))?;
+        let (stopped_at, observed, method, fenced_at) = outcome?;
         let since_stop =
             |at: Instant| u64::try_from(at.saturating_duration_since(stopped_at).as_millis()).unwrap_or(u64::MAX);
         Ok(FenceTest {
@@ -246,22 +246,43 @@ impl Member {
         }
     }
 
-    /// The sequence number of the heartbeat of `node`, if its slot still holds one.
-    async fn last_beat(&self, node: NodeId) -> Option<u64> {
-        let (header, slot) = (self.0.area.header(), self.0.area.read(&[Piece::Slot(node.slot)]).await.ok()?.concat());
-        let sector = slot.get(..usize::try_from(cluster::area::layout::SECTOR_BYTES).ok()?)?;
-        let beat = Beat::decode(&header.seal, header.layout.slot(node.slot), sector).ok()?;
-        (beat.nonce == node.nonce).then_some(beat.sequence)
+    /// Whether the machine of a recovered victim still runs. Withdraws the request if it does not reply.
+    ///
+    /// A victim replies to probes for as long as it hangs. Once it resumes, it may write no further heartbeat, so
+    /// the disk is only a second source: it covers a firewall that drops the probes, and a daemon that was restarted.
+    async fn is_running(&self, victim: &Standing) -> Result<bool, DeviceError> {
+        let (key, before) = (&self.0.area.header().seal.key, self.beats_of_boot(victim).await?);
+        let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
+        if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
+            return Ok(true);
+        }
+        self.0.area.set_test_request(None).await?;
+        let started = Instant::now();
+        while started.elapsed() < self.lease() + SETTLE {
+            tokio::time::sleep(self.lease() / 5).await;
+            if !self.beats_of_boot(victim).await?.is_subset(&before) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    /// The confirmation from the event log, for a tester that skipped the epoch that recorded it.
+    /// The nonce and sequence number of each heartbeat from the victim's machine, unless that has rebooted.
+    async fn beats_of_boot(&self, victim: &Standing) -> Result<BTreeSet<(Nonce, u64)>, DeviceError> {
+        let beats = self.0.area.beats().await?.into_iter();
+        let own =
+            beats.filter(|beat| beat.nonce == victim.node.nonce || beat.person.host.same_boot(&victim.person.host));
+        Ok(own.map(|beat| (beat.nonce, beat.sequence)).collect())
+    }
+
+    /// The confirmation from the event log, for a tester that skipped the epoch that recorded it. Without an entry,
+    /// the test fails.
     async fn logged_proof(&self, victim: &Standing, first_epoch: u64) -> Option<Proof> {
         tokio::time::sleep(self.lease() + SETTLE).await;
         let events = self.0.area.events().await.ok()?;
         let name = &victim.person.name;
         let is_logged = |proof: &Proof| {
-            let texts = [name.clone(), format!("{name} ({})", victim.node)]
-                .map(|node| format!("node {node} is fenced: {proof}"));
+            let texts = [name.clone(), format!("{name} ({})", victim.node)].map(|node| Event::fenced(&node, *proof));
             events.iter().any(|event| event.epoch > first_epoch && texts.contains(&event.text))
         };
         Proof::ALL.into_iter().find(is_logged)
