@@ -230,6 +230,16 @@ fn missed_deadlines_do_not_count_toward_the_restart_limit() {
 }
 
 #[test]
+fn help_and_status_name_dead_after() {
+    let (_watchdog, cluster) = mounted("service-dead-after", &["dead_after=9"]);
+    assert!(run(need::lunfs(), ["mount", "--help"]).ok().stdout.contains("dead_after=SECONDS"));
+    until("status shows it", PATIENCE, || {
+        status(&cluster, 0).lines().any(|line| line.split_whitespace().eq(["dead", "after", "ms", "9000"]))
+    });
+    cluster.end();
+}
+
+#[test]
 fn the_daemon_and_the_supervisor_have_priority_over_the_service() {
     let (_watchdog, cluster) = mounted("service-priority", &["services"]);
     add_daemon(&cluster, &[]);

@@ -82,8 +82,12 @@ Cluster:
   addr=IP            address at which peers reach this node; may be
                      repeated (default: all addresses of the host)
   port=PORT          TCP and UDP port (default: first free of 7450-7481)
-  lease=SECONDS      how long a node may miss heartbeats before it can be
-                     evicted; applies to all nodes (default: 2.5)
+  dead_after=SECONDS how long a node may be silent on the disk and on the
+                     network before it is evicted; applies to all nodes
+                     (default: 7)
+  lease=SECONDS      how long a node works without renewing its disk
+                     heartbeat; applies to all nodes, and alone also sets
+                     dead_after (default: 2.5)
   fence=METHOD       a fencing method for this node, in addition to the
                      volume's policy (see lunfs fence):
     auto             persistent reservations, if the disk supports them

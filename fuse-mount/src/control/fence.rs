@@ -23,6 +23,8 @@ pub struct FenceReport {
     pub problems: Vec<String>,
     /// Risks of the chosen methods.
     pub warnings: Vec<String>,
+    /// The silence after which a node is evicted, in milliseconds. Only a daemon reports it.
+    pub dead_after_ms: Option<u32>,
 }
 
 /// How one member can be fenced.

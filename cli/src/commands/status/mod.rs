@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use fuse_mount::control::client::{Daemon, Place};
+use fuse_mount::control::fence::FenceReport;
 use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
 use serde_json::Value;
 
@@ -66,7 +67,7 @@ impl Run for Status {
             // This request never waits for another node, and a daemon that fails to reply does not hide the others.
             let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
             // An older daemon does not report on fencing.
-            let fencing = daemon.fencing().unwrap_or_default().problems;
+            let fencing = daemon.fencing().unwrap_or_default();
             show(&mut out, daemon.mounted_on(), daemon.device(), &report, &Services::of(daemon), &fencing)?;
         }
         if self.format.json {
@@ -137,7 +138,7 @@ fn show(
     device: &Path,
     report: &Report,
     services: &Services,
-    fencing: &[String],
+    fencing: &FenceReport,
 ) -> io::Result<()> {
     let place = escape(mounted_on.as_os_str().as_encoded_bytes());
     let mut problems = match report {
@@ -149,7 +150,7 @@ fn show(
         }
     };
     problems.extend(services.problems(&place));
-    problems.extend(fencing.iter().map(|detail| Problem {
+    problems.extend(fencing.problems.iter().map(|detail| Problem {
         health: Health::Degraded,
         summary: "fencing is incomplete".to_owned(),
         detail: escape(detail.as_bytes()),
@@ -164,7 +165,7 @@ fn show(
     headline(out, &place, &problems, &healthy)?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
     match report {
-        Ok(Some(nodes)) => show_nodes(out, nodes)?,
+        Ok(Some(nodes)) => show_nodes(out, nodes, fencing.dead_after_ms)?,
         Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,
         Err(_) => {}
     }
@@ -189,13 +190,14 @@ fn headline(out: &mut Printer<impl Write>, place: &str, problems: &[Problem], he
     Ok(())
 }
 
-fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes) -> io::Result<()> {
+fn show_nodes(out: &mut Printer<impl Write>, nodes: &Nodes, dead_after_ms: Option<u32>) -> io::Result<()> {
     match nodes.is_sole {
         true => out.field("shared", Explained(false, "mounted with -o single".to_owned()))?,
         false => out.field("shared", true)?,
     }
     out.field("epoch", nodes.epoch)?;
     out.field("lease_ms", nodes.lease_ms)?;
+    out.field_if("dead_after_ms", dead_after_ms)?;
     let (local, age) = (out.name("here", "local"), out.name("silent_ms", "heartbeat age ms"));
     out.table(
         "nodes",
@@ -340,7 +342,8 @@ mod tests {
     fn printed(json: bool, report: &Report) -> String {
         let mut bytes = Vec::new();
         let mut out = Printer::on(&mut bytes, Format { json });
-        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report, &Services::default(), &[]).unwrap();
+        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report, &Services::default(), &FenceReport::default())
+            .unwrap();
         out.finish().unwrap();
         String::from_utf8(bytes).unwrap()
     }

@@ -104,6 +104,7 @@ impl Member {
             nodes,
             problems,
             warnings,
+            dead_after_ms: Some(self.look(|node| node.membership().dead_after()).as_ms()),
         }
     }
 
