@@ -230,6 +230,19 @@ fn missed_deadlines_do_not_count_toward_the_restart_limit() {
 }
 
 #[test]
+fn status_of_a_dead_mount_is_failed_although_the_other_nodes_are_healthy() {
+    let (_watchdog, mut cluster) = mounted("service-dead-mount", &["rw", "rw"]);
+    cluster.take(1).kill();
+    until("node1 is recovered", PATIENCE, || status(&cluster, 0).contains("HEALTHY, 1 node"));
+    let headline = format!("{}: FAILED", cluster.dir(1).display());
+    let named = run(need::lunfs(), ["status".as_ref(), cluster.dir(1).as_os_str()]).status_is(&[1]);
+    assert!(named.stdout.starts_with(&headline), "{}", named.text());
+    cluster.mount(1, "rw");
+    assert!(!status(&cluster, 1).contains("FAILED"));
+    cluster.end();
+}
+
+#[test]
 fn help_and_status_name_dead_after() {
     let (_watchdog, cluster) = mounted("service-dead-after", &["dead_after=9"]);
     assert!(run(need::lunfs(), ["mount", "--help"]).ok().stdout.contains("dead_after=SECONDS"));

@@ -8,7 +8,7 @@ use rustix::mount::UnmountFlags;
 
 use super::mountinfo::{self, FsId, Mount};
 use super::{connection, syscall, target};
-use crate::daemon::registry::Registered;
+use crate::daemon::registry::{Registered, State};
 use crate::error::MountError;
 
 /// Clears away a dead mount of ours that covers the mount point.
@@ -28,6 +28,16 @@ pub fn clear_target(point: &Path) -> Result<(), MountError> {
 pub fn dead_at(point: &Path) -> Option<Mount> {
     let mounts = mountinfo::read().ok()?;
     mountinfo::at(&mounts, point).filter(|mount| is_dead(mount)).cloned()
+}
+
+/// The visible mounts of ours that fail every access, because their daemon is gone or is exiting.
+#[must_use]
+pub fn failing() -> Vec<Mount> {
+    let mounts = mountinfo::read().unwrap_or_default();
+    let is_served =
+        |mount: &Mount| Registered::of(mount.fs).is_some_and(|daemon| daemon.record.state == State::Serving);
+    let visible = mounts.iter().filter(|mount| mount.is_ours() && mountinfo::at(&mounts, &mount.point) == Some(mount));
+    visible.filter(|mount| !is_served(mount) && is_without_daemon(&mount.point)).cloned().collect()
 }
 
 /// Waits for the end of a daemon whose mount covers the mount point and fails already, if that is what is there. Returns

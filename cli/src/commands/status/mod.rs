@@ -11,6 +11,8 @@ use clap::Args;
 use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::fence::FenceReport;
 use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
+use fuse_mount::mount::mountinfo::Mount;
+use fuse_mount::mount::{leftover, target};
 use serde_json::Value;
 
 use self::disk::DiskStatus;
@@ -28,7 +30,8 @@ pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 /// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, a service has failed, or a
 /// node could not be fenced if it failed. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot
 /// be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
-/// blocked. UNKNOWN: the daemon did not report its status.
+/// blocked. FAILED: the daemon has died or its node was evicted, and the volume is not mounted again yet; the exit
+/// status is 1 if that mount point was given. UNKNOWN: the daemon did not report its status.
 ///
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
 /// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
@@ -44,7 +47,8 @@ pub(crate) struct Status {
 impl Run for Status {
     fn run(self) -> anyhow::Result<ExitCode> {
         let sources: Vec<Source> = if self.spec.is_empty() {
-            Daemon::all().into_iter().map(Source::Daemon).collect()
+            let failed = leftover::failing().into_iter().map(Source::Failed);
+            Daemon::all().into_iter().map(Source::Daemon).chain(failed).collect()
         } else {
             self.spec.iter().map(|spec| Source::of(spec)).collect::<Result<_, _>>()?
         };
@@ -63,6 +67,10 @@ impl Run for Status {
                     status.show(&mut out)?;
                     continue;
                 }
+                Source::Failed(mount) => {
+                    show_failed(&mut out, mount)?;
+                    continue;
+                }
             };
             // This request never waits for another node, and a daemon that fails to reply does not hide the others.
             let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
@@ -73,7 +81,8 @@ impl Run for Status {
         if self.format.json {
             out.end()?;
         }
-        out.finish()
+        let has_failed = !self.spec.is_empty() && sources.iter().any(|source| matches!(source, Source::Failed(_)));
+        out.finish().map(|status| if has_failed { ExitCode::FAILURE } else { status })
     }
 }
 
@@ -81,13 +90,21 @@ impl Run for Status {
 enum Source {
     Daemon(Daemon),
     Disk(Box<DiskStatus>),
+    /// A mount without a daemon.
+    Failed(Mount),
 }
 
 impl Source {
     fn of(spec: &Path) -> anyhow::Result<Self> {
         Ok(match Place::find(spec) {
             Ok(Place::Mounted(daemon)) => Self::Daemon(daemon),
-            Ok(Place::Device(device)) => Self::Disk(Box::new(DiskStatus::read(&device)?)),
+            Ok(Place::Device(device)) => {
+                let point = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
+                match leftover::failing().into_iter().find(|mount| mount.point == point) {
+                    Some(mount) => Self::Failed(mount),
+                    None => Self::Disk(Box::new(DiskStatus::read(&device)?)),
+                }
+            }
             // Fails with the message that all commands use.
             Err(_) => Self::Daemon(Daemon::of(spec)?),
         })
@@ -105,6 +122,7 @@ enum Health {
     Frozen,
     Blocked,
     Suspended,
+    Failed,
     Corrupt,
     Unknown,
 }
@@ -117,6 +135,7 @@ impl Health {
             Self::Frozen => "frozen",
             Self::Blocked => "blocked",
             Self::Suspended => "suspended",
+            Self::Failed => "failed",
             Self::Corrupt => "corrupt",
             Self::Unknown => "unknown",
         }
@@ -170,6 +189,20 @@ fn show(
         Err(_) => {}
     }
     services.show(out)?;
+    out.end()
+}
+
+/// Does not read the disk, whose loss may have ended the daemon.
+fn show_failed(out: &mut Printer<impl Write>, mount: &Mount) -> io::Result<()> {
+    let [place, device] = [&mount.point, &mount.source].map(|path| escape(path.as_os_str().as_encoded_bytes()));
+    let detail = format!(
+        "The daemon has died or this node was evicted, so every access to {place} fails. A default mount keeps trying \
+         to mount again, and logs the obstacle (journalctl -t lunfs); otherwise mount the volume again. For the other \
+         nodes, run: lunfs status {device}"
+    );
+    let problem = Problem { health: Health::Failed, summary: "the mount has no daemon".to_owned(), detail };
+    headline(out, &place, &[problem], "")?;
+    out.field("device", device)?;
     out.end()
 }
 
