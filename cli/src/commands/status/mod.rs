@@ -333,11 +333,20 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
             "is suspended",
             format!("Node {name} cannot renew its lease. Check the disk and its paths on that node (dmesg)."),
         ),
+        // A node writes five heartbeats to a lease, so this one has missed at least one.
+        NodeState::Member if !node.is_heard && node.silent_ms > u64::from(nodes.lease_ms) * 3 / 10 => (
+            Health::Degraded,
+            "is not responding",
+            format!(
+                "Node {name} is silent on the network and on the disk: its daemon hangs, or its machine is paused or \
+                 off. Requests for its locks wait. It is evicted unless it resumes within dead_after."
+            ),
+        ),
         NodeState::Member if !node.is_heard => (
             Health::Degraded,
             "is unreachable",
             format!(
-                "Node {name} is unreachable over the network but still writes disk heartbeats. Allow TCP and UDP \
+                "Node {name} is unreachable over the network. If its disk heartbeats continue, allow TCP and UDP \
                  between the nodes on the listed addresses and ports."
             ),
         ),
@@ -399,6 +408,10 @@ mod tests {
             (peer(NodeState::Frozen), "DEGRADED, node b is suspended"),
             (peer(NodeState::Doubtful), "BLOCKED, node b failed and cannot be fenced"),
             (changed(|nodes| nodes.nodes[1].is_heard = false), "DEGRADED, node b is unreachable"),
+            (
+                changed(|nodes| (nodes.nodes[1].is_heard, nodes.nodes[1].silent_ms) = (false, 1000)),
+                "DEGRADED, node b is not responding",
+            ),
             (changed(|nodes| nodes.frozen_by = Some("b".to_owned())), "FROZEN, node b ran lunfs freeze"),
             (
                 changed(|nodes| (nodes.has_lease, nodes.nodes[1].state) = (false, NodeState::Evicted)),
