@@ -16,7 +16,7 @@ use crate::node::{Member, Node, View};
 use crate::placement::{Candidate, best};
 use crate::status::{Cause, Phase, Status};
 
-/// A node that takes longer to reply is left out of a report.
+/// A node that takes longer to reply is reported as unresponsive.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the catalog lock, and for a service to stop.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
@@ -34,6 +34,9 @@ pub struct Report {
     pub target: Option<String>,
     /// The nodes that have given up.
     pub failures: Vec<Failure>,
+    /// The nodes that may run the service and did not reply, so one of them could be its owner.
+    #[serde(default)]
+    pub unresponsive: Vec<String>,
     /// All nodes that replied act on the current definitions.
     pub is_current: bool,
 }
@@ -47,6 +50,14 @@ pub struct Failure {
     pub cause: Option<Cause>,
     /// Only known for the local node.
     pub detail: Option<String>,
+}
+
+/// The replies of the members.
+#[derive(Default)]
+struct Survey<'a> {
+    /// The nodes that run services.
+    nodes: Vec<(&'a Member, Status)>,
+    unresponsive: Vec<&'a Member>,
 }
 
 /// Lists and changes the services of a volume. Errors are messages for the operator.
@@ -105,8 +116,8 @@ impl Admin {
             return Ok(Vec::new());
         }
         let view = self.view().map_err(LoadError::Unreadable)?;
-        let nodes = self.survey(&view, Beacon::Status).await;
-        Ok(catalog.services.iter().map(|service| self.report(service, catalog.revision, &view, &nodes)).collect())
+        let survey = self.survey(&view, Beacon::Status).await;
+        Ok(catalog.services.iter().map(|service| self.report(service, catalog.revision, &view, &survey)).collect())
     }
 
     /// Stores a change and announces it. After a removal or a disable, it also waits until the service has stopped.
@@ -150,7 +161,7 @@ impl Admin {
                 // A node that has just mounted needs a moment to read the definitions.
                 let is_available = async {
                     let is_it = |(member, status): &(&Member, Status)| member.name == *node && status.is_available;
-                    while !self.survey(view, Beacon::Status).await.iter().any(is_it) {
+                    while !self.survey(view, Beacon::Status).await.nodes.iter().any(is_it) {
                         tokio::time::sleep(REPLY_TIMEOUT / 10).await;
                     }
                 };
@@ -167,16 +178,22 @@ impl Admin {
         self.node.view().ok_or_else(|| "this node is not a cluster member at present; see 'lunfs status'".to_owned())
     }
 
-    /// The status of all nodes that run services and reply in time.
-    async fn survey<'a>(&self, view: &'a View, beacon: Beacon) -> Vec<(&'a Member, Status)> {
-        let ask = async |peer: &'a Member| {
-            Some((peer, timeout(REPLY_TIMEOUT, self.locks.glimpse(peer.id, beacon)).await.ok()??))
-        };
+    async fn survey<'a>(&self, view: &'a View, beacon: Beacon) -> Survey<'a> {
+        let ask = async |peer: &'a Member| (peer, timeout(REPLY_TIMEOUT, self.locks.glimpse(peer.id, beacon)).await);
         let own = self.locks.published().map(|status| (&view.own, status));
-        join_all(view.peers.iter().map(ask)).await.into_iter().flatten().chain(own).collect()
+        let mut survey = Survey::default();
+        for (peer, reply) in join_all(view.peers.iter().map(ask)).await {
+            match reply {
+                Ok(status) => survey.nodes.extend(status.map(|status| (peer, status))),
+                Err(_) => survey.unresponsive.push(peer),
+            }
+        }
+        survey.nodes.extend(own);
+        survey
     }
 
-    fn report(&self, service: &Service, revision: u64, view: &View, nodes: &[(&Member, Status)]) -> Report {
+    fn report(&self, service: &Service, revision: u64, view: &View, survey: &Survey<'_>) -> Report {
+        let Survey { nodes, unresponsive } = survey;
         let key = service.key();
         let candidates = nodes.iter().map(|(member, status)| Candidate {
             id: member.id,
@@ -202,6 +219,11 @@ impl Admin {
             node: active.map(|node| node.name.to_owned()),
             target: best(service, candidates.clone()).filter(|_| service.enabled).map(|node| node.name.to_owned()),
             failures,
+            unresponsive: unresponsive
+                .iter()
+                .map(|member| member.name.clone())
+                .filter(|name| service.definition.allows(name))
+                .collect(),
             is_current: nodes.iter().all(|(_, status)| status.revision == revision),
         }
     }

@@ -230,6 +230,19 @@ fn missed_deadlines_do_not_count_toward_the_restart_limit() {
 }
 
 #[test]
+fn status_does_not_call_the_service_of_a_hung_owner_stopped() {
+    let (_watchdog, cluster) = mounted("service-hung-owner", &["services,dead_after=120"; 2]);
+    add_daemon(&cluster, &["--nodes", "node0,node1"]);
+    signal(cluster.daemon(0), Signal::STOP);
+    until("node0 has missed heartbeats", PATIENCE, || status(&cluster, 1).contains("node node0 is not responding"));
+    let listed = status(&cluster, 1);
+    signal(cluster.daemon(0), Signal::CONT);
+    assert!(listed.lines().any(|line| line.split_whitespace().eq(["app", "unknown", "-", ADDRESS])), "{listed}");
+    assert!(listed.contains("no reply from node0") && !listed.contains("UDP"), "{listed}");
+    cluster.end();
+}
+
+#[test]
 fn status_of_a_dead_mount_is_failed_although_the_other_nodes_are_healthy() {
     let (_watchdog, mut cluster) = mounted("service-dead-mount", &["rw", "rw"]);
     cluster.take(1).kill();

@@ -25,9 +25,15 @@ pub(super) fn explain(error: ControlError) -> anyhow::Error {
     error.into()
 }
 
+/// No node that replied owns the service, but another one may.
+const fn is_unknown(report: &Report) -> bool {
+    report.node.is_none() && !report.unresponsive.is_empty()
+}
+
 pub(super) const fn state(report: &Report) -> &'static str {
     match report.phase {
         Phase::Standby | Phase::Failed if !report.service.enabled => "disabled",
+        _ if is_unknown(report) => "unknown",
         Phase::Standby => "stopped",
         Phase::Waiting => "waiting",
         Phase::Starting => "starting",
@@ -54,6 +60,14 @@ pub(crate) fn problem(report: &Report, place: &str) -> Option<(String, String)> 
     let name = &report.service.definition.name;
     if !report.service.enabled {
         return None;
+    }
+    if is_unknown(report) {
+        let detail = format!(
+            "The state of service {name} is unknown, because there is no reply from {}. If its owner has failed, the \
+             next node starts it after the eviction.",
+            escape(report.unresponsive.join(", ").as_bytes())
+        );
+        return Some((format!("the state of service {name} is unknown"), detail));
     }
     if !report.failures.is_empty() {
         let summary = if report.phase == Phase::Failed { "has failed" } else { "has failed on some nodes" };
