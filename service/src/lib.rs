@@ -35,4 +35,5 @@ pub mod status;
 pub mod supervisor;
 mod unit;
 
+pub use address::is_floating;
 pub use interlock::Interlock;

@@ -11,7 +11,7 @@ use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::{Mount, process_state};
 use lunfs_tests::need;
 use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster, signal};
-use lunfs_tests::volume::called;
+use lunfs_tests::volume::{Volume, called};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::process::{Pid, Signal, getpriority_process};
 
@@ -252,6 +252,19 @@ fn status_of_a_dead_mount_is_failed_although_the_other_nodes_are_healthy() {
     assert!(named.stdout.starts_with(&headline), "{}", named.text());
     cluster.mount(1, "rw");
     assert!(!status(&cluster, 1).contains("FAILED"));
+    cluster.end();
+}
+
+#[test]
+fn another_volume_does_not_advertise_a_floating_address() {
+    let (_watchdog, cluster) = mounted("service-two-volumes", &["services"]);
+    add_daemon(&cluster, &[]);
+    let volume = Volume::make(cluster.path("other.img"), "256M", &["-j", "2", "-J", "8"]);
+    let mount = cluster.hosts()[0].inside(|| Mount::foreground(&volume, &cluster.path("other"), "rw"));
+    let listed = || run(need::lunfs(), ["status".as_ref(), mount.dir().as_os_str()]).stdout;
+    until("the node is listed", PATIENCE, || listed().contains("192.0.2.10:"));
+    assert!(!listed().contains(FLOATING_V4), "{}", listed());
+    mount.umount();
     cluster.end();
 }
 

@@ -315,13 +315,14 @@ fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Where this host can be reached: by all its addresses, or from itself if it has no network.
+/// Where this host can be reached: by all its addresses except floating ones, or from itself if it has no network.
 fn own_addresses() -> Vec<IpAddr> {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
     let (loopback, outside): (Vec<_>, Vec<_>) = interfaces.into_iter().partition(|interface| interface.is_loopback());
     // Addresses of one link mean nothing without saying which.
     let reachable = outside.iter().filter(|interface| !interface.is_link_local());
-    let addresses: Vec<IpAddr> = reachable.map(if_addrs::Interface::ip).collect();
+    let addresses: Vec<IpAddr> =
+        reachable.map(if_addrs::Interface::ip).filter(|ip| !service::is_floating(*ip)).collect();
     if !addresses.is_empty() {
         return addresses;
     }

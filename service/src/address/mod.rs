@@ -6,6 +6,7 @@ mod announce;
 mod netlink;
 
 use std::io;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use self::netlink::Netlink;
@@ -65,6 +66,13 @@ impl Addresses {
         let failures = self.added.drain(..).map(remove).filter(Result::is_err).count();
         move || wait_for_expiry(failures > 0)
     }
+}
+
+/// Whether this host has `ip` as a floating address, of any volume.
+#[must_use]
+pub fn is_floating(ip: IpAddr) -> bool {
+    let found = Netlink::open().and_then(|netlink| netlink.find(ip));
+    found.is_ok_and(|found| found.is_some_and(|found| found.lifetime_s <= LIFETIME_MAX_S))
 }
 
 /// Removes the addresses that a dead supervisor has left. Blocks.
