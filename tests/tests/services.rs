@@ -125,6 +125,7 @@ fn bad_definitions_and_other_users_change_nothing() {
         (&["b", "--unit", "web*"], "invalid unit name"),
         (&["b", "--unit", "web", "--", "true"], "cannot be used with"),
         (&["b"], "required"),
+        (&["b"], "<SPEC> <NAME> -- <COMMAND>"),
     ] {
         let refused = cluster.command("add", 0, arguments).status_is(&[1, 2]);
         assert!(refused.stderr.contains(reason), "{}", refused.text());

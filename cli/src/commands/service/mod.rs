@@ -81,6 +81,8 @@ struct Named {
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("program").required(true).args(["unit", "command"])))]
+#[command(override_usage = "lunfs service add [OPTIONS] <SPEC> <NAME> -- <COMMAND>...\n       \
+                            lunfs service add [OPTIONS] <SPEC> <NAME> --unit <UNIT>")]
 struct Add {
     #[command(flatten)]
     service: Named,
