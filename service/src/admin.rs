@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use crate::address::vet::{self, Objection};
 use crate::catalog::{Catalog, Change, Key, Service};
-use crate::definition::{Invalid, quoted};
+use crate::definition::{Definition, Invalid, quoted};
 use crate::locks::{Beacon, Locks};
 use crate::manager::Manager;
 use crate::node::{Member, Node, View};
@@ -50,6 +51,17 @@ pub struct Failure {
     pub cause: Option<Cause>,
     /// Only known for the local node.
     pub detail: Option<String>,
+}
+
+/// The probable mistakes in a valid definition, as one node sees them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Review {
+    /// Reasons to refuse it, unless the operator insists.
+    pub objections: Vec<String>,
+    /// Findings that may be intended.
+    pub warnings: Vec<String>,
+    /// This node may run the service, so its host must meet the service's needs.
+    pub is_candidate: bool,
 }
 
 /// The replies of the members.
@@ -118,6 +130,42 @@ impl Admin {
         let view = self.view().map_err(LoadError::Unreadable)?;
         let survey = self.survey(&view, Beacon::Status).await;
         Ok(catalog.services.iter().map(|service| self.report(service, catalog.revision, &view, &survey)).collect())
+    }
+
+    /// Compares a new service with the members and with this host's network. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Self::change`] would refuse to add it.
+    pub async fn review(&self, definition: &Definition) -> Result<Review, String> {
+        let (change, view) = (Change::Add(definition.clone()), self.view()?);
+        let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
+        let node = Arc::clone(&self.node);
+        // The task finishes the read even after a timeout.
+        let loaded = timeout(LOCK_TIMEOUT, tokio::spawn(async move { load(&*node).await })).await.map_err(blocked)?;
+        let catalog = loaded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        catalog.with(&change).map_err(|error| error.to_string())?;
+        self.check_against_cluster(&change, &view).await?;
+
+        let is_candidate = self.manager.is_some() && definition.allows(&view.own.name);
+        let mut review = Review { is_candidate, ..Review::default() };
+        let members: Vec<&str> = view.peers.iter().chain([&view.own]).map(|member| member.name.as_str()).collect();
+        for node in definition.nodes.iter().filter(|node| !members.contains(&node.as_str())) {
+            let members = quoted(&members.join(", "));
+            review.warnings.push(format!("no mounted node is called {node}; the nodes are {members}"));
+        }
+        let vet = async |&address| (address, tokio::task::spawn_blocking(move || vet::objection(address)).await);
+        for (address, vetted) in join_all(definition.addresses.iter().map(vet)).await {
+            match vetted.map_err(std::io::Error::other).flatten() {
+                Ok(None) => {}
+                Ok(Some(objection)) => {
+                    let is_binding = is_candidate || objection != Objection::OffLink;
+                    let findings = if is_binding { &mut review.objections } else { &mut review.warnings };
+                    findings.push(format!("address {address} {objection}"));
+                }
+                Err(error) => review.warnings.push(format!("cannot check whether address {address} is free: {error}")),
+            }
+        }
+        Ok(review)
     }
 
     /// Stores a change and announces it. After a removal or a disable, it also waits until the service has stopped.

@@ -37,3 +37,4 @@ mod unit;
 
 pub use address::is_floating;
 pub use interlock::Interlock;
+pub use unit::search_path;

@@ -20,7 +20,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The daemon's `PATH`, followed by the system's directories.
-pub(crate) fn search_path() -> String {
+#[must_use]
+pub fn search_path() -> String {
     match std::env::var("PATH") {
         Ok(path) if !path.is_empty() => format!("{path}:{SYSTEM_PATH}"),
         _ => SYSTEM_PATH.to_owned(),

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{File, Permissions};
+use std::io::ErrorKind;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -63,6 +65,12 @@ fn status(cluster: &ServiceCluster, node: usize) -> String {
     run(need::lunfs(), ["status".as_ref(), cluster.dir(node).as_os_str()]).ok().stdout
 }
 
+/// Whether a host on the segment has `address`, and refuses node0 a connection to a closed port.
+fn is_refused(cluster: &ServiceCluster, address: &str) -> bool {
+    let connected = cluster.hosts()[0].inside(|| TcpStream::connect((address, 9)));
+    connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+}
+
 #[test]
 fn apache_stays_up_while_five_nodes_fail_one_by_one() {
     let _watchdog = Watchdog::minutes("failover", 10);
@@ -114,12 +122,21 @@ fn bad_definitions_and_other_users_change_nothing() {
 
     let before = cluster.command("list", 0, &["--json"]).ok().stdout;
     let own = format!("{}/24", cluster.hosts()[0].address());
+    for client in ["192.0.2.1", "2001:db8::1"] {
+        until("the link to the client is up", PATIENCE, || is_refused(&cluster, client));
+    }
     for (arguments, reason) in [
         (&["app", "--", "true"][..], "already exists"),
         (&["a/b", "--", "true"], "invalid service name"),
         (&["b", "--address", "192.0.2.9", "--", "true"], "ADDRESS/PREFIX"),
         (&["b", "--address", ADDRESS, "--", "true"], "belongs to service app"),
         (&["b", "--address", &own, "--", "true"], "belongs to node node0"),
+        (&["b", "--address", "192.0.2.10/24", "--", "true"], "already configured on this host"),
+        (&["b", "--address", "192.0.2.1/24", "--", "true"], "in use by another host"),
+        (&["b", "--address", "2001:db8::1/64", "--", "true"], "in use by another host"),
+        (&["b", "--address", "192.0.2.81/2", "--", "true"], "use /24"),
+        (&["b", "--address", "203.0.113.81/24", "--", "true"], "in no subnet"),
+        (&["b", "--check", "crul-missing -f", "--", "true"], "crul-missing, is not found"),
         (&["b", "--nodes", "x,x", "--", "true"], "listed twice"),
         (&["b", "--check", "https://localhost/", "--", "true"], "curl"),
         (&["b", "--unit", "web*"], "invalid unit name"),
@@ -128,7 +145,7 @@ fn bad_definitions_and_other_users_change_nothing() {
         (&["b"], "<SPEC> <NAME> -- <COMMAND>"),
     ] {
         let refused = cluster.command("add", 0, arguments).status_is(&[1, 2]);
-        assert!(refused.stderr.contains(reason), "{}", refused.text());
+        assert!(refused.stderr.contains(reason), "{arguments:?}: {}", refused.text());
     }
     assert!(cluster.command("rm", 0, &["b"]).status_is(&[1]).stderr.contains("no service is called"));
 
@@ -173,9 +190,25 @@ fn a_failing_service_is_restarted_and_then_relocated() {
 
     let failed = cluster.command("add", 0, &["missing", "--", "/nonexistent"]).status_is(&[1]);
     assert!(failed.stderr.contains("cannot execute /nonexistent"), "{}", failed.text());
-    let failed = cluster.command("add", 0, &["own", "--nodes", "node0", "--address", "192.0.2.10/24", "--", "true"]);
+    let own = ["own", "--force", "--nodes", "node0", "--address", "192.0.2.10/24", "--", "true"];
+    let failed = cluster.command("add", 0, &own);
     assert!(failed.status_is(&[1]).stderr.contains("already has the address"));
     assert!(cluster.has_address(0, "192.0.2.10"));
+    cluster.end();
+}
+
+#[test]
+fn add_warns_of_an_unknown_node_and_accepts_an_address_that_a_peer_has_released() {
+    let (_watchdog, cluster) = mounted("service-warnings", &["services", "services"]);
+    for address in [ADDRESS, "192.0.2.80/32"] {
+        let added =
+            cluster.command("add", 0, &["app", "--nodes", "nod0,node1", "--address", address, "--", "sleep", "600"]);
+        let warnings = added.ok().stderr;
+        assert!(warnings.contains("no mounted node is called nod0") && warnings.lines().count() == 1, "{warnings}");
+        // The refusal leaves a neighbour entry on node0, which is outdated in the next round.
+        until("node1 replies", PATIENCE, || is_refused(&cluster, FLOATING_V4));
+        cluster.command("rm", 0, &["app"]).ok();
+    }
     cluster.end();
 }
 

@@ -139,12 +139,14 @@ pub enum ExtendedCommand {
     RequestCounts,
 }
 
-/// A command about services. Only `List` has a result.
+/// A command about services. Only `List` and `Review` have a result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceRequest {
     /// A list of [`service::admin::Report`].
     List,
+    /// A [`service::admin::Review`] of a service that is about to be added.
+    Review(service::definition::Definition),
     /// Changes the definitions.
     Change(service::catalog::Change),
     /// Moves all services away from this node, before an unmount.

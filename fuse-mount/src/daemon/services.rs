@@ -119,6 +119,10 @@ impl Services {
                 }
                 return serde_json::to_value(reports).map_err(|error| refusal(Errno::IO)(error.to_string()));
             }
+            ServiceRequest::Review(definition) => {
+                let review = started.admin.review(&definition).await.map_err(refusal(Errno::INVAL))?;
+                return serde_json::to_value(review).map_err(|error| refusal(Errno::IO)(error.to_string()));
+            }
             ServiceRequest::Change(change) => started.admin.change(&change).await.map_err(refusal(Errno::INVAL))?,
             ServiceRequest::Drain => {
                 let is_drained = self.drain().await;

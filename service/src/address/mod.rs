@@ -4,6 +4,7 @@
 
 mod announce;
 mod netlink;
+pub(crate) mod vet;
 
 use std::io;
 use std::net::IpAddr;
@@ -97,7 +98,7 @@ fn interface_for(address: Address) -> io::Result<u32> {
     match netlink.find(address.ip)? {
         Some(found) if found.lifetime_s <= LIFETIME_MAX_S => Ok(found.interface),
         Some(_) => Err(io::Error::other("this host already has the address; remove it from the network configuration")),
-        None => netlink.route(address.ip).map_err(|error| {
+        None => netlink.route(address.ip).map(|route| route.interface).map_err(|error| {
             io::Error::other(format!("no interface has a route to it ({error}); use an address in the nodes' subnet"))
         }),
     }

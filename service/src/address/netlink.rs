@@ -8,6 +8,9 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -20,9 +23,16 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An address that the host has.
 pub(super) struct Found {
+    pub(super) address: Address,
     pub(super) interface: u32,
     /// The remaining lifetime; `u32::MAX` if it is permanent.
     pub(super) lifetime_s: u32,
+}
+
+/// How the host would send to an address.
+pub(super) struct Route {
+    pub(super) interface: u32,
+    pub(super) has_gateway: bool,
 }
 
 pub(super) struct Netlink(Socket);
@@ -66,40 +76,69 @@ impl Netlink {
     }
 
     pub(super) fn find(&self, ip: IpAddr) -> io::Result<Option<Found>> {
+        Ok(self.addresses_like(ip)?.into_iter().find(|found| found.address.ip == ip))
+    }
+
+    /// The host's addresses in the family of `ip`.
+    pub(super) fn addresses_like(&self, ip: IpAddr) -> io::Result<Vec<Found>> {
         let mut request = AddressMessage::default();
         request.header.family = family(ip);
-        let own = if ip.is_ipv4() { AddressAttribute::Local(ip) } else { AddressAttribute::Address(ip) };
-        let mut found = None;
+        let mut found = Vec::new();
         self.request(RouteNetlinkMessage::GetAddress(request), NLM_F_DUMP, |reply| {
-            if let RouteNetlinkMessage::NewAddress(reply) = reply
-                && reply.attributes.contains(&own)
-            {
-                let lifetime_s = reply.attributes.iter().find_map(|attribute| match attribute {
-                    AddressAttribute::CacheInfo(lifetimes) => Some(lifetimes.ifa_valid),
-                    _ => None,
-                });
-                found = Some(Found { interface: reply.header.index, lifetime_s: lifetime_s.unwrap_or(u32::MAX) });
+            let RouteNetlinkMessage::NewAddress(reply) = reply else { return };
+            let (mut own, mut lifetime_s) = (None, u32::MAX);
+            for attribute in reply.attributes {
+                match attribute {
+                    // On a point-to-point link, `Address` is that of the peer.
+                    AddressAttribute::Local(ip) => own = Some(ip),
+                    AddressAttribute::Address(ip) => own = own.or(Some(ip)),
+                    AddressAttribute::CacheInfo(lifetimes) => lifetime_s = lifetimes.ifa_valid,
+                    _ => {}
+                }
             }
+            let (prefix, interface) = (reply.header.prefix_len, reply.header.index);
+            found.extend(own.map(|ip| Found { address: Address { ip, prefix }, interface, lifetime_s }));
         })?;
         Ok(found)
     }
 
-    /// The interface through which the host would send to `ip`.
-    pub(super) fn route(&self, ip: IpAddr) -> io::Result<u32> {
+    pub(super) fn route(&self, ip: IpAddr) -> io::Result<Route> {
         let mut request = RouteMessage::default();
         request.header.address_family = family(ip);
         request.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
         request.attributes.push(RouteAttribute::Destination(ip.into()));
-        let mut interface = None;
+        let (mut interface, mut has_gateway) = (None, false);
         self.request(RouteNetlinkMessage::GetRoute(request), NLM_F_ACK, |reply| {
-            if let RouteNetlinkMessage::NewRoute(reply) = reply {
-                interface = reply.attributes.iter().find_map(|attribute| match attribute {
-                    RouteAttribute::Oif(index) => Some(*index),
-                    _ => None,
-                });
+            let RouteNetlinkMessage::NewRoute(reply) = reply else { return };
+            for attribute in reply.attributes {
+                match attribute {
+                    RouteAttribute::Oif(index) => interface = Some(index),
+                    RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => has_gateway = true,
+                    _ => {}
+                }
             }
         })?;
-        interface.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
+        Ok(Route { interface: interface.ok_or(io::ErrorKind::NetworkUnreachable)?, has_gateway })
+    }
+
+    /// The state of the neighbour entry of `ip`, if there is one.
+    pub(super) fn neighbour(&self, ip: IpAddr, interface: u32) -> Option<NeighbourState> {
+        let mut state = None;
+        let found =
+            self.request(RouteNetlinkMessage::GetNeighbour(neighbour_message(ip, interface)), NLM_F_ACK, |reply| {
+                if let RouteNetlinkMessage::NewNeighbour(reply) = reply {
+                    state = Some(reply.header.state);
+                }
+            });
+        found.ok().and(state)
+    }
+
+    /// Discards the neighbour entry of `ip`, and makes the kernel resolve it again.
+    pub(super) fn resolve(&self, ip: IpAddr, interface: u32) -> io::Result<()> {
+        let mut message = neighbour_message(ip, interface);
+        self.request(RouteNetlinkMessage::DelNeighbour(message.clone()), NLM_F_ACK, |_| ()).ok();
+        message.header.flags = NeighbourFlags::Use;
+        self.request(RouteNetlinkMessage::NewNeighbour(message), NLM_F_ACK | NLM_F_CREATE, |_| ())
     }
 
     /// Sends a request, and passes each reply to `handle` until the acknowledgement or the end of the dump.
@@ -142,5 +181,16 @@ fn address_message(address: Address, interface: u32) -> AddressMessage {
     message.header.family = family(address.ip);
     (message.header.prefix_len, message.header.index) = (address.prefix, interface);
     message.attributes = vec![AddressAttribute::Local(address.ip), AddressAttribute::Address(address.ip)];
+    message
+}
+
+fn neighbour_message(ip: IpAddr, interface: u32) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    (message.header.family, message.header.ifindex) = (family(ip), interface);
+    message.header.state = NeighbourState::None;
+    message.attributes.push(NeighbourAttribute::Destination(match ip {
+        IpAddr::V4(ip) => NeighbourAddress::Inet(ip),
+        IpAddr::V6(ip) => NeighbourAddress::Inet6(ip),
+    }));
     message
 }

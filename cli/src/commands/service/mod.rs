@@ -1,6 +1,7 @@
 //! `lunfs service`: defines, lists and moves the services of a volume.
 
 pub(super) mod report;
+mod review;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -98,6 +99,9 @@ struct Add {
     /// Health check: http://HOST[:PORT][/PATH], tcp://HOST:PORT, or a command for /bin/sh -c
     #[arg(long, value_name = "URL|COMMAND")]
     check: Option<String>,
+    /// Add the service although an address or the check looks wrong on this host
+    #[arg(long)]
+    force: bool,
     /// systemd unit to start and stop, instead of a command
     #[arg(long)]
     unit: Option<String>,
@@ -109,11 +113,12 @@ struct Add {
 impl Run for Service {
     fn run(self) -> anyhow::Result<ExitCode> {
         match self.action {
-            Action::Add(Add { service, nodes, address, no_failback, check, unit, command }) => {
+            Action::Add(Add { service, nodes, address, no_failback, check, force, unit, command }) => {
                 let program = unit.map_or(Program::Command(command), Program::Unit);
                 let (name, failback) = (service.name.clone(), !no_failback);
                 let definition = Definition { name, nodes, addresses: address, failback, check, program };
                 definition.validate()?;
+                review::run(&Daemon::of(&service.spec)?, &definition, force)?;
                 service.change(|_| Change::Add(definition))
             }
             Action::List { spec, format } => list(&spec, format),
