@@ -35,6 +35,8 @@ pub struct Report {
     pub target: Option<String>,
     /// The nodes that have given up.
     pub failures: Vec<Failure>,
+    /// The last failure on `node`, since the service was added, enabled or moved.
+    pub last_failure: Option<Failure>,
     /// The nodes that may run the service and did not reply, so one of them could be its owner.
     #[serde(default)]
     pub unresponsive: Vec<String>,
@@ -42,7 +44,7 @@ pub struct Report {
     pub is_current: bool,
 }
 
-/// A node that has given up on a service.
+/// The last failure of a service on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// Its name.
@@ -267,6 +269,7 @@ impl Admin {
             node: active.map(|node| node.name.to_owned()),
             target: best(service, candidates.clone()).filter(|_| service.enabled).map(|node| node.name.to_owned()),
             failures,
+            last_failure: active.filter(|node| node.entry.cause.is_some()).map(failure),
             unresponsive: unresponsive
                 .iter()
                 .map(|member| member.name.clone())

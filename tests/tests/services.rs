@@ -213,6 +213,17 @@ fn add_warns_of_an_unknown_node_and_accepts_an_address_that_a_peer_has_released(
 }
 
 #[test]
+fn add_reports_a_check_that_never_passes_after_the_first_start() {
+    let (_watchdog, cluster) = mounted("service-wrong-check", &["services"]);
+    let failed = cluster.command("add", 0, &["app", "--check", "echo wrong port; false", "--", "sleep", "600"]);
+    let messages = failed.status_is(&[1]).stderr;
+    for part in ["waiting for the health check", "is not ready: on node0", "last output: wrong port"] {
+        assert!(messages.contains(part), "{messages}");
+    }
+    cluster.end();
+}
+
+#[test]
 fn a_failed_unmount_resumes_the_service() {
     let (_watchdog, cluster) = mounted("service-busy", &["services"]);
     add_daemon(&cluster, &[]);

@@ -115,7 +115,11 @@ impl Services {
                 for report in reports.iter_mut().filter(|_| !is_root) {
                     let definition = &mut report.service.definition;
                     (definition.program, definition.check) = (Program::Command(Vec::new()), None);
-                    report.failures.iter_mut().for_each(|failure| failure.detail = None);
+                    report
+                        .failures
+                        .iter_mut()
+                        .chain(&mut report.last_failure)
+                        .for_each(|failure| failure.detail = None);
                 }
                 return serde_json::to_value(reports).map_err(|error| refusal(Errno::IO)(error.to_string()));
             }

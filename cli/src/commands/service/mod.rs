@@ -16,7 +16,7 @@ use fuse_mount::daemon::services::{LAUNCH, SUPERVISE, run_as_supervisor};
 use service::admin::Report;
 use service::catalog::Change;
 use service::definition::{Address, Definition, Program};
-use service::status::Phase;
+use service::status::{Cause, Phase};
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
@@ -26,6 +26,8 @@ pub(crate) const COMMAND: Command = Command::new::<Service>("service");
 
 /// Covers a slow stop on one node and the start on the next.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// After this time, the command says what it waits for.
+const NOTICE_AFTER: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 /// A state that no node can leave without help has to last this long, because the nodes report at different times.
 const SETTLE: Duration = Duration::from_millis(500);
@@ -171,9 +173,10 @@ impl Named {
         out.finish()
     }
 
-    /// Waits until the service runs on the right node, or until no node can run it.
+    /// Waits until the service runs on the right node, until no node can run it, or until its first start
+    /// has failed the health check: every further attempt would take another grace period.
     fn await_start(&self, daemon: &Daemon) -> anyhow::Result<Report> {
-        let (started, mut progressed) = (Instant::now(), Instant::now());
+        let (started, mut progressed, mut has_notified) = (Instant::now(), Instant::now(), false);
         while started.elapsed() < START_TIMEOUT {
             let reports = report::fetch(daemon).map_err(report::explain)?;
             let report = reports.into_iter().find(|report| report.service.definition.name == self.name);
@@ -184,6 +187,24 @@ impl Named {
             let is_placed = report.is_current && report.phase == Phase::Running && report.node == report.target;
             if is_placed || progressed.elapsed() >= SETTLE {
                 return Ok(report);
+            }
+            let is_starting = report.is_current && matches!(report.phase, Phase::Starting | Phase::Restarting);
+            if let Some(failure) =
+                report.last_failure.filter(|failure| is_starting && failure.cause == Some(Cause::Check))
+            {
+                bail!(
+                    "service {} is not ready: {}. The nodes keep trying; to correct the check, remove the service and \
+                     add it again",
+                    self.name,
+                    report::describe(&failure)
+                );
+            }
+            if is_starting
+                && report.service.definition.check.is_some()
+                && started.elapsed() >= NOTICE_AFTER
+                && !std::mem::replace(&mut has_notified, true)
+            {
+                eprintln!("lunfs service: waiting for the health check of service {} to pass", self.name);
             }
             std::thread::sleep(POLL);
         }

@@ -44,13 +44,14 @@ pub(super) const fn state(report: &Report) -> &'static str {
     }
 }
 
+pub(super) fn describe(Failure { node, cause, detail }: &Failure) -> String {
+    let cause = cause.map_or_else(|| "unknown cause".to_owned(), |cause| cause.to_string());
+    let detail = detail.as_ref().map_or_else(String::new, |detail| format!(" ({detail})"));
+    format!("on {}, {cause}{detail}", escape(node.as_bytes()))
+}
+
 /// The nodes that have given up, with the causes.
 pub(super) fn failures(report: &Report) -> String {
-    let describe = |Failure { node, cause, detail }: &Failure| {
-        let cause = cause.map_or_else(|| "unknown cause".to_owned(), |cause| cause.to_string());
-        let detail = detail.as_ref().map_or_else(String::new, |detail| format!(" ({detail})"));
-        format!("on {}, {cause}{detail}", escape(node.as_bytes()))
-    };
     let failures: Vec<String> = report.failures.iter().map(describe).collect();
     if failures.is_empty() { "the node is not available".to_owned() } else { failures.join("; ") }
 }
