@@ -196,7 +196,7 @@ fn a_test_reveals_an_agent_that_misses_although_the_victim_does_not_return() {
         machines.wait_for_coverage(0, 2, "fence agent");
         until("both nodes are healthy", PATIENCE, || machines.status(0).contains("HEALTHY, 2 nodes"));
         assert_contains(&machines.fence(0, "test", &["node1", "--yes"]).status_is(&[1]).stderr, "is still running");
-        until("the victim knows of its eviction", PATIENCE, || victim.lines().concat().contains("no longer a cluster"));
+        until("the victim reports its eviction", PATIENCE, || machines.status(1).contains("FAILED"));
         machines.lunfs(1, &["umount", &machines.dir()]);
         until("the victim has exited", PATIENCE, || victim.status().is_some());
     }

@@ -117,6 +117,8 @@ pub enum ExtendedCommand {
         /// Peers that do not report their device size do not prevent the grow.
         assume_rescanned: bool,
     },
+    /// Why the mount fails every access although its daemon runs: a string, or null if it does not.
+    Failure,
     /// The fencing state of the node: a [`fence::FenceReport`].
     Fencing,
     /// Stores the volume's fencing policy: a [`fence::FenceReport`].
@@ -169,7 +171,7 @@ impl Command {
 impl ExtendedCommand {
     const fn needs_root(&self) -> bool {
         match self {
-            Self::Sync | Self::Fencing | Self::RequestCounts => false,
+            Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
         }

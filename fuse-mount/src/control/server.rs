@@ -228,6 +228,12 @@ impl Served {
         match command {
             ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
             ExtendedCommand::RequestCounts => reply(self.requests.counts()),
+            ExtendedCommand::Failure => {
+                let has_ended = self.nodes.as_ref().is_some_and(Neighbourhood::has_ended);
+                let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));
+                let cause = cause.map(|cause| format!("this node has withdrawn: {}", one_line(&cause)));
+                reply(cause.or_else(|| has_ended.then(|| "this node is no longer a cluster member".to_owned())))
+            }
             ExtendedCommand::Fencing => reply(self.nodes()?.fence_report(&place)),
             ExtendedCommand::SetFencing { methods } => reply(self.nodes()?.set_fencing(&methods, &place).await?),
             ExtendedCommand::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::Args;
 use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::fence::FenceReport;
-use fuse_mount::control::{Fencing, NodeState, NodeStatus, Nodes};
+use fuse_mount::control::{ExtendedCommand, Fencing, NodeState, NodeStatus, Nodes};
 use fuse_mount::mount::mountinfo::Mount;
 use fuse_mount::mount::{leftover, target};
 use serde_json::Value;
@@ -30,8 +30,8 @@ pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 /// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, a service has failed, or a
 /// node could not be fenced if it failed. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot
 /// be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
-/// blocked. FAILED: the daemon has died or its node was evicted, and the volume is not mounted again yet; the exit
-/// status is 1 if that mount point was given. UNKNOWN: the daemon did not report its status.
+/// blocked. FAILED: the daemon has died, or the node was evicted or has withdrawn, and the volume is not mounted again
+/// yet. UNKNOWN: the daemon did not report its status.
 ///
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
 /// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
@@ -68,10 +68,19 @@ impl Run for Status {
                     continue;
                 }
                 Source::Failed(mount) => {
-                    show_failed(&mut out, mount)?;
+                    show_failed(
+                        &mut out,
+                        &mount.point,
+                        &mount.source,
+                        "the daemon has died, or has exited after an eviction",
+                    )?;
                     continue;
                 }
             };
+            if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
+                show_failed(&mut out, daemon.mounted_on(), daemon.device(), &escape(cause.as_bytes()))?;
+                continue;
+            }
             // This request never waits for another node, and a daemon that fails to reply does not hide the others.
             let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
             // An older daemon does not report on fencing.
@@ -193,14 +202,14 @@ fn show(
 }
 
 /// Does not read the disk, whose loss may have ended the daemon.
-fn show_failed(out: &mut Printer<impl Write>, mount: &Mount) -> io::Result<()> {
-    let [place, device] = [&mount.point, &mount.source].map(|path| escape(path.as_os_str().as_encoded_bytes()));
+fn show_failed(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, cause: &str) -> io::Result<()> {
+    let [place, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
     let detail = format!(
-        "The daemon has died or this node was evicted, so every access to {place} fails. A default mount keeps trying \
-         to mount again, and logs the obstacle (journalctl -t lunfs); otherwise mount the volume again. For the other \
-         nodes, run: lunfs status {device}"
+        "Every access to {place} fails, because {cause}. The log has details, and shows whether an automatic remount \
+         is under way (journalctl -t lunfs). Otherwise unmount the volume and mount it again. For the other nodes, \
+         run lunfs status on one of them."
     );
-    let problem = Problem { health: Health::Failed, summary: "the mount has no daemon".to_owned(), detail };
+    let problem = Problem { health: Health::Failed, summary: "the mount is unusable".to_owned(), detail };
     headline(out, &place, &[problem], "")?;
     out.field("device", device)?;
     out.end()

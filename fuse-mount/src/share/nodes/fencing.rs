@@ -1,5 +1,7 @@
 //! The fencing commands of the control socket.
 
+use std::sync::atomic::Ordering;
+
 use rustix::io::Errno;
 
 use super::Neighbourhood;
@@ -8,6 +10,11 @@ use crate::control::fence::{FenceReport, FenceTest};
 use crate::member::fence::methods;
 
 impl Neighbourhood {
+    /// Whether this node was evicted or has withdrawn, and will not resume.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.host.has_ended.load(Ordering::Relaxed)
+    }
+
     /// `place` names the volume in remedies.
     pub(crate) fn fence_report(&self, place: &str) -> FenceReport {
         self.member.fence_report(place)
