@@ -9,6 +9,8 @@
 //!   covers the block, or the block has not been in memory since the read began.
 //! * What is older than the lock that covers it counts as if it were not there ([`Since`]), unless it is pinned: a lock is
 //!   not given back before nothing is pinned that it covers.
+//! * The header that an evicted dinode leaves behind keeps the block's age, and goes when the block returns or is
+//!   dropped. It is therefore valid exactly if the block would be, had it stayed.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -16,12 +18,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::addr::BlockAddr;
+use crate::addr::{BlockAddr, InodeNo};
 use crate::age::{Age, Ages};
 use crate::blocks::{BlockImage, Blocks};
+use crate::bounded::BoundedMap;
 use crate::disk::Disk;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
+use crate::format::dinode::{self, Dinode};
 use crate::format::meta::{self, BlockKind};
 
 /// Shards of the table, each with its lock.
@@ -62,6 +66,12 @@ impl Entry {
     }
 }
 
+/// The part of an evicted dinode that a stat needs.
+struct DinodeHeader {
+    bytes: [u8; dinode::HEADER_BYTES],
+    age: Age,
+}
+
 /// A block that is being read without its lock.
 struct AheadRead {
     begun: Age,
@@ -75,6 +85,8 @@ struct Shard {
     /// Clock order; may name blocks that are gone.
     clock: VecDeque<BlockAddr>,
     read_ahead: AddrMap<BlockAddr, AheadRead>,
+    /// Only of blocks that are not in `entries`.
+    headers: BoundedMap<BlockAddr, DinodeHeader>,
 }
 
 impl Shard {
@@ -83,6 +95,17 @@ impl Shard {
         if let Some(read) = self.read_ahead.get_mut(&addr) {
             read.outdated = true;
         }
+    }
+
+    /// Removes a block to make room, and keeps its header if it is a dinode.
+    fn evict(&mut self, addr: BlockAddr) {
+        if let Some(entry) = self.entries.get(&addr)
+            && meta::header(&entry.image).is_some_and(|header| header.kind.get() == BlockKind::DINODE.0)
+            && let Some(bytes) = entry.image.first_chunk()
+        {
+            self.headers.insert(addr, DinodeHeader { bytes: *bytes, age: entry.age });
+        }
+        self.remove(addr);
     }
 }
 
@@ -103,6 +126,14 @@ impl Cache {
         let entries = usize::try_from(limit_bytes / per_entry).unwrap_or(usize::MAX);
         let shards = std::array::from_fn(|_| Mutex::default());
         Self { disk, ages: Arc::default(), shards, shard_entries_max: (entries / SHARDS).max(16) }
+    }
+
+    /// The cache also keeps the headers of up to `count_max` evicted dinodes.
+    pub(crate) fn keeping_dinode_headers(mut self, count_max: usize) -> Self {
+        for shard in &mut self.shards {
+            shard.get_mut().headers = BoundedMap::new(count_max / SHARDS);
+        }
+        self
     }
 
     /// What tells old blocks from new ones, for those who get locks.
@@ -186,12 +217,14 @@ impl Cache {
     /// Drops a block that was freed, if nobody has it pinned.
     pub fn forget(&self, addr: BlockAddr) {
         let mut shard = self.shard(addr).lock();
+        shard.headers.remove(addr);
         if shard.entries.get(&addr).is_some_and(|entry| entry.pins == 0) {
             shard.remove(addr);
         }
     }
 
     fn insert(&self, shard: &mut Shard, addr: BlockAddr, image: BlockImage, age: Age, pins: u32) {
+        shard.headers.remove(addr);
         shard.entries.insert(addr, Entry { image, age, pins, recent: pins > 0 });
         shard.clock.push_back(addr);
         // Each turn of the hand gives an entry one more chance, so two turns find a victim if there is any.
@@ -207,7 +240,7 @@ impl Cache {
                     shard.clock.push_back(victim);
                 }
                 Some(_) if victim == addr => shard.clock.push_back(victim),
-                Some(_) => shard.remove(victim),
+                Some(_) => shard.evict(victim),
             }
         }
         // Blocks that were dropped leave their names in the clock.
@@ -241,10 +274,11 @@ impl Cache {
             .await;
     }
 
-    /// False if the block is in memory, or being read.
+    /// False if the block or its dinode header is in memory, or if it is being read.
     fn begin_read_ahead(&self, addr: BlockAddr) -> bool {
         let mut shard = self.shard(addr).lock();
-        if shard.entries.contains_key(&addr) || shard.read_ahead.contains_key(&addr) {
+        let is_cached = shard.entries.contains_key(&addr) || shard.headers.get(addr).is_some();
+        if is_cached || shard.read_ahead.contains_key(&addr) {
             return false;
         }
         shard.read_ahead.insert(addr, AheadRead { begun: self.ages.now(), outdated: false });
@@ -292,6 +326,20 @@ impl Since<'_> {
         let entry = shard.entries.get_mut(&addr).filter(|entry| entry.counts(self.since))?;
         entry.recent = true;
         Some(Arc::clone(&entry.image))
+    }
+
+    /// The dinode of `ino`. Its block is read only if neither that nor its header is in memory.
+    pub(crate) async fn dinode(&self, ino: InodeNo) -> Result<Dinode, FsError> {
+        if let Some(header) = self.dinode_header(ino.addr()) {
+            self.cache.disk.health.check()?;
+            return Dinode::parse(ino, &header, self.block_size());
+        }
+        Dinode::parse(ino, &self.meta(ino.addr(), BlockKind::DINODE).await?, self.block_size())
+    }
+
+    fn dinode_header(&self, addr: BlockAddr) -> Option<[u8; dinode::HEADER_BYTES]> {
+        let shard = self.cache.shard(addr).lock();
+        shard.headers.get(addr).filter(|header| header.age >= self.since).map(|header| header.bytes)
     }
 
     /// Keeps a block that was read from `begun` on, unless it is there already. Returns the one that is in the cache now.
@@ -389,6 +437,28 @@ mod tests {
         // A change that waits to be written was made under the lock.
         cache.replace(addr, image(3), true);
         assert_eq!(cache.since(cache.ages().next()).get(addr), Some(image(3)));
+    }
+
+    #[test]
+    fn the_header_of_an_evicted_dinode_is_valid_as_long_as_its_block_would_be() {
+        let (cache, addr) = (cache().keeping_dinode_headers(1000), BlockAddr(7));
+        let store_and_evict = |byte| {
+            let mut block = vec![byte; 4096];
+            meta::start(&mut block, BlockKind::DINODE);
+            cache.replace(addr, Arc::from(block), false);
+            assert_eq!(cache.since(Age::START).dinode_header(addr), None, "the block has replaced the header");
+            (1000..3000).for_each(|other| cache.replace(BlockAddr(other), image(0), false));
+            assert_eq!(cache.get(addr), None);
+        };
+        let last_byte = |since| cache.since(since).dinode_header(addr).map(|[.., last]| last);
+        let granted = cache.ages().next();
+        store_and_evict(1);
+        assert_eq!(last_byte(granted), Some(1));
+        store_and_evict(2);
+        assert_eq!(last_byte(granted), Some(2));
+        assert_eq!(last_byte(cache.ages().next()), None, "a peer may have held the glock");
+        cache.forget(addr);
+        assert_eq!(last_byte(granted), None, "the block was freed");
     }
 
     #[test]

@@ -30,6 +30,7 @@ mod asked;
 pub mod atime;
 pub mod attr;
 pub mod blocks;
+mod bounded;
 pub mod cache;
 pub mod check;
 pub mod dir;

@@ -54,6 +54,9 @@ pub use journals::Searched;
 
 /// So far generations may jump each time that a node gets a resource group: file handles have 32 bits of them.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 12;
+/// A shared mount keeps the glock and the dinode header of one inode for each of these in `cache_bytes`. Together they
+/// take less than this, so that they at most double the memory that the option allows.
+const CACHE_BYTES_PER_INODE: u64 = 1024;
 /// How long a mount waits for others that mount, or keep others from it, until it says so, and until it gives up: replaying the journals of a
 /// large volume, and counting it, takes some minutes.
 const MOUNTING_SAY_AFTER: Duration = Duration::from_secs(10);
@@ -116,8 +119,14 @@ pub async fn mount(
     }
 
     let disk = Arc::new(Disk::new(Arc::clone(&device), superblock.block_size));
-    let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes));
-    let glocks = Arc::new(Glocks::new(locks, Arc::clone(cache.ages())));
+    // In single-node mode, glocks cost nothing to acquire, and the kernel's cached attributes do not expire.
+    let inodes_max = if locks.neighbours().is_some() { options.cache_bytes / CACHE_BYTES_PER_INODE } else { 0 };
+    let inodes_max = usize::try_from(inodes_max).unwrap_or(usize::MAX);
+    let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
+    let refs = Refs::default();
+    let (root, subscribe) = (superblock.root, refs.subscriber());
+    let glocks = Glocks::new(locks, Arc::clone(cache.ages()));
+    let glocks = Arc::new(glocks.retaining(inodes_max, move |ino| ino == root || subscribe(ino)));
     // Nobody else mounts the volume meanwhile, so what no living node has is nobody's.
     let mounting = if glocks.is_shared() { Some(lock_mounting(&env, &glocks).await?) } else { None };
     let neighbours = glocks.neighbours();
@@ -202,7 +211,7 @@ pub async fn mount(
         access_times: atime::Current::new(AccessTimes::new(options.atime, options.nodiratime)),
         gate: Gate::default(),
         options,
-        refs: Refs::default(),
+        refs,
         rindex: files.rindex.ino,
         groups_known: Mutex::new(None),
         statfs_file: files.statfs,

@@ -71,6 +71,7 @@ async fn lock_ahead(volume: &Volume, newest: InodeNo) {
 
 /// Tells the others that nobody here uses the inode any more: one of them may wait for that to free it.
 async fn let_go_of(volume: &Volume, ino: InodeNo) {
+    volume.glocks.end_retention(Name::inode(ino));
     // Who is no member any more has no locks.
     let Ok(lock) = volume.glocks.reserve(Name::iopen(ino)).await else { return };
     // Whoever has come since has the inode's lock, or had it, and waits here to say that he uses it.

@@ -10,7 +10,6 @@ use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::Quiet;
 use crate::atime;
 use crate::attr::{Attr, FileKind, Timestamp};
-use crate::blocks::Blocks;
 use crate::cache::{Cache, Since};
 use crate::dir::CookieKey;
 use crate::disk::Disk;
@@ -19,7 +18,6 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::log::StatfsDelta;
-use crate::format::meta::BlockKind;
 use crate::format::superblock::Superblock;
 use crate::fs::{MountOptions, Synchronous};
 use crate::gate::Gate;
@@ -136,8 +134,7 @@ impl Volume {
         }
         // Where it leads to may be younger than what this node knows.
         groups::look(self).await?;
-        let block = self.blocks(ino).meta(ino.addr(), BlockKind::DINODE).await?;
-        Dinode::parse(ino, &block, self.block_size())
+        self.blocks(ino).dinode(ino).await
     }
 
     /// Locks an inode that somebody holds on to, or that a locked directory names, and reads it.

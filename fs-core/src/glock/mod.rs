@@ -18,9 +18,13 @@
 //! operation of this node uses it ([`Glocks::reserve`]). Operations that came before are served first, those that come later wait until
 //! the lock is there again.
 //!
+//! An unused glock waits in the idle queue. When it drops out of that, it is released, unless the host still references
+//! its inode: then it is *retained* until it is used again, the last reference goes, or another one needs its place.
+//!
 //! Invariants
 //! * What is cached under a glock is valid exactly while `granted` covers it.
 //! * Exclusive holders are alone; shared holders share.
+//! * A retained glock has no users and is not in the idle queue.
 
 mod habits;
 mod others;
@@ -33,7 +37,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::addr::InodeNo;
 use crate::age::{Age, Ages};
+use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::interrupt;
 use habits::Habits;
@@ -54,6 +60,8 @@ pub struct Glocks {
     ages: Arc<Ages>,
     demands: Arc<Demands>,
     habits: Habits,
+    /// See [`Glocks::retaining`].
+    is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
     table: Mutex<Table>,
 }
 
@@ -61,6 +69,7 @@ pub struct Glocks {
 struct Table {
     glocks: HashMap<Name, Arc<Glock>>,
     idle: VecDeque<Name>,
+    retained: BoundedMap<Name, ()>,
 }
 
 struct Glock {
@@ -76,7 +85,26 @@ impl Glocks {
     pub fn new(service: Arc<dyn LockService>, ages: Arc<Ages>) -> Self {
         let (is_shared, demands) = (service.neighbours().is_some(), Arc::<Demands>::default());
         service.ask_by(Arc::clone(&demands));
-        Self { service, is_shared, ages, demands, habits: Habits::default(), table: Mutex::default() }
+        let is_referenced = Box::new(|_| false);
+        Self { service, is_shared, ages, demands, habits: Habits::default(), is_referenced, table: Mutex::default() }
+    }
+
+    /// Retains the glocks of up to `count_max` inodes. Once `is_referenced` has returned true, the end of the last
+    /// reference must lead to [`Glocks::end_retention`] or to another use of the glock. It runs with the table locked.
+    pub(crate) fn retaining(
+        mut self,
+        count_max: usize,
+        is_referenced: impl Fn(InodeNo) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.table.get_mut().retained = BoundedMap::new(count_max);
+        Self { is_referenced: Box::new(is_referenced), ..self }
+    }
+
+    /// Returns a retained glock to the idle queue.
+    pub(crate) fn end_retention(&self, name: Name) {
+        if self.table.lock().retained.get(name).is_some() {
+            self.put(&self.take(name));
+        }
     }
 
     /// Other nodes have the volume mounted, or may have.
@@ -287,6 +315,7 @@ impl Glocks {
 
     fn take(&self, name: Name) -> Arc<Glock> {
         let mut table = self.table.lock();
+        table.retained.remove(name);
         let glock = table.glocks.entry(name).or_insert_with(|| {
             Arc::new(Glock { name, asking: tokio::sync::Mutex::default(), state: Mutex::new(State::of(name)) })
         });
@@ -299,7 +328,7 @@ impl Glocks {
         self.service.room().await;
     }
 
-    /// One user less. A glock without users queues up as idle; the oldest idle ones beyond the limit are given back.
+    /// One user less. A glock without users queues up as idle; the oldest beyond the limit are retained or released.
     fn put(&self, glock: &Glock) {
         let mut table = self.table.lock();
         {
@@ -319,15 +348,13 @@ impl Glocks {
             state.idle = true;
         }
         table.idle.push_back(glock.name);
+        self.shorten_idle_queue(&mut table);
+    }
+
+    fn shorten_idle_queue(&self, table: &mut Table) {
         let mut spared = 0;
         while table.idle.len() > IDLE_MAX {
             let Some(name) = table.idle.pop_front() else { break };
-            // Programs that run from such a file would read it anew, and need the lock again.
-            if spared < SPARED_MAX && self.service.is_lent(name) {
-                table.idle.push_back(name);
-                spared += 1;
-                continue;
-            }
             let Some(glock) = table.glocks.get(&name) else { continue };
             let (is_used, granted) = {
                 let mut state = glock.state.lock();
@@ -337,11 +364,21 @@ impl Glocks {
             if is_used {
                 continue;
             }
-            if self.is_shared && granted != Mode::Unlocked {
-                // What it covers has to be in its place first.
-                self.demands.add(name, Mode::Unlocked);
-            } else {
+            if !self.is_shared || granted == Mode::Unlocked {
                 table.glocks.remove(&name);
+                continue;
+            }
+            let is_referenced = name.kind == Kind::Inode && InodeNo::new(name.number).is_some_and(&self.is_referenced);
+            let evicted = if is_referenced { table.retained.insert(name, ()) } else { Some(name) };
+            let Some(glock) = evicted.and_then(|name| table.glocks.get(&name)) else { continue };
+            // Programs that run from such a file would read it anew, and need the lock again.
+            if spared < SPARED_MAX && self.service.is_lent(glock.name) {
+                glock.state.lock().idle = true;
+                table.idle.push_back(glock.name);
+                spared += 1;
+            } else {
+                // What it covers has to be in its place first.
+                self.demands.add(glock.name, Mode::Unlocked);
             }
         }
     }

@@ -4,6 +4,7 @@
 //! that has gone has left is searched for by the others: see [`crate::mount::survey`].
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
@@ -12,7 +13,7 @@ use crate::addr::InodeNo;
 /// References to inodes. An inode without names is freed when the last of them is given back.
 #[derive(Debug, Default)]
 pub struct Refs {
-    inner: Mutex<Inner>,
+    inner: Arc<Mutex<Inner>>,
     /// Rung when an inode can be freed.
     pub wake: tokio::sync::Notify,
     /// Rung when the others have to hear that nobody here uses an inode any more.
@@ -123,6 +124,12 @@ impl Refs {
     /// told, and [`Refs::next_let_go`] says when that is over.
     pub fn tell(&self, ino: InodeNo) -> bool {
         self.change(ino, |held| held.is_told = true)
+    }
+
+    /// [`Refs::tell`] as a function that does not borrow the references.
+    pub(crate) fn subscriber(&self) -> impl Fn(InodeNo) -> bool + Send + Sync + use<> {
+        let inner = Arc::clone(&self.inner);
+        move |ino| inner.lock().held.get_mut(&ino).map(|held| held.is_told = true).is_some()
     }
 
     /// All to which there are references.

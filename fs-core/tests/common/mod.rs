@@ -13,7 +13,7 @@ use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture, Operation};
@@ -33,6 +33,7 @@ const CHUNK: usize = 4096;
 pub(crate) struct ForkDisk {
     geometry: Geometry,
     chunks: Mutex<Vec<Option<Arc<[u8]>>>>,
+    reads: AtomicU64,
 }
 
 impl ForkDisk {
@@ -44,7 +45,7 @@ impl ForkDisk {
             read_only: false,
             discards: true,
         };
-        Self { geometry, chunks: Mutex::new(vec![None; size_bytes as usize / CHUNK]) }
+        Self { geometry, chunks: Mutex::new(vec![None; size_bytes as usize / CHUNK]), reads: AtomicU64::new(0) }
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
@@ -56,7 +57,7 @@ impl ForkDisk {
     }
 
     pub(crate) fn fork(&self) -> Self {
-        Self { geometry: self.geometry, chunks: Mutex::new(self.chunks.lock().clone()) }
+        Self { geometry: self.geometry, chunks: Mutex::new(self.chunks.lock().clone()), reads: AtomicU64::new(0) }
     }
 
     /// A fork on a larger device.
@@ -76,6 +77,11 @@ impl ForkDisk {
 
     pub(crate) fn size_bytes(&self) -> u64 {
         self.geometry.size_bytes
+    }
+
+    /// The number of read requests so far.
+    pub(crate) fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
     }
 
     pub(crate) fn peek(&self, offset: u64, buf: &mut [u8]) {
@@ -149,6 +155,7 @@ impl BlockDevice for ForkDisk {
     fn read(&self, offset_bytes: u64, mut buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
             self.geometry.check(Operation::Read, offset_bytes, buf.len() as u64)?;
+            self.reads.fetch_add(1, Ordering::Relaxed);
             self.peek(offset_bytes, &mut buf);
             Ok(buf)
         })

@@ -20,6 +20,7 @@ mod mounting;
 mod orphan_scan;
 mod others;
 mod quota;
+mod rescan;
 mod rules;
 mod trimming;
 mod writeback;
