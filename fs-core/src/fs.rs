@@ -29,6 +29,7 @@ use crate::share;
 use crate::volume::Volume;
 
 mod background;
+mod cached;
 mod flags;
 mod freeze;
 pub mod journals;

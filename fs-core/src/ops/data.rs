@@ -60,17 +60,29 @@ pub async fn read_pages(
     Ok(data)
 }
 
-/// The inode was read, when `dinode` was its state: sets the time of last access if the mount's policy asks for it. No
-/// lock of it is held.
+/// Counts as a read of `ino`. Returns whether its access time was due for an update.
 ///
 /// # Errors
-/// Errors of the journal.
-pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
+/// Errors of reading and of the journal.
+pub async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
+    if volume.is_read_only() || volume.access_times.policy(false) == AtimePolicy::Noatime {
+        return Ok(false);
+    }
+    let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+    drop(guard);
+    let is_due = is_access_time_due(volume, &dinode);
+    if is_due {
+        accessed(volume, &dinode).await?;
+    }
+    Ok(is_due)
+}
+
+fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
     if volume.is_read_only() || dinode.flags & (flags::NOATIME | flags::IMMUTABLE) != 0 {
-        return Ok(());
+        return false;
     }
     let now = volume.env.now();
-    let due = match volume.access_times.policy(dinode.kind == FileKind::Directory) {
+    match volume.access_times.policy(dinode.kind == FileKind::Directory) {
         AtimePolicy::Noatime => false,
         AtimePolicy::Strictatime => dinode.atime < now,
         AtimePolicy::Relatime => {
@@ -79,8 +91,16 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
             (is_cheap && (dinode.atime <= dinode.mtime || dinode.atime <= dinode.ctime))
                 || now.sec.saturating_sub(dinode.atime.sec) >= RELATIME_MAX_SECONDS
         }
-    };
-    if !due {
+    }
+}
+
+/// The inode was read, when `dinode` was its state: sets the time of last access if the mount's policy asks for it. No
+/// lock of it is held.
+///
+/// # Errors
+/// Errors of the journal.
+pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
+    if !is_access_time_due(volume, dinode) {
         return Ok(());
     }
     // Nor is it worth waiting for, if the volume is frozen.
@@ -122,9 +142,23 @@ pub async fn write(
     how: WriteFlags,
     caller: Caller,
 ) -> Result<Written, FsError> {
+    write_as(volume, ino, (offset, data), (how, false), caller).await
+}
+
+/// As [`write()`]. With `is_cached`, the page cache has the data already and keeps it while this node holds the glock.
+pub(crate) async fn write_as(
+    volume: &Volume,
+    ino: InodeNo,
+    (offset, data): (u64, &[u8]),
+    (how, is_cached): (WriteFlags, bool),
+    caller: Caller,
+) -> Result<Written, FsError> {
     volume.check_writable()?;
     let (guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     check_regular(&dinode)?;
+    if is_cached {
+        volume.glocks.lend(Name::inode(ino), offset..offset.saturating_add(data.len() as u64));
+    }
     // Also who has had it open since before (as on ext4); but a cache that is written back comes too late to be refused.
     if dinode.flags & flags::IMMUTABLE != 0 && !how.from_cache {
         check_changeable(&dinode)?;

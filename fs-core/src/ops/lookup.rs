@@ -103,6 +103,20 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     Ok(Some(seen.attr))
 }
 
+/// The inode that each of `names` has in `parent`.
+///
+/// # Errors
+/// `NotDirectory`, `NameTooLong`; errors of reading.
+pub async fn resolve(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> Result<Vec<Option<InodeNo>>, FsError> {
+    let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
+    check_directory(&dir)?;
+    let mut found = Vec::with_capacity(names.len());
+    for name in names {
+        found.push(dir::lookup(&volume.blocks(parent), &dir, name).await?.map(|link| link.ino));
+    }
+    Ok(found)
+}
+
 /// The target of a symbolic link.
 ///
 /// # Errors

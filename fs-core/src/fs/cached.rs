@@ -1,0 +1,56 @@
+//! Operations for a host that caches names and pages under this node's glocks.
+
+use super::{Fs, OpFuture};
+use crate::addr::InodeNo;
+use crate::atime::AtimePolicy;
+use crate::attr::{Caller, WriteFlags};
+use crate::ops;
+
+impl Fs {
+    /// The inode that each of `names` has in `dir`, at one instant. It takes no reference and no glock but that of `dir`.
+    ///
+    /// # Errors
+    /// As [`ops::lookup::resolve`].
+    pub fn resolve<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<InodeNo>>> {
+        Box::pin(async move { self.checked(ops::lookup::resolve(&self.volume, dir, names).await).await })
+    }
+
+    /// Whether every read of a file or directory must update its access time, so that no cache may serve it.
+    #[must_use]
+    pub fn records_each_access(&self, is_directory: bool) -> bool {
+        !self.volume.is_read_only() && self.volume.access_times.policy(is_directory) == AtimePolicy::Strictatime
+    }
+
+    /// Returns when changes need not wait for a thaw, or the caller was interrupted.
+    pub async fn until_thawed(&self) {
+        if self.volume.gate.try_pass().is_none() {
+            drop(self.volume.gate.pass().await);
+        }
+    }
+
+    /// Counts as a read of the file for its access time. Returns whether that may have changed.
+    ///
+    /// # Errors
+    /// As [`ops::data::access`].
+    pub fn access(&self, ino: InodeNo) -> OpFuture<'_, bool> {
+        Box::pin(async move { self.checked(ops::data::access(&self.volume, ino).await).await })
+    }
+
+    /// As [`Fs::write`], for data that the page cache has already and keeps until it is recalled.
+    ///
+    /// # Errors
+    /// As [`ops::data::write`].
+    pub fn write_through(
+        &self,
+        ino: InodeNo,
+        offset_bytes: u64,
+        data: Vec<u8>,
+        flags: WriteFlags,
+        caller: Caller,
+    ) -> OpFuture<'_, u32> {
+        Box::pin(async move {
+            let write = || ops::data::write_as(&self.volume, ino, (offset_bytes, &data), (flags, true), caller);
+            Ok(self.changing(write).await?.len)
+        })
+    }
+}
