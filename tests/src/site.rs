@@ -44,7 +44,7 @@ impl Mode {
     #[track_caller]
     pub fn need_writable_mappings(self) {
         if self == Self::Shared {
-            need::linux_at_least((6, 12), "writable mappings on a shared mount");
+            need::linux_at_least((5, 14), "writable mappings on a shared mount");
         }
     }
 }

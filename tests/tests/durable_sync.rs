@@ -107,8 +107,8 @@ fn syncfs_is_durable_on_an_image_file_and_no_loop_device_stays() {
 
 #[test]
 fn lunfs_sync_is_durable_and_includes_dirty_mmap_pages() {
-    if need::linux() < (6, 12) {
-        println!("not run: shared mappings need Linux 6.12");
+    if need::linux() < (5, 14) {
+        println!("not run: shared mappings need Linux 5.14");
         return;
     }
     scenario(

@@ -106,6 +106,9 @@ Filesystem:
   ro, rw             read-only or read-write (default: rw)
   noatime, relatime, strictatime, nodiratime
                      access time updates (default: relatime)
+  coherence=cached|strict
+                     let the kernel cache what no other node is changing
+                     (default), or send every call to the daemon
   lazytime           accepted; has no effect
   nosuid, nodev, noexec, nosymfollow
                      see mount(8)

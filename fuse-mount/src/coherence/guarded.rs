@@ -16,10 +16,6 @@ pub(crate) enum Word {
     Of(FsId, u32),
     /// The daemon is well. It may act until then, on a lease of this length, and is evicted after this silence.
     Well(Tick, Lease, DeadAfter),
-    /// The kernel gets pages of this inode,
-    Lent(u64),
-    /// and has none any more.
-    Back(u64),
     /// The daemon ends by itself; whether it is to be started anew.
     Ends { again: bool },
 }
@@ -31,8 +27,6 @@ impl fmt::Display for Word {
             Self::Well(until, lease, dead_after) => {
                 writeln!(f, "well {} {} {}", until.0, lease.as_ms(), dead_after.as_ms())
             }
-            Self::Lent(number) => writeln!(f, "lent {number}"),
-            Self::Back(number) => writeln!(f, "back {number}"),
             Self::Ends { again } => writeln!(f, "ends {}", u8::from(*again)),
         }
     }
@@ -57,16 +51,11 @@ impl FromStr for Word {
                 Lease::from_ms(small(number()?)?).ok_or(NoWord)?,
                 DeadAfter::from_ms(small(number()?)?).ok_or(NoWord)?,
             ),
-            "lent" => Self::Lent(number()?),
-            "back" => Self::Back(number()?),
             "ends" => Self::Ends { again: number()? != 0 },
             _ => return Err(NoWord),
         })
     }
 }
-
-/// Lines for some 70,000 files.
-const PIPE_BYTES: usize = 1 << 20;
 
 /// The way to the guardian, who takes the daemon for dead when it is closed.
 #[derive(Debug)]
@@ -81,8 +70,6 @@ impl Line {
     /// # Errors
     /// What the operating system reports.
     pub(crate) fn new(pipe: PipeWriter) -> io::Result<Self> {
-        // All that is lent is told at once to a guardian that replaces another one.
-        rustix::pipe::fcntl_setpipe_size(&pipe, PIPE_BYTES)?;
         let flags = rustix::fs::fcntl_getfl(&pipe)?;
         rustix::fs::fcntl_setfl(&pipe, flags | rustix::fs::OFlags::NONBLOCK)?;
         Ok(Self { pipe, has_failed: false })
@@ -109,8 +96,6 @@ mod tests {
         let words = [
             Word::Of(FsId { major: 0, minor: 45 }, 4711),
             Word::Well(Tick(u64::MAX), Lease::DEFAULT, DeadAfter::MAX),
-            Word::Lent(7),
-            Word::Back(7),
             Word::Ends { again: true },
             Word::Ends { again: false },
         ];
@@ -120,7 +105,7 @@ mod tests {
         reader.read_to_string(&mut text).unwrap();
         let heard: Vec<Word> = text.lines().map(|line| line.parse().unwrap()).collect();
         assert_eq!(heard, words);
-        for nonsense in ["", "lent", "lent -1", "well 5 0", "of 1 2", "of 1 5000000000 3", "what 5"] {
+        for nonsense in ["", "ends", "ends -1", "well 5 0", "of 1 2", "of 1 5000000000 3", "what 5"] {
             assert_eq!(nonsense.parse::<Word>(), Err(NoWord), "{nonsense}");
         }
     }
@@ -129,9 +114,9 @@ mod tests {
     fn a_guardian_that_does_not_listen_is_noticed() {
         let (reader, writer) = io::pipe().unwrap();
         let mut line = Line::new(writer).unwrap();
-        while line.tell(Word::Lent(1)) {}
-        let mut taken = vec![0; PIPE_BYTES];
+        while line.tell(Word::Ends { again: true }) {}
+        let mut taken = vec![0; 1 << 20];
         assert!((&reader).read(&mut taken).unwrap() > 0);
-        assert!(!line.tell(Word::Lent(2)), "it has missed something");
+        assert!(!line.tell(Word::Ends { again: false }), "it has missed something");
     }
 }

@@ -224,9 +224,26 @@ impl KernelInodes {
         });
     }
 
-    /// A page cache read ends early, at `end`.
-    pub(crate) fn short_read(&self, node: NodeId, end: u64) {
-        self.with(node, |inode| inode.size.short_read(end));
+    /// A page cache read ends early, at `end`. Returns when `i_size` is no larger: the kernel fills the pages with
+    /// zeroes, and does not lower `i_size` itself if the inode was invalidated during the read.
+    pub(crate) async fn short_read(&self, node: NodeId, end: u64) {
+        let is_in_doubt = self.with(node, |inode| {
+            inode.size.short_read(end);
+            inode.latest = None;
+            !inode.size.is_settled()
+        });
+        let is_larger = async || matches!(self.probe(node, Action::Nothing).await, Ok(Some(found)) if found.size > end);
+        if is_in_doubt != Some(true) || !is_larger().await {
+            return;
+        }
+        // A refresh that lowers the size then waits for this read's pages, so a second probe has to watch.
+        let refresh = async { while matches!(self.probe(node, Action::Refresh).await, Ok(Some(_))) {} };
+        let watch = async { while is_larger().await {} };
+        tokio::select! {
+            () = refresh => {}
+            () = watch => {}
+            () = tokio::time::sleep(HOLD_MAX) => {}
+        }
     }
 
     /// Begins a request that holds the kernel's inode lock, and whose reply will have at most `effect`.
@@ -358,7 +375,7 @@ impl KernelInodes {
     }
 }
 
-async fn unless_killed<T>(work: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+pub(super) async fn unless_killed<T>(work: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
     tokio::select! {
         biased;
         done = work => done,

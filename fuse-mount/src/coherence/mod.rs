@@ -1,29 +1,135 @@
 //! The kernel's caches, and what keeps them coherent with the other nodes.
 //!
-//! | cache | module |
-//! | --- | --- |
-//! | attributes, ACLs, dentries | `beliefs`; `places` for moved directories, `remembered` for unused inodes |
-//! | `i_size` and owner | `inodes`, with `size` and `probe` |
-//! | pages | `pages`; `guarded` tells the guardian which files have some |
-//! | state after a failed write | `failed_writes`, `refused_writes` |
+//! Invariants:
+//! 1. The kernel caches an inode's attributes, dentries, listing and pages only while the node holds its glock.
+//! 2. No timeout outlasts the lease. The kernel refreshes attributes before it uses a directory's dentries or reads a
+//!    file's pages, so their timeout bounds all caches except mappings, which the daemon or its guardian invalidates.
+//! 3. A demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
-//! `docs/internals/coherence.md` describes the protocol and the kernel behaviour that it relies on.
+//! | Concern | Module |
+//! | --- | --- |
+//! | The calls that handlers make | `replies`, `files` |
+//! | Demotion, loss of the lease, end of the mount | `cache` |
+//! | Attributes, dentries, listings | `metadata`, `barrier`, `locations`, `prune` |
+//! | `i_size` and owner | `inodes`, `size`, `probe` |
+//! | Pages | `pages`, `failed_writes` |
+//! | The guardian's input | `guard_table`, `guarded` |
+//! | Differences between kernels | `kernels` |
+//!
+//! `docs/internals/coherence.md` describes the protocol.
 
-mod beliefs;
+mod barrier;
+mod cache;
 mod failed_writes;
+mod files;
+mod guard_table;
 pub(crate) mod guarded;
 mod inodes;
+mod kernels;
+mod locations;
+mod metadata;
+mod mutant;
 mod pages;
-mod places;
 mod probe;
-mod refused_writes;
-mod remembered;
+mod prune;
+mod replies;
 mod size;
 
-pub(crate) use beliefs::{Beliefs, LeaseClock};
-pub(crate) use failed_writes::FailedWrites;
-pub(crate) use inodes::{KernelInodes, Updating};
-pub(crate) use pages::{ALL, Pages, Recall};
-pub(crate) use places::Places;
-pub(crate) use refused_writes::RefusedWrites;
-pub(crate) use size::Effect;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+
+use fs_core::fs::Fs;
+
+use crate::kernel::{NodeId, Notifier};
+use crate::mount::mountinfo::FsId;
+pub(crate) use cache::{Demotion, KernelCache, LeaseClock};
+use failed_writes::FailedWrites;
+pub(crate) use guard_table::{GuardTable, InheritedTable};
+pub(crate) use mutant::Mutant;
+pub(crate) use pages::ALL;
+
+/// Who else can change the volume, and so what the kernel may cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// No other node can. Nothing expires.
+    Private,
+    /// No other node can while this one has its lease. Nothing expires; the daemon invalidates on a lease loss.
+    Single,
+    /// As `Single`, but the node cannot write to the disk and only notices others. Timeouts are short.
+    Unseen,
+    /// Peers can. The kernel caches only mapped pages.
+    Strict,
+    /// Peers can. The kernel caches what the node's glocks cover.
+    Cached,
+}
+
+impl Mode {
+    pub(crate) const fn is_shared(self) -> bool {
+        matches!(self, Self::Strict | Self::Cached)
+    }
+}
+
+/// Decides what the kernel may cache of each reply.
+pub(crate) struct Coherence {
+    pub(crate) mode: Mode,
+    fs: Arc<Fs>,
+    /// Present if the node is a cluster member.
+    cache: Option<Arc<KernelCache>>,
+    kernel: OnceLock<Notifier>,
+    failed_writes: FailedWrites,
+    /// Numbers the open descriptions.
+    opens: AtomicU64,
+    has_warned_of_mappings: AtomicBool,
+}
+
+impl Coherence {
+    pub(crate) fn new(fs: Arc<Fs>, mode: Mode, cache: Option<Arc<KernelCache>>) -> Self {
+        Self {
+            mode,
+            fs,
+            cache,
+            kernel: OnceLock::new(),
+            failed_writes: FailedWrites::default(),
+            opens: AtomicU64::new(0),
+            has_warned_of_mappings: AtomicBool::new(false),
+        }
+    }
+
+    /// The cache, if peers can change the volume.
+    fn shared(&self) -> Option<&KernelCache> {
+        self.cache.as_deref().filter(|_| self.mode.is_shared())
+    }
+
+    /// Called before the first request.
+    pub(crate) fn connect(&self, notifier: Notifier) {
+        if let Some(cache) = &self.cache {
+            cache.connect(notifier.clone(), self.fs.root().get());
+            if self.mode != Mode::Strict
+                && let Err(error) = cache.table.arm()
+            {
+                tracing::warn!(%error, "cannot tell peers on this host that this mount caches attributes");
+            }
+            if self.mode == Mode::Single {
+                cache.metadata.lock().guard_while_known(NodeId::ROOT);
+            }
+        }
+        self.kernel.set(notifier).ok();
+    }
+
+    pub(crate) fn mounted_as(&self, fs: FsId) {
+        if let Some(cache) = &self.cache {
+            cache.mounted_as(fs);
+        }
+    }
+
+    /// A request has changed attributes in a way that the kernel does not expect.
+    pub(crate) fn invalidate_attributes(&self, node: NodeId) {
+        // This fails only if the kernel has evicted the inode.
+        self.kernel.get().map(|kernel| kernel.invalidate_attributes(node));
+    }
+
+    /// Whether the running request comes from the daemon's own probe.
+    pub(crate) fn serves_probe(&self) -> bool {
+        self.shared().is_some_and(|cache| cache.inodes.serves_probe())
+    }
+}

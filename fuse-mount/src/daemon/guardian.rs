@@ -1,16 +1,16 @@
-//! A second process beside each shared mount, for what the daemon cannot do when it has died or stands still.
+//! The guardian: a second process beside each cluster member's mount, which acts when the daemon has died or hangs.
 //!
-//! The kernel goes on answering from the pages that programs have mapped, with or without a daemon. So the guardian has a descriptor of the
-//! daemon's connection, and hears which files have such pages. When the lease is over and the daemon says nothing, or when it is gone, the
-//! guardian makes the kernel forget them, before another node may change the files. A daemon that has died is started anew; one that stands
-//! still is killed first, unless it was started in front, by who may be looking into it.
+//! The kernel keeps answering from its caches without a daemon. So the guardian has a descriptor of the daemon's
+//! connection and its table of cached inodes. When the daemon is gone, or is silent at the end of its lease, the
+//! guardian invalidates those inodes before another node may change them. It then restarts a dead daemon, and kills a
+//! hung one first. It does neither to a daemon that runs in the foreground, which an operator may be debugging, or
+//! with `-o single`.
 //!
-//! It has nothing of the disk open, and ends with the daemon.
+//! It does not open the disk, and exits with the daemon.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
 use cluster::times::{DeadAfter, Lease};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::runtime::Runtime;
@@ -27,10 +28,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
 use super::{MountRequest, again};
-use crate::coherence::Pages;
 use crate::coherence::guarded::{Line, Word};
+use crate::coherence::{GuardTable, InheritedTable, Mutant};
 use crate::error::status;
-use crate::kernel::{NodeId, Notifier, state_of};
+use crate::kernel::{Notifier, state_of};
 use crate::member::clock::now;
 use crate::member::under_way::Notes;
 use crate::mount::connection;
@@ -40,9 +41,13 @@ use crate::mount::mountinfo::FsId;
 pub const GUARD: &str = "--guard";
 /// Tells it where the paths of these arguments begin.
 const FOLDER: &str = "LUNFS_MOUNT_FOLDER";
+/// The number of its descriptor of the guard table.
+const TABLE: &str = "LUNFS_GUARD_TABLE";
 
 /// The kernel forgets the pages of a file sooner than that, unless it waits for an answer that nobody gives.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
+/// The time that a process gets to apply a reply that the daemon sent just before it failed.
+const LAST_REPLY: Duration = Duration::from_millis(200);
 /// Until a guardian is started again that could not be.
 const PAUSE: Duration = Duration::from_secs(10);
 
@@ -51,13 +56,32 @@ pub(super) type Well = Box<dyn Fn() -> Word + Send + Sync>;
 
 /// The guardian, as its daemon sees it.
 pub(super) struct Guardian {
-    pages: Arc<Pages>,
+    link: Arc<Mutex<Link>>,
     keeper: JoinHandle<()>,
+}
+
+/// The daemon's connection to its guardian.
+#[derive(Default)]
+struct Link {
+    line: Option<Line>,
+    /// The daemon's last message, once it is exiting. A guardian that is being started gets it too.
+    ending: Option<Word>,
+}
+
+impl Link {
+    fn end_if_dismissed(&mut self) {
+        if let Some(ending) = self.ending
+            && let Some(mut line) = self.line.take()
+        {
+            line.tell(ending);
+        }
+    }
 }
 
 /// How a guardian is started.
 struct Post {
-    pages: Arc<Pages>,
+    link: Arc<Mutex<Link>>,
+    table: Arc<GuardTable>,
     well: Well,
     kernel: Notifier,
     fs: FsId,
@@ -74,12 +98,14 @@ impl Post {
         line.tell(Word::Of(self.fs, std::process::id()));
         line.tell((self.well)());
         let _inherited = super::superblock::pin_namespace_for_child();
+        let table = self.table.for_child()?;
         // The file of this program, even if it has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
             .args(all)
             .arg(GUARD)
             .env(FOLDER, &self.folder)
+            .env(TABLE, table.as_raw_fd().to_string())
             .stdin(words)
             .stdout(self.kernel.descriptor()?)
             // Who has called mount waits for the end of what is written there.
@@ -87,7 +113,9 @@ impl Post {
             // What ends the daemon from a terminal is not meant for it.
             .process_group(0)
             .spawn()?;
-        self.pages.guarded_by(line);
+        let mut link = self.link.lock();
+        link.line = Some(line);
+        link.end_if_dismissed();
         Ok(guardian)
     }
 
@@ -96,7 +124,7 @@ impl Post {
         let (post, mut guardian) = (Arc::new(self), Some(guardian));
         loop {
             let word = (post.well)();
-            if guardian.is_some() && post.pages.tell_guardian(word) {
+            if guardian.is_some() && post.link.lock().line.as_mut().is_some_and(|line| line.tell(word)) {
                 if let Word::Well(_, lease, _) = word {
                     tokio::time::sleep(Duration::from_micros(lease.times().beat().0)).await;
                 }
@@ -130,30 +158,33 @@ impl Guardian {
     /// What the operating system reports.
     pub(super) fn start(
         runtime: &Runtime,
-        (pages, well): (Arc<Pages>, Well),
+        (table, well): (Arc<GuardTable>, Well),
         (kernel, fs): (Notifier, FsId),
         (folder, is_in_front): (&Path, bool),
     ) -> io::Result<Self> {
-        let post = Post { pages: Arc::clone(&pages), well, kernel, fs, folder: folder.to_owned(), is_in_front };
+        let link = Arc::<Mutex<Link>>::default();
+        let post = Post { link: Arc::clone(&link), table, well, kernel, fs, folder: folder.to_owned(), is_in_front };
         let guardian = post.fill()?;
-        Ok(Self { pages, keeper: runtime.spawn(post.keep(guardian)) })
+        Ok(Self { link, keeper: runtime.spawn(post.keep(guardian)) })
     }
 
     /// This process ends by itself.
     pub(super) fn dismiss(self, runtime: &Runtime, again: bool) {
         self.keeper.abort();
         runtime.block_on(self.keeper).ok();
-        self.pages.dismiss_guardian(Word::Ends { again });
+        let mut link = self.link.lock();
+        link.ending = Some(Word::Ends { again });
+        link.end_if_dismissed();
     }
 }
 
 /// Guards the daemon that has started this process, until that is gone. `request` is the daemon's. Returns the exit status.
 #[must_use]
 pub fn run_as_guardian(request: &MountRequest) -> u8 {
-    let (started, is_in_front) = (Instant::now(), request.options.foreground);
-    crate::log::start(is_in_front);
+    let (started, remounts) = (Instant::now(), !request.options.foreground && !request.options.single);
+    crate::log::start(request.options.foreground);
     super::memory::stay();
-    let (ending, daemon) = match Watch::begin(is_in_front) {
+    let (ending, daemon) = match Watch::begin(remounts) {
         Ok(watch) => watch.until_it_ends(),
         Err(error) => {
             tracing::error!(%error, "guardian process failed to initialise; no automatic remount if the daemon dies");
@@ -161,11 +192,11 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
         }
     };
     if ending == Ending::Died {
-        let next = if is_in_front { "unmount the volume and mount it again" } else { "remounting" };
+        let next = if remounts { "remounting" } else { "unmount the volume and mount it again" };
         let (device, mount_point) = (request.spec.display(), request.target.display());
         tracing::error!(%device, %mount_point, "daemon died; open files on the mount fail and uncommitted changes are lost; {next}");
     }
-    if !is_in_front && ending != Ending::Unmounted {
+    if remounts && ending != Ending::Unmounted {
         daemon.iter().for_each(wait_for_exit);
         let folder = std::env::var_os(FOLDER).unwrap_or_else(|| "/".into());
         let arguments: Vec<OsString> = std::env::args_os().skip(1).filter(|word| word != GUARD).collect();
@@ -216,17 +247,17 @@ struct Watch {
     /// Locked until the kernel has no pages any more.
     notes: Notes,
     fs: FsId,
-    lent: BTreeSet<u64>,
+    table: InheritedTable,
     until: Tick,
     lease: Lease,
     dead_after: DeadAfter,
     step: Step,
     ending: Ending,
-    is_in_front: bool,
+    remounts: bool,
 }
 
 impl Watch {
-    fn begin(is_in_front: bool) -> io::Result<Self> {
+    fn begin(remounts: bool) -> io::Result<Self> {
         outlive_signals()?;
         let kernel = io::stdout().as_fd().try_clone_to_owned()?;
         rustix::stdio::dup2_stdout(std::fs::File::options().write(true).open("/dev/null")?)?;
@@ -237,6 +268,8 @@ impl Watch {
             words.chain([Event::Gone]).try_for_each(|event| sender.send(event)).ok();
         });
         let Ok(Event::Word(Word::Of(fs, pid))) = events.recv() else { return Err(io::ErrorKind::InvalidData.into()) };
+        let table = std::env::var(TABLE).ok().and_then(|number| number.parse().ok());
+        let table = InheritedTable::open(table.ok_or(io::ErrorKind::InvalidInput)?)?;
         let notes = Notes::of(pid);
         notes.guard()?;
         let process = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidData)?;
@@ -247,13 +280,13 @@ impl Watch {
             daemon: pidfd_open(process, PidfdFlags::empty()).ok(),
             notes,
             fs,
-            lent: BTreeSet::new(),
+            table,
             until: Tick(0),
             lease: Lease::MAX,
             dead_after: DeadAfter::MAX,
             step: Step::Nothing,
             ending: Ending::Died,
-            is_in_front,
+            remounts,
         })
     }
 
@@ -273,13 +306,19 @@ impl Watch {
                 Err(_) => wait = self.hears_nothing(),
             }
         }
-        let taken_back = self.take_back();
+        // Newer kernels accept no notification once the connection has ended. A daemon that exits by itself has waited
+        // for the timeouts in that case.
+        let is_connected = self.ending != Ending::Died || !self.kernel.is_over();
         if self.ending != Ending::Unmounted {
+            let taken_back = self.take_back();
             while taken_back.recv_timeout(ANSWERED_WITHIN).is_ok() {}
             // Nobody answers any more, and nobody is to wait for that. Only now, because newer kernels (Linux 7.3, not 6.18) take no notification afterwards.
             self.abort();
+            taken_back.iter().for_each(drop);
         }
-        taken_back.iter().for_each(drop);
+        if is_connected {
+            self.table.confirm();
+        }
         drop(self.notes);
         (self.ending, self.daemon)
     }
@@ -288,14 +327,23 @@ impl Watch {
         Duration::from_millis(self.lease.as_ms().into())
     }
 
+    /// From the end of the lease.
+    fn until_eviction(&self) -> Duration {
+        Duration::from_millis(self.dead_after.as_ms().into()).saturating_sub(self.lease())
+    }
+
+    /// How long after the end of the lease an invalidation may wait for the daemon. Peers need more than a quarter of
+    /// a lease to agree on an eviction.
+    fn invalidation_allowance(&self) -> Duration {
+        self.until_eviction().saturating_sub(self.lease() / 2).max(self.lease() / 4)
+    }
+
     fn hear(&mut self, word: Word) {
         match word {
             Word::Of(..) => {}
             Word::Well(until, lease, dead_after) => {
                 (self.until, self.lease, self.dead_after) = (until, lease, dead_after)
             }
-            Word::Lent(number) => _ = self.lent.insert(number),
-            Word::Back(number) => _ = self.lent.remove(&number),
             Word::Ends { again } => self.ending = if again { Ending::Expelled } else { Ending::Unmounted },
         }
     }
@@ -308,17 +356,15 @@ impl Watch {
             Step::Nothing => {
                 tracing::warn!(fs = %self.fs, pid = self.pid, "daemon is not responding and its lease is over; invalidating the page cache");
                 self.step = Step::TakingBack(self.take_back());
-                // The others need longer than that to agree that this node is dead.
-                return self.lease() / 4;
+                return self.invalidation_allowance();
             }
             Step::TakingBack(taken_back) if is_over(taken_back) => {
                 self.step = Step::TakenBack;
                 // A daemon that resumes before its eviction keeps its open files.
-                let until_eviction = Duration::from_millis(self.dead_after.as_ms().into()).saturating_sub(self.lease());
-                return until_eviction.max(self.lease()) - self.lease() / 4;
+                return self.until_eviction().max(self.lease()).saturating_sub(self.invalidation_allowance());
             }
             // Pages that were changed are written first, which it does not do.
-            Step::TakingBack(_) | Step::TakenBack if !self.is_in_front => {
+            Step::TakingBack(_) | Step::TakenBack if self.remounts => {
                 tracing::error!(
                     fs = %self.fs, pid = self.pid, "daemon is still not responding; killing it and remounting"
                 );
@@ -351,9 +397,24 @@ impl Watch {
         state_of(&stat) == Some('Z')
     }
 
-    /// Begins to make the kernel forget what it has of files. The result ends when it has.
+    /// Invalidates all attributes, and begins to invalidate pages. The result ends when that is done.
     fn take_back(&self) -> Receiver<()> {
-        self.kernel.forget(self.lent.iter().copied().map(NodeId).collect())
+        let (attributes, pages) = self.table.read().unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the table of cached inodes; programs on this mount may see stale data");
+            Default::default()
+        });
+        if !Mutant::GuardianKeepsAttributes.is_enabled() {
+            // The kernel does not know an inode while the reply that names it is being applied.
+            let (mut pending, began) = ([&attributes[..], &pages].concat(), Instant::now());
+            loop {
+                pending.retain(|node| self.kernel.invalidate_attributes(*node).is_err());
+                if pending.is_empty() || began.elapsed() > LAST_REPLY || self.kernel.is_over() {
+                    break;
+                }
+                std::thread::sleep(LAST_REPLY / 20);
+            }
+        }
+        self.kernel.forget(pages)
     }
 
     fn abort(&self) {

@@ -20,6 +20,7 @@ use fs_core::mount::read_superblock;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
+use crate::coherence::Mode;
 use crate::error::{MountError, one_line, status};
 use crate::handlers::Handlers;
 use crate::kernel::Transport;
@@ -145,6 +146,7 @@ impl Places {
             return Ok(Self { device, target, is_shareable });
         }
         if !request.fake {
+            leftover::wait_for_killed(&target)?;
             leftover::clear_target(&target)?;
         }
         if let Err(error) = target::check(&target) {
@@ -177,7 +179,7 @@ impl Places {
         let mut waited = false;
         while let Some(mut daemon) = Registered::in_the_way(&self.device, !options.single) {
             let record = daemon.refresh().map_err(MountError::system("reading /run/lunfs"))?.clone();
-            if record.state == State::Serving {
+            if record.state == State::Serving && !crate::kernel::is_killed(record.pid) {
                 return Err(mounted_already(record));
             }
             let reason = format!("for the previous daemon of this device (PID {}) to finish unmounting", record.pid);
@@ -391,22 +393,22 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
             resign(comes_back);
         });
     }
-    let handlers = Handlers::new(Arc::clone(&fs)).with_idmap(options.allows_idmap());
-    let handlers = Arc::new(match &sharing {
-        Some(sharing) if !options.single => handlers.with_others(sharing),
-        _ if outdated.is_some() => handlers.unseen(),
-        _ if alone.is_some() => handlers.leased(),
-        _ => handlers,
-    });
+    let mode = match &sharing {
+        Some(_) if options.single => Mode::Single,
+        Some(_) if options.is_strict() => Mode::Strict,
+        Some(_) => Mode::Cached,
+        None if outdated.is_some() => Mode::Unseen,
+        None => Mode::Private,
+    };
+    let handlers = Arc::new(Handlers::of_mount(Arc::clone(&fs), mode, sharing.as_ref(), options.allows_idmap()));
     let nodes = sharing.as_ref().map(share::Sharing::neighbourhood);
     // Whoever stays in front is started anew by who started it.
     let expelled = sharing.as_ref().filter(|_| !options.foreground).map(share::Sharing::expelled);
     let expelled = expelled.or_else(|| outdated.clone());
     let is_expelled = expelled.clone();
     stops.expelled = expelled;
-    let guarded = sharing.as_ref().filter(|_| !options.single);
-    let guarded = guarded.map(|sharing| serve::Guarded {
-        pages: sharing.pages(),
+    let guarded = sharing.as_ref().map(|sharing| serve::Guarded {
+        cache: sharing.cache(),
         well: Box::new(sharing.well()),
         folder: folder.clone(),
     });

@@ -23,7 +23,7 @@ use super::registry::{Record, Registration, State};
 use super::services::Services;
 use super::superblock::{self, DestroyReply};
 use super::{Places, again};
-use crate::coherence::Pages;
+use crate::coherence::KernelCache;
 use crate::control::server::{Served, Socket};
 use crate::error::{MountError, one_line, status};
 use crate::handlers::Handlers;
@@ -54,7 +54,7 @@ pub(super) struct Volume<'a> {
 
 /// What a guardian has to know.
 pub(super) struct Guarded {
-    pub(super) pages: Arc<Pages>,
+    pub(super) cache: Arc<KernelCache>,
     pub(super) well: Well,
     /// Where paths of this program's arguments begin.
     pub(super) folder: PathBuf,
@@ -85,7 +85,7 @@ pub(super) fn serve(
 ) -> End {
     let (runtime, fs, nodes) = (volume.runtime, Arc::clone(&volume.fs), volume.nodes.clone());
     let (guarded, alone) = (volume.guarded.take(), volume.alone.take());
-    let pages = guarded.as_ref().map(|guarded| Arc::clone(&guarded.pages));
+    let cache = guarded.as_ref().map(|guarded| Arc::clone(&guarded.cache));
     let background = runtime.spawn(Arc::clone(&fs).background());
     let (mut registration, mut socket, mut ended, mut follower, mut guardian) = (None, None, None, None, None);
     let following = Arc::new(Following::default());
@@ -135,9 +135,9 @@ pub(super) fn serve(
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
         tracing::error!("internal error: the mount table watcher panicked; please report this bug");
     }
-    if let Some(pages) = pages {
-        // Who was thrown out of the volume may have something mapped, and the locks go now.
-        runtime.block_on(pages.take_all_back());
+    if let Some(cache) = cache {
+        // After a forced unmount, processes may still use the kernel's caches, and the locks go now.
+        runtime.block_on(cache.drain());
     }
     let stopped = stop(runtime, &fs, places);
     if runtime.block_on(background).is_err() {
@@ -212,14 +212,14 @@ fn attach(
 
 /// Without a guardian everything works until the daemon dies.
 fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Options) -> Option<Guardian> {
-    let Guarded { pages, well, folder } = guarded;
+    let Guarded { cache, well, folder } = guarded;
     let kernel = attached.session.notifier()?;
     if let Err(error) = connection::make_visible(attached.fs) {
         // It would keep the connection of a dead daemon alive, and could not end it.
         tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; no automatic remount if the daemon dies. Mount fusectl there and mount the volume again");
         return None;
     }
-    Guardian::start(runtime, (pages, well), (kernel, attached.fs), (&folder, options.foreground))
+    Guardian::start(runtime, (Arc::clone(&cache.table), well), (kernel, attached.fs), (&folder, options.foreground))
         .inspect_err(|error| tracing::error!(%error, "cannot start the guardian process; no automatic remount if the daemon dies"))
         .ok()
 }

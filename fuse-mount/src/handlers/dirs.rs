@@ -1,8 +1,6 @@
 //! Listing directories.
 
-use std::time::{Duration, Instant};
-
-use fs_core::attr::{Attr, DirEntry, FileKind};
+use fs_core::attr::{Attr, DirEntry};
 use fs_core::error::FsError;
 
 use super::{Handlers, refused};
@@ -41,13 +39,11 @@ impl Handlers {
         count_max: usize,
         add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
     ) -> Result<(), Errno> {
-        let (ino, asked) = (self.inode(node)?, Instant::now());
+        let (ino, ticket) = (self.inode(node)?, self.coherence.ticket());
         if (self.is_degraded)() {
-            // A listing must not wait for an entry that a failed node holds. The kernel ignores the attributes of node
-            // 0.
-            let attr = self.fs.getattr(ino).await.map_err(refused)?;
-            let absent = Entry { node: NodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO };
-            return self.readdir(node, after, &mut |name| add(name, &absent)).await;
+            // A listing must not wait for an entry that a failed node holds.
+            let omitted = Entry::omitted(self.fs.getattr(ino).await.map_err(refused)?);
+            return self.readdir(node, after, &mut |name| add(name, &omitted)).await;
         }
         let mut found: Vec<(DirEntry, Attr)> = Vec::new();
         let mut gather = |name: &DirEntry, attr: &Attr| {
@@ -59,23 +55,11 @@ impl Handlers {
         };
         self.fs.readdirplus(ino, after, &mut gather).await.map_err(refused)?;
         for (_, attr) in &found {
-            // Who is killed meanwhile gets no answer, and gives no references back: they are those of a moment.
-            self.until_none_is_spoilt(NodeId(attr.ino.get())).await.ok();
+            self.coherence.prepare_listed(attr).await;
         }
-        // Another node may have taken locks meanwhile: what may be believed is decided when nothing is waited for any more.
-        let mut is_full = false;
+        let mut has_room = true;
         for (name, attr) in found {
-            let mut entry = self.entry(attr, asked);
-            if let Some(beliefs) = &self.beliefs {
-                entry.valid = beliefs.of_names(ino.get(), asked);
-            }
-            if self.is_shared && attr.kind == FileKind::Directory && !name.is_special() {
-                self.places.listed(entry.node, node, &name.name);
-            }
-            is_full = is_full || !add(&name, &entry);
-            if is_full && !name.is_special() {
-                self.forget(entry.node, 1);
-            }
+            has_room = self.coherence.listed(node, (&name, attr), ticket, |entry| has_room && add(&name, entry));
         }
         Ok(())
     }

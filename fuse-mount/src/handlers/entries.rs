@@ -1,13 +1,11 @@
 //! Names: lookup, creation, removal, renaming.
 
-use std::time::Instant;
-
 use fs_core::attr::{Attr, Caller, FileKind, OpenFlags, RenameMode};
 use fs_core::error::FsError;
+use fs_core::fs::OpFuture;
 use fs_core::ops::rename::Place;
 
 use super::{Handlers, refused};
-use crate::coherence::Effect;
 use crate::kernel::{Entry, Errno, Found, NO_NAME, NodeId, Opened};
 
 /// The type bits of a regular file, and all type bits.
@@ -22,41 +20,32 @@ impl Handlers {
         if name.len() >= NO_NAME.len() {
             return Err(refused(FsError::NameTooLong));
         }
-        if let Some(beliefs) = &self.beliefs {
-            beliefs.names_dropped().await;
-        }
-        let asked = Instant::now();
+        let ticket = self.coherence.begin_lookup().await;
         match self.fs.lookup(self.inode(parent)?, name).await {
-            Ok(attr) => {
-                self.until_none_is_spoilt(NodeId(attr.ino.get())).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
-                let entry = self.entry(attr, asked);
-                if name == b"." && entry.node != parent {
-                    // The root by its number: no handle that the kernel gave out says that.
-                    self.fs.forget(attr.ino, 1);
-                    return Err(Errno::STALE);
-                }
-                if name != b"." && name != b".." {
-                    self.placed(&entry, parent, name).await;
-                }
-                Ok(Found::Entry(entry))
+            // The root by its number: no handle that the kernel gave out says that.
+            Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != NodeId::ROOT => {
+                self.fs.forget(attr.ino, 1);
+                Err(Errno::STALE)
             }
-            Err(FsError::NotFound) => Ok(Found::Nothing { valid: self.valid() }),
+            Ok(attr) => self.coherence.found((parent, name), attr, ticket).await.map(Found::Entry),
+            Err(FsError::NotFound) => {
+                Ok(Found::Nothing { valid: self.coherence.dentry_timeout((parent, name), None, ticket) })
+            }
             Err(error) => Err(refused(error)),
         }
     }
 
     /// FORGET: `count` references are given back.
     pub fn forget(&self, node: NodeId, count: u64) {
-        // The kernel never gives back the reference it holds on the root from the start.
-        if let (true, Ok(ino)) = (node != NodeId::ROOT, self.inode(node)) {
-            self.places.forget(node, || {
-                self.fs.forget(ino, count);
-                !self.fs.is_known(ino)
-            });
-            if let Some(inodes) = &self.inodes {
-                inodes.forget(node, || !self.fs.is_known(ino));
-            }
-        }
+        self.coherence.forget(node, count);
+    }
+
+    /// Runs an operation that creates an inode as `name`.
+    async fn make(&self, name: (NodeId, &[u8]), make: OpFuture<'_, Attr>) -> Result<Entry, FsError> {
+        let (ticket, change) = (self.coherence.ticket(), self.coherence.change([name]));
+        let attr = make.await?;
+        change.succeeded();
+        Ok(self.coherence.created(name, attr, ticket).await)
     }
 
     /// MKNOD.
@@ -68,9 +57,7 @@ impl Handlers {
         rdev: (u32, u32),
         caller: Caller,
     ) -> Result<Entry, Errno> {
-        let asked = Instant::now();
-        let made = self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller).await;
-        Ok(self.entry(made.map_err(refused)?, asked))
+        self.make((parent, name), self.fs.mknod(self.inode(parent)?, name, mode, rdev, caller)).await.map_err(refused)
     }
 
     /// CREATE: makes a regular file and opens it, or opens the one that somebody else has made meanwhile.
@@ -83,14 +70,11 @@ impl Handlers {
         flags: OpenFlags,
         caller: Caller,
     ) -> Result<(Entry, Opened), Errno> {
-        let (dir, asked) = (self.inode(parent)?, Instant::now());
+        let dir = self.inode(parent)?;
         let mode = S_IFREG | (mode & !S_IFMT);
         loop {
-            match self.fs.mknod(dir, name, mode, (0, 0), caller).await {
-                Ok(attr) => {
-                    let entry = self.entry(attr, asked);
-                    return Ok((entry, self.opened(entry.node, flags).await));
-                }
+            match self.make((parent, name), self.fs.mknod(dir, name, mode, (0, 0), caller)).await {
+                Ok(entry) => return Ok((entry, self.coherence.open_new(entry.node, flags).await)),
                 Err(FsError::Exists) if !exclusive => {}
                 Err(error) => return Err(refused(error)),
             }
@@ -105,28 +89,17 @@ impl Handlers {
 
     /// CREATE of what another node has made since the kernel has looked. The kernel takes it for new, and checks nothing.
     async fn open_as_made(&self, found: Attr, flags: OpenFlags, caller: Caller) -> Result<(Entry, Opened), Errno> {
-        let node = NodeId(found.ino.get());
         let may_surely = caller.uid == 0 || (found.uid == caller.uid && found.permissions & 0o600 == 0o600);
-        self.report(node, &found);
         let opened = match found.kind {
-            FileKind::Regular if may_surely => match self.until_none_is_spoilt(node).await {
-                // No size barrier: the kernel always applies the reply to CREATE.
-                Ok(()) => self.open_inode(node, flags, caller).await,
-                Err(error) => Err(error),
-            },
+            FileKind::Regular if may_surely => self.coherence.open_existing(&found, flags, caller).await,
             // Then it looks once more, and does what is right.
             _ => Err(Errno::STALE),
         };
-        let opened = opened.inspect_err(|_| self.forget(node, 1))?;
+        let opened = opened.inspect_err(|_| self.coherence.release(found.ino, 1))?;
         // Opening may have truncated it.
-        let updating = self.replacing(node);
+        let replacement = self.coherence.replace_attributes(NodeId(found.ino.get()));
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
-        // The kernel does not look whether it was told to forget them meanwhile.
-        let entry = Entry { attr_valid: self.valid(), ..self.entry(attr, Instant::now()) };
-        if let Some(updating) = updating {
-            updating.succeeded(Effect::Exactly(attr.size_bytes));
-        }
-        Ok((entry, opened))
+        Ok((replacement.entry(attr), opened))
     }
 
     /// TMPFILE: makes a regular file without a name, and opens it.
@@ -137,49 +110,45 @@ impl Handlers {
         flags: OpenFlags,
         caller: Caller,
     ) -> Result<(Entry, Opened), Errno> {
-        let asked = Instant::now();
-        let made = self.fs.tmpfile(self.inode(parent)?, mode, caller).await;
-        let entry = self.entry(made.map_err(refused)?, asked);
-        Ok((entry, self.opened(entry.node, flags).await))
+        let ticket = self.coherence.ticket();
+        let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await.map_err(refused)?;
+        let entry = self.coherence.created((parent, b""), attr, ticket).await;
+        Ok((entry, self.coherence.open_new(entry.node, flags).await))
     }
 
     /// MKDIR.
     pub async fn mkdir(&self, parent: NodeId, name: &[u8], mode: u32, caller: Caller) -> Result<Entry, Errno> {
-        let asked = Instant::now();
-        let made = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller).await;
-        let entry = self.entry(made.map_err(refused)?, asked);
-        self.placed(&entry, parent, name).await;
-        Ok(entry)
+        let make = self.fs.mkdir(self.inode(parent)?, name, mode & 0o7777, caller);
+        self.make((parent, name), make).await.map_err(refused)
     }
 
     /// SYMLINK.
     pub async fn symlink(&self, parent: NodeId, name: &[u8], target: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        let asked = Instant::now();
-        let made = self.fs.symlink(self.inode(parent)?, name, target, caller).await;
-        Ok(self.entry(made.map_err(refused)?, asked))
+        self.make((parent, name), self.fs.symlink(self.inode(parent)?, name, target, caller)).await.map_err(refused)
     }
 
     /// LINK.
     pub async fn link(&self, node: NodeId, parent: NodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
-        let (asked, updating) = (Instant::now(), self.replacing(node));
+        let (replacement, change) = (self.coherence.replace_attributes(node), self.coherence.change([(parent, name)]));
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(refused)?;
-        self.until_none_is_spoilt(node).await.inspect_err(|_| self.forget(node, 1))?;
-        let entry = Entry { attr_valid: self.valid(), ..self.entry(linked, asked) };
-        if let Some(updating) = updating {
-            updating.replies_with(&linked);
-        }
-        Ok(entry)
+        self.coherence.await_tail(node).await.inspect_err(|_| self.coherence.release(linked.ino, 1))?;
+        change.succeeded();
+        Ok(replacement.entry(linked))
     }
 
     /// UNLINK.
     pub async fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
-        self.fs.unlink(self.inode(parent)?, name).await.map_err(refused)
+        let change = self.coherence.change([(parent, name)]);
+        self.fs.unlink(self.inode(parent)?, name).await.map_err(refused)?;
+        change.succeeded();
+        Ok(())
     }
 
     /// RMDIR.
     pub async fn rmdir(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
+        let change = self.coherence.change([(parent, name)]);
         self.fs.rmdir(self.inode(parent)?, name).await.map_err(refused)?;
-        self.places.removed(&(parent, name.to_vec()));
+        change.removed_directory();
         Ok(())
     }
 
@@ -203,9 +172,7 @@ impl Handlers {
         caller: Caller,
     ) -> Result<(), Errno> {
         let (from, to) = (self.inode(source.0)?, self.inode(target.0)?);
-        if let Some(beliefs) = self.beliefs.as_ref().filter(|_| from != to) {
-            beliefs.moves(from.get(), to.get());
-        }
+        let change = self.coherence.change([source, target]);
         let renamed = if whiteout {
             let (from, to) = (Place { dir: from, name: source.1 }, Place { dir: to, name: target.1 });
             self.fs.rename_with_whiteout(from, to, mode, caller).await
@@ -213,8 +180,7 @@ impl Handlers {
             self.fs.rename(from, source.1, to, target.1, mode, caller).await
         };
         renamed.map_err(refused)?;
-        let place = |(parent, name): (NodeId, &[u8])| (parent, name.to_vec());
-        self.places.renamed(place(source), place(target), mode == RenameMode::Exchange);
+        change.renamed(mode == RenameMode::Exchange);
         Ok(())
     }
 }

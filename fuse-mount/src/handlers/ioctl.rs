@@ -21,7 +21,7 @@ impl Handlers {
             Ioctl::SetFlags { wanted, within } => {
                 let set = self.fs.set_flags(ino, wanted, within, process.caller, capabilities).await;
                 // The kernel does not know that an ioctl changes the time of change.
-                self.changed(node);
+                self.coherence.invalidate_attributes(node);
                 set.map(|()| IoctlAnswer::Done)
             }
             Ioctl::Quota { command, record } => {

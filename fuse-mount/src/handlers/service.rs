@@ -9,6 +9,7 @@ use fs_core::interrupt::{Interrupt, interruptible};
 use fs_core::quota;
 
 use super::{Handlers, refused};
+use crate::coherence::Mode;
 use crate::kernel::{
     Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, LockKind, NodeId, Notifier, Opened,
     Process, Reader, Service, StatfsAnswer,
@@ -27,21 +28,14 @@ impl Service for Handlers {
     type Data = ReadData;
 
     fn tell_by(&self, notifier: Notifier) {
-        if let Some(beliefs) = &self.beliefs {
-            beliefs.tell_by(notifier.clone(), self.fs.root().get());
-        }
-        if let Some(pages) = &self.pages {
-            pages.tell_by(notifier.clone());
-        }
         if let Some(locks) = &self.file_locks {
             locks.tell_by(notifier.clone());
         }
-        // Only the first call counts.
-        self.kernel.set(notifier).ok();
+        self.coherence.connect(notifier);
     }
 
     fn ending(&self) {
-        self.end_freezing();
+        self.fs.end_freezing();
     }
 
     fn allows_idmap(&self) -> bool {
@@ -50,6 +44,14 @@ impl Service for Handlers {
 
     fn enforces_quotas(&self) -> bool {
         self.fs.quota_mode() == quota::Mode::On
+    }
+
+    fn caches_shared(&self) -> bool {
+        self.coherence.mode == Mode::Cached
+    }
+
+    async fn opendir(&self, node: NodeId) -> Option<u64> {
+        self.coherence.open_directory(node).await
     }
 
     fn forget(&self, node: NodeId, count: u64) {
@@ -263,7 +265,7 @@ impl Service for Handlers {
     }
 
     fn may_wait(&self) -> bool {
-        self.is_leased
+        self.coherence.mode != Mode::Private
     }
 
     fn has_locks(&self) -> bool {
@@ -280,9 +282,10 @@ impl Service for Handlers {
             return Ok(());
         }
         // A process that is interrupted here keeps the lock until it unlocks or closes the file.
+        let locked = self.coherence.locked(node, self.inode(node)?);
         match wait {
-            Some(interruption) => interruptible(Box::new(AnySignal(interruption)), self.locked(node)).await,
-            None => self.locked(node).await,
+            Some(interruption) => interruptible(Box::new(AnySignal(interruption)), locked).await,
+            None => locked.await,
         }
     }
 
@@ -293,7 +296,7 @@ impl Service for Handlers {
     }
 
     async fn released(&self, node: NodeId, handle: u64, flock: Option<u64>) {
-        self.closed_file(node, handle);
+        self.coherence.close(node, handle);
         if let Some(locks) = &self.file_locks {
             locks.released(node, handle, flock).await;
         }

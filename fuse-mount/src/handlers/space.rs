@@ -22,14 +22,12 @@ impl Handlers {
         interruption: Interruption,
     ) -> Result<(), Errno> {
         let go_on = move || !interruption.is_final();
-        let _updating = self.extending(node, offset_bytes.saturating_add(len_bytes)).await;
-        let _aside = self.set_aside(node, offset_bytes..offset_bytes.saturating_add(len_bytes)).await;
-        let before = self.fs.privileges_dropped();
+        let end = offset_bytes.saturating_add(len_bytes);
+        let _overwrite = self.coherence.overwrite(node, end, Some(offset_bytes..end)).await;
         let done = self.fs.fallocate(self.inode(node)?, offset_bytes, len_bytes, how, caller, &go_on).await;
-        self.tell_of_privileges(node, before);
         if done.is_err() {
             // The kernel believes that nothing has happened.
-            self.changed(node);
+            self.coherence.invalidate_attributes(node);
         }
         done.map_err(refused)
     }
@@ -43,16 +41,13 @@ impl Handlers {
         caller: Caller,
         interruption: Interruption,
     ) -> Result<u64, Errno> {
-        let len_bytes = if self.is_shared { len_bytes.min(SHARED_COPY_MAX_BYTES) } else { len_bytes };
+        let len_bytes = if self.coherence.mode.is_shared() { len_bytes.min(SHARED_COPY_MAX_BYTES) } else { len_bytes };
         self.check_pages(target, len_bytes).await?;
-        let _updating = self.extending(target.0, target.1.saturating_add(len_bytes)).await;
-        let spot = |(node, offset)| Ok(Spot { ino: self.inode(node)?, offset });
+        let end = target.1.saturating_add(len_bytes);
+        let _overwrite = self.coherence.overwrite(target.0, end, Some(target.1..end)).await;
+        let spot = |(node, offset)| self.inode(node).map(|ino| Spot { ino, offset });
         let go_on = move || !interruption.is_final();
-        let _aside = self.set_aside(target.0, target.1..target.1.saturating_add(len_bytes)).await;
-        let before = self.fs.privileges_dropped();
-        let copied = self.fs.copy_range(spot(source)?, spot(target)?, len_bytes, caller, &go_on).await;
-        self.tell_of_privileges(target.0, before);
-        copied.map_err(refused)
+        self.fs.copy_range(spot(source)?, spot(target)?, len_bytes, caller, &go_on).await.map_err(refused)
     }
 
     /// Refuses a copy that begins or ends inside a page of the file. The kernel forgets each page that a copy has touched without writing it back, with

@@ -14,8 +14,8 @@ impl Handlers {
     /// GETXATTR: the whole value, however much of it was asked for.
     pub async fn getxattr(&self, node: NodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
-        if let Some(beliefs) = self.beliefs.as_ref().filter(|_| name.starts_with(LISTS)) {
-            beliefs.reads_list(ino.get());
+        if name.starts_with(LISTS) {
+            self.coherence.reads_acl(node);
         }
         self.fs.getxattr(ino, name).await.map_err(refused)
     }
@@ -34,11 +34,12 @@ impl Handlers {
         how: &SetXattr,
         process: Process,
     ) -> Result<(), Errno> {
-        let (ino, mut how) = (self.inode(node)?, SetXattr { counts_as: self.checked_owner(node), ..how.clone() });
+        let (ino, mut how) =
+            (self.inode(node)?, SetXattr { counts_as: self.coherence.checked_owner(node), ..how.clone() });
         loop {
             match self.fs.setxattr(ino, name, value, &how, process.caller).await {
                 Err(FsError::NotOwner(owner)) => {
-                    self.check_owner(node, process, owner).await?;
+                    self.coherence.check_owner(node, process, owner).await?;
                     how.counts_as = Some(owner);
                 }
                 set => return set.map_err(refused),
@@ -48,7 +49,7 @@ impl Handlers {
 
     /// REMOVEXATTR.
     pub async fn removexattr(&self, node: NodeId, name: &[u8], process: Process) -> Result<(), Errno> {
-        if self.inodes.as_ref().is_some_and(|inodes| inodes.serves_probe()) {
+        if self.coherence.serves_probe() {
             // The probe only wanted the inode lock.
             return Err(Errno::OPNOTSUPP);
         }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use fs_core::attr::{Attr, Caller, Ownership};
+use fs_core::error::FsError;
 
 mod capabilities;
 mod drive;
@@ -26,6 +27,7 @@ pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
 pub(crate) use linux::state_of;
 pub use lock::{Lock, LockKind};
 pub use native::{FUSE_MINOR_OLDEST, Notifier, Pages, supports_shared_mappings};
+pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};
 
@@ -75,6 +77,13 @@ impl Errno {
     pub const NOLCK: Self = Self(37);
 }
 
+impl From<FsError> for Errno {
+    fn from(error: FsError) -> Self {
+        tracing::trace!(%error, "refused");
+        Self(error.errno())
+    }
+}
+
 /// How often a process that seems to run is looked at again, in milliseconds.
 const RUNNING_MAX: u32 = 1000;
 
@@ -100,9 +109,10 @@ impl Process {
         self.caller.gid == gid || groups::of_process(self.pid).contains(&gid)
     }
 
-    /// It has asked for reading and writing without waiting for either (io_submit(2), `io_uring_enter(2)`), or is a thread that the kernel has
-    /// made for that.
-    pub(crate) async fn is_in_asynchronous_call(&self) -> bool {
+    /// Whether it is in a system call that writes, or is one of the kernel's threads for asynchronous I/O.
+    pub(crate) async fn is_in_write_call(&self) -> bool {
+        use libc::{SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
+        let calls = [SYS_io_submit, SYS_io_uring_enter, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
         for _ in 0..RUNNING_MAX {
             let call = std::fs::read_to_string(format!("/proc/{}/syscall", self.pid)).unwrap_or_default();
             let words: Vec<&str> = call.split_ascii_whitespace().collect();
@@ -111,10 +121,7 @@ impl Process {
                 ["running"] => tokio::time::sleep(Duration::from_millis(1)).await,
                 // Such a thread has no stack of its own, and runs no program.
                 [.., "0x0", "0x0"] => return true,
-                [number, ..] => {
-                    let number = number.parse().ok();
-                    return number == Some(libc::SYS_io_submit) || number == Some(libc::SYS_io_uring_enter);
-                }
+                [number, ..] => return number.parse().is_ok_and(|number| calls.contains(&number)),
                 [] => return false,
             }
         }
@@ -134,9 +141,20 @@ impl Process {
     }
 }
 
-/// Longest time for which the kernel may believe what another node can change once it gets the lock. When a daemon has died, its kernel
-/// goes on believing for so long.
-pub(crate) const BELIEF_MAX: Duration = Duration::from_millis(200);
+/// The features of a connection that cache coherence depends on.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Protocol {
+    /// The kernel's minor version of FUSE 7.
+    pub(crate) minor: u32,
+    /// A direct open can be mapped with `MAP_SHARED`.
+    pub(crate) maps_direct_opens: bool,
+    /// The daemon can wait for the writeback of invalidated pages.
+    pub(crate) orders_writeback: bool,
+}
+
+/// From this version (Linux 5.14), a cached write keeps at most its last page locked until the reply.
+pub(crate) const MINOR_WRITES_THROUGH: u32 = 34;
+
 /// The kernel's clock ticks at least so often, and it believes until the tick after the time that it was given.
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(10);
 
@@ -154,6 +172,13 @@ pub struct Entry {
     pub valid: Duration,
     /// How long it may believe the attributes.
     pub attr_valid: Duration,
+}
+
+impl Entry {
+    /// An entry of READDIRPLUS without attributes: the kernel ignores those of node 0.
+    pub(crate) const fn omitted(attr: Attr) -> Self {
+        Self { node: NodeId(0), attr, valid: Duration::ZERO, attr_valid: Duration::ZERO }
+    }
 }
 
 /// What a name leads to.

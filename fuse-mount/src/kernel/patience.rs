@@ -37,6 +37,11 @@ pub(super) fn is_dying(pid: u32) -> bool {
     capabilities::status(pid).is_none_or(|status| ends(&status))
 }
 
+/// Whether the process is visible from here, and a signal is ending it.
+pub(crate) fn is_killed(pid: u32) -> bool {
+    capabilities::status(pid).is_some_and(|status| ends(&status))
+}
+
 /// The same, from the text of `/proc/PID/status`: masks of signals, the first one in the lowest bit.
 fn ends(status: &str) -> bool {
     let mask = |name: &str| {

@@ -1,4 +1,4 @@
-//! The thread behind the request that is being served, and its credentials where the kernel omits them.
+//! The thread behind the request that is being served, what it intends, and its credentials where the kernel omits them.
 
 use fs_core::attr::Caller;
 
@@ -7,18 +7,60 @@ use super::capabilities;
 /// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
 pub(super) const UNKNOWN_ID: u32 = u32::MAX;
 
+/// How a file is opened.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    #[default]
+    Write,
+    ReadWrite,
+    /// `O_RDWR` with `O_APPEND`.
+    ReadAppend,
+}
+
+/// What an open or a write means for the page cache.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Intent {
+    pub(crate) access: Access,
+    /// `O_DIRECT`.
+    pub(crate) is_direct: bool,
+    /// `O_NOATIME`.
+    pub(crate) keeps_atime: bool,
+    /// The kernel has copied the data of this write into the page cache.
+    pub(crate) is_write_through: bool,
+}
+
+impl Intent {
+    pub(super) const fn of_open(flags: u32) -> Self {
+        let flags = flags.cast_signed();
+        let access = match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => Access::Read,
+            libc::O_RDWR if flags & libc::O_APPEND == 0 => Access::ReadWrite,
+            libc::O_RDWR => Access::ReadAppend,
+            _ => Access::Write,
+        };
+        let (is_direct, keeps_atime) = (flags & libc::O_DIRECT != 0, flags & libc::O_NOATIME != 0);
+        Self { access, is_direct, keeps_atime, is_write_through: false }
+    }
+}
+
 tokio::task_local! {
-    static THREAD: u32;
+    static REQUESTER: (u32, Intent);
 }
 
 /// Serves `request` on behalf of `thread`.
-pub(super) fn scope<F: Future>(thread: u32, request: F) -> impl Future<Output = F::Output> {
-    THREAD.scope(thread, request)
+pub(super) fn scope<F: Future>(thread: u32, intent: Intent, request: F) -> impl Future<Output = F::Output> {
+    REQUESTER.scope((thread, intent), request)
+}
+
+/// The intent of the running request. Only the native transport provides it.
+pub(crate) fn intent() -> Intent {
+    REQUESTER.try_with(|(_, intent)| *intent).unwrap_or_default()
 }
 
 /// The thread that waits for the running request; 0 if that is the kernel itself, or is in another PID namespace.
 pub(crate) fn thread() -> u32 {
-    THREAD.try_with(|thread| *thread).unwrap_or(0)
+    REQUESTER.try_with(|(thread, _)| *thread).unwrap_or(0)
 }
 
 /// Fills in omitted credentials from /proc. They stay unknown, and so unprivileged, for a thread that the daemon cannot

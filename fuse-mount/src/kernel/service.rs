@@ -38,6 +38,17 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
+    /// Whether the kernel caches under glocks on a shared mount. It then refreshes attributes before each cached read,
+    /// and keeps the targets of symlinks.
+    fn caches_shared(&self) -> bool {
+        false
+    }
+
+    /// OPENDIR. With a handle, which [`Service::released`] returns, the kernel caches the listing.
+    fn opendir(&self, _node: NodeId) -> impl Future<Output = Option<u64>> + Send {
+        async { None }
+    }
+
     /// LOOKUP.
     fn lookup(&self, parent: NodeId, name: &[u8]) -> impl Future<Output = Result<Found, Errno>> + Send;
     /// FORGET: `count` references are given back.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 use cluster::area::person::Host;
 use cluster::engine::Engine;
@@ -15,7 +16,9 @@ use tokio::task::AbortHandle;
 
 use super::Member;
 use super::under_way::Notes;
-use crate::kernel::BELIEF_MAX;
+
+/// The longest cache timeout of release 0.1.0, whose guardian invalidates only pages.
+const OLD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Members and victims on this machine, each with the task that waits for its end.
 #[derive(Debug, Default)]
@@ -73,8 +76,8 @@ async fn exit(member: &Member, host: Host) -> io::Result<bool> {
     // SAFETY: `process` owns its descriptor, and nothing replaces or closes that before the registration ends.
     let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?;
     process.readable().await?.retain_ready();
-    // The kernel answers from what it was given to believe, also without its daemon.
-    tokio::time::sleep(BELIEF_MAX).await;
+    tokio::time::sleep(OLD_TIMEOUT).await;
+    // A note also stays set if no guardian has invalidated the kernel's caches. The wait for writes outlasts those.
     let guarded = tokio::task::spawn_blocking(move || {
         notes.wait_for_guardian();
         !notes.are_clear()

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 /// The name of a process's note, by which others find it among its open files: it may have notes of its neighbours open as well.
-fn name(pid: u32) -> String {
+pub(crate) fn name(pid: u32) -> String {
     format!("lunfs-under-way-{pid}")
 }
 

@@ -57,6 +57,20 @@ pub fn wait_for_dying(point: &Path) -> Result<bool, MountError> {
     Ok(true)
 }
 
+/// Waits for the exit of a killed daemon whose mount covers the mount point. Its guardian keeps the connection open, so
+/// the mount may still answer from the kernel's caches.
+pub(crate) fn wait_for_killed(point: &Path) -> Result<(), MountError> {
+    let mounts = read()?;
+    let daemon =
+        mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()).and_then(|mount| Registered::of(mount.fs));
+    if let Some(daemon) = daemon.filter(|daemon| crate::kernel::is_killed(daemon.record.pid)) {
+        let reason = format!("for the killed daemon of this mount point (PID {}) to exit", daemon.record.pid);
+        let _reporting = crate::progress::report(move || Some(reason.clone()));
+        daemon.wait().map_err(MountError::system("waiting for the previous daemon to exit"))?;
+    }
+    Ok(())
+}
+
 /// Clears away every dead mount of a device. The caller holds the claim on the device, so that no daemon lives for it:
 /// what is mounted of it is dead.
 ///

@@ -31,7 +31,7 @@ pub struct Options {
     pub single: bool,
     /// How other nodes know this one.
     pub identity: Identity,
-    /// What was said of leases and fencing, as it was written.
+    /// The options for leases, fencing and coherence, as they were written.
     pub terms: Vec<String>,
     /// Reads may go through io_uring.
     pub io_uring: bool,
@@ -185,7 +185,7 @@ impl Options {
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
         self.mentioned.extend(settings::of_option(name));
-        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog") {
+        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog" | "coherence") {
             self.terms.push(option.to_owned());
         }
         match (name, value) {
@@ -223,6 +223,10 @@ impl Options {
                 self.identity.fencing.watchdog =
                     Some(parsed(option, value, "expected a device, for example watchdog=/dev/watchdog")?)
             }
+            ("coherence", Some("cached" | "strict")) => {}
+            ("coherence", _) => {
+                return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cached or strict" });
+            }
             ("remount", None) => self.remount = true,
             // Recorded in `mentioned`.
             ("noidmap" | "services", None) => {}
@@ -243,6 +247,11 @@ impl Options {
     /// Whether this node may run the volume's services.
     pub(crate) fn runs_services(&self) -> bool {
         self.mentioned.contains("services")
+    }
+
+    /// Whether the kernel caches nothing but mapped pages on a shared mount.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.terms.iter().rev().find_map(|option| option.strip_prefix("coherence=")) == Some("strict")
     }
 
     /// Whether idmapped mounts of the volume are allowed.

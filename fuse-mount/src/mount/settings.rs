@@ -17,6 +17,7 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("acl", &["acl", "noacl"]),
     ("addr", &["addr"]),
     ("cache", &["cache"]),
+    ("coherence", &["coherence"]),
     ("commit", &["commit"]),
     ("context", &["context"]),
     ("data", &["data"]),
@@ -57,6 +58,7 @@ pub fn of(options: &Options) -> Settings {
     let mut settings: Settings = [
         ("acl", or_no(fs.acl, "acl")),
         ("cache", format!("cache={}M", fs.cache_bytes >> 20)),
+        ("coherence", "coherence=cached".to_owned()),
         ("commit", format!("commit={}", fs.commit_interval.as_secs())),
         ("data", format!("data={}", if fs.data == DataOrder::Ordered { "ordered" } else { "writeback" })),
         ("discard", or_no(fs.discard, "discard")),

@@ -23,9 +23,10 @@ use super::gate::{Gate, Leased};
 use super::locks::Locks;
 use super::place::area_of;
 use super::{Host, LEAVE_MAX, Sharing, Stage, bystander, clones, waiting};
+use crate::coherence::KernelCache;
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::member::fence::Fencing;
-use crate::member::under_way::NotedDevice;
+use crate::member::under_way::{NotedDevice, name as note_name};
 use crate::member::{self, Client, Member};
 
 /// How long the others may take to let a node in. Mostly it is a second, and where nodes have just died a few more.
@@ -170,10 +171,12 @@ impl Sharing {
         let fencing = identity.fencing.clone();
         let setup = if terms.is_mount { Some(fencing.prepare(&area).await?) } else { None };
         let (gate, is_sole) = (Arc::new(Gate::default()), terms.is_sole);
+        let cache = KernelCache::new(Arc::<Gate>::clone(&gate), &note_name(std::process::id()));
+        let cache = Arc::new(cache.map_err(MountError::system("setting up the record of cached inodes"))?);
         let host = Arc::new(Host {
             runtime: Handle::current(),
             device: Arc::new(Leased { device, gate: Arc::clone(&gate) }),
-            locks: Arc::new(Locks::new(Arc::clone(&gate))),
+            locks: Arc::new(Locks::new(Arc::clone(&gate), cache)),
             gate,
             file_locks: OnceLock::new(),
             services: super::services::Hooks::default(),

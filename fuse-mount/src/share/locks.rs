@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::gate::Gate;
 use super::questions::Questions;
 use super::resume::Resume;
-use crate::coherence::{self, Beliefs, LeaseClock, Pages};
+use crate::coherence::{self, Demotion, KernelCache, LeaseClock};
 use crate::member::Member;
 
 /// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.
@@ -45,8 +45,7 @@ pub(super) struct Locks {
     table: Mutex<Table>,
     questions: Questions,
     gate: Arc<Gate>,
-    pub(super) beliefs: Arc<Beliefs>,
-    pub(super) pages: Arc<Pages>,
+    pub(super) cache: Arc<KernelCache>,
     /// The attempt to keep these locks across an eviction.
     pub(super) resume: Resume,
 }
@@ -78,8 +77,7 @@ impl Asked {
 
 impl Locks {
     /// Nobody asks for a lock before [`Locks::are_of`].
-    pub(super) fn new(gate: Arc<Gate>) -> Self {
-        let beliefs = Arc::new(Beliefs::new(Arc::<Gate>::clone(&gate)));
+    pub(super) fn new(gate: Arc<Gate>, cache: Arc<KernelCache>) -> Self {
         let (member, demands) = (OnceLock::new(), OnceLock::new());
         Self {
             member,
@@ -87,8 +85,7 @@ impl Locks {
             table: Mutex::default(),
             questions: Questions::default(),
             gate,
-            beliefs,
-            pages: Arc::default(),
+            cache,
             resume: Resume::default(),
         }
     }
@@ -337,32 +334,30 @@ impl LockService for Locks {
     }
 
     fn lend(&self, name: Name, range_bytes: Range<u64>) {
-        self.pages.lend(name.number, range_bytes);
+        self.cache.pages.cache(name.number, range_bytes);
     }
 
     fn is_lent(&self, name: Name) -> bool {
-        name.kind == Kind::Inode && self.pages.are_lent(name.number, &coherence::ALL)
+        name.kind == Kind::Inode && self.cache.pages.has_cached(name.number, &coherence::ALL)
     }
 
     fn recall(&self, name: Name, keep: Mode) -> Box<dyn Recall + '_> {
         if name.kind == Kind::Iopen {
             // Somebody wants to free it. Where it is in use that changes nothing.
-            self.beliefs.prune(name.number);
+            self.cache.prune(name.number);
         }
         if name.kind != Kind::Inode {
             return Box::new(NothingOutside);
         }
-        let is_shared = keep == Mode::Shared;
-        let pages = self.pages.recall(name.number, coherence::ALL, is_shared);
-        Box::new(Outside { beliefs: (!is_shared).then_some(&*self.beliefs), number: name.number, pages })
+        Box::new(self.cache.demote(name.number, keep == Mode::Shared))
     }
 
     fn freeze(&self) -> Done<'_> {
-        Box::pin(self.pages.freeze())
+        Box::pin(self.cache.pages.freeze())
     }
 
     fn thaw(&self) {
-        self.pages.thaw();
+        self.cache.pages.thaw();
     }
 
     fn release(&self, name: Name, keep: Mode) {
@@ -383,27 +378,12 @@ impl LockService for Locks {
     }
 }
 
-/// What the kernel has of an inode that another node wants.
-struct Outside<'a> {
-    /// Not if this node may go on looking at the inode.
-    beliefs: Option<&'a Beliefs>,
-    number: u64,
-    pages: coherence::Recall,
-}
-
-impl Recall for Outside<'_> {
+impl Recall for Demotion<'_> {
     fn taken_back(&mut self) -> Done<'_> {
-        Box::pin(async move {
-            let forgotten = async {
-                if let Some(beliefs) = self.beliefs {
-                    beliefs.lose(self.number).await;
-                }
-            };
-            tokio::join!(forgotten, self.pages.taken_back());
-        })
+        Box::pin(self.invalidate())
     }
 
     fn is_complete(&self) -> bool {
-        self.pages.is_complete() && self.beliefs.is_none_or(|beliefs| beliefs.is_over(self.number))
+        self.complete()
     }
 }

@@ -44,8 +44,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::coherence::KernelCache;
 use crate::coherence::guarded::Word;
-use crate::coherence::{Beliefs, Pages};
 use crate::member::{Client, Member};
 pub(crate) use alone::Alone;
 pub(crate) use bystander::others_come;
@@ -132,14 +132,9 @@ impl Sharing {
         self.host.file_locks.get().cloned()
     }
 
-    /// What the kernel may believe.
-    pub(crate) fn beliefs(&self) -> Arc<Beliefs> {
-        Arc::clone(&self.host.locks.beliefs)
-    }
-
-    /// What the kernel has of files.
-    pub(crate) fn pages(&self) -> Arc<Pages> {
-        Arc::clone(&self.host.locks.pages)
+    /// What the kernel has cached.
+    pub(crate) fn cache(&self) -> Arc<KernelCache> {
+        Arc::clone(&self.host.locks.cache)
     }
 
     /// That this process is well, for its guardian: it looks at the node for that, so who hangs there is not.
@@ -305,10 +300,10 @@ impl Host {
     /// Another node may get the locks of this one, which has no lease: the kernel keeps no pages until that is over.
     fn take_pages_back(&self) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        for recall in self.locks.pages.recall_all() {
+        for recall in self.locks.cache.pages.recall_open_files() {
             let gate = Arc::clone(&self.gate);
             let taken_back = async move {
-                recall.taken_back().await;
+                recall.invalidate().await;
                 gate.in_force().await.ok();
             };
             tasks.spawn_on(taken_back, &self.runtime);
@@ -345,6 +340,7 @@ impl Host {
             return None;
         }
         self.gate.end();
+        self.locks.cache.invalidate_all_attributes();
         self.end_locks();
         Some(self.take_pages_back())
     }

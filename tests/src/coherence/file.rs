@@ -93,8 +93,8 @@ pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
         Part::Time => Ok(rustix::fs::futimens(&file, &times(0))?),
         Part::Attribute => Ok(rustix::fs::fsetxattr(&file, ATTRIBUTE, b"0", XattrFlags::empty())?),
         Part::Mapped => {
-            if need::linux() < (6, 12) {
-                println!("not checked: shared mappings need Linux 6.12");
+            if need::linux() < (5, 14) {
+                println!("not checked: shared mappings need Linux 5.14");
             }
             file.set_len(MAPPED.0 as u64)
         }
@@ -116,7 +116,7 @@ impl Open {
         options.read(true).write(!reads_only).append(part == Part::Appended && !reads_only);
         let file = options.open(path)?;
         // Older kernels do not map files of shared mounts.
-        let mapping = (part == Part::Mapped && need::linux() >= (6, 12)).then(|| match reads_only {
+        let mapping = (part == Part::Mapped && need::linux() >= (5, 14)).then(|| match reads_only {
             true => Mapping::to_read(&file, MAPPED.0),
             false => Mapping::shared(&file, MAPPED.0),
         });

@@ -39,7 +39,7 @@ fn fuse((major, minor): (u32, u32)) -> Vec<Finding> {
         Finding::warning(
             CHECK,
             "MAP_SHARED fails with ENODEV on a shared mount, which breaks SQLite WAL and LMDB.",
-            "Use Linux 6.12 or later, or mount with -o single.",
+            "Use Linux 5.14 or later with /proc mounted, or mount with -o single.",
         )
     };
     vec![Finding::ok(CHECK, format!("FUSE {major}.{minor} is supported.")), mappings]

@@ -112,6 +112,12 @@ impl Reply {
         self.value(&open_out(opened));
     }
 
+    /// With a handle, the kernel caches the directory's listing.
+    pub(super) fn opened_directory(self, handle: Option<u64>) {
+        let open_flags = handle.map_or(0, |_| open::CACHE_DIR | open::KEEP_CACHE);
+        self.value(&OpenOut { fh: handle.unwrap_or(0), open_flags, backing_id: 0 });
+    }
+
     pub(super) fn created(mut self, entry: &Entry, opened: Opened) {
         self.send(0, &[entry_out(entry).as_bytes(), open_out(opened).as_bytes()]);
     }

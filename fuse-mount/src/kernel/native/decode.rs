@@ -8,6 +8,7 @@ use fs_core::attr::{NewTime, SetAttr, Timestamp};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
 
 use super::super::NodeId;
+use super::super::Protocol;
 use super::super::lock::{Lock, LockKind};
 use super::abi::RECORD_ALIGN_BYTES;
 use super::abi::flags::{extension, fsync, getattr, lock, open_request, read, release, setattr, setxattr, write};
@@ -25,8 +26,7 @@ use super::request::{CopyFileRange, Extensions, Header, Readdir, Request, Setatt
 pub(super) struct Forms {
     /// SETXATTR comes in its longer form.
     pub(super) setxattr_ext: bool,
-    /// Pages of mappings come as copies, for which the kernel does not wait.
-    pub(super) late_writes: bool,
+    pub(super) protocol: Protocol,
 }
 
 /// The header cannot be right, so nothing more that arrives can be understood.

@@ -4,7 +4,7 @@ use std::io;
 
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::super::{Errno, Service, TransportOptions};
+use super::super::{Errno, MINOR_WRITES_THROUGH, Protocol, Service, TransportOptions};
 use super::abi::answers::InitOut;
 use super::abi::flags::init;
 use super::abi::opcode::Opcode;
@@ -40,9 +40,12 @@ const ALONE: u64 = init::CACHE_SYMLINKS | init::ASYNC_DIO | init::EXPLICIT_INVAL
 
 /// From this version on (Linux 6.16), a mapped page that is being written back counts as such until that has arrived. Before, the kernel forgot it
 /// at once when another node wanted it, and what it had sent of it came later: see [`super::late_writes`].
-const MINOR_WAITS_FOR_PAGES: u32 = 44;
-/// The oldest version (Linux 6.12) with which that has been tried.
-const MINOR_MAPS_SHARED: u32 = 41;
+pub(super) const MINOR_WAITS_FOR_PAGES: u32 = 44;
+/// The oldest version (Linux 6.12) with which mappings of direct opens have been tested.
+const MINOR_MAPS_DIRECT: u32 = 41;
+
+/// For [`Service::caches_shared`].
+const CACHES: u64 = init::AUTO_INVAL_DATA | init::CACHE_SYMLINKS;
 
 /// Asked for as well where locks are kept here.
 const LOCKS: u64 = init::POSIX_LOCKS | init::FLOCK_LOCKS;
@@ -72,7 +75,10 @@ enum Response {
 
 /// The capabilities that depend on the service.
 pub(super) fn optional(service: &impl Service) -> u64 {
-    (if service.has_locks() { LOCKS } else { 0 }) | if service.allows_idmap() { init::ALLOW_IDMAP } else { 0 }
+    let flags = |is_wanted, flags| if is_wanted { flags } else { 0 };
+    flags(service.has_locks(), LOCKS)
+        | flags(service.allows_idmap(), init::ALLOW_IDMAP)
+        | flags(service.caches_shared(), CACHES)
 }
 
 /// Agrees with the kernel on what both can do.
@@ -119,7 +125,11 @@ pub(super) fn agree(
                 );
                 return Ok(Forms {
                     setxattr_ext: flags & init::SETXATTR_EXT != 0,
-                    late_writes: offer.minor < MINOR_WAITS_FOR_PAGES && flags & init::DIRECT_IO_ALLOW_MMAP != 0,
+                    protocol: Protocol {
+                        minor: offer.minor,
+                        maps_direct_opens: flags & init::DIRECT_IO_ALLOW_MMAP != 0,
+                        orders_writeback: orders_writeback(offer.minor),
+                    },
                 });
             }
         }
@@ -130,11 +140,15 @@ pub(super) fn agree(
 /// Whether a shared mount offers `MAP_SHARED` on a kernel with this minor version of FUSE.
 #[must_use]
 pub fn supports_shared_mappings(minor: u32) -> bool {
-    minor >= MINOR_WAITS_FOR_PAGES || minor >= MINOR_MAPS_SHARED && Readers::can_be_known()
+    minor >= MINOR_WRITES_THROUGH && orders_writeback(minor)
+}
+
+fn orders_writeback(minor: u32) -> bool {
+    minor >= MINOR_WAITS_FOR_PAGES || Readers::can_be_known()
 }
 
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
-    let maps = supports_shared_mappings(minor);
+    let maps = minor >= MINOR_MAPS_DIRECT && orders_writeback(minor);
     let always = match options.shared {
         true if maps => WANTED & !ALONE,
         true => WANTED & !ALONE & !init::DIRECT_IO_ALLOW_MMAP,

@@ -88,7 +88,7 @@ impl<S: Service> NativeSession<S> {
             driver,
             requests: Arc::new(UnderWay::default()),
             retrievals: Arc::default(),
-            late: (options.shared && forms.late_writes).then(Arc::default),
+            late: (options.shared && forms.protocol.minor < init::MINOR_WAITS_FOR_PAGES).then(Arc::default),
             readers: (options.shared && Readers::can_be_known()).then(Arc::default),
             channels: vec![first],
             forms,
@@ -106,7 +106,7 @@ impl<S: Service> NativeSession<S> {
     pub(super) fn notifier(&self) -> Option<Notifier> {
         let first = self.shared.channels.first()?;
         let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
-        Some(notifier.with_order(self.shared.readers.clone(), self.shared.late.clone()))
+        Some(notifier.with_order(self.shared.forms.protocol, self.shared.readers.clone(), self.shared.late.clone()))
     }
 
     /// Serves requests until the filesystem is not mounted any more, or the kernel waits for its end.

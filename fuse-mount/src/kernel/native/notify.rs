@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use zerocopy::IntoBytes;
 
-use super::super::NodeId;
+use super::super::{NodeId, Protocol};
 use super::abi::answers::{
     NotifyDeleteOut, NotifyInvalEntryOut, NotifyInvalInodeOut, NotifyPruneOut, NotifyRetrieveOut, NotifyStoreOut,
 };
@@ -68,17 +68,28 @@ pub struct Notifier {
     retrievals: Arc<Retrievals>,
     readers: Option<Arc<Readers>>,
     late: Option<Arc<LateWrites>>,
+    protocol: Protocol,
 }
 
 #[allow(clippy::missing_errors_doc)] // All pass on what the kernel says; where that has a meaning, it is told.
 impl Notifier {
     pub(in super::super) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
-        Self { channel, retrievals, readers: None, late: None }
+        Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default() }
     }
 
     /// The same, able to wait for queued requests, and for the `late` writes of a kernel that has those.
-    pub(super) fn with_order(self, readers: Option<Arc<Readers>>, late: Option<Arc<LateWrites>>) -> Self {
-        Self { readers, late, ..self }
+    pub(super) fn with_order(
+        self,
+        protocol: Protocol,
+        readers: Option<Arc<Readers>>,
+        late: Option<Arc<LateWrites>>,
+    ) -> Self {
+        Self { readers, late, protocol, ..self }
+    }
+
+    /// What the native transport has negotiated.
+    pub(crate) const fn protocol(&self) -> Protocol {
+        self.protocol
     }
 
     /// Speaks through a descriptor of /dev/fuse that another process serves.

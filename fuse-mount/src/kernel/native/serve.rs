@@ -9,8 +9,9 @@ use super::super::drive::Driver;
 use super::super::interruption::{Interruption, UnderWay, Wish};
 use super::super::ioctl::{Asker, Ioctl};
 use super::super::patience::Waiting;
+use super::super::requester::Intent;
 use super::super::service::Service;
-use super::super::{Entry, Errno, Found, Opened, Reader, capabilities, groups, linux, requester};
+use super::super::{Entry, Errno, Found, Reader, capabilities, groups, linux, requester};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
@@ -142,7 +143,8 @@ impl<S: Service> Shared<S> {
         let flags = linux::write_flags(request.flags, set(write::CACHE), set(write::KILL_SUIDGID));
         let range = request.offset_bytes..request.offset_bytes.saturating_add(data.len() as u64);
         let late = self.late.as_ref().filter(|_| flags.from_cache).map(|late| late.begin(node, range));
-        self.drive(header, async move {
+        let intent = Intent { is_write_through: !set(write::CACHE | write::LOCKOWNER), ..Intent::default() };
+        self.drive(header, intent, async move {
             let written = service.write(node, request.offset_bytes, data, flags, process).await;
             reply.result(written, Reply::written);
             drop(late);
@@ -153,7 +155,13 @@ impl<S: Service> Shared<S> {
         let service = Arc::clone(&self.service);
         let interruption = Interruption::of(&self.requests, header.unique, header.pid);
         let data_max_bytes = self.data_max_bytes;
-        self.drive(&header.clone(), async move {
+        let intent = match request {
+            Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
+                Intent::of_open(flags)
+            }
+            _ => Intent::default(),
+        };
+        self.drive(&header.clone(), intent, async move {
             match request {
                 Request::Readdir(_) | Request::Readdirplus(_) => {
                     list(&*service, &header, &request, data_max_bytes, reply).await
@@ -165,8 +173,8 @@ impl<S: Service> Shared<S> {
     }
 
     /// Starts an operation. If it waits for long, its process can be killed.
-    fn drive(&self, header: &Header, operation: impl Future<Output = ()> + Send + 'static) {
-        let operation = requester::scope(header.pid, operation);
+    fn drive(&self, header: &Header, intent: Intent, operation: impl Future<Output = ()> + Send + 'static) {
+        let operation = requester::scope(header.pid, intent, operation);
         if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
             self.driver.drive(interruptible(Box::new(waiting), operation));
@@ -237,9 +245,7 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
         Request::Open { flags, .. } => {
             reply.result(service.open(node, linux::open_flags(flags), caller).await, Reply::opened);
         }
-        // An open directory has no state here. The kernel must not keep listings by itself: it would go on with one that others have begun
-        // before the directory changed.
-        Request::Opendir { .. } => reply.opened(Opened::default()),
+        Request::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
         Request::Read { offset_bytes, len_bytes, owner, .. } => {
             // Only who reads for a process says whose locks he has.
             let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };

@@ -1,4 +1,4 @@
-//! Inodes that the kernel only remembers, while another node wants to free them.
+//! Evicts an unused inode from the kernel's cache when a peer needs to deallocate it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -11,18 +11,16 @@ use crate::kernel::{NodeId, Notifier};
 use crate::mount::mountinfo::FsId;
 use crate::mount::syscall;
 
-/// Kernels before 6.18 can only be made to forget all that nobody uses, which costs whoever looks for it again: not more often than that,
+/// Before Linux 6.18 the daemon can only evict all unused inodes, which is costly. It does so at most this often.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// nor for the same inode, which may be in use all the time. Each pause is twice as long as the last one.
+/// An inode may be in use indefinitely, so the pause for the same inode doubles each time.
 const PAUSE_FIRST: Duration = Duration::from_secs(4);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// Those that are over are thrown away when there are so many.
+/// Expired pauses are dropped when the table has this size.
 const SWEEP_AT: usize = 65_536;
 
-/// Makes the kernel let go of such inodes.
 #[derive(Debug, Default)]
-pub(super) struct Remembered {
-    /// As what the kernel knows the filesystem.
+pub(super) struct Pruner {
     fs: OnceLock<FsId>,
     pauses: Mutex<Pauses>,
 }
@@ -30,12 +28,12 @@ pub(super) struct Remembered {
 #[derive(Debug, Default)]
 struct Pauses {
     last: Option<Instant>,
-    /// For each inode, when it is a reason again, and how long the pause after that is.
+    /// For each inode, the end of its pause and the length of the next one.
     by_number: HashMap<u64, (Instant, Duration)>,
 }
 
 impl Pauses {
-    /// Whether to forget everything because of this inode.
+    /// Whether this inode justifies evicting all unused inodes now.
     fn are_over(&mut self, number: u64, now: Instant) -> bool {
         if self.last.is_some_and(|last| now < last + PAUSE_MIN) {
             return false;
@@ -54,19 +52,17 @@ impl Pauses {
     }
 }
 
-impl Remembered {
+impl Pruner {
     pub(super) fn mounted_as(&self, fs: FsId) {
         self.fs.set(fs).ok();
     }
 
-    /// Makes the kernel let go of an inode, and say so, unless somebody uses it. It takes a while.
+    /// Starts the eviction. A FORGET follows unless the inode is in use.
     pub(super) fn prune(self: &Arc<Self>, notifier: Notifier, number: u64) {
-        let remembered = Arc::clone(self);
+        let pruner = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
             let pruned = match notifier.prune(&[NodeId(number)]) {
-                Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
-                    remembered.forget_all(number)
-                }
+                Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => pruner.prune_all(number),
                 pruned => pruned,
             };
             if let Err(error) = pruned {
@@ -75,7 +71,7 @@ impl Remembered {
         });
     }
 
-    fn forget_all(&self, number: u64) -> std::io::Result<()> {
+    fn prune_all(&self, number: u64) -> std::io::Result<()> {
         match self.fs.get() {
             Some(fs) if self.pauses.lock().are_over(number, Instant::now()) => syscall::forget_unused(*fs),
             _ => Ok(()),
@@ -88,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stays_in_use_is_a_reason_more_and_more_seldom() {
+    fn an_inode_in_use_triggers_evictions_ever_more_rarely() {
         let (mut pauses, start) = (Pauses::default(), Instant::now());
         let times = (0..3600).filter(|second| pauses.are_over(7, start + Duration::from_secs(*second))).count();
         assert!((8..=14).contains(&times), "{times}");

@@ -1,0 +1,289 @@
+//! Opens, reads and writes.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use fs_core::addr::InodeNo;
+use fs_core::attr::{Attr, Caller, OpenFlags, WriteFlags};
+use fs_core::fs::ReadData;
+
+use super::inodes::Updating;
+use super::kernels::Mappings;
+use super::metadata::ListingUse;
+use super::mutant::Mutant;
+use super::pages::{ALL, Recall};
+use super::size::Effect;
+use super::{Coherence, KernelCache, Mode};
+use crate::kernel::requester::{self, Access};
+use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
+
+/// The low bits of a handle say what its release must undo. They are 0 if there is nothing.
+const KIND_BITS: u32 = 3;
+const READER: u64 = 1;
+const WRITER: u64 = 2;
+const MAPPER: u64 = 3;
+const LISTING: u64 = 4;
+
+/// A change of a file's content that bypasses the page cache. To be dropped just before the reply.
+pub(crate) struct Overwrite<'a> {
+    coherence: &'a Coherence,
+    node: NodeId,
+    privileges_dropped: u64,
+    _recall: Option<Recall>,
+    updating: Option<Updating<'a>>,
+}
+
+impl Drop for Overwrite<'_> {
+    fn drop(&mut self) {
+        // The count is per filesystem, so this may invalidate without need.
+        if self.coherence.fs.privileges_dropped() != self.privileges_dropped {
+            self.coherence.invalidate_attributes(self.node);
+        }
+    }
+}
+
+impl Coherence {
+    fn handle(&self, kind: u64) -> u64 {
+        (self.opens.fetch_add(1, Ordering::Relaxed) + 1) << KIND_BITS | kind
+    }
+
+    /// OPEN.
+    pub(crate) async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+        let (node, opened) = (NodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
+        self.size_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
+        Ok(opened)
+    }
+
+    /// CREATE of a file that a peer has created since the kernel's lookup. The reply sets the size.
+    pub(crate) async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+        let node = NodeId(found.ino.get());
+        if let Some(cache) = self.shared() {
+            cache.inodes.report(node, found);
+        }
+        self.await_tail(node).await?;
+        self.open_without_barrier(found.ino, flags, caller).await
+    }
+
+    async fn open_without_barrier(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+        let node = NodeId(ino.get());
+        // Registered first: a lease loss then either recalls the file's pages or delays this open.
+        let mut opened = self.register(node);
+        let checked = async {
+            self.fs.open(ino, flags, caller).await?;
+            self.choose_caching(node, &mut opened, flags).await;
+            // Cached reads do not reach the daemon.
+            let reads_cache = self.mode == Mode::Cached && !opened.direct;
+            if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
+                self.invalidate_attributes(node);
+            }
+            Ok(())
+        };
+        checked.await.map(|()| opened).inspect_err(|_| self.close(node, opened.handle))
+    }
+
+    /// Opens the file that CREATE or TMPFILE has just made.
+    pub(crate) async fn open_new(&self, node: NodeId, flags: OpenFlags) -> Opened {
+        let mut opened = self.register(node);
+        self.choose_caching(node, &mut opened, flags).await;
+        opened
+    }
+
+    fn register(&self, node: NodeId) -> Opened {
+        let Some(cache) = self.shared() else {
+            return Opened { keep_cache: !self.failed_writes.is_invalidating(node), direct: false, handle: 0 };
+        };
+        cache.inodes.opened(node);
+        cache.pages.open(node.0);
+        Opened { keep_cache: true, direct: true, handle: self.handle(READER) }
+    }
+
+    async fn choose_caching(&self, node: NodeId, opened: &mut Opened, flags: OpenFlags) {
+        let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
+        let (mappings, intent) = (Mappings::of(kernel.protocol()), requester::intent());
+        let can_map = matches!(intent.access, Access::ReadWrite | Access::ReadAppend);
+        if flags.write {
+            cache.pages.add_writer(node.0, can_map).await;
+            opened.handle = self.handle(if can_map { MAPPER } else { WRITER });
+        }
+        if self.mode == Mode::Cached {
+            let has_writers = cache.pages.has_writers(node.0);
+            let pays = !has_writers && !cache.metadata.lock().is_contended(node, Instant::now());
+            // On a frozen volume, READs for pages that a mapping could dirty wait for the thaw.
+            let needs_daemon =
+                !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
+            opened.direct = needs_daemon || !mappings.caches(intent, pays);
+        }
+        if can_map && !intent.is_direct && opened.direct && mappings != Mappings::Direct {
+            self.warn_of_mappings(node, mappings);
+        }
+    }
+
+    /// The kernel refuses such a mapping without a request, so the daemon can only explain it in advance.
+    fn warn_of_mappings(&self, node: NodeId, mappings: Mappings) {
+        if self.has_warned_of_mappings.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (cause, remedy) = match mappings {
+            _ if self.mode == Mode::Strict => ("the mount has coherence=strict", "mount without that option"),
+            Mappings::WriteThrough => ("it is open with O_APPEND", "map a descriptor without that flag"),
+            _ => ("this kernel's writeback cannot be ordered", "mount with -o single"),
+        };
+        tracing::info!(
+            inode = node.0,
+            "mmap with MAP_SHARED would fail with ENODEV on this file because {cause}; if a program needs it, {remedy} \
+             or use Linux 6.12 or later. This is logged once"
+        );
+    }
+
+    /// OPENDIR. Returns a handle if the kernel may cache the listing.
+    pub(crate) async fn open_directory(&self, node: NodeId) -> Option<u64> {
+        let cache = self.shared().filter(|_| self.mode == Mode::Cached && !self.fs.records_each_access(true))?;
+        let how = cache.metadata.lock().open_listing(node, Instant::now());
+        if how == ListingUse::AfterClearing {
+            cache.invalidate_listing(node).await;
+            cache.metadata.lock().listing_cleared(node, Instant::now());
+        }
+        (how != ListingUse::Uncached).then(|| self.handle(LISTING))
+    }
+
+    /// RELEASE and RELEASEDIR.
+    pub(crate) fn close(&self, node: NodeId, handle: u64) {
+        let Some(cache) = self.shared() else { return };
+        match handle & ((1 << KIND_BITS) - 1) {
+            LISTING => cache.metadata.lock().close_listing(node),
+            kind @ (READER | WRITER | MAPPER) => {
+                cache.pages.close(node.0, kind != READER, kind == MAPPER);
+                cache.inodes.closed(node);
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns when the kernel's `i_size` of an open file is at least as recent as the last size that was reported.
+    pub(super) async fn size_barrier(&self, node: NodeId) -> Result<(), Errno> {
+        match self.shared() {
+            Some(cache) => cache.inodes.size_barrier(node).await,
+            None => Ok(()),
+        }
+    }
+
+    /// To be awaited before a reply that carries a file's size, except by the request that set it: the kernel holds
+    /// back writeback during that one.
+    pub(crate) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
+        match self.shared() {
+            Some(cache) => cache.pages.await_tail(node.0).await,
+            None => Ok(()),
+        }
+    }
+
+    /// A file lock was granted: gives the kernel the file's current size before the process continues.
+    pub(crate) async fn locked(&self, node: NodeId, ino: InodeNo) -> Result<(), Errno> {
+        let Some(KernelCache { inodes, .. }) = self.shared() else { return Ok(()) };
+        self.read_attributes(node, ino).await?;
+        // On a frozen volume, a pending update waits for the thaw with the inode lock held.
+        if self.fs.is_frozen() { inodes.size_barrier(node).await } else { inodes.lock_barrier(node).await }
+    }
+
+    /// READ.
+    pub(crate) async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
+        let Some(cache) = self.shared().filter(|_| reader == Reader::PageCache) else {
+            return self.fs.read(ino, offset, len).await.map_err(Errno::from);
+        };
+        let reading = cache.pages.begin_read(ino.get(), offset..offset.saturating_add(len.into())).await?;
+        let data = self.fs.read_pages(ino, offset, len, reading.is_writable).await?;
+        if (data.len() as u64) < u64::from(len) {
+            cache.inodes.short_read(NodeId(ino.get()), offset.saturating_add(data.len() as u64)).await;
+        }
+        Ok(data)
+    }
+
+    /// The kernel has no page of `range` from the return until the result is dropped.
+    pub(crate) async fn exclude_pages(&self, node: NodeId, range: Range<u64>) -> Option<Recall> {
+        let cache = self.shared().filter(|_| !Mutant::KeepOverwrittenPages.is_enabled())?;
+        Some(cache.pages.exclude(node.0, range).await)
+    }
+
+    /// Begins a request that may extend the file to `end`, and changes `excluded` behind the page cache.
+    pub(crate) async fn overwrite(&self, node: NodeId, end: u64, excluded: Option<Range<u64>>) -> Overwrite<'_> {
+        let mut updating = None;
+        if let Some(cache) = self.shared() {
+            cache.inodes.yield_to_barrier(node).await;
+            updating = Some(cache.inodes.update(node, Effect::AtLeast(end)));
+        }
+        let mut recall = None;
+        if let Some(range) = excluded {
+            // A recall would park the file's READs until the thaw.
+            self.fs.until_thawed().await;
+            recall = self.exclude_pages(node, range).await;
+        }
+        Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), _recall: recall, updating }
+    }
+
+    /// WRITE.
+    pub(crate) async fn write(
+        &self,
+        ino: InodeNo,
+        (offset, data): (u64, Vec<u8>),
+        flags: WriteFlags,
+        process: Process,
+    ) -> Result<u32, Errno> {
+        // Without peers the kernel knows the end of the file, and may send the parts of one append concurrently.
+        let flags = WriteFlags { append: flags.append && self.mode.is_shared(), ..flags };
+        let (node, end) = (NodeId(ino.get()), offset.saturating_add(data.len() as u64));
+        if flags.from_cache {
+            return self.write_back(ino, offset..end, data, flags).await;
+        }
+        let cached = self.shared().filter(|_| requester::intent().is_write_through);
+        let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
+        let mut overwrite = self.overwrite(node, end, excluded).await;
+        let written = match cached {
+            Some(cache) if !Mutant::LoseWrittenPages.is_enabled() => {
+                let mut through = cache.pages.begin_write_through(node.0, offset, &data).await;
+                // O_APPEND was set after the open, and the kernel's `i_size` may be outdated.
+                if flags.append {
+                    through.doubt();
+                }
+                self.fs.write_through(ino, offset, data, flags, process.caller).await
+            }
+            _ => self.fs.write(ino, offset, data, flags, process.caller).await,
+        };
+        match (&written, self.kernel.get()) {
+            // The kernel counts from the offset that it sent, also for an append.
+            (Ok(len), _) if offset.saturating_add((*len).into()) == end => {
+                overwrite.updating.take().into_iter().for_each(|updating| updating.succeeded(Effect::AtLeast(end)));
+            }
+            (Err(_), _) if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
+            (Err(_), Some(kernel)) => self.failed_writes.invalidate(kernel.clone(), node, offset..end),
+            _ => {}
+        }
+        written.map_err(Errno::from)
+    }
+
+    /// Writeback of a mapping.
+    async fn write_back(
+        &self,
+        ino: InodeNo,
+        range: Range<u64>,
+        data: Vec<u8>,
+        flags: WriteFlags,
+    ) -> Result<u32, Errno> {
+        // Before Linux 6.16 the kernel holds back writeback during a truncation, and the daemon cannot wait for that.
+        if let Some(cache) = self.shared()
+            && !cache.pages.covers_writeback(ino.get(), &range).await
+        {
+            tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");
+            return Err(Errno::IO);
+        }
+        let written = self.fs.write_back(ino, range.start, data, flags).await?;
+        // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
+        // peer has appended.
+        if let Some(cache) = self.shared()
+            && !range.end.is_multiple_of(rustix::param::page_size() as u64)
+            && range.end < written.size_bytes
+        {
+            cache.pages.invalidate_tail(ino.get(), range.end - 1);
+        }
+        Ok(written.len)
+    }
+}

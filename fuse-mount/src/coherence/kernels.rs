@@ -1,0 +1,51 @@
+//! The differences between kernels that coherence depends on.
+//!
+//! | Linux | FUSE | Behaviour | Consequence |
+//! | --- | --- | --- | --- |
+//! | before 5.14 | < 7.34 | A cached write keeps all its pages locked | No write-through, so no writable `MAP_SHARED` |
+//! | before 6.12 | < 7.41 | A direct open cannot be mapped shared | `O_RDONLY` and `O_RDWR` always use the page cache |
+//! | before 6.15 | | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
+//! | before 6.16 | < 7.44 | Invalidation does not wait for writeback | `Notifier::wait_for_late_writes` |
+//! | before 6.16 | < 7.44 | No `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
+//! | from 6.17 | | Writeback zeroes the page beyond `i_size` | `Pages::invalidate_tail` |
+//! | before 6.18 | < 7.45 | No `PRUNE` | `prune` evicts all unused inodes |
+//! | 7.3 | | A failed cached write stays visible | `failed_writes` |
+//! | 7.3 | | An aborted connection accepts no notification | The guardian invalidates before it aborts |
+
+use super::mutant::Mutant;
+use crate::kernel::requester::{Access, Intent};
+use crate::kernel::{MINOR_WRITES_THROUGH, Protocol};
+
+/// How a kernel can provide `MAP_SHARED` on a shared mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mappings {
+    /// On any open.
+    Direct,
+    /// Only on opens that use the page cache, whose writes then go through it.
+    WriteThrough,
+    /// Only on read-only opens that use the page cache.
+    ReadOnly,
+}
+
+impl Mappings {
+    pub(super) fn of(protocol: Protocol) -> Self {
+        if protocol.maps_direct_opens && !Mutant::NoDirectMappings.is_enabled() {
+            Self::Direct
+        } else if protocol.minor >= MINOR_WRITES_THROUGH && protocol.orders_writeback {
+            Self::WriteThrough
+        } else {
+            Self::ReadOnly
+        }
+    }
+
+    /// Whether an open uses the page cache. `pays` says whether cached reads would be of use.
+    pub(super) fn caches(self, intent: Intent, pays: bool) -> bool {
+        match intent.access {
+            _ if intent.is_direct => false,
+            Access::Read => pays || self != Self::Direct,
+            Access::ReadWrite => self == Self::WriteThrough,
+            // The kernel would split an append at a page boundary, and cache it at an outdated offset.
+            Access::Write | Access::ReadAppend => false,
+        }
+    }
+}

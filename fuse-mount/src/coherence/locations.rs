@@ -1,0 +1,105 @@
+//! The location that the kernel has for each directory.
+//!
+//! The kernel keeps one dentry per directory. When a lookup finds the directory elsewhere, the kernel moves that
+//! dentry, but fails with ESTALE if a local rename holds the rename lock. So after a peer has moved a directory, the
+//! daemon invalidates the old location before it reports the new one.
+
+use std::collections::HashMap;
+
+use crate::kernel::NodeId;
+
+/// A parent directory and a name in it.
+pub(super) type Location = (NodeId, Vec<u8>);
+
+/// The directories that the kernel knows by name.
+#[derive(Debug, Default)]
+pub(super) struct Locations {
+    of: HashMap<NodeId, Location>,
+    /// The directory that was last reported at each location.
+    at: HashMap<Location, NodeId>,
+}
+
+impl Locations {
+    fn put(&mut self, dir: NodeId, location: Location) {
+        self.at.insert(location.clone(), dir);
+        self.of.insert(dir, location);
+    }
+
+    /// Returns the directory that was there.
+    pub(super) fn clear(&mut self, location: &Location) -> Option<NodeId> {
+        let dir = self.at.remove(location)?;
+        self.of.remove(&dir);
+        Some(dir)
+    }
+
+    /// A lookup is about to report `dir` as `name` in `parent`. Returns the location to invalidate first.
+    pub(super) fn found(&mut self, dir: NodeId, parent: NodeId, name: &[u8]) -> Option<Location> {
+        let before = self.of.get(&dir);
+        if before.is_some_and(|(before, called)| *before == parent && called == name) {
+            return None;
+        }
+        // The kernel may have another inode there by now.
+        let before = before.cloned().filter(|before| self.at.get(before) == Some(&dir));
+        if let Some(before) = &before {
+            self.clear(before);
+        }
+        self.put(dir, (parent, name.to_vec()));
+        before
+    }
+
+    /// A listing is about to report `dir`. That does not replace a known location.
+    pub(super) fn listed(&mut self, dir: NodeId, parent: NodeId, name: &[u8]) {
+        if !self.of.contains_key(&dir) {
+            self.put(dir, (parent, name.to_vec()));
+        }
+    }
+
+    /// A local process has renamed an entry, or exchanged two.
+    pub(super) fn renamed(&mut self, source: Location, target: Location, is_exchange: bool) {
+        let (moved, replaced) = (self.clear(&source), self.clear(&target));
+        if let Some(dir) = replaced.filter(|_| is_exchange) {
+            self.put(dir, source);
+        }
+        if let Some(dir) = moved {
+            self.put(dir, target);
+        }
+    }
+
+    /// The kernel has dropped its last reference to `node`.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        if let Some(location) = self.of.remove(&node)
+            && self.at.get(&location) == Some(&node)
+        {
+            self.at.remove(&location);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_location_that_a_directory_has_left_is_invalidated() {
+        let (mut locations, node) = (Locations::default(), NodeId);
+        let at = |parent, name: &str| (node(parent), name.as_bytes().to_vec());
+        assert_eq!(locations.found(node(10), node(1), b"a"), None);
+        assert_eq!(locations.found(node(10), node(1), b"a"), None, "unchanged");
+        assert_eq!(locations.found(node(10), node(2), b"a"), Some(at(1, "a")), "a peer has moved it");
+        locations.renamed(at(2, "a"), at(3, "b"), false);
+        assert_eq!(locations.found(node(10), node(3), b"b"), None, "the kernel has moved it itself");
+        assert_eq!(locations.found(node(11), node(3), b"b"), None);
+        assert_eq!(locations.found(node(10), node(4), b"b"), None, "another directory is there now");
+        locations.renamed(at(3, "b"), at(4, "b"), true);
+        assert_eq!(locations.found(node(10), node(3), b"b"), None);
+        locations.clear(&at(4, "b"));
+        assert_eq!(locations.found(node(11), node(5), b"c"), None);
+        locations.forget(node(11));
+        locations.listed(node(11), node(6), b"d");
+        locations.listed(node(11), node(7), b"e");
+        assert_eq!(locations.found(node(11), node(7), b"e"), Some(at(6, "d")));
+        locations.forget(node(10));
+        locations.forget(node(11));
+        assert!(locations.of.is_empty() && locations.at.is_empty());
+    }
+}

@@ -1,0 +1,214 @@
+//! Interleavings that a mount produces too rarely for a test to rely on.
+
+use fs_core::addr::InodeNo;
+use fs_core::attr::Timestamp;
+
+use super::*;
+
+const DIR: NodeId = NodeId(10);
+const OTHER_DIR: NodeId = NodeId(11);
+const FILE: NodeId = NodeId(12);
+const THREAD: u32 = 7;
+
+fn attr(kind: FileKind) -> Attr {
+    let time = Timestamp { sec: 0, nsec: 0 };
+    Attr {
+        ino: InodeNo::new(FILE.0).unwrap(),
+        generation: 1,
+        kind,
+        permissions: 0o755,
+        nlink: 1,
+        uid: 0,
+        gid: 0,
+        rdev: (0, 0),
+        size_bytes: 0,
+        sectors: 0,
+        block_size_bytes: 4096,
+        atime: time,
+        mtime: time,
+        ctime: time,
+        is_passing: false,
+    }
+}
+
+struct Mount {
+    metadata: Metadata,
+    now: Instant,
+}
+
+impl Mount {
+    fn new() -> Self {
+        let now = Instant::now();
+        let mut metadata = Metadata::new(Arc::new(GuardTable::new("test").unwrap()), now);
+        [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| metadata.count_lookup(node));
+        Self { metadata, now }
+    }
+
+    fn demote(&mut self, node: NodeId) {
+        self.metadata.begin_demotion(node, self.now);
+        self.metadata.complete_demotion(node, false, self.now);
+        self.metadata.end_demotion(node, self.now);
+    }
+
+    fn caches_attributes(&mut self, node: NodeId, kind: FileKind, ticket: Ticket) -> bool {
+        !self.metadata.grant_attributes((node, &attr(kind)), ticket, TIMEOUT_MAX, self.now).is_zero()
+    }
+
+    fn caches_dentry(&mut self, name: &str, target: Option<(NodeId, FileKind)>, ticket: Ticket) -> bool {
+        let attr = attr(target.map_or(FileKind::Regular, |(_, kind)| kind));
+        let target = target.map(|(node, _)| (node, &attr));
+        !self.metadata.grant_dentry((DIR, name.as_bytes()), target, ticket, TIMEOUT_MAX, self.now).is_zero()
+    }
+
+    fn look_up(&mut self, name: &str, target: Option<(NodeId, FileKind)>) -> bool {
+        self.caches_dentry(name, target, self.metadata.ticket())
+    }
+
+    fn suspects(&mut self, node: NodeId) -> Vec<String> {
+        let Some(Step::Compare(suspects)) = self.metadata.next_step(node, THREAD, self.now) else { panic!("no step") };
+        let mut names: Vec<_> = suspects.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect();
+        names.sort();
+        names
+    }
+}
+
+fn held(parent: NodeId, name: &str) -> HeldName<'_> {
+    HeldName { parent, name: name.as_bytes(), record: None }
+}
+
+const A_FILE: Option<(NodeId, FileKind)> = Some((FILE, FileKind::Regular));
+const A_DIR: Option<(NodeId, FileKind)> = Some((OTHER_DIR, FileKind::Directory));
+
+#[test]
+fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
+    let mut mount = Mount::new();
+    let before = mount.metadata.ticket();
+    mount.metadata.begin_demotion(DIR, mount.now);
+    let during = mount.metadata.ticket();
+    assert!(!mount.caches_attributes(DIR, FileKind::Directory, during));
+    mount.metadata.end_demotion(DIR, mount.now);
+    for ticket in [before, during] {
+        assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket) && !mount.caches_dentry("d", A_DIR, ticket));
+    }
+    assert!(mount.caches_attributes(FILE, FileKind::Regular, before), "another inode is not affected");
+    assert!(mount.caches_attributes(DIR, FileKind::Directory, mount.metadata.ticket()) && mount.look_up("d", A_DIR));
+}
+
+#[test]
+fn a_demotion_counts_for_an_inode_that_the_kernel_does_not_know_yet() {
+    let (mut mount, new) = (Mount::new(), NodeId(99));
+    let ticket = mount.metadata.ticket();
+    mount.demote(new);
+    mount.metadata.count_lookup(new);
+    assert!(!mount.caches_attributes(new, FileKind::Regular, ticket));
+}
+
+#[test]
+fn contention_suspends_the_caching_of_files_and_negative_dentries() {
+    let mut mount = Mount::new();
+    mount.demote(DIR);
+    mount.demote(FILE);
+    for is_cached in [false, true] {
+        assert_eq!(mount.caches_attributes(FILE, FileKind::Regular, mount.metadata.ticket()), is_cached);
+        assert_eq!([mount.look_up("file", A_FILE), mount.look_up("missing", None)], [is_cached; 2]);
+        assert_eq!(mount.metadata.open_listing(DIR, mount.now) == ListingUse::Cached, is_cached);
+        mount.now += CONTENDED;
+    }
+}
+
+#[test]
+fn the_barrier_compares_negative_dentries_and_those_whose_glock_was_lost() {
+    let mut mount = Mount::new();
+    assert!(mount.look_up("file", A_FILE) && mount.look_up("dir", A_DIR) && mount.look_up("missing", None));
+    mount.demote(DIR);
+    assert_eq!(mount.suspects(DIR), ["missing"]);
+    mount.demote(FILE);
+    assert_eq!(mount.suspects(DIR), ["file", "missing"]);
+    assert!(!mount.caches_dentry("dir", Some((FILE, FileKind::Symlink)), mount.metadata.ticket()), "the record stays");
+}
+
+#[test]
+fn a_directory_is_checked_only_if_its_glock_was_held_throughout_the_barrier() {
+    let mut mount = Mount::new();
+    assert!(mount.look_up("missing", None));
+    mount.demote(DIR);
+    let ticket = mount.metadata.ticket();
+    mount.metadata.finish_check(DIR, &[], None, mount.now);
+    assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket), "answered by a glimpse");
+    mount.demote(DIR);
+    mount.metadata.finish_check(DIR, &[], Some(ticket), mount.now);
+    let ticket = mount.metadata.ticket();
+    assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket), "lost during the barrier");
+    mount.metadata.finish_check(DIR, &[], Some(ticket), mount.now);
+    assert!(mount.caches_attributes(DIR, FileKind::Directory, ticket));
+}
+
+#[test]
+fn a_lookup_that_overlaps_a_local_change_gets_no_timeout() {
+    let mut mount = Mount::new();
+    let (before, mut names) = (mount.metadata.ticket(), [held(DIR, "dir")]);
+    let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
+    assert!(!mount.look_up("dir", A_DIR));
+    mount.metadata.end_change(&names, began, mount.now);
+    assert!(!mount.caches_dentry("dir", A_DIR, before) && mount.look_up("dir", A_DIR));
+}
+
+#[test]
+fn a_peer_that_reads_a_local_change_makes_other_threads_wait_until_the_kernel_has_applied_it() {
+    let mut mount = Mount::new();
+    assert!(mount.look_up("file", A_FILE));
+    let mut names = [held(DIR, "file")];
+    let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
+    mount.metadata.end_change(&[held(DIR, "file")], began, mount.now);
+    assert!(mount.metadata.complete_demotion(DIR, true, mount.now));
+    assert!(matches!(mount.metadata.next_step(DIR, THREAD + 1, mount.now), Some(Step::AwaitChange(_))));
+    assert_eq!(mount.suspects(DIR), [""; 0]);
+}
+
+#[test]
+fn a_dentry_that_is_renamed_out_of_an_unchecked_directory_is_checked_in_the_target() {
+    let mut mount = Mount::new();
+    assert!(mount.look_up("old", A_FILE));
+    mount.demote(DIR);
+    mount.demote(FILE);
+    let mut names = [held(DIR, "old"), held(OTHER_DIR, "new")];
+    let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
+    names[1].record = names[0].record.take();
+    assert_eq!(mount.metadata.end_change(&names, began, mount.now), [OTHER_DIR]);
+    assert_eq!(mount.suspects(OTHER_DIR), ["new"]);
+}
+
+#[test]
+fn an_acl_that_is_read_during_a_demotion_is_invalidated_again() {
+    let mut mount = Mount::new();
+    mount.metadata.read_acl(FILE);
+    mount.metadata.begin_demotion(FILE, mount.now);
+    assert!(!mount.metadata.complete_demotion(FILE, false, mount.now));
+    mount.metadata.read_acl(FILE);
+    assert!(mount.metadata.complete_demotion(FILE, false, mount.now));
+}
+
+#[test]
+fn a_new_listing_starts_only_when_the_users_of_the_old_one_are_gone() {
+    let mut mount = Mount::new();
+    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Cached);
+    mount.demote(DIR);
+    mount.now += CONTENDED;
+    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Uncached);
+    mount.metadata.close_listing(DIR);
+    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::AfterClearing);
+    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Uncached);
+    mount.metadata.listing_cleared(DIR, mount.now);
+    assert_eq!(mount.metadata.open_listing(DIR, mount.now), ListingUse::Cached);
+}
+
+#[test]
+fn records_and_inodes_do_not_accumulate() {
+    let mut mount = Mount::new();
+    let cached = (0..RECORDS_MAX + 10).filter(|number| mount.look_up(&number.to_string(), None)).count();
+    assert_eq!(cached, RECORDS_MAX);
+    mount.now += CONTENDED * 2;
+    assert!(mount.look_up("missing", None) && mount.metadata.records == 1);
+    assert!([DIR, OTHER_DIR, FILE].into_iter().all(|node| mount.metadata.forget(node, 1)));
+    assert_eq!((mount.metadata.inodes.len(), mount.metadata.directories.len()), (1, 0));
+}

@@ -1,0 +1,210 @@
+//! The pages that the kernel may have cached for one file. A state machine without I/O.
+
+use std::ops::Range;
+
+use tokio::sync::oneshot;
+
+use super::super::guard_table::Guarded;
+use super::Reading;
+
+/// A file with more separate ranges is tracked as one range.
+const RANGES_MAX: usize = 256;
+
+pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+    one.start.max(other.start) < one.end.min(other.end)
+}
+
+/// A superset of some byte ranges.
+#[derive(Debug, Default)]
+pub(super) struct Ranges(Vec<Range<u64>>);
+
+impl Ranges {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn overlaps(&self, range: &Range<u64>) -> bool {
+        self.0.iter().any(|other| overlap(other, range))
+    }
+
+    /// The parts that lie within `range`.
+    pub(super) fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let parts = self.0.iter().map(|part| part.start.max(range.start)..part.end.min(range.end));
+        parts.filter(|part| !part.is_empty())
+    }
+
+    pub(super) fn insert(&mut self, mut range: Range<u64>) {
+        self.0.retain(|other| {
+            let touches = other.start <= range.end && range.start <= other.end;
+            if touches {
+                range = range.start.min(other.start)..range.end.max(other.end);
+            }
+            !touches
+        });
+        self.0.push(range);
+        if self.0.len() > RANGES_MAX {
+            let all = self.0.drain(..).reduce(|one, other| one.start.min(other.start)..one.end.max(other.end));
+            self.0.extend(all);
+        }
+    }
+
+    pub(super) fn remove(&mut self, range: &Range<u64>) {
+        if !self.overlaps(range) {
+            return;
+        }
+        let (before, after) = (0..range.start, range.end..u64::MAX);
+        let hull = |parts: Vec<Range<u64>>| parts.into_iter().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+        let (before, after): (Vec<_>, Vec<_>) = (self.within(&before).collect(), self.within(&after).collect());
+        self.0 = if before.len() + after.len() > RANGES_MAX {
+            hull(before).into_iter().chain(hull(after)).collect()
+        } else {
+            [before, after].concat()
+        };
+    }
+}
+
+/// A READ that waits for the end of a recall, a write-through or a freeze. The kernel has its pages locked.
+#[derive(Debug)]
+pub(super) struct Parked {
+    pub(super) range: Range<u64>,
+    pub(super) thread: u32,
+    pub(super) admit: oneshot::Sender<Reading>,
+}
+
+/// The pages that READs have filled since the last write-through.
+#[derive(Debug, Default)]
+pub(super) struct Refills {
+    pub(super) ranges: Ranges,
+    /// The thread behind all those READs; 0 if there were several.
+    pub(super) thread: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct File {
+    pub(super) cached: Ranges,
+    /// The range that a recall is invalidating. It is not in `cached`.
+    pub(super) invalidating: Option<Range<u64>>,
+    /// A mapping may dirty the cached pages, so the node holds the glock exclusively.
+    pub(super) is_writable: bool,
+    /// Open descriptions; those among them that can write; and those among these that can be mapped.
+    pub(super) opens: usize,
+    pub(super) writers: usize,
+    pub(super) mappers: usize,
+    /// Invalidations that must end before the kernel learns the file's size.
+    pub(super) stale_tails: usize,
+    /// The READs that are being served.
+    pub(super) reading: Vec<Range<u64>>,
+    pub(super) parked: Vec<Parked>,
+    pub(super) recalls: usize,
+    /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
+    pub(super) invalidators: usize,
+    pub(super) refills: Refills,
+    /// The pages of a write-through that is being executed. No READ of them is admitted.
+    pub(super) writing: Option<Range<u64>>,
+    pub(super) guarded: Option<Guarded>,
+}
+
+impl File {
+    pub(super) const fn has_pages(&self) -> bool {
+        !self.cached.is_empty() || self.invalidating.is_some()
+    }
+
+    pub(super) const fn is_idle(&self) -> bool {
+        !self.has_pages()
+            && self.reading.is_empty()
+            && self.parked.is_empty()
+            && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators == 0
+    }
+
+    pub(super) fn has_cached(&self, range: &Range<u64>) -> bool {
+        self.cached.overlaps(range) || self.invalidating.as_ref().is_some_and(|other| overlap(other, range))
+    }
+
+    pub(super) fn cache(&mut self, range: Range<u64>) {
+        self.cached.insert(range);
+        self.is_writable |= self.writers > 0;
+    }
+
+    /// Begins to serve a READ.
+    pub(super) fn admit(&mut self, range: Range<u64>, thread: u32) {
+        if self.writers > 0 {
+            let is_only_reader = self.refills.ranges.is_empty() || self.refills.thread == thread;
+            self.refills.thread = if is_only_reader { thread } else { 0 };
+            self.refills.ranges.insert(range.clone());
+        }
+        self.reading.push(range);
+    }
+
+    /// Selects the next part of `range` to invalidate. Parts with a READ in flight come last, because the kernel waits
+    /// for that READ, and the READ may wait for the disk.
+    pub(super) fn begin_invalidation(&mut self, range: &Range<u64>) -> Option<Range<u64>> {
+        let unrequested = self.cached.within(range).find_map(|part| self.unrequested(part));
+        let part = unrequested.or_else(|| self.cached.within(range).next())?;
+        self.cached.remove(&part);
+        self.invalidating = Some(part.clone());
+        Some(part)
+    }
+
+    /// The first part of `range` without a READ in flight.
+    fn unrequested(&self, mut range: Range<u64>) -> Option<Range<u64>> {
+        let requested = || self.reading.iter().chain(self.parked.iter().map(|parked| &parked.range));
+        while let Some(read) = requested().find(|read| read.contains(&range.start)) {
+            range.start = read.end;
+        }
+        range.end =
+            requested().filter(|read| range.contains(&read.start)).fold(range.end, |end, read| end.min(read.start));
+        (!range.is_empty()).then_some(range)
+    }
+
+    /// Ends [`File::begin_invalidation`]. If it was abandoned, the kernel may still have the pages.
+    pub(super) fn end_invalidation(&mut self, is_done: bool) {
+        if let Some(range) = self.invalidating.take().filter(|_| !is_done) {
+            self.cached.insert(range);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ALL;
+    use super::*;
+
+    #[test]
+    fn ranges_stay_a_bounded_superset() {
+        let mut ranges = Ranges::default();
+        [0..10, 20..30, 10..20, 50..60].into_iter().for_each(|range| ranges.insert(range));
+        assert_eq!(ranges.0, [0..30, 50..60]);
+        (0..2000).for_each(|number| ranges.insert(number * 10..number * 10 + 1));
+        assert!(ranges.0.len() <= RANGES_MAX && (0..2000).all(|n| ranges.overlaps(&(n * 10..n * 10 + 1))));
+        ranges.insert(0..100_000);
+        for start in (0..100_000).step_by(10) {
+            ranges.remove(&(start..start + 1));
+            assert!(ranges.0.len() <= RANGES_MAX && !ranges.overlaps(&(start..start + 1)));
+        }
+        assert!((0..10_000).all(|number| ranges.overlaps(&(number * 10 + 1..number * 10 + 2))));
+    }
+
+    #[test]
+    fn a_range_counts_as_cached_until_its_invalidation_is_done() {
+        let mut file = File::default();
+        file.cache(0..30);
+        for is_done in [false, true] {
+            assert_eq!(file.begin_invalidation(&(5..8)), Some(5..8));
+            assert!(file.has_cached(&(6..7)));
+            file.end_invalidation(is_done);
+            assert_eq!(file.has_cached(&(5..8)), !is_done);
+        }
+        assert!(file.has_cached(&(4..5)) && file.has_cached(&(8..9)));
+    }
+
+    #[test]
+    fn pages_with_a_read_in_flight_are_invalidated_last() {
+        let mut file = File { reading: vec![10..20, 20..25], ..File::default() };
+        file.cache(0..50);
+        for range in [0..10, 25..50, 10..25] {
+            assert_eq!(file.begin_invalidation(&ALL), Some(range));
+            file.end_invalidation(true);
+        }
+        assert_eq!(file.begin_invalidation(&ALL), None);
+    }
+}

@@ -1,0 +1,165 @@
+//! Recalls and write-throughs against a pipe that stands in for the kernel.
+
+use std::io::{PipeReader, Read};
+
+use futures_util::poll;
+
+use super::*;
+
+const PAGE: u64 = 1 << 16;
+
+fn pages() -> Arc<Pages> {
+    Arc::new(Pages::new(Arc::new(GuardTable::new("test").unwrap())))
+}
+
+/// Notifications succeed at once, and can be read from the result.
+fn connect(pages: &Pages) -> PipeReader {
+    let (reader, kernel) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&reader, true).unwrap();
+    pages.connect(Notifier::over(kernel.into()));
+    reader
+}
+
+/// The ranges of the INVAL_INODE notifications since the last call.
+fn invalidated(kernel: &mut PipeReader) -> Vec<(u64, u64)> {
+    let next = || {
+        let mut message = [0; 40];
+        kernel.read_exact(&mut message).ok()?;
+        let [offset, len] = [24, 32].map(|at| u64::from_ne_bytes(message[at..at + 8].try_into().unwrap()));
+        Some((offset, offset + len))
+    };
+    std::iter::from_fn(next).collect()
+}
+
+#[tokio::test]
+async fn a_cancelled_invalidation_leaves_the_pages_to_the_next_one() {
+    let (pages, (reader, kernel)) = (pages(), std::io::pipe().unwrap());
+    // The pipe is full, so a notification blocks.
+    rustix::io::ioctl_fionbio(&kernel, true).unwrap();
+    while rustix::io::write(&kernel, &[0; 4096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&kernel, false).unwrap();
+    pages.connect(Notifier::over(kernel.into()));
+    pages.cache(7, 0..10);
+    let recall = pages.recall(7, ALL, false);
+    assert!(poll!(pin!(recall.invalidate())).is_pending());
+    assert!(!recall.is_complete());
+    drop(reader);
+    recall.invalidate().await;
+    assert!(recall.is_complete());
+}
+
+#[tokio::test]
+async fn a_recall_parks_new_reads_and_notices_earlier_ones() {
+    let pages = pages();
+    let reading = pages.begin_read(7, 0..10).await.unwrap();
+    let recall = pages.recall(7, ALL, false);
+    recall.invalidate().await;
+    pages.cache(7, 0..10);
+    drop(reading);
+    assert!(!recall.is_complete());
+    recall.invalidate().await;
+    assert!(recall.is_complete());
+    let mut next = pin!(pages.begin_read(7, 5..15));
+    assert!(poll!(&mut next).is_pending());
+    pages.admit_parked(7, &(20..30));
+    assert!(poll!(&mut next).is_pending());
+    pages.admit_parked(7, &(14..30));
+    drop(next.await.unwrap());
+    let mut next = pin!(pages.begin_read(7, 5..15));
+    assert!(poll!(&mut next).is_pending());
+    drop(recall);
+    drop(next.await.unwrap());
+    assert!(pages.files.lock().is_empty());
+}
+
+#[tokio::test]
+async fn the_pages_of_a_parked_read_need_no_invalidation() {
+    let pages = pages();
+    pages.cache(7, 0..10);
+    let recall = pages.recall(7, ALL, false);
+    assert!(poll!(pin!(pages.begin_read(7, 0..10))).is_pending());
+    assert!(recall.is_complete());
+}
+
+#[tokio::test]
+async fn a_frozen_volume_caches_no_writable_pages() {
+    let pages = pages();
+    pages.open(7);
+    pages.add_writer(7, true).await;
+    let reading = pages.begin_read(7, 0..10).await.unwrap();
+    let mut frozen = pin!(pages.freeze());
+    assert!(poll!(&mut frozen).is_pending());
+    pages.cache(7, 0..10);
+    drop(reading);
+    frozen.await;
+    assert!(!pages.has_cached(7, &ALL));
+    let mut writable = pin!(pages.begin_read(7, 0..10));
+    assert!(poll!(&mut writable).is_pending());
+    pages.add_writer(8, false).await;
+    drop(pages.begin_read(8, 0..10).await.unwrap());
+    pages.thaw();
+    assert!(writable.await.unwrap().is_writable);
+}
+
+#[tokio::test]
+async fn the_first_writer_invalidates_the_read_only_pages() {
+    let pages = pages();
+    let reading = pages.begin_read(7, 0..10).await.unwrap();
+    assert!(!reading.is_writable);
+    let mut opened = pin!(pages.add_writer(7, true));
+    assert!(poll!(&mut opened).is_pending());
+    pages.cache(7, 0..10);
+    drop(reading);
+    opened.await;
+    assert!(!pages.has_cached(7, &ALL));
+    assert!(pages.begin_read(7, 0..10).await.unwrap().is_writable);
+    pages.cache(7, 0..10);
+    let sharing = pages.recall(7, ALL, true);
+    assert!(!sharing.is_complete());
+    sharing.invalidate().await;
+    drop(sharing);
+    pages.close(7, true, true);
+    pages.cache(7, 0..10);
+    assert!(pages.recall(7, ALL, true).is_complete(), "read-only pages survive a demotion to shared");
+    assert!(!pages.recall(7, ALL, false).is_complete());
+}
+
+#[tokio::test]
+async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
+    let (pages, data) = (pages(), vec![1; 2 << 16]);
+    let mut kernel = connect(&pages);
+    pages.add_writer(7, true).await;
+    let refill = pages.begin_read(7, PAGE..3 * PAGE).await.unwrap();
+    let mut write = pin!(pages.begin_write_through(7, 0, &data));
+    assert!(poll!(&mut write).is_pending(), "the READ may return the old data");
+    drop(refill);
+    drop(write.await);
+    let ranges = invalidated(&mut kernel);
+    assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (PAGE, 2 * PAGE));
+    drop(pages.begin_write_through(7, 0, &data).await);
+    assert_eq!(invalidated(&mut kernel), [], "nothing was read since");
+}
+
+#[tokio::test]
+async fn writeback_waits_for_the_glock_of_a_write_through() {
+    let pages = pages();
+    let write = pages.begin_write_through(7, 0, &[1; 10]).await;
+    let mut is_covered = pin!(pages.covers_writeback(7, &(0..10)));
+    assert!(poll!(&mut is_covered).is_pending());
+    pages.cache(7, 0..10);
+    drop(write);
+    assert!(is_covered.await && !pages.covers_writeback(7, &(PAGE..2 * PAGE)).await);
+}
+
+#[tokio::test]
+async fn a_demotion_admits_no_read_into_a_write_through() {
+    let pages = pages();
+    pages.add_writer(7, true).await;
+    let write = pages.begin_write_through(7, 0, &[1; 10]).await;
+    let mut read = pin!(pages.begin_read(7, 0..PAGE));
+    assert!(poll!(&mut read).is_pending());
+    pages.admit_parked(7, &ALL);
+    assert!(poll!(&mut read).is_pending());
+    drop(write);
+    read.await.unwrap();
+}
