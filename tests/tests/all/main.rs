@@ -67,6 +67,8 @@ mod inspection;
 mod install;
 #[path = "../journal_log.rs"]
 mod journal_log;
+#[path = "../kernel_cache.rs"]
+mod kernel_cache;
 #[path = "../kernel_volumes.rs"]
 mod kernel_volumes;
 #[path = "../kill.rs"]

@@ -1,0 +1,344 @@
+//! The kernel's caches on a default mount with a second node: warm calls do not reach the daemon, and a failed node
+//! serves nothing stale from them.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, ErrorKind, Lines, Read, Write};
+use std::os::unix::fs::{FileExt, symlink};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::mpsc::sync_channel;
+use std::time::{Duration, Instant};
+
+use lunfs_tests::command::{run, until};
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::need;
+use lunfs_tests::nodes::Cut;
+use lunfs_tests::requests::{Counter, Requests};
+use lunfs_tests::watchdog::Watchdog;
+use rustix::process::{Pid, Signal, kill_process};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+/// How long a measurement is repeated. Cache entries expire every 2 s, and any one interval may include that.
+const RETRY_FOR: Duration = Duration::from_secs(20);
+/// Calls in one interval.
+const CALLS: u64 = 100;
+
+const DEEP: &str = "www/site/releases/current/public";
+const PAGE_BYTES: usize = 16 << 10;
+const LISTINGS: &[&str] = &["READDIR", "READDIRPLUS"];
+
+/// Creates files through node 0 and remounts it with `options`, so that none of them counts as recently changed.
+fn populate(nodes: &mut Mounts, options: &str, create: impl FnOnce(&Path)) {
+    create(&nodes.dir(0));
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.insert(0, nodes.mount_with(0, options));
+}
+
+/// Repeats `work` until the requests that it causes are `accepted`. The error has those of the last attempt.
+fn settle(counter: &Counter, mut work: impl FnMut(), accepted: impl Fn(&Requests) -> bool) -> Result<(), Requests> {
+    let started = Instant::now();
+    loop {
+        let requests = counter.during(&mut work);
+        if accepted(&requests) {
+            return Ok(());
+        }
+        if started.elapsed() > RETRY_FOR {
+            return Err(requests);
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Call {
+    Stat,
+    StatMissing,
+    Readlink,
+    Pread,
+    OpenReadClose,
+    List,
+}
+
+impl Call {
+    const ALL: [Self; 6] =
+        [Self::Stat, Self::StatMissing, Self::Readlink, Self::Pread, Self::OpenReadClose, Self::List];
+
+    /// The requests that no cache saves: OPEN, FLUSH and RELEASE, or OPENDIR and RELEASEDIR.
+    const fn requests_max(self) -> u64 {
+        match self {
+            Self::Stat | Self::StatMissing | Self::Readlink | Self::Pread => 0,
+            Self::OpenReadClose => 3,
+            Self::List => 2,
+        }
+    }
+
+    /// The requests that fetch the result when it is not cached.
+    const fn opcodes(self) -> &'static [&'static str] {
+        match self {
+            Self::Stat | Self::StatMissing => &["LOOKUP"],
+            Self::Readlink => &["READLINK"],
+            Self::Pread | Self::OpenReadClose => &["READ"],
+            Self::List => LISTINGS,
+        }
+    }
+
+    /// Returns a function that makes the call `count` times below the mount point `root`.
+    fn repeated(self, root: &Path, count: u64) -> impl Fn() + use<> {
+        let dir = root.join(DEEP);
+        let [page, missing, link] = ["index.html", ".htaccess", "link"].map(|name| dir.join(name));
+        let open = matches!(self, Self::Pread).then(|| File::open(&page).unwrap());
+        let once = move || match self {
+            Self::Stat => assert_eq!(fs::metadata(&page).unwrap().len(), PAGE_BYTES as u64),
+            Self::StatMissing => assert_eq!(fs::metadata(&missing).unwrap_err().kind(), ErrorKind::NotFound),
+            Self::Readlink => assert_eq!(fs::read_link(&link).unwrap(), Path::new("index.html")),
+            Self::Pread => {
+                let mut data = [0; 4096];
+                open.as_ref().unwrap().read_exact_at(&mut data, 4096).unwrap();
+                assert!(data == [b'x'; 4096]);
+            }
+            Self::OpenReadClose => {
+                let (mut file, mut data) = (File::open(&page).unwrap(), [0; PAGE_BYTES]);
+                assert_eq!(file.metadata().unwrap().len(), PAGE_BYTES as u64);
+                file.read_exact(&mut data).unwrap();
+                assert!(data == [b'x'; PAGE_BYTES]);
+            }
+            Self::List => assert_eq!(fs::read_dir(&dir).unwrap().map(Result::unwrap).count(), 2),
+        };
+        move || (0..count).for_each(|_| once())
+    }
+
+    /// Makes the call until it is served from the kernel's caches.
+    fn assert_cached(self, root: &Path) {
+        let is_cached =
+            |requests: &Requests| requests.of(self.opcodes()) == 0 && requests.total() <= self.requests_max() * CALLS;
+        if let Err(requests) = settle(&Counter::of(root), self.repeated(root, CALLS), is_cached) {
+            panic!("{self:?}: {CALLS} warm calls made {requests}");
+        }
+    }
+}
+
+/// Two nodes, and a web site that node 0 has mounted with `options`.
+fn web_site(options: &str) -> Option<Mounts> {
+    let mut nodes = Mounts::new("kernel-cache", 2)?;
+    populate(&mut nodes, options, |root| {
+        let dir = root.join(DEEP);
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("index.html"), [b'x'; PAGE_BYTES]).unwrap();
+        symlink("index.html", dir.join("link")).unwrap();
+    });
+    Some(nodes)
+}
+
+fn check_warm(call: Call) {
+    let _watchdog = Watchdog::minutes("requests of a warm call", 5);
+    let Some(nodes) = web_site("rw") else { return };
+    call.assert_cached(&nodes.dir(0));
+    // A reader on another node shares the glocks.
+    call.assert_cached(&nodes.dir(1));
+    call.assert_cached(&nodes.dir(0));
+    nodes.end();
+}
+
+#[test]
+fn warm_stat_makes_no_request() {
+    check_warm(Call::Stat);
+}
+
+#[test]
+fn warm_stat_of_a_missing_name_makes_no_request() {
+    check_warm(Call::StatMissing);
+}
+
+#[test]
+fn warm_readlink_makes_no_request() {
+    check_warm(Call::Readlink);
+}
+
+#[test]
+fn warm_pread_makes_no_request() {
+    check_warm(Call::Pread);
+}
+
+#[test]
+fn warm_open_fstat_read_close_makes_three_requests() {
+    check_warm(Call::OpenReadClose);
+}
+
+#[test]
+fn warm_listing_makes_no_readdir() {
+    check_warm(Call::List);
+}
+
+#[test]
+fn calls_stay_cached_while_a_peer_creates_files_in_an_ancestor() {
+    const CREATES: u64 = 20;
+    const CALLS_PER_CREATE: u64 = 500;
+    let _watchdog = Watchdog::minutes("requests beside a peer's creates", 10);
+    let Some(nodes) = web_site("rw") else { return };
+    let (root, ancestor) = (nodes.dir(0), &nodes.dir(1).join("www"));
+    let counter = Counter::of(&root);
+    for call in Call::ALL {
+        call.assert_cached(&root);
+        let batch = call.repeated(&root, CALLS_PER_CREATE);
+        // Each create runs concurrently with one batch, so their ratio does not depend on the machine's speed.
+        let (start, started) = sync_channel(0);
+        let requests = counter.during(|| {
+            std::thread::scope(|scope| {
+                scope.spawn(move || {
+                    for number in started {
+                        File::create(ancestor.join(format!("{call:?}{number}"))).unwrap();
+                    }
+                });
+                for number in 0..CREATES {
+                    start.send(number).unwrap();
+                    batch();
+                }
+                drop(start);
+            });
+        });
+        let calls = CREATES * CALLS_PER_CREATE;
+        println!("{call:?}: {calls} calls made {requests}");
+        assert!(requests.total() <= call.requests_max() * calls + calls / 10, "{call:?} is no longer cached");
+    }
+    nodes.end();
+}
+
+#[test]
+fn every_call_reaches_the_daemon_with_strict_coherence() {
+    let _watchdog = Watchdog::minutes("requests with strict coherence", 5);
+    let Some(nodes) = web_site("coherence=strict") else { return };
+    let counter = Counter::of(&nodes.dir(0));
+    for call in Call::ALL {
+        let batch = call.repeated(&nodes.dir(0), CALLS);
+        batch();
+        let requests = counter.during(batch);
+        assert!(requests.of(call.opcodes()) >= CALLS, "{call:?}: {CALLS} calls made {requests}");
+    }
+    nodes.end();
+}
+
+/// A process on node 0 with warm caches of the directory `observed`; see `kernel_cache/observer.py`.
+struct Observer {
+    process: Child,
+    output: Lines<BufReader<ChildStdout>>,
+    /// Whether the kernel served all checks from its caches. If not, the test proves nothing.
+    warm: Result<(), Requests>,
+    stale: Vec<String>,
+}
+
+impl Observer {
+    /// The checks that hold without a guardian. Only a guardian can take a mapped page from a dead daemon's mount.
+    const CALLS: &[&str] = &["size", "removed", "created", "listing", "pread"];
+    const ALL: &[&str] = &["size", "removed", "created", "listing", "pread", "mapping"];
+
+    fn populate(nodes: &mut Mounts) {
+        need::tools(&["python3", "pgrep"]);
+        populate(nodes, "rw", |root| {
+            fs::create_dir(root.join("observed")).unwrap();
+            for name in ["grown", "removed", "data", "mapped"] {
+                fs::write(root.join("observed").join(name), "old").unwrap();
+            }
+        });
+    }
+
+    fn start(nodes: &Mounts, checks: &[&str]) -> Self {
+        let counter = Counter::of(&nodes.dir(0));
+        let mut process = Command::new("python3")
+            .args(["-c", include_str!("kernel_cache/observer.py")])
+            .arg(nodes.dir(0).join("observed"))
+            .args(checks)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap()).lines();
+        let mut observer = Self { process, output, warm: Ok(()), stale: Vec::new() };
+        let is_cached = |requests: &Requests| requests.total() == requests.of(&["OPENDIR", "RELEASEDIR"]);
+        observer.warm = settle(&counter, || observer.command("warm"), is_cached);
+        observer
+    }
+
+    fn command(&mut self, command: &str) {
+        writeln!(self.process.stdin.as_mut().unwrap(), "{command}").unwrap();
+        loop {
+            match self.output.next().expect("the observer has failed").unwrap() {
+                line if line == "done" => return,
+                line => self.stale.push(line),
+            }
+        }
+    }
+
+    /// Changes everything through node 1, and then runs the checks.
+    fn check_after_changes(&mut self, nodes: &Mounts) {
+        let dir = nodes.dir(1).join("observed");
+        for (name, offset) in [("grown", 3), ("data", 0), ("mapped", 0)] {
+            File::options().write(true).open(dir.join(name)).unwrap().write_all_at(b"new", offset).unwrap();
+        }
+        fs::remove_file(dir.join("removed")).unwrap();
+        File::create(dir.join("created")).unwrap();
+        self.command("check");
+    }
+
+    /// Waits for blocked checks, which the caller has released, and gives the verdict.
+    fn finish(mut self) {
+        drop(self.process.stdin.take());
+        self.stale.extend(self.output.map(Result::unwrap));
+        assert!(self.process.wait().unwrap().success());
+        assert!(self.stale.is_empty(), "stale after the peer's changes:\n{}", self.stale.join("\n"));
+        if let Err(requests) = self.warm {
+            panic!("the caches were not warm before the failure: the checks made {requests}");
+        }
+    }
+}
+
+/// `fail` gets the daemon and the guardian of node 0.
+fn check_signals(checks: &[&str], fail: impl FnOnce(Pid, Pid)) {
+    let _watchdog = Watchdog::minutes("the caches of a failed daemon", 5);
+    let Some(mut nodes) = Mounts::new("kernel-cache-signal", 2) else { return };
+    Observer::populate(&mut nodes);
+    let daemon = nodes.mounts[0].pid().unwrap().to_string();
+    let guardian = || run("pgrep", ["-P", &daemon, "-f", "--", "--guard$"]).stdout;
+    until("the guardian runs", PATIENCE, || !guardian().is_empty());
+    let [daemon, guardian] = [&daemon, &guardian()].map(|pid| Pid::from_raw(pid.trim().parse().unwrap()).unwrap());
+
+    let mut observer = Observer::start(&nodes, checks);
+    fail(daemon, guardian);
+    observer.check_after_changes(&nodes);
+    drop(nodes.mounts.remove(0));
+    observer.finish();
+    nodes.end();
+}
+
+#[test]
+fn killed_daemon_leaves_nothing_stale() {
+    check_signals(Observer::ALL, |daemon, _| kill_process(daemon, Signal::KILL).unwrap());
+}
+
+#[test]
+fn killed_daemon_and_guardian_leave_nothing_stale() {
+    check_signals(Observer::CALLS, |daemon, guardian| {
+        // Neither gets to react to the death of the other.
+        for (process, signal) in [(daemon, Signal::STOP), (guardian, Signal::KILL), (daemon, Signal::KILL)] {
+            kill_process(process, signal).unwrap();
+        }
+    });
+}
+
+#[test]
+fn stopped_daemon_leaves_nothing_stale() {
+    check_signals(Observer::ALL, |daemon, _| kill_process(daemon, Signal::STOP).unwrap());
+}
+
+#[test]
+fn evicted_node_serves_nothing_stale() {
+    let _watchdog = Watchdog::minutes("the caches of an evicted node", 5);
+    let Some(mut nodes) = Mounts::apart("kernel-cache-evicted", 3) else { return };
+    Observer::populate(&mut nodes);
+    let mut observer = Observer::start(&nodes, Observer::ALL);
+    nodes.hosts().cut(Cut::Node(0));
+    observer.check_after_changes(&nodes);
+    nodes.hosts().heal(Cut::Node(0));
+    until("node 0 is mounted again", PATIENCE, || nodes.dir(0).join("observed/created").exists());
+    observer.finish();
+    nodes.end();
+}
