@@ -8,6 +8,8 @@ SQLITE = "python3 /host/sqlite.py {} /mydata/sqlite.db wal NORMAL"
 SQLITE_COMMITS = 100
 LMDB_TURNS = 6
 LMDB_COMMITS = 50
+STEPS = ["attributes", "pages", "removed", "created", "renamed", "listing", "bypassed", "written", "refilled",
+         "locked_page"]
 
 
 def commits(writer: Job) -> int:
@@ -42,16 +44,27 @@ def lmdb(lab: Lab, cluster: Cluster) -> None:
         lab.check(found == turn * LMDB_COMMITS, f"LMDB: {node.name} finds {found} intact commits in turn {turn}")
 
 
+def protocol(lab: Lab, cluster: Cluster) -> None:
+    """The scenarios of the suite `cache_protocol`, with a second mount in the first guest."""
+    guest = cluster.nodes[0]
+    guest.run(f"mkdir /peer; mount -t lunfs -o node=peer {cluster.device} /peer", 180)
+    for step in STEPS:
+        result = guest.attempt(f"python3 /host/steps.py {step} /mydata /peer", 120)
+        lab.check(result.status == 0, f"protocol: {step} {result.stderr}")
+    guest.run("umount /peer", 120)
+
+
 def run(lab: Lab) -> None:
     shutil.copy(host.REPOSITORY / "tests/tests/programs/sqlite.py", lab.share)
+    shutil.copy(host.REPOSITORY / "tests/tests/cache_protocol/steps.py", lab.share)
     cluster = Cluster(lab, 2)
     lab.note(f"Linux {cluster.nodes[0].run('uname -r').strip()}")
-    cluster.format()
+    cluster.nodes[0].run(f"mkfs.lunfs -q -K -j 3 -J 8 {cluster.device}")
     for node in cluster.nodes:
         cluster.mount(node)
-    for database in (sqlite, lmdb):
+    for part in (sqlite, lmdb, protocol):
         try:
-            database(lab, cluster)
+            part(lab, cluster)
         except Failure as failure:
             lab.check(False, str(failure))
     for node in cluster.nodes:

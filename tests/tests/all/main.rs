@@ -19,6 +19,8 @@ mod big_directory;
 mod big_files;
 #[path = "../cache_coherence.rs"]
 mod cache_coherence;
+#[path = "../cache_protocol.rs"]
+mod cache_protocol;
 #[path = "../coherence.rs"]
 mod coherence;
 #[path = "../compatibility.rs"]

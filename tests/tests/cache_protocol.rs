@@ -1,0 +1,162 @@
+//! Each step of the cache coherence protocol is needed: a scenario that passes shows stale data without it.
+//!
+//! `LUNFS_MUTANT` switches steps off in a daemon with debug assertions (`fuse-mount/src/coherence/mutant.rs`).
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::process::Command;
+use std::time::Duration;
+
+use lunfs_tests::coherence::counter::{Change, Sides, check_counter};
+use lunfs_tests::command::until;
+use lunfs_tests::mount::Mount;
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::need;
+use lunfs_tests::rng::seed;
+use lunfs_tests::watchdog::Watchdog;
+
+/// On a busy machine a stale entry may expire before the scenario looks at it.
+const ATTEMPTS: usize = 10;
+const OLD_KERNEL: &str = "NoDirectMappings";
+const SLOW_OLD_KERNEL: &str = "NoDirectMappings,SlowWriteThrough";
+
+fn remount(nodes: &mut Mounts, node: usize, switches: &str) {
+    let wrapper = nodes.path("lunfs");
+    let script = format!("#!/bin/sh\nLUNFS_MUTANT={switches} exec '{}' \"$@\"\n", need::lunfs().display());
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+    nodes.mounts.remove(node).umount();
+    nodes.mounts.insert(node, Mount::foreground_of(&wrapper, nodes.volume(), &nodes.dir(node), "rw"));
+}
+
+/// Two nodes, of which node 0 runs with `switches`.
+fn nodes_with(switches: &str) -> Option<Mounts> {
+    if !cfg!(debug_assertions) {
+        need::skip("needs a daemon with debug assertions");
+    }
+    need::tools(&["python3"]);
+    let mut nodes = Mounts::new("cache-protocol", 2)?;
+    remount(&mut nodes, 0, switches);
+    Some(nodes)
+}
+
+fn is_stale(nodes: &Mounts, scenario: &str) -> bool {
+    let mut python = Command::new("python3");
+    python.args(["-c", include_str!("cache_protocol/steps.py"), scenario]).args([nodes.dir(0), nodes.dir(1)]);
+    python.env("LUNFS_BIN", need::lunfs());
+    match python.arg(nodes.mounts[0].pid().unwrap().to_string()).status().unwrap().code() {
+        Some(0) => false,
+        Some(3) => true,
+        other => panic!("the scenario {scenario} failed with {other:?}"),
+    }
+}
+
+/// `scenario` passes with the switches `base`, and fails with each of `mutants` in addition.
+fn assert_needed(scenario: &'static str, base: &str, mutants: &[&str]) {
+    let _watchdog = Watchdog::minutes(scenario, 5);
+    let Some(mut nodes) = nodes_with(base) else { return };
+    assert!(!is_stale(&nodes, scenario));
+    for mutant in mutants {
+        remount(&mut nodes, 0, &format!("{base},{mutant}"));
+        assert!((0..ATTEMPTS).any(|_| is_stale(&nodes, scenario)), "{mutant} is not detected");
+    }
+    nodes.end();
+}
+
+#[test]
+fn a_demotion_invalidates_attributes() {
+    assert_needed("attributes", "", &["KeepAttributes"]);
+}
+
+#[test]
+fn a_demotion_invalidates_pages() {
+    assert_needed("pages", "", &["KeepPages"]);
+}
+
+#[test]
+fn the_barrier_invalidates_a_removed_name() {
+    assert_needed("removed", "", &["SkipDirectoryBarrier", "TrustPositiveDentries"]);
+}
+
+#[test]
+fn the_barrier_invalidates_a_created_name() {
+    assert_needed("created", "", &["TrustNegativeDentries"]);
+}
+
+#[test]
+fn the_barrier_follows_a_local_rename() {
+    assert_needed("renamed", "", &["LoseRenamedRecord"]);
+}
+
+#[test]
+fn a_listing_is_invalidated_although_the_mtime_is_restored() {
+    assert_needed("listing", "", &["KeepListing"]);
+}
+
+#[test]
+fn a_request_that_bypasses_the_page_cache_recalls_its_pages() {
+    assert_needed("bypassed", "", &["KeepOverwrittenPages"]);
+}
+
+#[test]
+fn a_demotion_invalidates_the_pages_of_a_write_through() {
+    assert_needed("written", OLD_KERNEL, &["LoseWrittenPages"]);
+}
+
+#[test]
+fn a_write_through_invalidates_refilled_pages() {
+    assert_needed("refilled", SLOW_OLD_KERNEL, &["KeepRefilledPages"]);
+}
+
+#[test]
+fn a_write_through_does_not_wait_for_the_page_that_its_writer_holds() {
+    assert_needed("locked_page", OLD_KERNEL, &[]);
+}
+
+#[test]
+fn a_file_with_a_blocked_writer_stays_readable_on_a_frozen_volume() {
+    assert_needed("frozen", "", &[]);
+    assert_needed("frozen", OLD_KERNEL, &[]);
+}
+
+#[test]
+fn the_guardian_invalidates_attributes_before_a_peer_takes_over() {
+    let _watchdog = Watchdog::minutes("the guardian's invalidation", 10);
+    let is_stale_with = |switches| nodes_with(switches).map(|nodes| is_stale(&nodes, "killed"));
+    assert_ne!(is_stale_with(""), Some(true));
+    assert!((0..ATTEMPTS).any(|_| is_stale_with("GuardianKeepsAttributes") != Some(false)));
+}
+
+#[test]
+fn the_guardian_of_a_single_mount_invalidates_its_caches() {
+    let _watchdog = Watchdog::minutes("the guardian of a single mount", 5);
+    let Some(mut nodes) = Mounts::new("cache-protocol-single", 1) else { return };
+    nodes.mounts.remove(0).umount();
+    let (mount, path) = (nodes.mount_with(0, "single"), nodes.dir(0).join("file"));
+    std::fs::write(&path, "old").unwrap();
+    let file = File::open(&path).unwrap();
+    let is_served = || file.read_at(&mut [0], 0).is_ok() || file.metadata().is_ok() || path.exists();
+    assert!(is_served());
+    mount.kill();
+    until("the dead mount serves nothing", Duration::from_secs(60), || !is_served());
+    drop(file);
+    nodes.mounts.push(nodes.mount(0));
+    nodes.end();
+}
+
+#[test]
+fn the_counter_check_passes_with_write_through() {
+    let _watchdog = Watchdog::minutes("the counter check with write-through", 10);
+    let Some(mut nodes) = nodes_with(OLD_KERNEL) else { return };
+    remount(&mut nodes, 1, OLD_KERNEL);
+    let watch = nodes.watch();
+    let (sides, seed) = (Sides { writer: &nodes.dir(0), readers: &nodes.dir(1) }, seed());
+    println!("LUNFS_SEED={seed}");
+    for change in [Change::OverwriteReadWrite, Change::Append, Change::Truncate, Change::Mapping] {
+        let report = check_counter(sides, change, Duration::from_secs(need::amount(1, 50)), seed);
+        assert!(report.unwrap_or_else(|error| panic!("{error}")).changes > 0);
+    }
+    drop(watch);
+    nodes.end();
+}
