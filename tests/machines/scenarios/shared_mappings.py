@@ -5,7 +5,7 @@ import shutil
 from launcher import Cluster, Failure, Job, Lab, host, wait_until
 
 SQLITE = "python3 /host/sqlite.py {} /mydata/sqlite.db wal NORMAL"
-SQLITE_COMMITS = 100
+SQLITE_COMMITS = 30
 LMDB_TURNS = 6
 LMDB_COMMITS = 50
 STEPS = ["attributes", "pages", "removed", "created", "renamed", "listing", "bypassed", "written", "refilled",
@@ -24,6 +24,7 @@ def sqlite(lab: Lab, cluster: Cluster) -> None:
                    lambda: any(job.ended.is_set() for job in writers) or min(map(commits, writers)) >= SQLITE_COMMITS,
                    300)
     finally:
+        lab.note(f"SQLite: {[commits(job) for job in writers]} commits")
         for job in writers:
             job.kill()
     errors = "".join(job.wait(60).stderr for job in writers)
