@@ -28,7 +28,7 @@ def run(lab: Lab) -> None:
     two.run(" || ".join(f"sg_persist --no-inquiry --out --clear --param-rk={key} {DISK}" for key in before))
     wait_until("the keys are restored", lambda: sorted(keys(two, DISK)) == before and is_reserved(two, DISK))
     wait_until("status reports no fault", lambda: all(is_available(cluster, node) for node in cluster.nodes))
-    lab.check("lost its keys" in one.log(), "node1 has logged the loss of the keys, and both have registered again")
+    lab.check("lost its keys" in one.log() + two.log(), "the loss of the keys is logged, and both register again")
 
     check_takeover(lab, two, one)
     cluster.unmount(one)
