@@ -23,6 +23,8 @@ def run(lab: Lab) -> None:
               "node1 cannot write before it mounts")
     cluster.mount(one)
     lab.check(is_reserved(one, DISK), "the reservation has survived the return of node1")
+    lab.check(one.run("cat /sys/block/sda/queue/write_cache") == "write back\n",
+              "node1 flushes the write cache, although tgt did not report it to an unregistered host")
 
     before = sorted(keys(two, DISK))
     two.run(" || ".join(f"sg_persist --no-inquiry --out --clear --param-rk={key} {DISK}" for key in before))

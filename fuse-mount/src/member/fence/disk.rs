@@ -35,14 +35,14 @@ pub(super) struct Disk {
 impl Disk {
     /// The disk below a block device; else why there is none that could be reserved.
     pub(super) fn below(device: &Path) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("{}: {error}", device.display());
-        let metadata = std::fs::metadata(device).map_err(failed)?;
-        if !metadata.file_type().is_block_device() {
-            return Err("the volume is an image file".to_owned());
-        }
-        let number = metadata.rdev();
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
-        Self::in_sysfs(&std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map_err(failed)?)
+        Self::in_sysfs(&sysfs_directory(device)?)
+    }
+
+    /// Whether the disk has a volatile cache, and the device on top of it, given by its sysfs directory, passes on no
+    /// flushes. The device mapper decides that when it loads a table.
+    pub(super) fn loses_flushes_of(&self, top: &Path) -> bool {
+        let top = top.parent().filter(|_| is_partition(top)).unwrap_or(top);
+        has_write_cache(top) == Some(false) && self.paths.iter().any(|path| has_write_cache(path) == Some(true))
     }
 
     fn in_sysfs(device: &Path) -> Result<Self, String> {
@@ -79,6 +79,33 @@ impl Disk {
             text(&path.join("device/state")).is_none_or(|state| matches!(state.as_str(), "running" | "live"))
         };
         self.paths.iter().filter(works).cloned().collect()
+    }
+}
+
+pub(super) fn sysfs_directory(device: &Path) -> Result<PathBuf, String> {
+    let failed = |error: std::io::Error| format!("{}: {error}", device.display());
+    let metadata = std::fs::metadata(device).map_err(failed)?;
+    if !metadata.file_type().is_block_device() {
+        return Err("the volume is an image file".to_owned());
+    }
+    let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+    std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).map_err(failed)
+}
+
+/// Whether the kernel sends flushes to a device.
+fn has_write_cache(device: &Path) -> Option<bool> {
+    text(&device.join("queue/write_cache")).map(|mode| mode == "write back")
+}
+
+/// Makes the kernel ask a SCSI path again whether the disk has a write cache, if it assumes none. Blocks.
+///
+/// A reserved disk may refuse MODE SENSE to a host that is not registered, as tgt does. A host that boots meanwhile
+/// assumes write-through, and drops every flush and FUA.
+pub(super) fn redetect_write_cache(path: &Path) {
+    if has_write_cache(path) == Some(false)
+        && let Err(error) = std::fs::write(path.join("device/rescan"), "1")
+    {
+        tracing::warn!(path = name(path), %error, "cannot rescan the disk to detect its write cache");
     }
 }
 
@@ -228,6 +255,24 @@ mod tests {
         fn other_use(&self, name: &str) -> Option<String> {
             self.find(name).unwrap().other_use
         }
+    }
+
+    #[test]
+    fn a_write_through_path_is_rescanned_and_a_map_that_drops_flushes_is_found() {
+        let sysfs = Sysfs::new();
+        sysfs.stack("dm-0", "mpath-1", 10 * GIB, &["sda", "sdb"]);
+        ["sda", "sdb", "dm-0"]
+            .iter()
+            .for_each(|name| sysfs.write(&format!("{name}/queue/write_cache"), "write through"));
+        let loses_flushes = || sysfs.find("dm-0").unwrap().loses_flushes_of(&sysfs.path("dm-0"));
+        assert!(!loses_flushes());
+        sysfs.write("sdb/queue/write_cache", "write back");
+        assert!(loses_flushes());
+        sysfs.write("dm-0/queue/write_cache", "write back");
+        assert!(!loses_flushes());
+
+        ["sda", "sdb"].iter().for_each(|name| redetect_write_cache(&sysfs.path(name)));
+        assert!(sysfs.path("sda/device/rescan").exists() && !sysfs.path("sdb/device/rescan").exists());
     }
 
     #[test]

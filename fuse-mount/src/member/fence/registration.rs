@@ -13,7 +13,7 @@ use cluster::fence::reservation::{ReservationFence, Reservations};
 use cluster::fence::scsi::{Scsi, SgDevice};
 use rustix::fs::{FlockOperation, flock};
 
-use super::disk::{Disk, Kind};
+use super::disk::{self, Disk, Kind};
 
 const NAME: &str = "reservation";
 
@@ -28,6 +28,9 @@ pub(super) trait Paths: Send {
     fn list(&self) -> Vec<PathId>;
 
     fn open(&self, path: &Path) -> std::io::Result<PathToDisk>;
+
+    /// See [`disk::redetect_write_cache`].
+    fn redetect_write_cache(&self, _path: &Path) {}
 }
 
 /// The paths below a block device of this host.
@@ -51,6 +54,12 @@ impl Paths for KernelPaths {
             Kind::Scsi => Box::new(Scsi(SgDevice(device))) as PathToDisk,
             Kind::Nvme => Box::new(Nvme(NvmeDevice(device))),
         })
+    }
+
+    fn redetect_write_cache(&self, path: &Path) {
+        if self.kind == Kind::Scsi {
+            disk::redetect_write_cache(path);
+        }
     }
 }
 
@@ -113,6 +122,11 @@ impl Registration {
             (self.open, self.has_new_paths) = (open, true);
         }
         error.filter(|_| self.open.is_empty()).map_or(Ok(()), Err)
+    }
+
+    /// Call it after registering, and before the next write. See [`disk::redetect_write_cache`].
+    pub(super) fn redetect_write_cache(&self, is_wanted: impl Fn(&PathId) -> bool) {
+        self.open.iter().filter(|id| is_wanted(id)).for_each(|(path, _)| self.source.redetect_write_cache(path));
     }
 
     /// The working paths that do not have this node's key.

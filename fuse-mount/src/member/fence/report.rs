@@ -81,6 +81,7 @@ impl Member {
                 "The fencing policy is corrupt ({flaw}), so the default applies. Run: lunfs fence set {place} METHOD..."
             )
         }));
+        problems.extend(ladder.reserver.lost_flushes());
         if ladder.drill.is_hanging() {
             problems.push("This node simulates a hang for lunfs fence test. It resumes when the test ends.".to_owned());
         }

@@ -24,7 +24,7 @@ use cluster::id::Nonce;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::disk::{Disk, Kind};
+use super::disk::{self, Disk, Kind};
 use super::in_words;
 use super::registration::{Registration, Users};
 use roster::Roster;
@@ -126,6 +126,19 @@ impl Reserver {
         self.fault.lock().clone()
     }
 
+    /// The problem and its remedy, if the volume's device does not flush the disk's write cache.
+    pub(in crate::member) fn lost_flushes(&self) -> Option<String> {
+        let (disk, device) = (self.disk.as_ref().ok()?, self.device.as_ref()?);
+        disk.loses_flushes_of(&disk::sysfs_directory(device).ok()?).then(|| {
+            format!(
+                "The disk has a write cache, but {} does not flush it, so a power loss of the storage can lose synced \
+                 data. Reload the device and those below it, from the bottom: multipath -r, kpartx -u, lvchange \
+                 --refresh",
+                device.display()
+            )
+        })
+    }
+
     /// `Ok` confirms that no write of the victim can reach the disk any more.
     pub(in crate::member) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
@@ -148,6 +161,12 @@ impl Reserver {
         let _registering = self.registering.lock().await;
         *self.fault.lock() = None;
         let answer = self.register_key(nonce.0, mode).await;
+        // Also without a reservation: the disk may have had one when this host booted.
+        let redetected = self.at_disk(|registration| {
+            registration.redetect_write_cache(|_| true);
+            Ok(())
+        });
+        redetected.await.ok();
         // The previous incarnation has no write in flight.
         self.is_barred.store(false, Ordering::Relaxed);
         answer

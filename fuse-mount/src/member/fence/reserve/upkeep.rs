@@ -184,6 +184,9 @@ impl Reserver {
                 Restored::Unsafe => reserver.is_barred.store(true, Ordering::Relaxed),
                 _ => {}
             }
+            if matches!(restored, Restored::Paths(1..)) {
+                registration.redetect_write_cache(|id| paths.contains(id));
+            }
             drop(no_writes);
             Ok(restored)
         });
