@@ -222,10 +222,7 @@ impl Task {
                 tracing::info!(service, "service stopped");
                 None
             }
-            End::Killed => {
-                tracing::warn!(service, "service killed because this node could have been evicted");
-                None
-            }
+            End::Killed => None,
             End::Failed(cause, detail) => {
                 tracing::warn!(service, %cause, %detail, "service failed");
                 self.context.failures.lock().insert(key, detail);
@@ -339,8 +336,13 @@ impl Task {
                 let on_ready = move || _ = events.send(Event::Ready(key));
                 let (context, definition) = (Arc::clone(&self.context), slot.definition.clone());
                 let run = runner::run(context, definition, view.own.name.clone(), stopped, on_ready);
+                let service = slot.definition.name.clone();
                 self.spawn(async move {
                     let end = run.await;
+                    // Not in `on_end`: after an eviction, the manager has exited by now.
+                    if end == End::Killed {
+                        tracing::warn!(service, "service killed because this node could have been evicted");
+                    }
                     drop(claim);
                     Event::Ended(key, end)
                 });
