@@ -125,6 +125,10 @@ fn bad_definitions_and_other_users_change_nothing() {
     for client in ["192.0.2.1", "2001:db8::1"] {
         until("the link to the client is up", PATIENCE, || is_refused(&cluster, client));
     }
+    // The kernel solicits neighbours from its link-local address, which is tentative for a second or two.
+    until("duplicate address detection has ended", PATIENCE, || {
+        cluster.hosts()[0].inside(|| run("ip", ["-6", "address", "show", "tentative"]).ok().stdout.is_empty())
+    });
     for (arguments, reason) in [
         (&["app", "--", "true"][..], "already exists"),
         (&["a/b", "--", "true"], "invalid service name"),
