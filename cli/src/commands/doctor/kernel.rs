@@ -67,7 +67,8 @@ mod tests {
     fn older_fuse_versions_are_reported() {
         let verdicts = |minor| fuse((7, minor)).iter().map(|finding| finding.verdict).collect::<Vec<_>>();
         assert_eq!(verdicts(27), [Verdict::Problem]);
-        assert_eq!(verdicts(37), [Verdict::Ok, Verdict::Warning]);
+        assert_eq!(verdicts(33), [Verdict::Ok, Verdict::Warning]);
+        assert_eq!(verdicts(37), [Verdict::Ok, Verdict::Ok]);
         assert_eq!(verdicts(44), [Verdict::Ok, Verdict::Ok]);
     }
 }
