@@ -15,6 +15,7 @@ use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::rng::seed;
 use lunfs_tests::watchdog::Watchdog;
+use rustix::fs::{Mode, OFlags};
 
 /// On a busy machine a stale entry may expire before the scenario looks at it.
 const ATTEMPTS: usize = 10;
@@ -118,6 +119,18 @@ fn a_write_through_does_not_wait_for_the_page_that_its_writer_holds() {
 fn a_file_with_a_blocked_writer_stays_readable_on_a_frozen_volume() {
     assert_needed("frozen", "", &[]);
     assert_needed("frozen", OLD_KERNEL, &[]);
+}
+
+#[test]
+fn an_open_that_an_old_kernel_cannot_map_is_logged() {
+    let _watchdog = Watchdog::minutes("the log of refused mappings", 5);
+    for flag in [OFlags::APPEND, OFlags::DIRECT] {
+        let Some(nodes) = nodes_with(OLD_KERNEL) else { return };
+        drop(rustix::fs::open(nodes.dir(0).join("file"), OFlags::CREATE | OFlags::RDWR | flag, Mode::RWXU).unwrap());
+        let is_logged = || nodes.mounts[0].log().contains("O_APPEND or O_DIRECT");
+        until("the daemon has logged the cause", Duration::from_secs(30), is_logged);
+        nodes.end();
+    }
 }
 
 #[test]

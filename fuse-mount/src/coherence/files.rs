@@ -114,7 +114,7 @@ impl Coherence {
                 !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
             opened.direct = needs_daemon || !mappings.caches(intent, pays);
         }
-        if can_map && !intent.is_direct && opened.direct && mappings != Mappings::Direct {
+        if can_map && opened.direct && mappings != Mappings::Direct {
             self.warn_of_mappings(node, mappings);
         }
     }
@@ -126,7 +126,7 @@ impl Coherence {
         }
         let (cause, remedy) = match mappings {
             _ if self.mode == Mode::Strict => ("the mount has coherence=strict", "mount without that option"),
-            Mappings::WriteThrough => ("it is open with O_APPEND", "map a descriptor without that flag"),
+            Mappings::WriteThrough => ("it is open with O_APPEND or O_DIRECT", "map a descriptor without them"),
             _ => ("this kernel's writeback cannot be ordered", "mount with -o single"),
         };
         tracing::info!(
