@@ -4,11 +4,10 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::Timestamp;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::meta::BlockKind;
+use crate::types::{BlockAddr, InodeNo, Timestamp};
 
 /// The content of a block at one moment. Later changes make a new one.
 pub type BlockImage = Arc<[u8]>;

@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::age::{Age, Ages};
 use crate::blocks::{BlockImage, Blocks};
 use crate::bounded::BoundedMap;
@@ -27,6 +26,7 @@ use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::{self, BlockKind};
+use crate::types::{BlockAddr, InodeNo};
 
 /// Shards of the table, each with its lock.
 const SHARDS: usize = 16;

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 
-use crate::addr::BlockAddr;
 use crate::blocks::BlockImage;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
 use crate::health::Health;
+use crate::types::BlockAddr;
 
 /// Largest transfer, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;

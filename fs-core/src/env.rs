@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use crate::attr::Timestamp;
+use crate::types::Timestamp;
 
 /// The host's clock. A simulation gives its own, so the filesystem never reads one by itself.
 pub trait Env: Send + Sync + 'static {

@@ -2,12 +2,10 @@
 
 use block::device::DeviceError;
 
-use crate::addr::BlockAddr;
-use crate::attr::Ownership;
-use crate::format::meta::BlockKind;
-use crate::format::rgrp::BlockState;
-use crate::glock::service::Name;
-use crate::quota::QuotaId;
+use crate::types::block::{BlockKind, BlockState};
+use crate::types::lock::Name;
+use crate::types::quota::QuotaId;
+use crate::types::{BlockAddr, Ownership};
 
 /// Why an operation failed.
 #[derive(Debug, Clone, thiserror::Error)]

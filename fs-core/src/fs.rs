@@ -11,12 +11,11 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::addr::InodeNo;
 use crate::asked;
 use crate::atime::AtimePolicy;
-use crate::attr::{Attr, Caller, DirEntry, FileKind, OpenFlags, RenameMode, SeekTarget, SetAttr, Statfs, WriteFlags};
 use crate::env::Env;
 use crate::error::FsError;
+use crate::glock::demote;
 use crate::glock::service::{LocalLocks, LockService, Mode, Name};
 use crate::mount;
 use crate::ops;
@@ -25,7 +24,9 @@ use crate::ops::data::Written;
 use crate::ops::rename::Place;
 use crate::ops::shortage::Shortage;
 use crate::quota;
-use crate::share;
+use crate::types::{
+    Attr, Caller, DirEntry, FileKind, InodeNo, OpenFlags, RenameMode, SeekTarget, SetAttr, Statfs, WriteFlags,
+};
 use crate::volume::Volume;
 
 mod background;
@@ -289,7 +290,7 @@ impl Fs {
     pub fn share(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             let share = async {
-                let serve = pin!(share::serve(&self.volume, self.left.notified()));
+                let serve = pin!(demote::serve(&self.volume, self.left.notified()));
                 let resume = pin!(asked::resume(&self.volume));
                 if let Either::Right(((), serve)) = select(serve, resume).await {
                     serve.await;

@@ -23,16 +23,15 @@ macro_rules! mistake {
 }
 
 pub mod acl;
-pub mod addr;
 pub mod age;
 pub mod alloc;
 mod asked;
 pub mod atime;
-pub mod attr;
 pub mod blocks;
 mod bounded;
 pub mod cache;
 pub mod check;
+mod compat;
 pub mod dir;
 pub mod disk;
 pub mod env;
@@ -52,7 +51,9 @@ pub mod mistakes;
 pub mod mount;
 pub mod ops;
 pub mod quota;
-pub mod share;
 pub mod stage;
+pub mod types;
 pub mod volume;
 pub mod xattr;
+
+pub use compat::*;

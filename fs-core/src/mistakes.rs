@@ -4,13 +4,13 @@
 
 use std::cell::Cell;
 
-use super::addr::BlockAddr;
 use super::error::FsError;
 use super::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind};
 use super::journal::extents::{Extent, JournalMap};
 use super::journal::head::Head;
 use super::journal::owner::Owner;
 use super::journal::replay::{Image, Record, Replay};
+use super::types::BlockAddr;
 use block::device::BlockDevice;
 
 macro_rules! mistakes {

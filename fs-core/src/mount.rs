@@ -12,11 +12,9 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::addr::InodeNo;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::Quiet;
 use crate::atime::{self, AccessTimes};
-use crate::attr::FileKind;
 use crate::blocks::Blocks;
 use crate::cache::Cache;
 use crate::dir::{self, CookieKey};
@@ -29,6 +27,7 @@ use crate::format::meta::BlockKind;
 use crate::format::superblock::{self, LOCK_PROTOCOL, Superblock};
 use crate::fs::{MountOptions, Replay};
 use crate::gate::Gate;
+use crate::glock::demote;
 use crate::glock::service::{LockService, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::inode::refs::Refs;
@@ -38,8 +37,8 @@ use crate::journal::log::{Journal, NodeFiles, Start};
 use crate::ops::ahead::Walks;
 use crate::ops::shortage::Patience;
 use crate::quota::{self, Quotas};
-use crate::share;
 use crate::stage::Stage;
+use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 
 pub mod counts;
@@ -243,7 +242,7 @@ pub async fn mount(
     // Others may want what is locked here, and have what is wanted here.
     let others_served = async {
         if glocks.is_shared() {
-            share::serve(&volume, ended.map(drop)).await;
+            demote::serve(&volume, ended.map(drop)).await;
         }
     };
     futures_util::future::join(completed, others_served).await.0?;

@@ -8,11 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::alloc::promise::{Promise, Purpose};
 use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
-use crate::attr::{Caller, Timestamp};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::cache::Since;
 use crate::error::{CorruptKind, FsError};
@@ -24,6 +22,7 @@ use crate::glock::GlockGuard;
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
 use crate::quota::charge::{self, Charged, Postings};
 use crate::quota::{Charge, QuotaId, Record};
+use crate::types::{BlockAddr, Caller, InodeNo, Timestamp};
 use crate::volume::Volume;
 
 /// A transaction under construction.

@@ -4,12 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::addr::InodeNo;
 use crate::age::Age;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::Quiet;
 use crate::atime;
-use crate::attr::{Attr, FileKind, Timestamp};
 use crate::cache::{Cache, Since};
 use crate::dir::CookieKey;
 use crate::disk::Disk;
@@ -32,6 +30,7 @@ use crate::mount::{Searched, groups};
 use crate::ops::ahead::Walks;
 use crate::ops::shortage::Patience;
 use crate::quota::Quotas;
+use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

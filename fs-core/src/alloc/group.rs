@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::avail::Avail;
-use crate::addr::InodeNo;
 use crate::format::rgrp::{FLAG_NOALLOC, RgrpHeader};
+use crate::types::InodeNo;
 
 /// Blocks that are kept for the next writes of a file that just got some, so that files written side by side do not
 /// interleave block by block.

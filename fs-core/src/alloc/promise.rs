@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use super::rgrps::{Group, GroupLock, Rgrps};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::error::FsError;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks promised to a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

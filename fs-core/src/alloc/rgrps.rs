@@ -17,7 +17,6 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::avail;
 use super::group::Loaded;
-use crate::addr::{BlockAddr, InodeNo};
 use crate::cache::Cache;
 use crate::disk::Disk;
 use crate::error::{CorruptKind, FsError};
@@ -26,6 +25,7 @@ use crate::format::meta::BlockKind;
 use crate::format::rgrp::{BlockState, RgrpHeader, RgrpPlace};
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
+use crate::types::{BlockAddr, InodeNo};
 
 /// Neighbouring blocks of one group that change to one state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::rgrps::BitRun;
-use crate::addr::BlockAddr;
 use crate::format::rgrp::BlockState;
+use crate::types::BlockAddr;
 
 /// Runs of blocks and what they become, and the header blocks that this changes.
 #[derive(Debug, Default)]

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 
 use super::rgrps::Rgrps;
-use crate::addr::BlockAddr;
 use crate::error::FsError;
 use crate::format::rgrp::{FLAG_TRIMMED, RgrpHeader};
 use crate::glock::GlockGuard;
+use crate::types::BlockAddr;
 
 /// Lets those who have found no space look again while no free block is set apart. Nobody who has others waiting is ever
 /// waited for here: a trim ends its piece without needing anything that somebody else may hold.

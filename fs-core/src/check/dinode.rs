@@ -2,10 +2,10 @@
 
 use super::rule::Rule;
 use super::walk::Walk;
-use crate::attr::FileKind;
 use crate::error::CorruptKind;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::rgrp::BlockState;
+use crate::types::FileKind;
 
 /// Checks all rules of the dinode that `walk` is about. False when its content cannot be followed.
 pub(super) fn check(walk: &Walk<'_>, state: BlockState, igeneration: u64) -> bool {

@@ -5,13 +5,13 @@ use super::read::{BATCH_BLOCKS, Image};
 use super::report::Role;
 use super::rule::Rule;
 use super::walk::Walk;
-use crate::addr::{BlockAddr, InodeNo};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, DIR_DEPTH_MAX};
 use crate::format::dirent::{LEAF_HEADER_BYTES, Leaf, RawLeaf};
 use crate::format::indirect;
 use crate::format::meta::{self, BlockKind};
 use crate::inode::map;
+use crate::types::{BlockAddr, InodeNo};
 use zerocopy::FromBytes;
 
 /// Leaves that are read at once.

@@ -8,11 +8,10 @@ use zerocopy::FromBytes;
 
 use super::rule::Rule;
 use super::walk::Walk;
-use crate::addr::BlockAddr;
-use crate::attr::FileKind;
 use crate::dir::{DOT, DOT_DOT};
 use crate::error::CorruptKind;
 use crate::format::dirent::{self, DIRENT_HEADER_BYTES, NAME_BYTES_MAX, RawDirent};
+use crate::types::{BlockAddr, FileKind};
 
 /// Names that are remembered to find one that stands twice. A chain of leaves may be longer; then its end is not
 /// compared with its start.

@@ -6,8 +6,6 @@ use super::Checker;
 use super::report::Stage;
 use super::rule::Rule;
 use super::system;
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::Timestamp;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::log;
@@ -18,6 +16,7 @@ use crate::journal::chain::Bounds;
 use crate::journal::extents::{Extent, JournalMap, SIZE_BYTES_MAX};
 use crate::journal::head::{self, Head};
 use crate::journal::recover::Recovery;
+use crate::types::{BlockAddr, InodeNo, Timestamp};
 
 /// Size of a read request, in bytes.
 const READ_BYTES: u32 = 256 << 10;

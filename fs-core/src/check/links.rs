@@ -6,8 +6,8 @@ use super::directory::Dots;
 use super::entries::Entry;
 use super::map::mix;
 use super::rule::{Finding, Rule};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::format::dinode::Dinode;
+use crate::types::{BlockAddr, InodeNo};
 
 /// A directory, for the way up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

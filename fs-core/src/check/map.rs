@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::addr::BlockAddr;
 use crate::format::rgrp::{BlockState, RgrpPlace};
+use crate::types::BlockAddr;
 
 /// Binary logarithm of the blocks in a [`Bucket`].
 const BUCKET_SHIFT: u32 = 12;

@@ -59,14 +59,13 @@ use self::shared::Shared;
 use self::system::System;
 use self::usage::Usage;
 use self::walk::Walk;
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::error::CorruptKind;
 use crate::format::dinode::Dinode;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::format::superblock::Superblock;
+use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// Buckets of the block map whose inodes are examined concurrently, by all threads together.
 const BUCKETS_AT_ONCE: usize = 16;

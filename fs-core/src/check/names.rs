@@ -14,11 +14,10 @@ use super::read::BATCH_BLOCKS;
 use super::report::Stage;
 use super::rule::{Finding, Rule};
 use super::walk::Walk;
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::error::CorruptKind;
 use crate::format::dinode::Dinode;
 use crate::format::rgrp::BlockState;
+use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// Inodes in the table at once: about 100 bytes each. Where more are in question, directories are read again for each
 /// such number.

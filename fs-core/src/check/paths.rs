@@ -12,9 +12,8 @@ use super::report::{Tally, Watch};
 use super::rule::Finding;
 use super::walk::Walk;
 use super::{Checker, Options, directory, superblock};
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::format::dinode::Dinode;
+use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// Paths returned for one inode.
 const PATHS_MAX: usize = 4;

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use block::device::{BlockDevice, DeviceError, IoBuf};
 use futures_util::StreamExt;
 
-use crate::addr::BlockAddr;
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
+use crate::types::BlockAddr;
 
 /// Largest transfer, in bytes.
 const TRANSFER_BYTES_MAX: u64 = 256 << 10;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::rule::{Finding, Rule, Severity};
-use crate::addr::{BlockAddr, InodeNo};
+use crate::types::{BlockAddr, InodeNo};
 
 /// What a check is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,13 +7,13 @@ use super::map::GroupMap;
 use super::read::{Image, Reader, kind_of};
 use super::report::{Stage, Tally};
 use super::rule::Rule;
-use crate::addr::BlockAddr;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::{self, BlockKind};
 use crate::format::rgrp::{BLOCKS_PER_BYTE, RINDEX_ENTRY_BYTES, RawRgrpHeader, RawRindexEntry, RgrpHeader, RgrpPlace};
 use crate::inode::{content, map};
+use crate::types::BlockAddr;
 
 /// Blocks of the smallest resource group: a header, and four that it describes.
 const RGRP_BLOCKS_MIN: u64 = 5;

@@ -3,11 +3,11 @@
 //! Rules of single structures are the variants of [`CorruptKind`], the same that mounts and operations report. The
 //! variants here are the rules between structures, which only somebody who sees the whole volume can judge.
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::error::CorruptKind;
 use crate::format::log::StatfsDelta;
 use crate::format::rgrp::BlockState;
 use crate::quota::QuotaId;
+use crate::types::{BlockAddr, InodeNo};
 
 /// How bad it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::Checker;
 use super::rule::{Finding, Rule};
-use crate::addr::{BlockAddr, InodeNo};
+use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks whose users are searched for: about 100 bytes each.
 const BLOCKS_MAX: usize = 10_000;

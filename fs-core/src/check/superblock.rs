@@ -4,11 +4,11 @@ use block::device::{BlockDevice, IoBuf};
 
 use super::report::Tally;
 use super::rule::Rule;
-use crate::addr::BlockAddr;
 use crate::format::block_size::BlockSize;
 use crate::format::marker::{self, RawMarker};
 use crate::format::superblock::Superblock;
 use crate::mount;
+use crate::types::BlockAddr;
 
 /// Reads the superblock; `None`, with a finding, when it is not usable.
 pub(super) async fn read(device: &dyn BlockDevice, tally: &Tally<'_>) -> Option<Superblock> {

@@ -10,8 +10,6 @@ use super::read::{BATCH_BLOCKS, Image};
 use super::rule::{Finding, Rule};
 use super::usage;
 use super::walk::Walk;
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::error::CorruptKind;
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::log::StatfsDelta;
@@ -20,6 +18,7 @@ use crate::format::rgrp::BlockState;
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawInumRange, RawQuota, RawStatfs};
 use crate::inode::map;
 use crate::quota::{QuotaId, leftover};
+use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// Most entries of a system directory that are looked at: three files for each of 1000 journals, and a few more.
 const ENTRIES_MAX: usize = 4096;

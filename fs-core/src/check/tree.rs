@@ -3,10 +3,9 @@
 use super::read::BATCH_BLOCKS;
 use super::report::Role;
 use super::walk::Walk;
-use crate::addr::BlockAddr;
-use crate::attr::FileKind;
 use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
+use crate::types::{BlockAddr, FileKind};
 
 /// Blocks of a tree that are in memory at once: what they point to has to be remembered as well.
 const TREE_BATCH: usize = BATCH_BLOCKS / 4;

@@ -5,11 +5,11 @@ use super::map::Claim;
 use super::read::{Image, Reader};
 use super::report::Role;
 use super::rule::{Finding, Rule};
-use crate::addr::BlockAddr;
 use crate::error::CorruptKind;
 use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
+use crate::types::BlockAddr;
 
 /// An inode, and the blocks that it was found to have.
 pub(super) struct Walk<'a> {

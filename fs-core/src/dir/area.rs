@@ -3,10 +3,9 @@
 use zerocopy::FromBytes;
 
 use super::Link;
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dirent::{self, DIRENT_HEADER_BYTES, RawDirent, Target};
+use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// The part of `block` from byte `first` on.
 pub(super) fn part(block: &[u8], first: usize) -> &[u8] {

@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use super::leaf::{Chain, Node};
 use super::table::{self, Layout, Table};
-use crate::addr::BlockAddr;
 use crate::blocks::Edit;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::dirent::Leaf;
 use crate::format::indirect::pointer;
 use crate::format::meta::BlockKind;
+use crate::types::BlockAddr;
 
 /// How far [`free_leaves`] came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,12 +2,12 @@
 
 use super::area;
 use super::table::{self, Table};
-use crate::addr::BlockAddr;
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{DIR_DEPTH_MAX, Dinode};
 use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf};
 use crate::format::meta::BlockKind;
+use crate::types::BlockAddr;
 
 /// A leaf that was read and whose header was checked.
 #[derive(Debug, Clone)]

@@ -4,12 +4,12 @@ use super::Link;
 use super::area::{self, Hit, Search};
 use super::leaf::Chain;
 use super::table::{self, Table};
-use crate::addr::BlockAddr;
 use crate::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, NAME_BYTES_MAX};
 use crate::format::meta::BlockKind;
+use crate::types::BlockAddr;
 
 /// Where a name stands.
 #[derive(Debug, Clone, Copy)]

@@ -31,11 +31,10 @@ pub use free::{Progress, free_leaves};
 pub use lookup::lookup;
 pub use readdir::{CookieKey, read, read_after};
 
-use crate::addr::InodeNo;
-use crate::attr::FileKind;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, NAME_BYTES_MAX, Target};
+use crate::types::{FileKind, InodeNo};
 
 /// The name of a directory in itself.
 pub const DOT: &[u8] = b".";

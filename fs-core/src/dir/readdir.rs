@@ -10,12 +10,12 @@ use super::leaf::Chain;
 use super::lookup::lookup;
 use super::table::{self, Table};
 use super::{DOT, DOT_DOT, Link};
-use crate::attr::DirEntry;
 use crate::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, Target};
 use crate::format::meta::BlockKind;
+use crate::types::DirEntry;
 
 /// Cookies of `.` and `..`, and the smallest of other names.
 const COOKIE_DOT: u64 = 1;

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use crate::addr::BlockAddr;
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
@@ -10,6 +9,7 @@ use crate::format::dinode::{self, Dinode};
 use crate::format::indirect::{FIRST_IN_DINODE, FIRST_IN_INDIRECT, pointer, set_pointer};
 use crate::format::meta::{self, BlockKind};
 use crate::inode::map::more_blocks;
+use crate::types::BlockAddr;
 
 /// The slot of a hash.
 pub(super) fn slot_of(hash: u32, dir: &Dinode) -> u32 {

@@ -6,9 +6,8 @@ use super::block_size::BlockSize;
 use super::meta::{self, BlockKind, RawMetaHeader};
 use super::superblock::RawInum;
 use super::{I64, U16, U32, U64};
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::{FileKind, Timestamp};
 use crate::error::{CorruptKind, FsError};
+use crate::types::{BlockAddr, FileKind, InodeNo, Timestamp};
 
 /// Size of [`RawDinode`], in bytes: content or pointers start there.
 pub const HEADER_BYTES: usize = size_of::<RawDinode>();

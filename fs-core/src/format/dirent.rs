@@ -5,9 +5,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::meta::{self, BlockKind, RawMetaHeader};
 use super::superblock::RawInum;
 use super::{U16, U32, U64};
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::error::{CorruptKind, FsError};
+use crate::types::{BlockAddr, FileKind, InodeNo};
 
 /// Size of [`RawDirent`], in bytes; the name follows.
 pub const DIRENT_HEADER_BYTES: usize = size_of::<RawDirent>();
@@ -276,7 +275,7 @@ impl Leaf {
     }
 
     /// Writes the header of a leaf of directory `dir` into `block`, with the time of the change.
-    pub fn write_to(&self, block: &mut [u8], dir: InodeNo, now: crate::attr::Timestamp) {
+    pub fn write_to(&self, block: &mut [u8], dir: InodeNo, now: crate::types::Timestamp) {
         if meta::header(block).is_none_or(|header| header.kind.get() != BlockKind::LEAF.0) {
             meta::start(block, BlockKind::LEAF);
         }

@@ -2,7 +2,7 @@
 
 use super::dinode;
 use super::meta;
-use crate::addr::BlockAddr;
+use crate::types::BlockAddr;
 
 /// Offset of the first pointer of an indirect block, in bytes.
 pub const FIRST_IN_INDIRECT: usize = meta::HEADER_BYTES;

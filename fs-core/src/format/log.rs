@@ -4,7 +4,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::meta::{self, BlockKind, RawMetaHeader};
 use super::{I64, U32, U64};
-use crate::attr::Timestamp;
+use crate::types::Timestamp;
 
 /// Size of [`RawLogDescriptor`], in bytes; block numbers follow.
 pub const DESCRIPTOR_BYTES: usize = size_of::<RawLogDescriptor>();

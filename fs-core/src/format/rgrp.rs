@@ -5,8 +5,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::block_size::BlockSize;
 use super::meta::{self, BlockKind, RawMetaHeader};
 use super::{U32, U64};
-use crate::addr::BlockAddr;
 use crate::error::{CorruptKind, FsError};
+use crate::types::BlockAddr;
+pub use crate::types::block::BlockState;
 
 /// Size of [`RawRgrpHeader`], in bytes: the bitmap starts there.
 pub const HEADER_BYTES: usize = size_of::<RawRgrpHeader>();
@@ -76,56 +77,6 @@ const _: () = {
     assert!(core::mem::offset_of!(RawRgrpHeader, igeneration) == 40);
     assert!(core::mem::offset_of!(RawRgrpHeader, crc) == 64);
 };
-
-/// State of a block in the bitmap.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[repr(u8)]
-pub enum BlockState {
-    /// Nobody's.
-    Free = 0,
-    /// Data, indirect block, leaf, hash table, extended attributes.
-    Used = 1,
-    /// Dinode without names that waits to be freed.
-    Unlinked = 2,
-    /// Dinode.
-    Dinode = 3,
-}
-
-impl std::fmt::Display for BlockState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Free => "free",
-            Self::Used => "used",
-            Self::Unlinked => "unlinked",
-            Self::Dinode => "dinode",
-        })
-    }
-}
-
-impl BlockState {
-    /// The low two bits of `bits`.
-    #[must_use]
-    pub const fn from_bits(bits: u8) -> Self {
-        match bits & 3 {
-            0 => Self::Free,
-            1 => Self::Used,
-            2 => Self::Unlinked,
-            _ => Self::Dinode,
-        }
-    }
-
-    /// A block may go from this state to `next`; any other step is a broken volume or a bug.
-    #[must_use]
-    pub const fn may_become(self, next: Self) -> bool {
-        matches!(
-            (self, next),
-            (Self::Free, Self::Used | Self::Dinode | Self::Unlinked)
-                | (Self::Unlinked, Self::Dinode)
-                | (Self::Dinode, Self::Unlinked | Self::Free)
-                | (Self::Used | Self::Unlinked, Self::Free)
-        )
-    }
-}
 
 /// Where a resource group stands. Every relation between the fields has been checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

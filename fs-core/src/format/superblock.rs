@@ -5,8 +5,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::block_size::BlockSize;
 use super::meta::{self, BlockKind, RawMetaHeader};
 use super::{U32, U64};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::error::{CorruptKind, FsError};
+use crate::types::{BlockAddr, InodeNo};
 
 /// Where the superblock starts, in bytes.
 pub const OFFSET_BYTES: u64 = 65536;

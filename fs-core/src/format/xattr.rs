@@ -12,8 +12,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::block_size::BlockSize;
 use super::meta::{self, BlockKind};
 use super::{U32, U64};
-use crate::addr::BlockAddr;
 use crate::error::{CorruptKind, FsError};
+use crate::types::BlockAddr;
 
 /// Size of [`RawXattrHeader`], in bytes: the name starts there.
 pub const HEADER_BYTES: usize = size_of::<RawXattrHeader>();

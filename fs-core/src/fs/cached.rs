@@ -1,10 +1,9 @@
 //! Operations for a host that caches names and pages under this node's glocks.
 
 use super::{Fs, OpFuture};
-use crate::addr::InodeNo;
 use crate::atime::AtimePolicy;
-use crate::attr::{Caller, WriteFlags};
 use crate::ops;
+use crate::types::{Caller, InodeNo, WriteFlags};
 
 impl Fs {
     /// The inode that each of `names` has in `dir`, at one instant. It takes no reference and no glock but that of `dir`.

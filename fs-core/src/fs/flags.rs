@@ -1,9 +1,8 @@
 //! Operations on flags, and on the label.
 
 use super::{Fs, OpFuture};
-use crate::addr::InodeNo;
-use crate::attr::{Caller, Capabilities, InodeFlags};
 use crate::ops;
+use crate::types::{Caller, Capabilities, InodeFlags, InodeNo};
 
 impl Fs {
     /// The flags of a file or directory, as chattr(1) sets them.

@@ -1,13 +1,12 @@
 //! Operations on the places of files on the disk.
 
 use super::{Fs, OpFuture};
-use crate::addr::InodeNo;
-use crate::attr::{Allocation, Caller, Capabilities};
 use crate::error::FsError;
 use crate::mount::peers::Unreported;
 use crate::ops;
 use crate::ops::allocate::GoOn;
 use crate::ops::copy::Spot;
+use crate::types::{Allocation, Caller, Capabilities, InodeNo};
 
 impl Fs {
     /// fallocate(2): does `how` with `len_bytes` from `offset_bytes` on. `go_on` is asked between steps.

@@ -1,9 +1,8 @@
 //! Operations on extended attributes.
 
 use super::{Fs, OpFuture};
-use crate::addr::InodeNo;
-use crate::attr::{Caller, SetXattr};
 use crate::ops;
+use crate::types::{Caller, InodeNo, SetXattr};
 
 impl Fs {
     /// The value of an attribute; `name` with its prefix.

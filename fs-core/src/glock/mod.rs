@@ -26,6 +26,7 @@
 //! * Exclusive holders are alone; shared holders share.
 //! * A retained glock has no users and is not in the idle queue.
 
+pub mod demote;
 mod habits;
 mod others;
 mod queue;
@@ -37,11 +38,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::addr::InodeNo;
 use crate::age::{Age, Ages};
 use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::interrupt;
+use crate::types::InodeNo;
 use habits::Habits;
 pub use others::Outside;
 use queue::State;

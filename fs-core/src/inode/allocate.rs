@@ -1,12 +1,12 @@
 //! Blocks for a range of a file before anybody writes to it. The format cannot say that a block has no content yet, so
 //! each is filled with zeroes, and the transaction that makes it part of the file waits for them.
 
-use crate::addr::BlockAddr;
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::inode::{content, map};
 use crate::stage::Stage;
+use crate::types::BlockAddr;
 
 /// Blocks that one transaction allocates at most.
 pub const ALLOCATE_BLOCKS_MAX: u64 = if cfg!(mistakes) { 12 } else { 1024 };

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use crate::addr::BlockAddr;
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::inode::map::Extent;
 use crate::inode::{content, map};
 use crate::stage::Stage;
+use crate::types::BlockAddr;
 use crate::volume::Volume;
 
 /// Blocks that are looked at, and filled, at once.

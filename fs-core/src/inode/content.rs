@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use block::device::IoBuf;
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
@@ -12,6 +11,7 @@ use crate::format::meta::BlockKind;
 use crate::fs::{DataOrder, ReadData};
 use crate::inode::map::{self, Extent};
 use crate::stage::Stage;
+use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// Blocks that one transaction writes at most.

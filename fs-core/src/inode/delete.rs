@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::addr::InodeNo;
-use crate::attr::FileKind;
 use crate::blocks::Edit;
 use crate::dir;
 use crate::error::{CorruptKind, FsError};
@@ -15,6 +13,7 @@ use crate::glock::service::{Mode, Name};
 use crate::inode::truncate;
 use crate::interrupt::{Steps, patiently};
 use crate::stage::Stage;
+use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 use crate::xattr::free;
 

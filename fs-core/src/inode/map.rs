@@ -3,8 +3,6 @@
 //! The digits of a logical block number in base "pointers per indirect block" are the indices on the way down; the
 //! top digit indexes the dinode's own array.
 
-use crate::addr::BlockAddr;
-use crate::attr::FileKind;
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
@@ -12,6 +10,7 @@ use crate::format::dinode::{self, Dinode};
 use crate::format::indirect::{self, FIRST_IN_DINODE, FIRST_IN_INDIRECT};
 use crate::format::meta::BlockKind;
 use crate::stage::Stage;
+use crate::types::{BlockAddr, FileKind};
 
 /// Neighbouring logical blocks that are neighbours on the device as well, or a hole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

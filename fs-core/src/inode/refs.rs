@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::addr::InodeNo;
+use crate::types::InodeNo;
 
 /// References to inodes. An inode without names is freed when the last of them is given back.
 #[derive(Debug, Default)]

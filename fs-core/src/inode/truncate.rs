@@ -3,8 +3,6 @@
 //! The first transaction sets the new size and marks the inode; the last one takes the mark away. A crash between them
 //! leaves an inode whose size is right and whose mark tells the next one who changes it to finish the job.
 
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
@@ -12,6 +10,7 @@ use crate::format::indirect;
 use crate::format::meta::BlockKind;
 use crate::inode::map::{self, Array};
 use crate::stage::Stage;
+use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// Data blocks that one transaction frees at most. Builds that make mistakes have small files, and power cuts between two steps.

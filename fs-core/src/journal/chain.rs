@@ -7,11 +7,11 @@ use super::extents::JournalMap;
 use super::head::Head;
 use super::owner::Owner;
 use super::replay::{Image, Record};
-use crate::addr::BlockAddr;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind, LogHeader};
 use crate::format::meta::{self, BlockKind};
+use crate::types::BlockAddr;
 
 /// Where images may go, besides not into the journal itself.
 #[derive(Debug, Clone, Copy)]

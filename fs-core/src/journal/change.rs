@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::{FromBytes, FromZeros};
 
 use super::owner::Owner;
-use crate::addr::{BlockAddr, InodeNo};
 use crate::alloc::rgrps::BitRun;
 use crate::blocks::BlockImage;
 use crate::format::log::StatfsDelta;
 use crate::format::system_files::RawQuotaChange;
 use crate::quota::{Kind, QuotaId};
+use crate::types::{BlockAddr, InodeNo};
 
 /// Where the content of a logged block belongs in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::log::{CHECKPOINT_BLOCKS_MAX, Journal, less_remaining};
-use crate::addr::BlockAddr;
 use crate::blocks::BlockImage;
 use crate::error::FsError;
+use crate::types::BlockAddr;
 
 impl Journal {
     /// Writes committed images in place, oldest flushes first, as many as one turn allows. Returns whether there are

@@ -7,10 +7,10 @@ use super::encode;
 use super::flush::Header;
 use super::log::{Journal, SLACK_BLOCKS, State};
 use super::owner::{Owner, OwnerKind};
-use crate::addr::BlockAddr;
 use crate::alloc::rgrps::Rgrps;
 use crate::error::FsError;
 use crate::format::log::{StatfsDelta, Writer};
+use crate::types::BlockAddr;
 
 impl Journal {
     /// Applies `change`, all of it or nothing. On return everybody sees it; it is durable after [`Journal::flush`] up

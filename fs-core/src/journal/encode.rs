@@ -10,11 +10,11 @@ use std::ops::Range;
 use block::device::IoBuf;
 
 use super::owner::Owner;
-use crate::addr::BlockAddr;
 use crate::blocks::BlockImage;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind};
 use crate::format::meta::{self, BlockKind};
+use crate::types::BlockAddr;
 
 /// A block as a flush commits it.
 #[derive(Debug, Clone)]

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, IoBuf};
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Smallest journal of a volume, in bytes.
 pub const SIZE_BYTES_MIN: u64 = 8 << 20;

@@ -10,7 +10,6 @@ use super::change::{LogClass, Running};
 use super::encode::{self, Encoder, LogImage};
 use super::log::{Due, Flushed, Journal, State, less_remaining};
 use super::owner::{Owner, OwnerKind};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::alloc::rgrps::BitRun;
 use crate::blocks::BlockImage;
 use crate::cache::AddrMap;
@@ -18,6 +17,7 @@ use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
 use crate::format::{dinode, meta, system_files};
 use crate::health::Health;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Why a header is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

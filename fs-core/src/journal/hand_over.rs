@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use super::change::Change;
 use super::log::{Journal, State};
 use super::owner::{Owner, OwnerKind};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::error::FsError;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Locks that are remembered before those are forgotten whose changes have left the log.
 const TOUCHED_MAX: usize = 4096;

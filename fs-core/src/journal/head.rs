@@ -202,8 +202,8 @@ fn follows(map: &JournalMap, earlier: Head, later: Head) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attr::Timestamp;
     use crate::format::log::{NewHeader, StatfsDelta, Writer, flags};
+    use crate::types::Timestamp;
 
     fn header(position: u32, sequence: u64) -> Vec<u8> {
         let mut block = vec![0; 512];
@@ -255,9 +255,9 @@ mod tests {
         assert_eq!(search.finish().map(|head| head.header.sequence), Some(6));
     }
 
-    use crate::addr::{BlockAddr, InodeNo};
     use crate::format::block_size::BlockSize;
     use crate::journal::extents::Extent;
+    use crate::types::{BlockAddr, InodeNo};
     use block::device::{Durability, IoBuf};
     use block::faulty::FaultyDevice;
     use block::mem::MemDevice;

@@ -27,7 +27,6 @@ use super::extents::JournalMap;
 use super::flush::Header;
 use super::owner::Owner;
 use super::writeback::DataTurns;
-use crate::addr::{BlockAddr, InodeNo};
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::blocks::BlockImage;
 use crate::cache::Cache;
@@ -36,6 +35,7 @@ use crate::env::Env;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{StatfsDelta, Writer};
+use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks of the log that stay free for headers.
 pub(super) const SLACK_BLOCKS: usize = 8;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::addr::BlockAddr;
+use crate::types::BlockAddr;
 
 /// A lock, as log descriptors name it: the lock's type in the top byte, its number in the 56 bits below.
 ///

@@ -18,11 +18,10 @@ use super::head::Head;
 use super::owner::Owners;
 use super::read_ahead::ReadAhead;
 use super::replay::{Image, Plan, Replay};
-use crate::addr::BlockAddr;
-use crate::attr::Timestamp;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use crate::format::meta;
+use crate::types::{BlockAddr, Timestamp};
 
 /// Most of the log that is in memory while it is copied.
 const BATCH_BYTES: u32 = 4 << 20;

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use super::owner::{Owner, Owners};
-use crate::addr::BlockAddr;
+use crate::types::BlockAddr;
 
 /// An image in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

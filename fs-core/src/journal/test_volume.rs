@@ -13,12 +13,11 @@ use super::encode::{Encoder, LogImage};
 use super::extents::{Extent, JournalMap};
 use super::owner::{Owner, OwnerKind};
 use super::recover::Recovery;
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::Timestamp;
 use crate::blocks::BlockImage;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use crate::format::meta::{self, BlockKind};
+use crate::types::{BlockAddr, InodeNo, Timestamp};
 
 pub(super) const VOLUME_BLOCKS: u64 = 400;
 pub(super) const JOURNAL_BLOCKS: u32 = 64;

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::log::{DATA_BLOCKS_MAX, Journal};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::blocks::BlockImage;
 use crate::cache::AddrMap;
 use crate::error::FsError;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Turns are taken by groups of inodes.
 const GROUPS: usize = 16;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use zerocopy::FromBytes;
 
 use super::{SystemFiles, read_dinode};
-use crate::addr::InodeNo;
 use crate::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode;
@@ -18,6 +17,7 @@ use crate::interrupt::patiently;
 use crate::mount::survey;
 use crate::ops::journals;
 use crate::stage::Stage;
+use crate::types::InodeNo;
 use crate::volume::Volume;
 
 /// How long who asks for free space waits for other nodes.

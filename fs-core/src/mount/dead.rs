@@ -9,8 +9,6 @@ use block::device::BlockDevice;
 
 use super::journals::{self, Found, first_logged, read_marker};
 use super::read_superblock;
-use crate::addr::BlockAddr;
-use crate::attr::Timestamp;
 use crate::disk::Disk;
 use crate::error::FsError;
 use crate::format::log::Writer;
@@ -20,6 +18,7 @@ use crate::journal::extents::JournalMap;
 use crate::journal::head;
 use crate::journal::owner::Owners;
 use crate::journal::recover::{Log, Recovery, Replayed};
+use crate::types::{BlockAddr, Timestamp};
 
 /// The journals of a volume.
 pub struct Journals {

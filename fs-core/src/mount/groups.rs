@@ -6,7 +6,6 @@
 use zerocopy::FromBytes;
 
 use super::read_dinode;
-use crate::addr::BlockAddr;
 use crate::blocks::Blocks;
 use crate::disk::Disk;
 use crate::error::{CorruptKind, FsError};
@@ -15,6 +14,7 @@ use crate::format::meta::BlockKind;
 use crate::format::rgrp::{RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpPlace};
 use crate::glock::service::{Mode, Name};
 use crate::inode::map;
+use crate::types::BlockAddr;
 use crate::volume::Volume;
 
 /// Blocks of the smallest resource group: a header, and four that it describes.

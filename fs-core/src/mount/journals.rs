@@ -8,7 +8,6 @@ use block::device::{BlockDevice, Durability, IoBuf};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 
 use super::{read_dinode, system_file};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::asked;
 use crate::cache::Cache;
 use crate::dir;
@@ -28,6 +27,7 @@ use crate::journal::extents::{Extent, JournalMap};
 use crate::journal::head::{self, Head};
 use crate::journal::recover::{Recovery, Replayed};
 use crate::ops::journals::JOURNALS_MAX;
+use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// How often a mount looks again for what will be there in a moment.

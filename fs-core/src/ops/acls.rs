@@ -1,12 +1,12 @@
 //! Access control lists where they meet modes: setting them, chmod, new inodes.
 
 use crate::acl::{self, Acl};
-use crate::attr::{Caller, FileKind, Setgid};
 use crate::blocks::Blocks;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::xattr::Namespace;
 use crate::stage::Stage;
+use crate::types::{Caller, FileKind, Setgid};
 use crate::volume::Volume;
 use crate::xattr::{self, Name, change};
 

@@ -8,13 +8,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 
-use crate::addr::InodeNo;
-use crate::attr::Attr;
 use crate::dir;
 use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
 use crate::ops::glimpse;
+use crate::types::{Attr, InodeNo};
 use crate::volume::Volume;
 
 /// Locks that are asked for at once.

@@ -2,8 +2,6 @@
 
 use std::ops::Range;
 
-use crate::addr::InodeNo;
-use crate::attr::{Allocation, Caller};
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -17,6 +15,7 @@ use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::data::check_regular;
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
+use crate::types::{Allocation, Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
 /// Whether an operation that takes long shall go on. False: whoever asked has been interrupted.

@@ -2,8 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::addr::InodeNo;
-use crate::attr::{Attr, Caller, FileKind, NewTime, OpenFlags, Ownership, SetAttr, Timestamp};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -14,6 +12,7 @@ use crate::inode::{behind, truncate};
 use crate::ops::shortage::Shortage;
 use crate::ops::{acls, glimpse};
 use crate::stage::Stage;
+use crate::types::{Attr, Caller, FileKind, InodeNo, NewTime, OpenFlags, Ownership, SetAttr, Timestamp};
 use crate::volume::Volume;
 use crate::xattr::{Name, change};
 

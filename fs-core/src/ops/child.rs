@@ -4,14 +4,13 @@
 //! locks directories from the root down. On a damaged one a name may lead back up, and two operations would wait for
 //! each other for ever. So nobody waits before it is known that the name leads down.
 
-use crate::addr::InodeNo;
-use crate::attr::FileKind;
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::ops::lookup::{check_directory, check_target};
+use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// Directories deeper than this are taken for a circle.

@@ -1,7 +1,5 @@
 //! Copying between files without a way through the caller (copy_file_range(2)).
 
-use crate::addr::InodeNo;
-use crate::attr::Caller;
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
@@ -14,6 +12,7 @@ use crate::ops::attrs::{check_changeable, drop_privileges};
 use crate::ops::data::{accessed, check_regular};
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
+use crate::types::{Caller, InodeNo};
 use crate::volume::{Volume, touch};
 
 /// Bytes that one call copies at most, holes not counted: it then returns early, as any call may, so that whoever waits

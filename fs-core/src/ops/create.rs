@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::{Attr, Caller, FileKind};
 use crate::blocks::Edit;
 use crate::dir::{self, Link};
 use crate::error::FsError;
@@ -18,6 +16,7 @@ use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::lookup::check_directory;
 use crate::stage::Stage;
+use crate::types::{Attr, BlockAddr, Caller, FileKind, InodeNo};
 use crate::volume::{Volume, one_more_link, touch};
 
 /// How long the lock of an inode that was free is waited for while the directory is locked. By now, or on a damaged volume, it may be one above

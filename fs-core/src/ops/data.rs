@@ -1,8 +1,6 @@
 //! Content of files.
 
-use crate::addr::InodeNo;
 use crate::atime::AtimePolicy;
-use crate::attr::{Caller, FileKind, SeekTarget, WriteFlags};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -13,6 +11,7 @@ use crate::inode::{behind, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
+use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
 use crate::volume::{Volume, touch};
 
 /// A day, in seconds: how old a time of last access may be under relatime.

@@ -1,13 +1,12 @@
 //! Flags of inodes (chattr(1)).
 
-use crate::addr::InodeNo;
-use crate::attr::{Caller, Capabilities, FileKind, InodeFlags};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::service::Mode;
 use crate::stage::Stage;
+use crate::types::{Caller, Capabilities, FileKind, InodeFlags, InodeNo};
 use crate::volume::Volume;
 
 /// The flags of a file or directory.

@@ -13,10 +13,9 @@
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::addr::InodeNo;
-use crate::attr::{Attr, FileKind, Timestamp};
 use crate::error::FsError;
 use crate::glock::service::{Kind, Mode, Name};
+use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use crate::volume::Volume;
 
 /// An inode as another node has it.

@@ -6,7 +6,6 @@
 use block::device::{Durability, IoBuf};
 use zerocopy::IntoBytes;
 
-use crate::addr::BlockAddr;
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -20,6 +19,7 @@ use crate::mount::peers::{self, Unreported};
 use crate::mount::{counts, groups};
 use crate::ops::journals;
 use crate::stage::Stage;
+use crate::types::BlockAddr;
 use crate::volume::{Volume, touch};
 
 /// Resource groups that one transaction adds.

@@ -3,13 +3,12 @@
 //! The number is whatever a user sent: nothing about it is believed that a bitmap and the block itself do not say. Whether
 //! it is still the inode that the handle was made for says its generation, which the host compares.
 
-use crate::addr::InodeNo;
-use crate::attr::Attr;
 use crate::error::FsError;
 use crate::format::dinode::flags;
 use crate::format::rgrp::BlockState;
 use crate::glock::service::{Mode, Name};
 use crate::mount::groups;
+use crate::types::{Attr, InodeNo};
 use crate::volume::Volume;
 
 /// The inode of this number, with one more reference to it.

@@ -5,8 +5,6 @@
 
 use block::device::{Durability, IoBuf};
 
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::FileKind;
 use crate::blocks::{Blocks, Edit};
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
@@ -21,6 +19,7 @@ use crate::mount;
 use crate::ops::create::add_name;
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
+use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// Most journals that a volume can have: names have three digits.

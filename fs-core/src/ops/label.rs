@@ -2,12 +2,12 @@
 
 use block::device::{BlockDevice, Durability, IoBuf};
 
-use crate::attr::Capabilities;
 use crate::error::FsError;
 use crate::format::superblock::{
     LOCK_PROTOCOL, NAME_BYTES, OFFSET_BYTES, Superblock, set_lock_protocol, set_lock_table,
 };
 use crate::mount::{REPAIR, read_superblock};
+use crate::types::Capabilities;
 use crate::volume::Volume;
 
 /// Why the label of a volume of GFS2 is left alone: its cluster is found by it.

@@ -1,7 +1,5 @@
 //! Listing directories.
 
-use crate::addr::InodeNo;
-use crate::attr::{Attr, DirEntry};
 use crate::dir;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
@@ -10,6 +8,7 @@ use crate::glock::service::{Mode, Name};
 use crate::ops::ahead;
 use crate::ops::data::accessed;
 use crate::ops::lookup::{check_directory, lookup};
+use crate::types::{Attr, DirEntry, InodeNo};
 use crate::volume::Volume;
 
 /// Entries that are looked up at once.

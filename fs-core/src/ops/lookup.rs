@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::addr::InodeNo;
-use crate::attr::{Attr, FileKind};
 use crate::blocks::Blocks;
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
@@ -12,6 +10,7 @@ use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
 use crate::ops::{ahead, glimpse, handle};
+use crate::types::{Attr, FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// How long the lock of an inode is waited for while the directory is locked that names it.

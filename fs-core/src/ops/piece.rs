@@ -2,8 +2,6 @@
 
 use block::device::{Durability, IoBuf};
 
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::{Caller, FileKind};
 use crate::blocks::Edit;
 use crate::dir::{self, Link};
 use crate::error::FsError;
@@ -16,6 +14,7 @@ use crate::inode::map;
 use crate::ops::create::add_name;
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
+use crate::types::{BlockAddr, Caller, FileKind, InodeNo};
 use crate::volume::Volume;
 
 /// Makes the file `name` in the root directory, root's alone, that nobody can change or remove. Returns where on the device `len_bytes` of it

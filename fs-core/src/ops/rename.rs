@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::addr::InodeNo;
-use crate::attr::{Caller, FileKind, RenameMode};
 use crate::blocks::Edit;
 use crate::dir::{self, Link};
 use crate::error::FsError;
@@ -17,6 +15,7 @@ use crate::ops::create::{New, Staged, stage_inode};
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
 use crate::stage::Stage;
+use crate::types::{Caller, FileKind, InodeNo, RenameMode};
 use crate::volume::{Volume, one_link_less, one_more_link, touch};
 
 /// A name in a directory.

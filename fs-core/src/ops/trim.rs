@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use crate::attr::Capabilities;
 use crate::error::FsError;
 use crate::format::rgrp::RgrpPlace;
 use crate::gate::Passage;
@@ -10,6 +9,7 @@ use crate::interrupt::{Steps, unless_interrupted};
 use crate::mount::groups;
 use crate::ops::allocate::GoOn;
 use crate::stage::Stage;
+use crate::types::Capabilities;
 use crate::volume::Volume;
 
 /// Blocks that are out of reach at once, about: few enough that who allocates meanwhile finds others.

@@ -1,7 +1,5 @@
 //! Taking names away.
 
-use crate::addr::InodeNo;
-use crate::attr::FileKind;
 use crate::blocks::Edit;
 use crate::dir;
 use crate::error::FsError;
@@ -13,6 +11,7 @@ use crate::ops::attrs::check_changeable;
 use crate::ops::child::Below;
 use crate::ops::lookup::{check_directory, check_target, find};
 use crate::stage::Stage;
+use crate::types::{FileKind, InodeNo};
 use crate::volume::{Volume, one_link_less, touch};
 
 /// Removes the name of anything but a directory. The inode is freed when it has no name and no user any more.

@@ -4,8 +4,6 @@
 //! and the inode.
 
 use crate::acl;
-use crate::addr::InodeNo;
-use crate::attr::{Caller, FileKind, SetXattr, XattrMode};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
@@ -15,6 +13,7 @@ use crate::glock::service::Mode;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_owner};
 use crate::stage::Stage;
+use crate::types::{Caller, FileKind, InodeNo, SetXattr, XattrMode};
 use crate::volume::Volume;
 use crate::xattr::{self, Name, change};
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::charge::Postings;
 use super::{Quota, QuotaId, Quotas, Record, file};
-use crate::addr::BlockAddr;
 use crate::age::Age;
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
+use crate::types::BlockAddr;
 use crate::volume::Volume;
 
 /// On a shared volume a node folds when it has taken this part of what somebody may still have.

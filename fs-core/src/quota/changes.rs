@@ -1,9 +1,9 @@
 //! The node's change file: where its slots are.
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::format::block_size::BlockSize;
 use crate::format::meta;
 use crate::format::system_files::RawQuotaChange;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Size of a slot, in bytes.
 pub(super) const SLOT_BYTES: usize = size_of::<RawQuotaChange>();

@@ -6,7 +6,6 @@
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::{Kind, QuotaId, Record};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode, flags};
@@ -14,6 +13,7 @@ use crate::format::meta::BlockKind;
 use crate::format::system_files::RawQuota;
 use crate::inode::{content, map};
 use crate::stage::Stage;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Size of a record, in bytes.
 pub(crate) const RECORD_BYTES: u64 = size_of::<RawQuota>() as u64;

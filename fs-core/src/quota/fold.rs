@@ -1,7 +1,6 @@
 //! Folding: what is pending goes from the change file into the quota file.
 
 use super::{QuotaId, Record, accounts, file};
-use crate::addr::InodeNo;
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -9,6 +8,7 @@ use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::interrupt::Steps;
 use crate::stage::Stage;
+use crate::types::InodeNo;
 use crate::volume::Volume;
 
 /// Records that one transaction changes at most.

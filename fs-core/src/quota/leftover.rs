@@ -4,7 +4,6 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::changes::{SLOT_BYTES, offset_in_block, slots_per_block};
 use super::{Kind, QuotaId, accounts, fold};
-use crate::addr::{BlockAddr, InodeNo};
 use crate::blocks::{Blocks, Edit};
 use crate::cache::Cache;
 use crate::error::{CorruptKind, FsError};
@@ -14,6 +13,7 @@ use crate::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, Ra
 use crate::glock::service::{Mode, Name};
 use crate::inode::map;
 use crate::stage::Stage;
+use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// Blocks that are read at once.

@@ -37,53 +37,12 @@ use parking_lot::Mutex;
 
 use self::accounts::Accounts;
 use self::changes::ChangeFile;
-use crate::addr::InodeNo;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
+use crate::types::InodeNo;
+pub use crate::types::quota::{Kind, QuotaId};
 use crate::volume::Volume;
-
-/// Whose quota: of a user or of a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Kind {
-    /// Of a user.
-    User,
-    /// Of a group.
-    Group,
-}
-
-/// A user or a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct QuotaId {
-    /// Which of the two.
-    pub kind: Kind,
-    /// The number.
-    pub id: u32,
-}
-
-impl QuotaId {
-    /// The user `id`.
-    #[must_use]
-    pub const fn user(id: u32) -> Self {
-        Self { kind: Kind::User, id }
-    }
-
-    /// The group `id`.
-    #[must_use]
-    pub const fn group(id: u32) -> Self {
-        Self { kind: Kind::Group, id }
-    }
-}
-
-impl std::fmt::Display for QuotaId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = match self.kind {
-            Kind::User => "user",
-            Kind::Group => "group",
-        };
-        write!(f, "{kind} {}", self.id)
-    }
-}
 
 /// What a mount does about quotas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -167,7 +126,7 @@ impl Quotas {
         mode: Mode,
         file: Option<InodeNo>,
         changes: InodeNo,
-        blocks: Vec<crate::addr::BlockAddr>,
+        blocks: Vec<crate::types::BlockAddr>,
         block_size: crate::format::block_size::BlockSize,
     ) -> Self {
         let changes = ChangeFile::new(changes, blocks, block_size);

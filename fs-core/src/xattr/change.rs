@@ -6,7 +6,6 @@
 //! 4 + 17 blocks and the bitmaps of at most 36 blocks; with blocks of 512 bytes, where a value can have 58 blocks,
 //! 4 + 58 and the bitmaps of 118. The smallest journal has 2048 and 16384.
 
-use crate::addr::BlockAddr;
 use crate::blocks::{Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
@@ -16,6 +15,7 @@ use crate::format::rgrp::BlockState;
 use crate::format::xattr::{self, NewRecord, Record, Shape};
 use crate::inode::map::more_blocks;
 use crate::stage::Stage;
+use crate::types::BlockAddr;
 use crate::xattr::{Name, area, find, record_blocks};
 
 /// The fs format of the volume.

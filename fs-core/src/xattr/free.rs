@@ -1,6 +1,5 @@
 //! Freeing all attributes of an inode that is going away, in transactions of bounded size.
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
@@ -9,6 +8,7 @@ use crate::format::meta::BlockKind;
 use crate::format::xattr;
 use crate::interrupt::Steps;
 use crate::stage::Stage;
+use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 use crate::xattr::change::free_block;
 

@@ -10,13 +10,13 @@
 //!   group only.
 //! * The blocks count in the dinode. An inode without attributes has none of them.
 
-use crate::addr::BlockAddr;
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect::{self, FIRST_IN_INDIRECT};
 use crate::format::meta::{self, BlockKind};
 use crate::format::xattr::{self, Namespace, Record};
+use crate::types::BlockAddr;
 
 mod area;
 pub mod change;

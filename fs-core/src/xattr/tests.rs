@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use super::area;
-use crate::addr::BlockAddr;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::xattr::{self, NewRecord, Record, Shape};
 use crate::format::xattr::{Namespace, records, records_to_free};
+use crate::types::BlockAddr;
 
 const ADDR: BlockAddr = BlockAddr(77);
 

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 
-use crate::addr::{BlockAddr, InodeNo};
-use crate::attr::{DirEntry, FileKind, Timestamp};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::dir::{self, CookieKey, Link, Progress};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::{self, BlockKind};
+use crate::types::{BlockAddr, DirEntry, FileKind, InodeNo, Timestamp};
 
 /// Blocks in memory; changes are visible at once.
 #[derive(Clone)]

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use super::check::check;
 use super::double::{Dir, link};
 use super::names::Random;
-use crate::addr::InodeNo;
-use crate::attr::FileKind;
 use crate::dir::{Link, is_empty};
 use crate::error::FsError;
+use crate::types::{FileKind, InodeNo};
 
 type Model = BTreeMap<Vec<u8>, Link>;
 

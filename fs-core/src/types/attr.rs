@@ -1,6 +1,6 @@
 //! What callers and the filesystem tell each other about files.
 
-use crate::addr::InodeNo;
+use super::InodeNo;
 
 /// A time as the format keeps it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

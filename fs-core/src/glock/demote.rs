@@ -1,4 +1,4 @@
-//! Sharing a volume with other nodes: giving locks back that they want.
+//! Demotion: serves the requests of other nodes for glocks that this node holds.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -7,7 +7,6 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
 
-use crate::addr::{BlockAddr, InodeNo};
 use crate::asked;
 use crate::error::FsError;
 use crate::glock::GlockGuard;
@@ -15,6 +14,7 @@ use crate::glock::service::{Demand, Kind, Mode, Name, Question};
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::mount::peers;
 use crate::ops::glimpse;
+use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// Locks that are taken in advance.

@@ -1,0 +1,93 @@
+//! Names of glocks.
+
+use super::InodeNo;
+
+/// What a glock protects; the numbers are those of the format's lock types.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum Kind {
+    /// Not a thing on the disk: freeze, rename.
+    NonDisk = 1,
+    /// An inode with its data, metadata and entries; the number is its block.
+    Inode = 2,
+    /// A resource group; the number is its header block.
+    Rgrp = 3,
+    /// Use of an inode, by all who have it in memory.
+    Iopen = 5,
+    /// Quotas.
+    Quota = 8,
+    /// A journal.
+    Journal = 9,
+}
+
+/// Numbers of what is no thing on the disk, from which on they mean nodes.
+const NODES_FROM: u64 = 256;
+
+/// Name of a glock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    /// What it protects.
+    pub kind: Kind,
+    /// Which one.
+    pub number: u64,
+}
+
+impl Name {
+    /// Held exclusively by whoever moves an inode to another directory.
+    pub const RENAME: Self = Self { kind: Kind::NonDisk, number: 3 };
+
+    /// Held exclusively by whoever mounts the volume: it looks at all journals, and takes one.
+    pub const MOUNT: Self = Self { kind: Kind::NonDisk, number: 4 };
+
+    /// The lock of an inode.
+    #[must_use]
+    pub const fn inode(ino: InodeNo) -> Self {
+        Self { kind: Kind::Inode, number: ino.get() }
+    }
+
+    /// The lock of the resource group whose header is block `number`.
+    #[must_use]
+    pub const fn rgrp(number: u64) -> Self {
+        Self { kind: Kind::Rgrp, number }
+    }
+
+    /// Held, shared, by every node whose users have the inode in their hands, once another node has had its lock; so an inode
+    /// without names is freed only by who has this exclusively.
+    #[must_use]
+    pub const fn iopen(ino: InodeNo) -> Self {
+        Self { kind: Kind::Iopen, number: ino.get() }
+    }
+
+    /// Held exclusively by the node that writes the journal.
+    #[must_use]
+    pub fn journal(jid: u32) -> Self {
+        Self { kind: Kind::Journal, number: u64::from(jid) }
+    }
+
+    /// Held exclusively by the node that writes the journal, as long as nobody wants anything of that node: see `asked.rs`.
+    #[must_use]
+    pub fn node(jid: u32) -> Self {
+        Self { kind: Kind::NonDisk, number: NODES_FROM + u64::from(jid) }
+    }
+
+    /// The journal, if this is the lock of a node.
+    #[must_use]
+    pub fn as_node(self) -> Option<u32> {
+        let number = self.number.checked_sub(NODES_FROM).filter(|_| self.kind == Kind::NonDisk)?;
+        u32::try_from(number).ok()
+    }
+}
+
+impl std::fmt::Display for Name {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kind = match self.kind {
+            Kind::NonDisk => "nondisk",
+            Kind::Inode => "inode",
+            Kind::Rgrp => "rgrp",
+            Kind::Iopen => "iopen",
+            Kind::Quota => "quota",
+            Kind::Journal => "journal",
+        };
+        write!(f, "{kind}/{}", self.number)
+    }
+}

@@ -1,0 +1,43 @@
+//! The subject of a quota.
+
+/// Whose quota: of a user or of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    /// Of a user.
+    User,
+    /// Of a group.
+    Group,
+}
+
+/// A user or a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct QuotaId {
+    /// Which of the two.
+    pub kind: Kind,
+    /// The number.
+    pub id: u32,
+}
+
+impl QuotaId {
+    /// The user `id`.
+    #[must_use]
+    pub const fn user(id: u32) -> Self {
+        Self { kind: Kind::User, id }
+    }
+
+    /// The group `id`.
+    #[must_use]
+    pub const fn group(id: u32) -> Self {
+        Self { kind: Kind::Group, id }
+    }
+}
+
+impl std::fmt::Display for QuotaId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kind = match self.kind {
+            Kind::User => "user",
+            Kind::Group => "group",
+        };
+        write!(f, "{kind} {}", self.id)
+    }
+}
