@@ -16,7 +16,7 @@
 extern crate fs_core as mkfs_core;
 extern crate fs_core_with_mistakes as fs_core;
 
-#[path = "../../fs-core/tests/machine/mod.rs"]
+#[path = "../../../../fs-core/tests/machine/mod.rs"]
 mod machine;
 
 use std::io::Write;

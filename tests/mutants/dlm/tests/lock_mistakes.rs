@@ -7,7 +7,7 @@
 extern crate dlm_with_mistakes as dlm;
 
 #[allow(dead_code)] // what a run tells is for the other test
-#[path = "../../tests/simulation/mod.rs"]
+#[path = "../../../../dlm/tests/simulation/mod.rs"]
 mod simulation;
 
 use std::io::Write;

@@ -12,15 +12,15 @@
 
 extern crate cluster_with_mistakes as cluster;
 
-#[path = "../../tests/models/mod.rs"]
+#[path = "../../../../cluster/tests/models/mod.rs"]
 mod models;
-#[path = "../../tests/script/mod.rs"]
+#[path = "../../../../cluster/tests/script/mod.rs"]
 #[allow(dead_code)] // its stories that are told here are in `STORIES`, the others in `membership_rules`
 mod script;
-#[path = "../../tests/scsi/mod.rs"]
+#[path = "../../../../cluster/tests/scsi/mod.rs"]
 #[allow(dead_code)] // The other tests of the mock target are in `reservations`.
 mod scsi;
-#[path = "../../tests/world/mod.rs"]
+#[path = "../../../../cluster/tests/world/mod.rs"]
 mod world;
 
 use std::sync::Mutex;
