@@ -5,7 +5,8 @@ mod common;
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::mem::MemDevice;
 use block::probe::{Content, content};
-use common::{Numbers, Scratch, block_on};
+use common::{Scratch, block_on};
+use test_kit::Rng;
 
 #[test]
 fn a_small_disk_with_any_data_is_never_reported_as_empty() {
@@ -14,7 +15,7 @@ fn a_small_disk_with_any_data_is_never_reported_as_empty() {
     let path = scratch.path("missing");
     let magics: [&[u8]; 5] = [b"", b"QFI\xfb", b"conectix", b"vhdxfile", b"koly"];
     for seed in 0..60 {
-        let mut numbers = Numbers::new(seed);
+        let mut numbers = Rng::new(seed);
         let sectors = 1 + numbers.below(20);
         let device = MemDevice::new(sectors * 512);
         assert_eq!(block_on(content(&path, &device)).unwrap(), Content::Nothing, "seed {seed}");

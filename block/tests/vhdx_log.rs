@@ -15,7 +15,8 @@ use std::os::unix::fs::FileExt;
 use block::device::IoBuf;
 use block::open;
 use block::vhdx::VhdxError;
-use common::{Numbers, Scratch, assert_holds, block_on};
+use common::{Scratch, assert_holds, block_on};
+use test_kit::Rng;
 use vhdx_disk::format::*;
 use vhdx_disk::*;
 
@@ -171,7 +172,7 @@ fn a_log_that_writes_where_none_may_is_refused_by_name() {
 fn an_entry_with_more_descriptors_than_one_sector_holds_is_replayed() {
     let scratch = Scratch::new();
     let mut disk = Disk::new(512);
-    let sectors: Vec<Vec<u8>> = (0..200).map(|seed| Numbers::new(seed).bytes(LOG_SECTOR_BYTES)).collect();
+    let sectors: Vec<Vec<u8>> = (0..200).map(|seed| Rng::new(seed).bytes(LOG_SECTOR_BYTES)).collect();
     let changes: Vec<(u64, Write)> =
         (0..).zip(&sectors).map(|(index, sector)| (BLOCKS_AT + index * 4096, Write::Sector(sector.clone()))).collect();
     disk.log_entry(200, 1 << 40, 200, &changes);
@@ -187,7 +188,7 @@ fn no_damage_makes_opening_or_reading_panic_or_hang() {
     let (disk, _) = with_dirty_log(0);
     let path = built(&scratch, &disk);
     let whole = std::fs::read(&path).unwrap();
-    let mut numbers = Numbers::new(11);
+    let mut numbers = Rng::new(11);
     // Where structures are, in bytes: damage elsewhere is damage of content.
     let structures =
         [(64 << 10, 80), (192 << 10, 96), (LOG_AT, 24576), (METADATA_AT, 192), (METADATA_AT + 65536, 40), (BAT_AT, 40)];
@@ -197,7 +198,7 @@ fn no_damage_makes_opening_or_reading_panic_or_hang() {
         let mut damaged = whole[..usize::try_from(BLOCKS_AT).unwrap()].to_vec();
         for _ in 0..=numbers.below(3) {
             let place = usize::try_from(at + numbers.below(len)).unwrap();
-            damaged[place] = numbers.next().to_le_bytes()[0];
+            damaged[place] = numbers.next_u64().to_le_bytes()[0];
         }
         // A damaged checksum hides everything behind it, so most rounds repair it.
         if numbers.below(4) != 0 {

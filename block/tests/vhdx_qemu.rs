@@ -11,7 +11,8 @@ use std::path::Path;
 use block::device::{Durability, IoBuf};
 use block::vhdx::{Kind, create};
 use block::{OpenOptions, open};
-use common::{Numbers, Scratch, assert_holds, block_on, run, work_at_random};
+use common::{Scratch, assert_holds, block_on, run, work_at_random};
+use test_kit::Rng;
 
 const MIB: u64 = 1 << 20;
 const READ_ONLY: OpenOptions = OpenOptions { read_only: true, io_uring: true };
@@ -80,7 +81,7 @@ fn a_disk_that_qemu_has_filled_holds_the_same_bytes_here() {
     let scratch = Scratch::new();
     let raw = scratch.path("raw");
     let mut model = zeroes(20 * MIB);
-    let mut numbers = Numbers::new(7);
+    let mut numbers = Rng::new(7);
     for start in [0, 5 * MIB + 512, 19 * MIB] {
         let start = usize::try_from(start).unwrap();
         model[start..start + 100_000].copy_from_slice(&numbers.bytes(100_000));
@@ -102,7 +103,7 @@ fn allocating_a_fixed_disk_keeps_its_content_and_reuses_unreferenced_space() {
     let scratch = Scratch::new();
     let raw = scratch.path("raw");
     let mut model = zeroes(20 * MIB);
-    model[5 << 20..][..100_000].copy_from_slice(&Numbers::new(7).bytes(100_000));
+    model[5 << 20..][..100_000].copy_from_slice(&Rng::new(7).bytes(100_000));
     std::fs::write(&raw, &model).unwrap();
     for kind in ["dynamic", "fixed"] {
         let vhdx = scratch.path(&format!("{kind}.vhdx"));
@@ -151,7 +152,7 @@ fn a_large_dynamic_disk_has_entries_for_sector_bitmaps_in_between() {
     let vhdx = scratch.path("large.vhdx");
     run("qemu-img", &["create", "-q", "-f", "vhdx", "-o", "block_size=1M", text(&vhdx), "5G"]);
     let device = open(&vhdx, OpenOptions::default()).unwrap();
-    let mut numbers = Numbers::new(3);
+    let mut numbers = Rng::new(3);
     let (bytes, at) = (numbers.bytes(4096), 4097 * MIB);
     for offset in [0, 4095 * MIB, 4096 * MIB, at] {
         block_on(device.write(offset, IoBuf::copied_from(&bytes), Durability::Durable)).unwrap();

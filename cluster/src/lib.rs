@@ -12,11 +12,8 @@
 //! * A write that failed, or was not answered, may still land.
 
 #[cfg(mistakes)]
-macro_rules! mistake {
-    ($name:ident) => {
-        $crate::mistakes::is_made($crate::mistakes::Mistake::$name)
-    };
-}
+#[macro_use(mistake)]
+extern crate test_kit;
 #[cfg(not(mistakes))]
 macro_rules! mistake {
     ($name:ident) => {

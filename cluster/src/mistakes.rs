@@ -2,24 +2,8 @@
 //! `cluster-with-mistakes`, which is these sources and nothing else, contains this module; everywhere else `mistake!` is
 //! `false`.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
-macro_rules! mistakes {
-    ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A mistake in membership.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Mistake {
-            $($(#[doc = $doc])+ $name,)+
-        }
-
-        impl Mistake {
-            /// All of them.
-            pub const ALL: &[Self] = &[$(Self::$name,)+];
-        }
-    };
-}
-
-mistakes! {
+test_kit::mistakes! {
+    per process;
     /// Raising the ballot forgets what was accepted.
     AcceptedValueForgotten,
     /// A proposer does not look for higher ballots after it has written its value.
@@ -160,15 +144,4 @@ mistakes! {
     RegistrationNotRechecked,
     /// The disk is reserved although a member has no registration.
     ReservedWithoutAllKeys,
-}
-
-static MADE: AtomicUsize = AtomicUsize::new(usize::MAX);
-
-/// From now on, this process makes this mistake, or none.
-pub fn make(mistake: Option<Mistake>) {
-    MADE.store(mistake.map_or(usize::MAX, |mistake| mistake as usize), Ordering::SeqCst);
-}
-
-pub(crate) fn is_made(mistake: Mistake) -> bool {
-    MADE.load(Ordering::Relaxed) == mistake as usize
 }

@@ -12,43 +12,26 @@
 
 mod world;
 
+use test_kit::seeds::{self, setting};
 use world::Mode;
 use world::faults::Fault;
 use world::run::{Focus, play, play_in};
 use world::stalls::Release;
 
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}: not a number")))
-}
-
 #[test]
 fn the_cluster_survives_bad_days() {
-    let first = setting("LUNFS_CLUSTER_SEED", 1);
-    let count = setting("LUNFS_CLUSTER_SEEDS", 1000);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let failed = std::sync::Mutex::new(None::<(u64, String)>);
+    let seeds = seeds::from_env("LUNFS_CLUSTER", 1000);
+    let (first, count) = (seeds.start, seeds.end - seeds.start);
     let totals = std::sync::Mutex::new([0_u64; 4]);
-    std::thread::scope(|scope| {
-        for thread in 0..threads {
-            let (failed, totals) = (&failed, &totals);
-            scope.spawn(move || {
-                for seed in (first..first + count).filter(|seed| seed % threads == thread) {
-                    if failed.lock().unwrap().is_some() {
-                        return;
-                    }
-                    let outcome = play(seed, false);
-                    let mut totals = totals.lock().unwrap();
-                    let counts = [outcome.epochs, outcome.takeovers, outcome.resumed, outcome.stalls];
-                    *totals = std::array::from_fn(|index| totals[index] + counts[index]);
-                    if let Some(text) = outcome.failure {
-                        failed.lock().unwrap().get_or_insert((seed, text));
-                    }
-                }
-            });
-        }
+    let failure = seeds::first_failure(seeds, |seed| {
+        let outcome = play(seed, false);
+        let mut totals = totals.lock().unwrap();
+        let counts = [outcome.epochs, outcome.takeovers, outcome.resumed, outcome.stalls];
+        *totals = std::array::from_fn(|index| totals[index] + counts[index]);
+        outcome.failure
     });
-    let failure = failed.lock().unwrap().take();
     if let Some((seed, text)) = failure {
+        println!("seed {seed}: {text}");
         let outcome = play(seed, true);
         let tail = outcome.timeline.len().saturating_sub(setting("LUNFS_CLUSTER_LINES", 150) as usize);
         for line in &outcome.timeline[tail..] {

@@ -4,10 +4,6 @@
 //! `LUNFS_CLUSTER_INPUTS`: how many inputs. `LUNFS_CLUSTER_INPUT`: the first one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub)] // a test
 
-#[path = "world/rng.rs"]
-#[allow(dead_code)] // the simulation needs more of it
-mod rng;
-
 use cluster::area::beat::{Beat, State};
 use cluster::area::claim::{Claim, DRAINED_COUNT_MAX};
 use cluster::area::header::{DEVICE_BYTES_MAX, Header};
@@ -23,7 +19,7 @@ use cluster::fence::{nvme, scsi};
 use cluster::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet, Span};
 use cluster::paxos::Register;
 use cluster::times::Lease;
-use rng::Rng;
+use test_kit::Rng;
 
 const SEAL: Seal = Seal { cluster: [7; 16], key: [9; 32] };
 const PLACE: u64 = 4096;
@@ -91,16 +87,16 @@ fn records() -> [(Kind, Vec<u8>); 6] {
 
 /// Puts extreme and random values into some places, most of them near the beginning, where the fields are.
 fn damage(bytes: &mut Vec<u8>, rng: &mut Rng) {
-    for _ in 0..rng.within(1, 6) {
-        let end = if rng.chance(700) { 1100 } else { bytes.len() as u64 };
-        let at = rng.within(SEAL_BYTES as u64, end.min(bytes.len() as u64)) as usize;
+    for _ in 0..rng.within(1..6) {
+        let end = if rng.permille(700) { 1100 } else { bytes.len() as u64 };
+        let at = rng.within(SEAL_BYTES as u64..end.min(bytes.len() as u64)) as usize;
         let len = [1, 1, 2, 4, 8, 40][rng.index(6)];
-        let value = [0, 0xff, 0x80, 0x7f, 1, rng.next() as u8][rng.index(6)];
+        let value = [0, 0xff, 0x80, 0x7f, 1, rng.next_u64() as u8][rng.index(6)];
         for byte in bytes.iter_mut().skip(at).take(len) {
             *byte = value;
         }
     }
-    if rng.chance(30) {
+    if rng.permille(30) {
         bytes.truncate(rng.index(bytes.len()));
     }
 }
@@ -157,9 +153,9 @@ struct Liar(Rng);
 
 impl Liar {
     fn lie(&mut self, answer: &mut [u8]) -> usize {
-        let len = if self.0.chance(500) { self.0.index(64) } else { self.0.index(answer.len() + 1) };
+        let len = if self.0.permille(500) { self.0.index(64) } else { self.0.index(answer.len() + 1) };
         for byte in answer.iter_mut().take(len) {
-            *byte = if self.0.chance(600) { 0 } else { self.0.next() as u8 };
+            *byte = if self.0.permille(600) { 0 } else { self.0.next_u64() as u8 };
         }
         len
     }
@@ -195,7 +191,7 @@ fn no_input_does_harm() {
     let (first, count) = (setting("LUNFS_CLUSTER_INPUT", 0_u64), setting("LUNFS_CLUSTER_INPUTS", 20_000_u64));
     let (records, mut accepted) = (records(), [0_u64; 8]);
     for input in first..first + count {
-        let mut rng = Rng(input);
+        let mut rng = Rng::from_state(input);
         let choice = input as usize % 8;
         let is_accepted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| match records.get(choice) {
             Some((kind, whole)) => {

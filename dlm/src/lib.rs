@@ -2,13 +2,10 @@
 #![cfg_attr(not(mistakes), doc = include_str!("../README.md"))]
 #![cfg_attr(mistakes, doc = "The lock manager, with mistakes.")]
 
-/// A test build was told to make this mistake: see `mistakes.rs`. Any other build makes none.
+// Only the package in tests/mutants can enable a mutant: see `mistakes.rs`.
 #[cfg(mistakes)]
-macro_rules! mistake {
-    ($name:ident) => {
-        $crate::mistakes::is_made($crate::mistakes::Mistake::$name)
-    };
-}
+#[macro_use(mistake)]
+extern crate test_kit;
 #[cfg(not(mistakes))]
 macro_rules! mistake {
     ($name:ident) => {

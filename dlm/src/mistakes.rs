@@ -2,24 +2,8 @@
 //! `dlm-with-mistakes`, which is these sources and nothing else, contains this module; everywhere else `mistake!` is
 //! `false`.
 
-use std::cell::Cell;
-
-macro_rules! mistakes {
-    ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A mistake in the protocol between nodes.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Mistake {
-            $($(#[doc = $doc])+ $name,)+
-        }
-
-        impl Mistake {
-            /// All of them.
-            pub const ALL: &[Self] = &[$(Self::$name,)+];
-        }
-    };
-}
-
-mistakes! {
+test_kit::mistakes! {
+    per thread;
     /// What one of the holders has is not looked at before a grant.
     OneHolderIgnored,
     /// Circles of conversions are not refused.
@@ -138,17 +122,4 @@ mistakes! {
     ReclaimNotAwaited,
     /// A successor's anchor waits behind a request that waits for its predecessor.
     AnchorQueued,
-}
-
-thread_local! {
-    static MADE: Cell<Option<Mistake>> = const { Cell::new(None) };
-}
-
-/// From now on, this thread makes this mistake, or none.
-pub fn make(mistake: Option<Mistake>) {
-    MADE.set(mistake);
-}
-
-pub(crate) fn is_made(mistake: Mistake) -> bool {
-    MADE.get() == Some(mistake)
 }

@@ -7,9 +7,6 @@
 
 #[path = "simulation/nonsense.rs"]
 mod nonsense;
-#[allow(dead_code)] // the simulation needs more of it
-#[path = "simulation/rng.rs"]
-mod rng;
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -17,7 +14,7 @@ use std::panic::AssertUnwindSafe;
 
 use dlm::wire::{AnyMessage, FRAME_BYTES_MAX, Frames, VERSION, decode_any};
 use nonsense::{EXTENSION_KINDS, KINDS, Nonsense};
-use rng::Rng;
+use test_kit::Rng;
 
 thread_local! {
     static USED: Cell<isize> = const { Cell::new(0) };
@@ -63,7 +60,7 @@ fn below(rng: &mut Rng, limit: usize) -> usize {
 }
 
 fn byte(rng: &mut Rng) -> u8 {
-    let any = rng.next().to_le_bytes()[0];
+    let any = rng.next_u64().to_le_bytes()[0];
     *rng.pick(&[0, 1, 2, 64, 65, 127, 128, 254, 255, any])
 }
 
@@ -71,7 +68,7 @@ fn byte(rng: &mut Rng) -> u8 {
 fn input(rng: &mut Rng) -> Vec<u8> {
     if rng.chance(20) {
         let length = if rng.chance(1) { below(rng, FRAME_BYTES_MAX + 10) } else { below(rng, 300) };
-        let mut bytes: Vec<u8> = (0..length.div_ceil(8)).flat_map(|_| rng.next().to_le_bytes()).collect();
+        let mut bytes: Vec<u8> = (0..length.div_ceil(8)).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         bytes.truncate(length);
         // Mostly with a header, or nothing would be looked at.
         if rng.chance(80) && length >= 4 {

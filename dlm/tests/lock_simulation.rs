@@ -6,15 +6,11 @@
 
 mod simulation;
 
-fn setting(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
-}
+use test_kit::seeds::{self, setting};
 
 /// Plays the worlds that are asked for, and shows the end of the first one in which a law is broken.
 fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut seen: impl FnMut(&simulation::Run)) {
-    let first = setting("LUNFS_LOCK_SEED", 1);
-    let seeds = setting("LUNFS_LOCK_SEEDS", seeds);
-    for seed in first..first + seeds {
+    for seed in seeds::from_env("LUNFS_LOCK", seeds) {
         let one = run(seed, false);
         seen(&one);
         if let Some(violation) = one.violation {

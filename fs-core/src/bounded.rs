@@ -3,14 +3,17 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 /// When it is full, an insertion evicts a random entry. Evicting the oldest one would make every access of a loop miss
 /// as soon as the loop has one key too many; here the misses grow gradually with the excess.
 pub(crate) struct BoundedMap<K, V> {
     entries: Vec<(K, V)>,
     positions: HashMap<K, usize>,
     capacity: usize,
-    /// State of a linear congruential generator. The seed is fixed, so that simulations can be repeated.
-    random: u64,
+    /// The seed is fixed, so that simulations can be repeated.
+    random: SplitMix64,
 }
 
 impl<K, V> Default for BoundedMap<K, V> {
@@ -23,7 +26,7 @@ impl<K, V> Default for BoundedMap<K, V> {
 impl<K, V> BoundedMap<K, V> {
     /// Memory is allocated as entries are inserted.
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { entries: Vec::new(), positions: HashMap::new(), capacity, random: 0 }
+        Self { entries: Vec::new(), positions: HashMap::new(), capacity, random: SplitMix64::seed_from_u64(0) }
     }
 }
 
@@ -60,8 +63,7 @@ impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
     }
 
     fn random_key(&mut self) -> Option<K> {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let position = usize::try_from(self.random >> 32).ok()?.checked_rem(self.entries.len())?;
+        let position = usize::try_from(self.random.next_u32()).ok()?.checked_rem(self.entries.len())?;
         self.entries.get(position).map(|(key, _)| *key)
     }
 }

@@ -8,13 +8,10 @@
 //!   step that cannot fail. An error on the way leaves nothing behind.
 //! * A block is changed only under the glock that covers it, and its in-place write follows its commit to the journal.
 
-/// A test build was told to make this mistake: see `mistakes.rs`. Any other build makes none.
+// Only the package in tests/mutants can enable a mutant: see `mistakes.rs`.
 #[cfg(mistakes)]
-macro_rules! mistake {
-    ($name:ident) => {
-        $crate::mistakes::is_made($crate::mistakes::Mistake::$name)
-    };
-}
+#[macro_use(mistake)]
+extern crate test_kit;
 #[cfg(not(mistakes))]
 macro_rules! mistake {
     ($name:ident) => {

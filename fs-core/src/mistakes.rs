@@ -13,22 +13,8 @@ use super::journal::replay::{Image, Record, Replay};
 use super::types::BlockAddr;
 use block::device::BlockDevice;
 
-macro_rules! mistakes {
-    ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A mistake in the protocol between memory, log and disk.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Mistake {
-            $($(#[doc = $doc])+ $name,)+
-        }
-
-        impl Mistake {
-            /// All of them.
-            pub const ALL: &[Self] = &[$(Self::$name,)+];
-        }
-    };
-}
-
-mistakes! {
+test_kit::mistakes! {
+    per thread;
     /// The log's blocks and ordered data are not flushed before the header that commits them.
     NoFlushBeforeHeader,
     /// The header is only in the disk's cache when its transaction is called durable.
@@ -116,17 +102,7 @@ mistakes! {
 }
 
 thread_local! {
-    static MADE: Cell<Option<Mistake>> = const { Cell::new(None) };
     static JOURNAL_BLOCKS: Cell<Option<u32>> = const { Cell::new(None) };
-}
-
-/// From now on, this thread makes this mistake, or none.
-pub fn make(mistake: Option<Mistake>) {
-    MADE.set(mistake);
-}
-
-pub(crate) fn is_made(mistake: Mistake) -> bool {
-    MADE.get() == Some(mistake)
 }
 
 /// From now on, this thread uses only so many blocks of each journal: so a log wraps around and fills up often.

@@ -63,7 +63,7 @@ impl Images {
 
     /// Damages a volume, asks both judges, and takes the damage back.
     fn variant(&self, bases: &[Base], seed: u64) -> Verdict {
-        let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut rng = Rng::from_state(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let index = rng.below(bases.len() as u64) as usize;
         let base = &bases[index];
         let disk = base.disk.fork();

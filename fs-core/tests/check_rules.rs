@@ -23,13 +23,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 use common::differences::is_only_ours;
 use common::{ForkDisk, checker, fsck_objects, run};
 use fs_core::check::report::{Progress, Watch};
 use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::check::{Options, check};
 use lab::Lab;
+use test_kit::disk::ScratchedDisk;
 
 /// A kind of damage, and the rules that it breaks.
 type Case = (&'static [&'static str], fn(&Lab, &ForkDisk));
@@ -109,42 +109,12 @@ fn what_users_have_is_compared_when_that_is_asked_for() {
     assert!(matches!(finding.rule, Rule::QuotaIds { counted: 1 }) && finding.rule.name() == "quota-ids");
 }
 
-/// A disk with a block that cannot be read.
-struct Holed {
-    disk: ForkDisk,
-    hole: u64,
-}
-
-impl BlockDevice for Holed {
-    fn geometry(&self) -> Geometry {
-        self.disk.geometry()
-    }
-    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
-        let len_bytes = buf.len() as u64;
-        if (offset_bytes..offset_bytes + len_bytes).contains(&self.hole) {
-            let source = std::io::Error::other("a scratch");
-            let error = DeviceError::Io { operation: Operation::Read, offset_bytes, len_bytes, source };
-            return Box::pin(async move { Err(error) });
-        }
-        self.disk.read(offset_bytes, buf)
-    }
-    fn write(&self, _: u64, _: IoBuf, _: Durability) -> IoFuture<'_, IoBuf> {
-        unreachable!("the checker writes nothing")
-    }
-    fn flush(&self) -> IoFuture<'_, ()> {
-        unreachable!("the checker writes nothing")
-    }
-    fn discard(&self, _: u64, _: u64) -> IoFuture<'_, ()> {
-        unreachable!("the checker writes nothing")
-    }
-}
-
 #[test]
 fn a_block_that_cannot_be_read_is_a_finding_and_ends_nothing() {
     let lab = run(Lab::new());
     // A leaf of a directory, among many that are read with it.
     let hole = lab.leaf << lab.size.shift();
-    let (report, findings) = run(checker::findings(Arc::new(Holed { disk: lab.disk.fork(), hole })));
+    let (report, findings) = run(checker::findings(Arc::new(ScratchedDisk::new(lab.disk.write_protected(), [hole]))));
     let unreadable: Vec<_> = findings.iter().filter(|finding| finding.rule.name() == "unreadable").collect();
     assert!(matches!(unreadable.as_slice(), [finding] if finding.block.0 == lab.leaf), "{findings:?}");
     // Names that stood there are missed, and nothing else.

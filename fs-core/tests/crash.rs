@@ -28,7 +28,7 @@ use machine::plan::{Limits, Options, mount};
 use machine::run::ROOT;
 use machine::search::{Search, explain, search};
 use machine::{checker, on_this_thread, setting, volume};
-use posix_model::rng::Rng;
+use test_kit::Rng;
 
 /// Journals are used as they are.
 fn shorten_journals(blocks: Option<u32>) {

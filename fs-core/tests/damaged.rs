@@ -260,7 +260,7 @@ fn broken(error: &FsError) -> Option<Discriminant<CorruptKind>> {
 }
 
 fn variant(bases: &[Base], seed: u64) -> Outcome {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::from_state(seed);
     let base = rng.pick(bases);
     let disk = Arc::new(base.disk.fork());
     let mut how = Vec::new();
@@ -276,7 +276,7 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
         eprintln!("{story}");
     }
     // Independent of how many numbers the damage took.
-    let mut rng = Rng(!seed);
+    let mut rng = Rng::from_state(!seed);
     let disk = match std::env::var_os("LUNFS_DAMAGED_IMAGE") {
         Some(image) => Arc::new(ForkDisk::from_bytes(&std::fs::read(image).unwrap())),
         None => disk,

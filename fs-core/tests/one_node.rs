@@ -82,13 +82,7 @@ async fn read_all(fs: &Fs, ino: InodeNo) -> Vec<u8> {
 }
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let mut state = seed | 1;
-    (0..len)
-        .map(|_| {
-            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            (state >> 33) as u8
-        })
-        .collect()
+    test_kit::Rng::new(seed).bytes(len)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

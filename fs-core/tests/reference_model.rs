@@ -32,9 +32,9 @@ use posix_model::errno::{
 use posix_model::flags::Flags;
 use posix_model::generate::{Generator, Profile};
 use posix_model::op::{Allocation, Kind, Op, Outcome, Path, Step, Target, listing};
-use posix_model::rng::Rng;
 use posix_model::shrink::shrink;
 use posix_model::tree::{Surface, Tree};
+use test_kit::Rng;
 
 const STEPS: usize = 200;
 /// Permissions of the directory that a sequence is run in.

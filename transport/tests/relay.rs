@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nodes::{any_port, config, start};
 use parking_lot::Mutex;
+use test_kit::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -18,22 +19,10 @@ use tokio::time::sleep;
 use transport::identity::NodeId;
 use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
 
-/// A generator of numbers that a seed repeats (xorshift).
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-}
-
 /// Passes bytes on to one address, and breaks its connections while it is told to.
 struct Relay {
     address: SocketAddr,
-    random: Mutex<Random>,
+    random: Mutex<Rng>,
     faults: AtomicBool,
     breaks: AtomicU64,
     alive: AtomicUsize,
@@ -53,7 +42,7 @@ impl Relay {
         let listener = TcpListener::bind(any_port()).await.unwrap();
         let relay = Arc::new(Self {
             address: listener.local_addr().unwrap(),
-            random: Mutex::new(Random(seed)),
+            random: Mutex::new(Rng::new(seed)),
             faults: AtomicBool::new(seed != 0),
             breaks: AtomicU64::new(0),
             alive: AtomicUsize::new(0),
@@ -161,7 +150,7 @@ async fn node(slot: u16) -> (Mesh, Arc<Counting>) {
 }
 
 async fn send_all(mesh: Mesh, to: NodeId, count: u64, seed: u64) {
-    let mut random = Random(seed | 1);
+    let mut random = Rng::new(seed);
     for number in 0..count {
         let bound = if random.below(50) == 0 { 60_000 } else { 100 };
         let mut message = number.to_le_bytes().to_vec();

@@ -14,6 +14,7 @@ use std::thread::Thread;
 
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, Durability, IoBuf};
+use test_kit::Rng;
 
 /// Waits for a future on this thread: the devices need no runtime.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -117,34 +118,10 @@ pub(crate) fn claim_when_free(path: &Path, sharing: Sharing) -> Claim {
     }
 }
 
-/// Numbers that look random and are the same in every run with the same seed.
-pub(crate) struct Numbers(u64);
-
-impl Numbers {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 11
-    }
-
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-
-    pub(crate) fn bytes(&mut self, len: usize) -> Vec<u8> {
-        (0..len).map(|_| self.next().to_le_bytes()[0]).collect()
-    }
-}
-
 /// Writes, reads, flushes and discards at random, and compares every byte that is read with `model`. Discarded ranges
 /// are written anew, because their content is undefined until then.
 pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: u32, longest_bytes: u64, seed: u64) {
-    let mut numbers = Numbers::new(seed);
+    let mut numbers = Rng::new(seed);
     let sector = u64::from(device.geometry().logical_sector_bytes);
     let size = model.len() as u64;
     assert!(device.geometry().size_bytes >= size);

@@ -19,8 +19,9 @@ use block::vhdx::VhdxError;
 use block::{OpenError, OpenOptions, open};
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::common::{Numbers, Scratch};
+use crate::common::Scratch;
 use format::*;
+use test_kit::Rng;
 
 pub(crate) const WRITE: OpenOptions = OpenOptions { read_only: false, io_uring: true };
 pub(crate) const READ_ONLY: OpenOptions = OpenOptions { read_only: true, io_uring: true };
@@ -89,7 +90,7 @@ impl Disk {
                 item(Guid::PHYSICAL_SECTOR, &4096_u32.to_le_bytes()),
             ],
             bat: vec![0, present(1), present(0), 2],
-            blocks: Numbers::new(1).bytes(usize::try_from(2 * MIB).unwrap()),
+            blocks: Rng::new(1).bytes(usize::try_from(2 * MIB).unwrap()),
             log: vec![0; usize::try_from(LOG_LEN).unwrap()],
         }
     }
@@ -274,7 +275,7 @@ pub(crate) fn converted_by_qemu(scratch: &Scratch, path: &Path) -> Option<Vec<u8
 pub(crate) fn with_dirty_log(start: usize) -> (Disk, Vec<u8>) {
     let mut disk = Disk::new(512);
     let mib = usize::try_from(MIB).unwrap();
-    let sector = Numbers::new(5).bytes(LOG_SECTOR_BYTES);
+    let sector = Rng::new(5).bytes(LOG_SECTOR_BYTES);
     let next = disk.log_entry(start, 100, start, &[(BAT_AT, bat_sector(&[present(0), 0, 0, 0]))]);
     let next = disk.log_entry(
         next,

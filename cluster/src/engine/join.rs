@@ -9,6 +9,8 @@ use crate::area::seal::Flaw;
 use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, SlotNo, Tick};
 
+use rand_xoshiro::rand_core::Rng;
+
 impl Engine {
     /// Everything was read, and this node is still waiting to be let in.
     pub(super) fn go_on_claiming(&mut self, now: Tick) {
@@ -35,7 +37,7 @@ impl Engine {
         let free: Vec<u16> =
             self.view.claims().filter(|(_, view)| view.is_free(&self.view, within)).map(|(index, _)| index).collect();
         let Ok(count) = u64::try_from(free.len()) else { return };
-        if let Some(choice) = self.next_random().checked_rem(count)
+        if let Some(choice) = self.random.next_u64().checked_rem(count)
             && let Some(sector) = usize::try_from(choice).ok().and_then(|choice| free.get(choice))
         {
             self.phase = Phase::Claiming { sector: Some(*sector) };

@@ -32,6 +32,8 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use io::{Config, ExpelReason, Input, IoFailed, Output, Piece, Token};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use view::View;
 
 use crate::area::person::Person;
@@ -75,7 +77,7 @@ enum Hold {
 #[derive(Debug)]
 pub struct Engine {
     config: Config,
-    random: u64,
+    random: SplitMix64,
     phase: Phase,
     nonce: Nonce,
     view: View,
@@ -131,7 +133,7 @@ impl Engine {
     #[must_use]
     pub fn new(config: Config, now: Tick) -> Self {
         let mut engine = Self {
-            random: config.seed,
+            random: SplitMix64::seed_from_u64(config.seed),
             phase: Phase::Registering,
             nonce: Nonce(0),
             view: View::default(),
@@ -316,7 +318,7 @@ impl Engine {
 
     /// Forgets what belongs to one generation, and takes a new nonce.
     fn begin_generation(&mut self) {
-        self.nonce = Nonce(self.next_random().max(1));
+        self.nonce = Nonce(self.random.next_u64().max(1));
         self.agree.reset();
         self.recorder.begin_generation();
         self.stall.begin_generation();
@@ -555,17 +557,8 @@ impl Engine {
         Token(self.token_next)
     }
 
-    /// SplitMix64.
-    fn next_random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.random;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
-    }
-
     fn random_span(&mut self, least: Span, most: Span) -> Span {
         let width = most.0.saturating_sub(least.0).max(1);
-        Span(least.0.saturating_add(self.next_random() % width))
+        Span(least.0.saturating_add(self.random.next_u64() % width))
     }
 }

@@ -91,7 +91,7 @@ impl World {
         let now = self.now;
         match output {
             Output::Register { nonce } => {
-                let soon = now + self.rng.within(MS, 20 * MS);
+                let soon = now + self.rng.within(MS..20 * MS);
                 self.at(soon, Event::Register { machine, process: number, nonce });
             }
             Output::Write { token, place, bytes } => {
@@ -122,9 +122,9 @@ impl World {
             Output::EpochChanged { epoch } => {
                 let Some(node) = self.process(machine, number).and_then(|process| process.node) else { return };
                 // Who shares locks tells what it knows, which takes a while, and may never come to an end.
-                if epoch.has(node) && epoch.leaving.contains(node.slot) && self.rng.chance(950) {
+                if epoch.has(node) && epoch.leaving.contains(node.slot) && self.rng.permille(950) {
                     let input = Input::HandedOver { epoch: epoch.number };
-                    let soon = now + self.rng.within(MS, 200 * MS);
+                    let soon = now + self.rng.within(MS..200 * MS);
                     self.remembered.handed_over.insert((node, epoch.number));
                     self.at(soon, Event::Deliver { machine, process: number, input });
                 }
@@ -170,7 +170,7 @@ impl World {
                 let known = self.process(machine, number).map(|process| process.engine.epoch());
                 let decided = known.map_or(Ok(()), |known| fenced_after_decided::check(victim, known));
                 self.check(decided);
-                let soon = now + self.rng.within(5 * MS, 200 * MS);
+                let soon = now + self.rng.within(5 * MS..200 * MS);
                 let pid = person.host.pid;
                 self.at(soon, Event::Fence { machine, process: number, victim, rung, pid });
             }
@@ -236,7 +236,7 @@ impl World {
             let cut = self.disk.has_reservations && !self.disk.registered.contains(&node.nonce);
             self.check(lease_ends_first::check(node, open && !(has_stood && cut)));
         }
-        let writes = if self.rng.chance(200) { self.rng.within(20, 80) } else { self.rng.within(1, 5) } as u32;
+        let writes = if self.rng.permille(200) { self.rng.within(20..80) } else { self.rng.within(1..5) } as u32;
         if let Some(process) = self.process(machine, number) {
             process.recovering.push((victim, writes));
         }
@@ -277,7 +277,7 @@ impl World {
 
     pub(super) fn work(&mut self, machine: usize, number: u64) {
         let local = self.local(machine);
-        let busy = self.rng.chance(500);
+        let busy = self.rng.permille(500);
         let Some(process) = self.process(machine, number) else { return };
         let mut targets = Vec::new();
         let mut done = Vec::new();
@@ -315,7 +315,7 @@ impl World {
         }
         self.look_after_registration(machine, number);
         self.settle(machine);
-        let next = self.now + self.rng.within(60 * MS, 150 * MS);
+        let next = self.now + self.rng.within(60 * MS..150 * MS);
         self.at(next, Event::Work { machine, process: number });
     }
 

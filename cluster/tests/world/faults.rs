@@ -81,7 +81,7 @@ pub const ALL: [Fault; 26] = [
 
 impl World {
     pub fn schedule_fault(&mut self) {
-        let when = self.now + self.rng.within(200 * MS, 6 * S);
+        let when = self.now + self.rng.within(200 * MS..6 * S);
         self.at(when, Event::Fault);
     }
 
@@ -96,12 +96,12 @@ impl World {
         let kind = self.faults[self.rng.index(self.faults.len())];
         let machine = self.rng.index(self.machines.len());
         let other = self.rng.index(self.machines.len());
-        let span = match self.rng.within(0, 10) {
-            0..5 => self.rng.within(100 * MS, 3 * S),
+        let span = match self.rng.within(0..10) {
+            0..5 => self.rng.within(100 * MS..3 * S),
             // In this mode nobody may be silent for long and still live.
-            5..9 => self.rng.within(S, 20 * S),
-            _ if self.mode == Mode::Silence => self.rng.within(S, 20 * S),
-            _ => self.rng.within(20 * S, 90 * S),
+            5..9 => self.rng.within(S..20 * S),
+            _ if self.mode == Mode::Silence => self.rng.within(S..20 * S),
+            _ => self.rng.within(20 * S..90 * S),
         };
         self.apply(kind, machine, other, span);
         self.schedule_fault();
@@ -128,7 +128,7 @@ impl World {
                 }
             }
             Fault::Partition => {
-                let sides: Vec<bool> = (0..self.machines.len()).map(|_| self.rng.chance(500)).collect();
+                let sides: Vec<bool> = (0..self.machines.len()).map(|_| self.rng.permille(500)).collect();
                 for a in 0..sides.len() {
                     for b in 0..sides.len() {
                         self.links[a][b] &= sides[a] == sides[b];
@@ -163,7 +163,7 @@ impl World {
             Fault::Start => self.start(machine),
             Fault::MendNetwork => self.mend_network(),
             Fault::MendDisk => self.mend_disk(),
-            Fault::ChangeLease if self.release != Release::First && self.rng.chance(500) => {
+            Fault::ChangeLease if self.release != Release::First && self.rng.permille(500) => {
                 let dead_after = DeadAfter::from_ms([2500, 7000, 15_000][self.rng.index(3)]).unwrap();
                 if let Some(process) = self.machines[machine].process.as_ref().map(|process| process.number) {
                     self.at(self.now, Event::Stall { machine, process, input: StallInput::SetDeadAfter(dead_after) });
@@ -180,8 +180,8 @@ impl World {
             Fault::ConfirmWrongly => self.confirm_wrongly(machine),
             Fault::Everybody => {
                 for machine in 0..self.machines.len() {
-                    if self.rng.chance(800) {
-                        if self.mode == Mode::SameHost || self.rng.chance(300) {
+                    if self.rng.permille(800) {
+                        if self.mode == Mode::SameHost || self.rng.permille(300) {
                             self.kill(machine);
                         } else {
                             self.reset(machine);

@@ -10,7 +10,7 @@ impl World {
         if self.process(machine, number).is_none_or(|process| process.is_dying) {
             return;
         }
-        let luck = self.rng.within(0, 100);
+        let luck = self.rng.within(0..100);
         let answer = |proven| Input::Fenced { victim, rung, proven };
         let home = self.homes.get(&u64::from(pid)).copied();
         match rung {

@@ -96,7 +96,7 @@ impl World {
                 is_sole: false,
                 protocols: Protocols::default(),
             },
-            seed: self.rng.next(),
+            seed: self.rng.next_u64(),
             has_agent: self.mode == Mode::Agent,
             trusts_silence: self.mode == Mode::Silence,
             unix_at_zero: Tick(0),
@@ -127,7 +127,7 @@ impl World {
 
     /// Power is cut, or the watchdog fires: the process is gone, its writes are in the fabric.
     pub fn reset(&mut self, machine: usize) {
-        let off = self.rng.within(100 * MS, 8 * S);
+        let off = self.rng.within(100 * MS..8 * S);
         self.machines[machine].boot += 1;
         self.machines[machine].down_until = self.now + off;
         self.machines[machine].watchdog = None;
@@ -160,7 +160,7 @@ impl World {
     /// Stops the process. `with_clock`: the whole machine, which does not notice that time passes.
     pub fn pause(&mut self, machine: usize, span: Us, with_clock: bool) {
         let until = self.now + span;
-        let stuck = self.rng.chance(500);
+        let stuck = self.rng.permille(500);
         let local = self.local(machine);
         let has_watchdog = self.machines[machine].watchdog.is_some();
         let Some(process) = &mut self.machines[machine].process else { return };
@@ -175,13 +175,13 @@ impl World {
         process.pet_is_late = has_watchdog;
         let number = process.number;
         let hangs = process.journal_in_hand().filter(|_| open && self.mode != Mode::Silence && span > S);
-        if let Some(node) = hangs.filter(|_| self.rng.chance(500)) {
+        if let Some(node) = hangs.filter(|_| self.rng.permille(500)) {
             // A write that hangs in the adapter as long as the machine is as it is.
             if let Some(process) = self.process(machine, number) {
                 process.outstanding += 1;
             }
             let path = self.machines[machine].path;
-            self.machines[machine].path.hang = Some(span + self.rng.within(0, S));
+            self.machines[machine].path.hang = Some(span + self.rng.within(0..S));
             self.submit(machine, number, Target::Journal(node), Answer::Data);
             self.machines[machine].path = path;
         }

@@ -16,7 +16,6 @@ pub mod invariants;
 pub mod machine;
 mod network;
 pub mod process;
-pub mod rng;
 pub mod run;
 pub mod stalls;
 mod traffic;
@@ -38,7 +37,7 @@ use invariants::register_goes_forward::RegisterGoesForward;
 use invariants::register_has_one_writer::RegisterHasOneWriter;
 use machine::Machine;
 use process::Process;
-use rng::Rng;
+use test_kit::Rng;
 
 /// Microseconds of the world's own clock.
 pub type Us = u64;

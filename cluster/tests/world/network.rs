@@ -8,12 +8,12 @@ use super::{Event, MS, S, World};
 impl World {
     pub(super) fn send(&mut self, machine: usize, to: Nonce, message: Message) {
         let from = self.machines[machine].process.as_ref().map(|process| process.engine.nonce());
-        let Some(from) = from.filter(|_| !self.rng.chance(self.loss_permille)) else { return };
-        let is_late = self.rng.chance(self.loss_permille);
-        let delay = if is_late { self.rng.within(5 * MS, 5 * S) } else { self.rng.within(100, 5 * MS) };
+        let Some(from) = from.filter(|_| !self.rng.permille(self.loss_permille)) else { return };
+        let is_late = self.rng.permille(self.loss_permille);
+        let delay = if is_late { self.rng.within(5 * MS..5 * S) } else { self.rng.within(100..5 * MS) };
         self.at(self.now + delay, Event::Message { from, to, message });
-        if is_late && self.rng.chance(500) {
-            let again = delay + self.rng.within(0, S);
+        if is_late && self.rng.permille(500) {
+            let again = delay + self.rng.within(0..S);
             self.at(self.now + again, Event::Message { from, to, message });
         }
     }

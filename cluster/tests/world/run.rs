@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use cluster::times::Lease;
+use test_kit::Rng;
 
 use super::disk::Disk;
 use super::faults::{self, Fault};
 use super::invariants::heals::NodeView;
 use super::invariants::{answered, heals, last_node_serves, survivors_hear_each_other};
 use super::machine::{Clock, Machine, Path};
-use super::rng::Rng;
 use super::stalls::Release;
 use super::{LAYOUT, MS, Mode, S, Us, World};
 
@@ -36,18 +36,18 @@ fn patience(mode: Mode) -> Us {
 
 impl World {
     fn new(seed: u64, focus: &Focus, verbose: bool) -> Self {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::from_state(seed);
         let mode = [Mode::Reservation, Mode::Agent, Mode::Watchdog, Mode::SameHost, Mode::Silence, Mode::Nothing]
             [rng.index(6)];
         let mode = focus.mode.unwrap_or(mode);
-        let count = rng.within(2, 6) as usize;
-        let lease = Lease::from_ms(if rng.chance(700) { 2500 } else { 1500 }).unwrap();
+        let count = rng.within(2..6) as usize;
+        let lease = Lease::from_ms(if rng.permille(700) { 2500 } else { 1500 }).unwrap();
         let machines = (0..count)
             .map(|_| Machine {
                 // Clocks start late enough to be stopped for as long as a run takes.
                 clock: Clock {
-                    offset: if mode == Mode::SameHost { 10_000 * S } else { rng.within(10_000 * S, 11_000 * S) },
-                    rate: if mode == Mode::SameHost { 1_000_000 } else { rng.within(996_000, 1_004_000) },
+                    offset: if mode == Mode::SameHost { 10_000 * S } else { rng.within(10_000 * S..11_000 * S) },
+                    rate: if mode == Mode::SameHost { 1_000_000 } else { rng.within(996_000..1_004_000) },
                 },
                 boot: 1,
                 process: None,
@@ -60,7 +60,7 @@ impl World {
             })
             .collect();
         // Each run has some kinds of faults only: what is rare beside others is frequent alone.
-        let mut kinds: Vec<Fault> = faults::ALL.into_iter().filter(|_| rng.chance(400)).collect();
+        let mut kinds: Vec<Fault> = faults::ALL.into_iter().filter(|_| rng.permille(400)).collect();
         if !focus.faults.is_empty() {
             kinds = focus.faults.to_vec();
         }
@@ -78,7 +78,7 @@ impl World {
             disk: Disk::new(LAYOUT.len, mode == Mode::Reservation),
             copy: None,
             links: vec![vec![true; count]; count],
-            loss_permille: if rng.chance(300) { 50 } else { 0 },
+            loss_permille: if rng.permille(300) { 50 } else { 0 },
             flights: BTreeMap::new(),
             events: BTreeMap::new(),
             event_next: 0,
@@ -183,7 +183,7 @@ impl World {
         self.say(|| "== a split that lasts".to_owned());
         for a in 0..self.links.len() {
             for b in 0..self.links.len() {
-                self.links[a][b] &= !self.rng.chance(250);
+                self.links[a][b] &= !self.rng.permille(250);
             }
         }
         let end = self.now + patience(self.mode);
@@ -215,13 +215,13 @@ impl World {
             if machine == last {
                 continue;
             }
-            match self.rng.within(0, 4) {
+            match self.rng.within(0..4) {
                 0 => self.leave(machine, true),
                 1 => self.kill(machine),
                 2 if self.mode != Mode::SameHost => self.reset(machine),
                 _ => self.leave(machine, false),
             }
-            let pause = self.now + self.rng.within(0, 4 * S);
+            let pause = self.now + self.rng.within(0..4 * S);
             self.run_until(pause, |_| false);
         }
         let end = self.now + patience(self.mode);
@@ -278,26 +278,26 @@ pub fn play_in(seed: u64, focus: &Focus, verbose: bool) -> Outcome {
     let (mode, lease, count) = (world.mode, world.lease, world.machines.len());
     world.say(|| format!("seed {seed}: {count} nodes, fenced by {mode:?}, lease {} ms", lease.as_ms()));
     for machine in 0..count {
-        if world.has_twins || world.rng.chance(800) {
+        if world.has_twins || world.rng.permille(800) {
             world.start(machine);
         }
-        let pause = world.now + if world.rng.chance(500) { 0 } else { world.rng.within(0, S) };
+        let pause = world.now + if world.rng.permille(500) { 0 } else { world.rng.within(0..S) };
         world.run_until(pause, |_| false);
     }
     world.schedule_fault();
     world.run_until(world.quiet_until, |_| false);
-    let end = world.now + world.rng.within(20 * S, 90 * S);
+    let end = world.now + world.rng.within(20 * S..90 * S);
     world.run_until(end, |_| false);
     if world.failure.is_none() {
         world.heal();
     }
-    if world.failure.is_none() && focus.release == Release::Current && world.rng.chance(250) {
+    if world.failure.is_none() && focus.release == Release::Current && world.rng.permille(250) {
         world.routine_stall();
     }
-    if world.failure.is_none() && (focus.has_split || world.rng.chance(200)) {
+    if world.failure.is_none() && (focus.has_split || world.rng.permille(200)) {
         world.split();
     }
-    if world.failure.is_none() && world.rng.chance(500) {
+    if world.failure.is_none() && world.rng.permille(500) {
         world.shrink();
     }
     Outcome {

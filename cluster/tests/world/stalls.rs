@@ -29,9 +29,9 @@ pub struct Resuming {
 
 impl World {
     pub(super) fn enable_stall_tolerance(&mut self, machine: usize, number: u64) {
-        if self.release == Release::Current || self.release == Release::Mixed && self.rng.chance(500) {
+        if self.release == Release::Current || self.release == Release::Mixed && self.rng.permille(500) {
             self.stall_input(machine, number, StallInput::Enable);
-            let runs = self.release == Release::Current && self.rng.chance(700);
+            let runs = self.release == Release::Current && self.rng.permille(700);
             self.stall_input(machine, number, StallInput::RunsServices(runs));
         }
     }
@@ -74,9 +74,9 @@ impl World {
             let Some((target, process)) = self.find(to).filter(|(target, _)| self.links[machine][*target]) else {
                 continue;
             };
-            if !self.rng.chance(self.loss_permille) {
-                let delay = if self.rng.chance(self.loss_permille) { 5 * S } else { 5 * MS };
-                let (when, input) = (self.now + self.rng.within(100, delay), StallInput::Received { from, probe });
+            if !self.rng.permille(self.loss_permille) {
+                let delay = if self.rng.permille(self.loss_permille) { 5 * S } else { 5 * MS };
+                let (when, input) = (self.now + self.rng.within(100..delay), StallInput::Received { from, probe });
                 self.at(when, Event::Stall { machine: target, process, input });
             }
         }
@@ -106,8 +106,8 @@ impl World {
 
     /// A successor has joined: its lock manager will report sooner or later.
     pub(super) fn start_reclaim(&mut self, machine: usize, number: u64) {
-        let when = self.now + if self.rng.chance(700) { self.rng.within(MS, S) } else { self.rng.within(S, 25 * S) };
-        let input = StallInput::Reclaimed(self.rng.chance(900));
+        let when = self.now + if self.rng.permille(700) { self.rng.within(MS..S) } else { self.rng.within(S..25 * S) };
+        let input = StallInput::Reclaimed(self.rng.permille(900));
         self.at(when, Event::Stall { machine, process: number, input });
     }
 
@@ -140,13 +140,13 @@ impl World {
         let engine = &self.machines[machine].process.as_ref().unwrap().engine;
         let (dead_after, beat) = (engine.dead_after(), engine.epoch().lease.times().beat());
         let silence = dead_after.span().0.saturating_sub(dead_after.stop_time().0 + beat.0 + 300 * MS);
-        let stall = self.rng.within(6 * S, DISK_STALL.0 - 5 * S);
+        let stall = self.rng.within(6 * S..DISK_STALL.0 - 5 * S);
         self.machines.iter_mut().flat_map(|machine| &mut machine.process).for_each(|process| {
             process.has_stopped_services = false;
         });
         self.say(|| format!("== a routine stall of m{machine}"));
         self.stalls += 1;
-        match self.rng.within(0, 4) {
+        match self.rng.within(0..4) {
             0 => self.pause(machine, silence, false),
             1 => self.machines[machine].path.cut_until = self.now + stall,
             2 => self.machines.iter_mut().for_each(|machine| machine.path.cut_until = self.now + stall),

@@ -10,8 +10,8 @@ use super::{Event, LAYOUT, MS, Mode, S, Us, World};
 impl World {
     fn latency(&mut self, machine: usize) -> Us {
         let path = self.machines[machine].path;
-        let base = self.rng.within(100, 8 * MS);
-        if self.now < path.slow_until { base + self.rng.within(0, 3 * S) } else { base }
+        let base = self.rng.within(100..8 * MS);
+        if self.now < path.slow_until { base + self.rng.within(0..3 * S) } else { base }
     }
 
     pub fn submit(&mut self, machine: usize, process: u64, target: Target, answer: Answer) {
@@ -27,7 +27,7 @@ impl World {
         let cut = hang.is_none() && self.now < path.cut_until;
         let fails = cut
             || trouble == Some(Trouble::Fails)
-            || (hang.is_none() && self.now < path.failing_until && self.rng.chance(400));
+            || (hang.is_none() && self.now < path.failing_until && self.rng.permille(400));
         let latency = hang.unwrap_or(latency);
         self.flight_next += 1;
         let number = self.flight_next;
@@ -39,20 +39,20 @@ impl World {
             let mut at = self.now + latency;
             for index in 0..count {
                 self.at(at, Event::Land { flight: number, index });
-                at += if self.rng.chance(200) { self.rng.within(0, 20 * MS) } else { self.rng.within(0, 200) };
+                at += if self.rng.permille(200) { self.rng.within(0..20 * MS) } else { self.rng.within(0..200) };
             }
-            let answered = at + self.rng.within(20, 2 * MS);
+            let answered = at + self.rng.within(20..2 * MS);
             self.at(answered, Event::Answered { flight: number, failed: false });
             return;
         }
-        let answered = self.now + if cut { self.rng.within(300 * MS, 2 * S) } else { latency };
+        let answered = self.now + if cut { self.rng.within(300 * MS..2 * S) } else { latency };
         self.at(answered, Event::Answered { flight: number, failed: true });
         // It may have landed, may land late, or never. While its process lives nobody knows for how long.
         let latest = if is_data { self.drain() } else { self.drain() * 4 };
-        let when = match self.rng.within(0, 3) {
+        let when = match self.rng.within(0..3) {
             0 => None,
             1 if !cut => Some(self.now + latency / 2),
-            _ => Some(answered + self.rng.within(0, latest)),
+            _ => Some(answered + self.rng.within(0..latest)),
         };
         if let Some(when) = when {
             for index in 0..count {
@@ -164,19 +164,19 @@ impl World {
         if self.process(machine, number).is_none() {
             return;
         }
-        if self.now < path.cut_until || (self.now < path.failing_until && self.rng.chance(150)) {
-            let later = self.now + self.rng.within(50 * MS, S);
+        if self.now < path.cut_until || (self.now < path.failing_until && self.rng.permille(150)) {
+            let later = self.now + self.rng.within(50 * MS..S);
             let input = Input::Read { token, result: Err(IoFailed) };
             return self.at(later, Event::Deliver { machine, process: number, input });
         }
         let copy = self.copy.as_ref().filter(|_| self.machines[machine].has_copy);
         let disk = copy.unwrap_or(&self.disk);
-        let take = self.rng.within(1, 2 * pieces.len() as u64 + 1) as usize;
+        let take = self.rng.within(1..2 * pieces.len() as u64 + 1) as usize;
         for piece in pieces.iter().skip(got.len()).take(take) {
             let (start, len) = piece.range(&LAYOUT);
             got.push(disk.bytes[start as usize..(start + len) as usize].to_vec());
         }
-        let later = self.now + self.rng.within(20, 1500);
+        let later = self.now + self.rng.within(20..1500);
         if got.len() < pieces.len() {
             self.at(later, Event::ReadStep { machine, process: number, token, pieces, got });
         } else {
@@ -221,9 +221,9 @@ impl World {
         let numbers: Vec<u64> =
             self.flights.iter().filter(|(_, flight)| flight.machine == machine).map(|(number, _)| *number).collect();
         for number in numbers {
-            let choice = if self.mode == Mode::Silence { 0 } else { self.rng.within(0, 3) };
-            let later = self.now + self.rng.within(0, drain);
-            let part = self.rng.within(0, 8) as usize * 512;
+            let choice = if self.mode == Mode::Silence { 0 } else { self.rng.within(0..3) };
+            let later = self.now + self.rng.within(0..drain);
+            let part = self.rng.within(0..8) as usize * 512;
             let Some(flight) = self.flights.get_mut(&number) else { continue };
             flight.answer = None;
             let (landed, count) = (flight.landed, sectors(&flight.target));

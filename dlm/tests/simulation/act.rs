@@ -150,7 +150,7 @@ impl World {
     /// Everything that this lock protects is in its place before it is given up; and perhaps it sets a new value.
     fn make_good(&mut self, id: NodeId, lock: LockId, to: Option<Mode>) -> Option<Vec<u8>> {
         let sets = self.rng.chance(70);
-        let bytes = self.rng.next().to_le_bytes().to_vec();
+        let bytes = self.rng.next_u64().to_le_bytes().to_vec();
         let node = self.nodes.get_mut(&id)?;
         let used = node.user.locks.get_mut(&lock)?;
         let (name, held) = (used.name, used.held?);

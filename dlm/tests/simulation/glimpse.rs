@@ -48,7 +48,7 @@ impl World {
     }
 
     pub fn show(&mut self, id: NodeId, asker: NodeId, glimpse: GlimpseId, lock: LockId) {
-        let bytes = self.rng.next().to_le_bytes().to_vec();
+        let bytes = self.rng.next_u64().to_le_bytes().to_vec();
         let Some(node) = self.nodes.get(&id).filter(|node| node.alive) else { return };
         let used = node.user.locks.get(&lock);
         let name = used.filter(|used| used.effective().is_some_and(dlm::Mode::sets_value)).map(|used| used.name);

@@ -15,7 +15,6 @@ pub mod liar;
 pub mod net;
 pub mod nonsense;
 pub mod ranges;
-pub mod rng;
 pub mod successor;
 pub mod user;
 
@@ -30,7 +29,7 @@ use invariants::glimpses::History;
 use invariants::ranges::Refused;
 use invariants::values::Truth;
 use net::{Arrival, Net};
-use rng::Rng;
+use test_kit::Rng;
 use user::User;
 
 /// Microseconds of the world's time during which faults happen.

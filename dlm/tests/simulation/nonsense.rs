@@ -5,8 +5,7 @@ use dlm::{
     ByteRange, Class, Epoch, GlimpseId, LockId, Mode, NodeId, RangeAnswer, RangeId, RangeLock, RangeManner, RangeOwner,
     ResourceName, Value,
 };
-
-use super::rng::Rng;
+use test_kit::Rng;
 
 /// Kinds of messages.
 pub const KINDS: u8 = 35;
@@ -28,7 +27,7 @@ impl Nonsense<'_> {
             0 => 0,
             1 => u64::MAX,
             2 => rng.below(20),
-            _ => rng.next(),
+            _ => rng.next_u64(),
         }
     }
 
@@ -67,7 +66,7 @@ impl Nonsense<'_> {
 
     fn value(rng: &mut Rng) -> Option<Value> {
         let length = usize::try_from(rng.below(65)).unwrap_or(0);
-        let bytes: Vec<u8> = (0..length).map(|_| rng.next().to_le_bytes()[0]).collect();
+        let bytes: Vec<u8> = (0..length).map(|_| rng.next_u64().to_le_bytes()[0]).collect();
         rng.chance(60).then(|| Value { sequence: Self::number(rng), valid: rng.chance(50), bytes: bytes.into() })
     }
 

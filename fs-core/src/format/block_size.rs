@@ -8,6 +8,12 @@ pub struct BlockSize {
     shift: u32,
 }
 
+impl From<BlockSize> for usize {
+    fn from(size: BlockSize) -> Self {
+        size.bytes()
+    }
+}
+
 impl BlockSize {
     /// Largest block size, in bytes: the page size of the kernels that can mount the volume.
     pub const MAX: Self = Self { shift: 12 };

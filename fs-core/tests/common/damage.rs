@@ -200,7 +200,7 @@ pub(crate) fn value(rng: &mut Rng, base: &Base, own: u64, old: u64) -> u64 {
         6 => *rng.pick(&[u64::MAX, u64::MAX - 1, i64::MAX as u64, 1 << 63, 1 << 56, 1 << 52]),
         7 => rng.below(64),
         8 => 1 << rng.below(64),
-        9 => rng.next(),
+        9 => rng.next_u64(),
         10 => rng.below(blocks),
         11 => old.wrapping_add(1),
         12 => old.wrapping_sub(1),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture, Operation};
 use parking_lot::Mutex;
-use posix_model::rng::Rng;
+use test_kit::Rng;
 
 pub(crate) const SECTOR: usize = 512;
 const CHUNK: usize = 4096;

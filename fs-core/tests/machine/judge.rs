@@ -9,8 +9,8 @@ use posix_model::errno::EOPNOTSUPP;
 use posix_model::flags::Flags;
 use posix_model::generate::{Generator, Profile};
 use posix_model::op::listing;
-use posix_model::rng::Rng;
 use posix_model::tree::Tree;
+use test_kit::Rng;
 
 use super::checker;
 use super::clock::Clock;

@@ -11,9 +11,9 @@
 
 use std::collections::BTreeMap;
 
-use posix_model::rng::Rng;
-
 use super::disk::{Event, Image, Log, SECTOR};
+
+use test_kit::Rng;
 
 /// What became of a write that was not durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -34,12 +34,7 @@ pub(crate) mod see;
 pub(crate) mod story;
 pub(crate) mod volume;
 
-/// A number from the environment.
-pub(crate) fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name)
-        .ok()
-        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} has to be a number")))
-}
+pub(crate) use test_kit::seeds::setting;
 
 /// Runs a future on this thread alone: the same seed gives the same order of everything.
 pub(crate) fn on_this_thread<F: Future>(future: F) -> F::Output {

@@ -12,8 +12,8 @@ use posix_model::errno::{EDQUOT, ENOSPC, EOPNOTSUPP};
 use posix_model::flags::Flags;
 use posix_model::generate::{Favourite, Generator, Profile};
 use posix_model::op::{Allocation, Answer, GROUPS, Kind, Op, Outcome, Path, Step, Target, USERS, listing};
-use posix_model::rng::Rng;
 use posix_model::tree::{Id, Surface, Tree};
+use test_kit::Rng;
 
 use super::clock::Clock;
 use super::disk::{Disk, Image, Log};

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use posix_model::op::Step;
-use posix_model::rng::Rng;
 use posix_model::shrink::shrink;
+use test_kit::Rng;
 
 use super::disk::{Event, Image};
 use super::judge::{Judges, judge};

@@ -131,7 +131,7 @@ async fn change(fs: &Fs, ino: InodeNo, content: &mut Vec<u8>, rng: &mut Rng, blo
         }
         _ => {
             grow(content);
-            let data = pattern(rng.next(), len as usize);
+            let data = pattern(rng.next_u64(), len as usize);
             content[start..end].copy_from_slice(&data);
             write_all(fs, ino, offset, &data).await.unwrap();
         }
@@ -149,7 +149,7 @@ fn content_is_what_the_calls_say_in_all_block_sizes() {
         let story = format!("LUNFS_SEED={seed}: {maker:?} {bytes}");
         run(async {
             let disk = used_volume(maker, bytes).await;
-            let mut rng = Rng(seed * 1000 + round as u64);
+            let mut rng = Rng::from_state(seed * 1000 + round as u64);
             let mut fs = mount(disk.clone(), 1 << 20, false).await.unwrap();
             let names = ["a", "b", "c"];
             let mut inos = Vec::new();

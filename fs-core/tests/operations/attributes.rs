@@ -62,7 +62,7 @@ fn some_value(rng: &mut Rng, size: BlockSize) -> Vec<u8> {
         4 => rng.below(9000),
         _ => rng.below(120),
     };
-    pattern(rng.next(), len as usize)
+    pattern(rng.next_u64(), len as usize)
 }
 
 /// One change of one inode, to the model as well if it succeeds.
@@ -128,7 +128,7 @@ async fn free_blocks(fs: &Fs) -> u64 {
 async fn random_run(maker: Maker, size: BlockSize, seed: u64) {
     let story = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
     let _step = Step::new(story.clone());
-    let mut rng = Rng(seed);
+    let mut rng = Rng::from_state(seed);
     let disk = Arc::new(new_volume(maker, size).await);
     let mut model = Model::new();
     let mut fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
@@ -190,7 +190,7 @@ fn a_full_volume_refuses_and_changes_nothing() {
         let size = BlockSize::new(bytes).unwrap();
         run(async {
             let _step = Step::new(format!("a full volume with blocks of {bytes}"));
-            let (mut rng, mut model) = (Rng(u64::from(bytes)), Model::new());
+            let (mut rng, mut model) = (Rng::from_state(u64::from(bytes)), Model::new());
             let disk = Arc::new(new_volume(Maker::Lunfs, size).await);
             let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
             make_files(&fs, &mut model).await;

@@ -7,8 +7,8 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::{Allocation, SetAttr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
+use test_kit::disk::VolatileDisk;
 
-use crate::common::volatile::VolatileDisk;
 use crate::common::{ForkDisk, Maker, ROOT, close, mount, new_volume, read_whole, run, write_all};
 
 const CACHE_BYTES: u64 = 16 << 20;

@@ -94,7 +94,7 @@ fn volumes_of_the_kernel_after_replay() {
 #[test]
 fn several_threads_find_what_one_finds() {
     let disk = Arc::new(fixture("features-4096"));
-    let (blocks, mut rng) = (disk.blocks(BlockSize::MAX), Rng(7));
+    let (blocks, mut rng) = (disk.blocks(BlockSize::MAX), Rng::from_state(7));
     let on = |threads| {
         let options = Options { threads, ..Options::default() };
         let (report, findings) = run(checker::findings_with(disk.clone(), options));

@@ -33,7 +33,7 @@ fn copies_are_what_a_model_says_in_all_block_sizes() {
         let block = u64::from(bytes);
         run(async {
             let disk = Arc::new(new_volume(maker, BlockSize::new(bytes).unwrap()).await);
-            let mut rng = Rng(seed * 1000 + round as u64);
+            let mut rng = Rng::from_state(seed * 1000 + round as u64);
             let fs = mount(disk.clone(), 1 << 20, false).await.unwrap();
             let mut inos = Vec::new();
             for name in ["a", "b", "c"] {
@@ -49,7 +49,7 @@ fn copies_are_what_a_model_says_in_all_block_sizes() {
                 }
                 match rng.below(6) {
                     0 => {
-                        let data = pattern(rng.next(), len as usize);
+                        let data = pattern(rng.next_u64(), len as usize);
                         let end = (to + len) as usize;
                         let size = contents[target].len().max(end);
                         contents[target].resize(size, 0);

@@ -7,8 +7,8 @@ use block::faulty::FaultyDevice;
 use fs_core::attr::WriteFlags;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
+use test_kit::disk::VolatileDisk;
 
-use crate::common::volatile::VolatileDisk;
 use crate::common::{
     ForkDisk, Maker, ROOT, Rng, assert_sound, checker, close, mount, new_volume, new_volume_of, pattern, read_whole,
     run, write_all,
@@ -78,7 +78,7 @@ fn a_power_cut_leaves_the_volume_as_large_as_it_was_or_as_it_was_to_be() {
     run(async {
         let small = new_volume(Maker::Lunfs, BlockSize::MAX).await;
         let old = mount(Arc::new(small.fork()), CACHE_BYTES, false).await.unwrap().statfs().await.unwrap().blocks_total;
-        let (mut sizes, mut rng) = (Vec::new(), Rng(1));
+        let (mut sizes, mut rng) = (Vec::new(), Rng::from_state(1));
         for writes in 0.. {
             let volatile = Arc::new(VolatileDisk::new(&small.enlarged(100 * MIB)));
             let device = FaultyDevice::new(volatile.clone());

@@ -9,8 +9,8 @@ use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions, NewOwner, OpFuture, Replay, Synchronous};
 use fs_core::quota::Mode;
+use test_kit::disk::VolatileDisk;
 
-use crate::common::volatile::VolatileDisk;
 use crate::common::{ForkDisk, Maker, ROOT, TickingEnv, assert_sound, mount, new_volume, read_whole, run, write_all};
 
 const CACHE_BYTES: u64 = 16 << 20;

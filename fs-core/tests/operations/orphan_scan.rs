@@ -1,53 +1,15 @@
 //! The bitmap scan that frees the orphans of a crash.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
+use block::device::BlockDevice;
 use fs_core::attr::Timestamp;
 use fs_core::fs::Fs;
+use test_kit::disk::YieldingDisk;
 
 use crate::common::{ForkDisk, ROOT, Step, close, mount, pattern, write_all};
 
 const GROUPS: u64 = 600;
-
-/// Counts reads, and yields before each so that the test runs between them.
-struct Counting {
-    disk: Arc<ForkDisk>,
-    reads: AtomicU64,
-}
-
-impl Counting {
-    fn reads(&self) -> u64 {
-        self.reads.load(Ordering::Relaxed)
-    }
-}
-
-impl BlockDevice for Counting {
-    fn geometry(&self) -> Geometry {
-        self.disk.geometry()
-    }
-
-    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
-        Box::pin(async move {
-            tokio::task::yield_now().await;
-            self.reads.fetch_add(1, Ordering::Relaxed);
-            self.disk.read(offset_bytes, buf).await
-        })
-    }
-
-    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
-        self.disk.write(offset_bytes, data, durability)
-    }
-
-    fn flush(&self) -> IoFuture<'_, ()> {
-        self.disk.flush()
-    }
-
-    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
-        self.disk.discard(offset_bytes, len_bytes)
-    }
-}
 
 async fn free_blocks(fs: &Fs) -> u64 {
     fs.statfs().await.unwrap().blocks_free
@@ -78,28 +40,28 @@ async fn crashed_volume() -> (Arc<ForkDisk>, u64) {
 async fn unmount_leaves_a_long_scan_to_the_next_mount() {
     let _step = Step::new("unmount during the orphan scan".to_owned());
     let (disk, free) = crashed_volume().await;
-    let device = Arc::new(Counting { disk: Arc::clone(&disk), reads: AtomicU64::new(0) });
+    let device = Arc::new(YieldingDisk(Arc::clone(&disk)));
 
     let fs = mount(device.clone(), 4 << 20, false).await.unwrap();
     assert!(free_blocks(&fs).await < free);
-    let before = device.reads();
+    let before = disk.reads();
     fs.unmount().await.unwrap();
-    assert!(device.reads() - before < GROUPS / 4, "{} reads before the scan began", device.reads() - before);
+    assert!(disk.reads() - before < GROUPS / 4, "{} reads before the scan began", disk.reads() - before);
 
     let fs = mount(device.clone(), 4 << 20, false).await.unwrap();
-    let before = device.reads();
+    let before = disk.reads();
     tokio::spawn(Arc::clone(&fs).background());
-    while device.reads() < before + 10 {
+    while disk.reads() < before + 10 {
         tokio::task::yield_now().await;
     }
     fs.unmount().await.unwrap();
-    assert!(device.reads() - before < GROUPS / 4, "{} reads during the scan", device.reads() - before);
+    assert!(disk.reads() - before < GROUPS / 4, "{} reads during the scan", disk.reads() - before);
 
     // Neither unmount has recorded the scan as complete.
     let fs = mount(device.clone(), 4 << 20, false).await.unwrap();
-    let before = device.reads();
+    let before = disk.reads();
     tokio::spawn(Arc::clone(&fs).background());
-    while device.reads() < before + GROUPS - 50 || free_blocks(&fs).await < free {
+    while disk.reads() < before + GROUPS - 50 || free_blocks(&fs).await < free {
         tokio::task::yield_now().await;
     }
     close(fs, &disk, "scanned by the third mount").await;

@@ -65,7 +65,7 @@ async fn assert_counted(disk: &Arc<ForkDisk>, story: &str) {
 async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, refused: &mut u64) {
     let who = caller(rng.below(6) as u32 * 700, rng.below(4) as u32 * 333);
     let is_new = names.is_empty() || rng.one_in(4);
-    let name = if is_new { format!("n{}", rng.next()).into_bytes() } else { rng.pick(names).clone() };
+    let name = if is_new { format!("n{}", rng.next_u64()).into_bytes() } else { rng.pick(names).clone() };
     let inode = match fs.lookup(fs.root(), &name).await {
         Ok(attr) => Some(attr.ino),
         Err(FsError::NotFound) => None,
@@ -99,7 +99,7 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
             fs.rename(fs.root(), &name, fs.root(), &to, RenameMode::Replace, who).await
         }
         (Some(ino), 7) => {
-            let to = format!("l{}", rng.next()).into_bytes();
+            let to = format!("l{}", rng.next_u64()).into_bytes();
             let linked = fs.link(ino, fs.root(), &to, who).await.map(|attr| fs.forget(attr.ino, 1));
             names.push(to);
             linked
@@ -138,7 +138,7 @@ async fn change(fs: &Fs, rng: &mut Rng, names: &mut Vec<Vec<u8>>, block: u64, re
 async fn random_run(maker: Maker, size: BlockSize, seed: u64) -> u64 {
     let story = format!("{maker:?} blocks of {} seed {seed}", size.bytes());
     let _step = Step::new(story.clone());
-    let (mut rng, mut names, mut refused) = (Rng(seed), Vec::new(), 0);
+    let (mut rng, mut names, mut refused) = (Rng::from_state(seed), Vec::new(), 0);
     let disk = Arc::new(new_volume(maker, size).await);
     let mut fs = mount(&disk, Mode::On, false).await;
     assert_eq!([used(&fs, QuotaId::user(0)).await, used(&fs, QuotaId::group(0)).await], [1, 1], "the root directory");
@@ -541,13 +541,13 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
         let (mut failed, mut fine) = (0, 0);
         for seed in 0..400 {
             let _step = Step::new(format!("damaged quotas, seed {seed}"));
-            let mut rng = Rng(seed);
+            let mut rng = Rng::from_state(seed);
             let copy = Arc::new(disk.fork());
             for _ in 0..1 + rng.below(3) {
                 let addr = *rng.pick(&blocks);
                 let most = if rng.one_in(3) { 4072 } else { 400 };
                 let offset = 24 + rng.below(most) / 8 * 8;
-                let values = [0, 1, addr, addr + 1, u64::MAX, 1 << 63, 1 << 40, 8, rng.next()];
+                let values = [0, 1, addr, addr + 1, u64::MAX, 1 << 63, 1 << 40, 8, rng.next_u64()];
                 let value = *rng.pick(&values);
                 copy.poke(addr * 4096 + offset, &value.to_be_bytes());
             }

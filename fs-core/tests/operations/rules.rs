@@ -17,6 +17,7 @@ use fs_core::format::log::{self, NewHeader, RawLogHeader, StatfsDelta, Writer};
 use fs_core::format::marker;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
+use test_kit::disk::YieldingDisk;
 use zerocopy::FromBytes;
 
 use crate::common::{
@@ -75,30 +76,6 @@ fn an_inode_that_cannot_have_more_blocks_gets_none() {
     });
 }
 
-/// A disk that lets others run before it answers.
-struct Slow(ForkDisk);
-
-impl BlockDevice for Slow {
-    fn geometry(&self) -> Geometry {
-        self.0.geometry()
-    }
-    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
-        Box::pin(async move {
-            tokio::task::yield_now().await;
-            self.0.read(offset_bytes, buf).await
-        })
-    }
-    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
-        self.0.write(offset_bytes, data, durability)
-    }
-    fn flush(&self) -> IoFuture<'_, ()> {
-        self.0.flush()
-    }
-    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
-        self.0.discard(offset_bytes, len_bytes)
-    }
-}
-
 /// `/P/D`, where names in `D` lead up: `up` is a directory and `liar` a file, both of them `P`.
 async fn circle() -> (ForkDisk, InodeNo, InodeNo) {
     let disk = Arc::new(new_volume(Maker::Lunfs, size()).await);
@@ -125,7 +102,7 @@ fn names_that_lead_up_make_nobody_wait_for_ever() {
         let (disk, parent, dir) = circle().await;
         for operation in 0..6 {
             let _step = Step::new(format!("operation {operation} in a directory that names its parent"));
-            let fs = mount(Arc::new(Slow(disk.fork())), CACHE_BYTES, false).await.unwrap();
+            let fs = mount(Arc::new(YieldingDisk(disk.fork().into())), CACHE_BYTES, false).await.unwrap();
             // The parent is in memory, so that the second one has it locked while the first one reads.
             fs.getattr(parent).await.unwrap();
             let first = async {

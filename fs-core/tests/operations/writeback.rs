@@ -7,8 +7,8 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::SetAttr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{DataOrder, Fs, MountOptions};
+use test_kit::disk::VolatileDisk;
 
-use crate::common::volatile::VolatileDisk;
 use crate::common::{
     ForkDisk, Maker, ROOT, Rng, TickingEnv, assert_sound, checker, mount, new_volume, pattern, read_whole, run,
     write_all,
@@ -129,7 +129,7 @@ impl Known {
 fn what_fsync_acknowledged_survives_whatever_else_is_lost() {
     run(async {
         for seed in 0..40 {
-            let mut rng = Rng(seed);
+            let mut rng = Rng::from_state(seed);
             let disk = Arc::new(VolatileDisk::new(&used_volume().await));
             let fs = mounted(&disk, DataOrder::Writeback).await;
             let mut files = Vec::new();

@@ -121,11 +121,8 @@ impl Model {
 fn a_settled_size_is_the_size_in_the_kernel() {
     let mut settled = 0;
     for seed in 1..=3000_u64 {
-        let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut below = |limit: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (random >> 33) % limit
-        };
+        let mut rng = test_kit::Rng::new(seed);
+        let mut below = |limit: u64| rng.below(limit);
         let (state, now) = (SizeState::new(1), Instant::now());
         let mut model = Model { state, disk: 1, kernel: 1, attr_version: 0, threads: [None; 4], now };
         for step in 0..300 {

@@ -106,7 +106,7 @@ fn after_a_power_cut_at_any_write_the_next_run_reaches_the_same_result() {
         assert!(expected.0.len() > 250 && count > 10, "{} files, {count} requests", expected.0.len());
         println!("volume {number}: {count} requests");
         in_parallel(0..count as u64 * need::amount(1, 5), |case| {
-            let (mut rng, cut_at) = (Rng(case), case as usize % count + 1);
+            let (mut rng, cut_at) = (Rng::from_state(case), case as usize % count + 1);
             let (mut disk, story) = (recorder.cut(&corrupt, cut_at, &mut rng), format!("volume {number}, case {case}"));
             if cut_at > 3 && cut_at < count - 1 {
                 assert!(run(mount(Arc::new(disk.fork()), 1 << 20, true)).is_err(), "{story}: a partial repair mounts");
@@ -137,8 +137,8 @@ fn undo_restores_every_byte_also_after_power_cuts() {
         assert_same_bytes(&corrupt, &restorer.disk, "a complete repair");
         let [repairing, restoring] = [&recorder, &restorer].map(|it| it.requests.lock().len());
         let cuts = [
-            ("an interrupted repair", recorder.cut(&corrupt, repairing * 3 / 4, &mut Rng(1))),
-            ("an interrupted restore", restorer.cut(&recorder.disk, restoring / 2, &mut Rng(2))),
+            ("an interrupted repair", recorder.cut(&corrupt, repairing * 3 / 4, &mut Rng::from_state(1))),
+            ("an interrupted restore", restorer.cut(&recorder.disk, restoring / 2, &mut Rng::from_state(2))),
         ];
         for (story, disk) in cuts {
             let disk = Arc::new(disk);
@@ -165,7 +165,7 @@ fn undo_refuses_a_changed_volume_and_a_corrupt_file_without_writing() {
     };
     let intact = std::fs::read(&path).unwrap();
     for seed in 0..60 {
-        let (mut rng, mut bytes) = (Rng(seed), intact.clone());
+        let (mut rng, mut bytes) = (Rng::from_state(seed), intact.clone());
         let reach = *rng.pick(&[40, bytes.len()]);
         let at = rng.below(reach as u64) as usize;
         if rng.one_in(3) {

@@ -66,7 +66,7 @@ fn base(number: u64) -> &'static (Base, Subject) {
 /// One to three corruptions: of a field, of some bits, a misdirected write, or a run of zeroed blocks.
 pub(crate) fn corrupt(seed: u64) -> (&'static Subject, ForkDisk, String) {
     let (base, subject) = base(seed);
-    let (mut rng, disk) = (Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)), base.disk.fork());
+    let (mut rng, disk) = (Rng::from_state(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)), base.disk.fork());
     let mut story = format!("LUNFS_SEED={seed}: {}", base.name);
     for _ in 0..*rng.pick(&[1, 1, 1, 2, 3]) {
         if rng.one_in(6) {

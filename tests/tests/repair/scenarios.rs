@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 use fs_core::addr::BlockAddr;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::{self, QuotaId, SetQuota};
 use fsck::report::{Action, Risk};
-use parking_lot::Mutex;
+use test_kit::disk::ScratchedDisk;
 
 use crate::common::damage::{get, make_bases};
 use crate::common::{
@@ -250,38 +249,10 @@ fn a_truncated_device_and_other_content_are_refused() {
     let (partitioned, mut bytes) = (ForkDisk::new(129 << 20), vec![0; 128 << 20]);
     disk.peek(0, &mut bytes);
     partitioned.poke(1 << 20, &bytes);
-    for other in [partitioned, ForkDisk::new(16 << 20), ForkDisk::from_bytes(&pattern(Rng(1).next(), 4 << 20))] {
+    for other in
+        [partitioned, ForkDisk::new(16 << 20), ForkDisk::from_bytes(&pattern(Rng::from_state(1).next_u64(), 4 << 20))]
+    {
         assert!(matches!(oracle::repair(&other), Err(fsck::Error::NoVolume)));
-    }
-}
-
-/// A disk whose bad blocks fail to read until they are written.
-struct Scratched {
-    disk: ForkDisk,
-    bad: Mutex<BTreeSet<u64>>,
-}
-
-impl BlockDevice for Scratched {
-    fn geometry(&self) -> Geometry {
-        self.disk.geometry()
-    }
-    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
-        let len_bytes = buf.len() as u64;
-        if self.bad.lock().range(offset_bytes / 4096..(offset_bytes + len_bytes).div_ceil(4096)).next().is_none() {
-            return self.disk.read(offset_bytes, buf);
-        }
-        let source = std::io::Error::from_raw_os_error(5);
-        Box::pin(async move { Err(DeviceError::Io { operation: Operation::Read, offset_bytes, len_bytes, source }) })
-    }
-    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
-        self.bad.lock().retain(|addr| !(offset_bytes..offset_bytes + data.len() as u64).contains(&(addr * 4096)));
-        self.disk.write(offset_bytes, data, durability)
-    }
-    fn flush(&self) -> IoFuture<'_, ()> {
-        self.disk.flush()
-    }
-    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
-        self.disk.discard(offset_bytes, len_bytes)
     }
 }
 
@@ -291,8 +262,7 @@ fn bad_sectors_are_repaired_but_a_failing_device_is_not() {
     let before = Snapshot::of(&disk);
     let leaf = get(&disk.block(before.0["/many"].ino, SIZE), 232, 8);
     let (header, log) = (blocks_of_kind(&disk, BlockKind::RGRP)[0], blocks_of_kind(&disk, BlockKind::LOG_HEADER)[3000]);
-    let scratched =
-        |bad: &[u64]| Arc::new(Scratched { disk: disk.fork(), bad: Mutex::new(bad.iter().copied().collect()) });
+    let scratched = |bad: &[u64]| Arc::new(ScratchedDisk::new(disk.fork(), bad.iter().map(|addr| addr * 4096)));
 
     let few = scratched(&[leaf, header, log]);
     repair_device(few.clone(), None).unwrap();

@@ -240,12 +240,8 @@ fn a_check_says_clean_or_names_rule_and_block() {
 #[test]
 fn damaged_volumes_end_every_look_without_a_panic() {
     let sample = sample();
-    let mut state = 1;
-    let mut random = |end: usize| {
-        state = u64::wrapping_add(state, 0x9e37_79b9_7f4a_7c15);
-        let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        usize::try_from(mixed >> 33).unwrap() % end
-    };
+    let mut rng = test_kit::Rng::new(1);
+    let mut random = |end: usize| rng.index(end);
     let mut found = 0;
     for round in 0..80 {
         let mut bytes = sample.bytes.clone();

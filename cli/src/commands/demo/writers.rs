@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use anyhow::{Context, bail};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::content;
 
@@ -116,7 +118,7 @@ struct Writer {
     mount: PathBuf,
     /// Its folder there.
     dir: PathBuf,
-    state: u64,
+    random: SplitMix64,
     shared: Arc<Shared>,
     files: Vec<(PathBuf, u64, usize)>,
     lines: u64,
@@ -125,7 +127,7 @@ struct Writer {
 
 impl Writer {
     fn new(mount: PathBuf, dir: PathBuf, number: u64, shared: Arc<Shared>) -> Self {
-        Self { mount, dir, state: number, shared, files: Vec::new(), lines: 0, bytes: 0 }
+        Self { mount, dir, random: SplitMix64::seed_from_u64(number), shared, files: Vec::new(), lines: 0, bytes: 0 }
     }
 
     fn log_path(&self) -> PathBuf {
@@ -139,7 +141,7 @@ impl Writer {
             if self.shared.stopped.load(Ordering::SeqCst) {
                 break;
             }
-            match content::below(&mut self.state, 4) {
+            match content::below(&mut self.random, 4) {
                 0 => self.append(&mut log)?,
                 _ if self.bytes > WRITER_BYTES_MAX => self.append(&mut log)?,
                 1 => self.replace(number)?,
@@ -183,9 +185,9 @@ impl Writer {
     }
 
     fn some_content(&mut self) -> (u64, usize) {
-        let len = content::below(&mut self.state, FILE_BYTES_MAX);
+        let len = content::below(&mut self.random, FILE_BYTES_MAX);
         self.bytes += len;
-        (content::next(&mut self.state), len)
+        (self.random.next_u64(), len)
     }
 
     fn acknowledged(&mut self) -> Acknowledged {

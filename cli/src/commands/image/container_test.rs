@@ -1,8 +1,8 @@
 //! Seeded property tests of the image parser.
 
 use cluster::area::Layout;
+use test_kit::Rng;
 
-use super::super::tests::Random;
 use super::*;
 
 const HEADER: Header = Header { block_size: BlockSize::MIN, size_bytes: 4 << 20 };
@@ -23,18 +23,18 @@ fn written(fill: impl FnOnce(&mut ImageWriter<&mut Vec<u8>>) -> io::Result<()>) 
 #[test]
 fn an_image_round_trips_and_every_change_to_it_is_rejected() {
     for seed in 0..40 {
-        let mut random = Random(seed);
+        let mut random = Rng::new(seed);
         let blocks: Vec<_> =
-            (0..=random.below(8)).map(|_| (BlockAddr(random.below(8192) as u64), random.bytes(512))).collect();
+            (0..=random.index(8)).map(|_| (BlockAddr(random.index(8192) as u64), random.bytes(512))).collect();
         let image = written(|writer| blocks.iter().try_for_each(|(addr, block)| writer.block(*addr, block)));
         assert_eq!(parse(&image).unwrap(), [Frame::Blocks(blocks)], "seed {seed}");
         for _ in 0..100 {
             let mut changed = image.clone();
             // Half of the changes hit the header or the first frame's kind and length.
-            let end = if random.below(2) == 0 { 36 } else { image.len() };
-            let at = random.below(end);
-            match random.below(4) {
-                0 => changed[at] ^= 1 << random.below(8),
+            let end = if random.index(2) == 0 { 36 } else { image.len() };
+            let at = random.index(end);
+            match random.index(4) {
+                0 => changed[at] ^= 1 << random.index(8),
                 1 => changed.truncate(at),
                 2 => drop(changed.remove(at)),
                 _ => changed.push(0),
@@ -49,12 +49,12 @@ fn frames_with_valid_checksums_are_rejected_or_lie_on_the_device() {
     let area_bytes = POINTER_SECTOR_BYTES + usize::try_from(Layout::SMALL.len).unwrap();
     let (mut accepted, mut rejected) = (0, 0);
     for seed in 0..600 {
-        let mut random = Random(seed);
-        let kind = u32::try_from(random.below(5)).unwrap();
-        let number = [0, 8191, 8192, 128 << 10, 3200 << 10, 3204 << 10, u64::MAX - 4095][random.below(7)];
-        let len = [512, 512, area_bytes, random.below(5000)][random.below(4)];
+        let mut random = Rng::new(seed);
+        let kind = u32::try_from(random.index(5)).unwrap();
+        let number = [0, 8191, 8192, 128 << 10, 3200 << 10, 3204 << 10, u64::MAX - 4095][random.index(7)];
+        let len = [512, 512, area_bytes, random.index(5000)][random.index(4)];
         let payload = [&number.to_be_bytes()[..], &vec![0; len]].concat();
-        let image = written(|writer| match random.below(8) {
+        let image = written(|writer| match random.index(8) {
             0 => writer.part(&[&kind.to_be_bytes(), &64_u32.to_be_bytes(), &random.bytes(64)]),
             _ => writer.frame(kind, &payload),
         });

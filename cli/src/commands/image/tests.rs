@@ -14,6 +14,7 @@ use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
 use fuse_mount::daemon::clock::Clock;
+use test_kit::Rng;
 
 use super::container::{Frame, ImageReader};
 use super::{restore, runtime, save};
@@ -21,22 +22,6 @@ use super::{restore, runtime, save};
 const SIZE_BYTES: u64 = 24 << 20;
 const BLOCK_BYTES: usize = 1024;
 const SECRET: &[u8] = b"SECRET!!";
-
-/// SplitMix64.
-pub(super) struct Random(pub(super) u64);
-
-impl Random {
-    pub(super) fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from(mixed >> 33).unwrap() % end
-    }
-
-    pub(super) fn bytes(&mut self, len: usize) -> Vec<u8> {
-        (0..len).map(|_| u8::try_from(self.below(256)).unwrap()).collect()
-    }
-}
 
 type Device = Arc<dyn BlockDevice>;
 
@@ -201,17 +186,17 @@ fn a_restored_corrupt_volume_has_the_same_findings_and_no_content() {
         let metadata: Vec<u64> = checked(&device).await.metadata.into_inner().unwrap().into_iter().collect();
         let mut failures = Vec::new();
         for seed in 0..rounds {
-            let mut random = Random(seed);
-            let block = metadata[random.below(metadata.len())];
-            let other = metadata[random.below(metadata.len())];
+            let mut random = Rng::new(seed);
+            let block = metadata[random.index(metadata.len())];
+            let other = metadata[random.index(metadata.len())];
             let original = read(&device, block).await;
             let mut bytes = original.clone();
-            match random.below(6) {
+            match random.index(6) {
                 0 => bytes.fill(0),
                 1 => bytes = read(&device, other).await,
-                2 => bytes[24 + 8 * random.below(30)..][..8].copy_from_slice(&other.to_be_bytes()),
-                3 => bytes[random.below(BLOCK_BYTES)] ^= 1 << random.below(8),
-                _ => bytes[random.below(300)] ^= 1 << random.below(8),
+                2 => bytes[24 + 8 * random.index(30)..][..8].copy_from_slice(&other.to_be_bytes()),
+                3 => bytes[random.index(BLOCK_BYTES)] ^= 1 << random.index(8),
+                _ => bytes[random.index(300)] ^= 1 << random.index(8),
             }
             write(&device, block, bytes).await;
             let case = format!("seed {seed}, block {block}");

@@ -1,10 +1,12 @@
 //! Broken directories: each rule is reported by its name, and nothing panics or hangs.
 
 use super::double::{Dir, link};
-use super::names::{Random, colliding};
+use super::names::colliding;
 use crate::dir::Progress;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dirent;
+
+use test_kit::Rng;
 
 /// A directory with a table in its dinode.
 fn hashed() -> Dir {
@@ -136,21 +138,21 @@ fn a_linear_directory_that_miscounts_is_found() {
 
 #[test]
 fn random_damage_never_panics_or_hangs() {
-    let mut random = Random(11);
+    let mut random = Rng::new(11);
     let mut tree = Dir::new(512);
     (0..60).for_each(|number| tree.insert(format!("name {number}").as_bytes(), link(2000)).unwrap());
     let sound = [Dir::new(512), hashed(), tree, chained().0];
     for round in 0..1000 {
         let mut dir = sound[round % sound.len()].clone();
         let blocks: Vec<u64> = dir.memory.blocks.keys().copied().collect();
-        for _ in 0..1 + random.below(4) {
-            let addr = blocks[random.below(blocks.len())];
-            let offset = random.below(dir.memory.size.bytes());
-            let addrs = random.below(3) == 0;
+        for _ in 0..1 + random.index(4) {
+            let addr = blocks[random.index(blocks.len())];
+            let offset = random.index(dir.memory.size.bytes());
+            let addrs = random.index(3) == 0;
             let bytes = if addrs {
-                blocks[random.below(blocks.len())].to_be_bytes().to_vec()
+                blocks[random.index(blocks.len())].to_be_bytes().to_vec()
             } else {
-                vec![random.next() as u8]
+                vec![random.next_u64() as u8]
             };
             let at = if addrs { offset & !7 } else { offset };
             dir.poke(addr, at, &bytes);

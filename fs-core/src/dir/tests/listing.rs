@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::double::{Dir, link};
-use super::names::{Random, colliding};
+use super::names::{colliding, random_name};
 
-fn name(random: &mut Random, some: &[Vec<u8>]) -> Vec<u8> {
-    if random.below(3) == 0 { some[random.below(some.len())].clone() } else { random.name() }
+use test_kit::Rng;
+
+fn name(random: &mut Rng, some: &[Vec<u8>]) -> Vec<u8> {
+    if random.index(3) == 0 { some[random.index(some.len())].clone() } else { random_name(random) }
 }
 
 #[test]
 fn each_name_is_listed_exactly_once_while_others_come_and_go() {
     for (round, block_bytes) in [512, 512, 512, 1024, 2048, 4096].into_iter().enumerate() {
         let mut dir = Dir::new(block_bytes);
-        let mut random = Random(round as u64 + 99);
-        let colliding: Vec<_> = colliding(random.next() as u32, 0).take(300).collect();
+        let mut random = Rng::new(round as u64 + 99);
+        let colliding: Vec<_> = colliding(random.next_u64() as u32, 0).take(300).collect();
         let mut names = BTreeSet::new();
         // Rounds of one to a thousand names; directories that get their table while they are listed among them.
         for _ in 0..[1, 5, 1000, 30, 200, 40][round] {
@@ -27,7 +29,7 @@ fn each_name_is_listed_exactly_once_while_others_come_and_go() {
         let mut listed: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         let mut after = 0;
         loop {
-            let count_max = 1 + random.below(20);
+            let count_max = 1 + random.index(20);
             let some = dir.read(after, count_max).unwrap();
             assert!(some.len() <= count_max);
             let Some(last) = some.last() else { break };
@@ -36,11 +38,11 @@ fn each_name_is_listed_exactly_once_while_others_come_and_go() {
             for entry in some {
                 assert!(listed.insert(entry.name, entry.cookie).is_none(), "listed twice");
             }
-            for _ in 0..random.below(30) {
+            for _ in 0..random.index(30) {
                 let name = name(&mut random, &colliding);
                 if names.insert(name.clone()) {
                     dir.insert(&name, link(3000)).unwrap();
-                } else if random.below(2) == 0 {
+                } else if random.index(2) == 0 {
                     dir.remove(&name).unwrap();
                     names.remove(&name);
                     always.remove(&name);

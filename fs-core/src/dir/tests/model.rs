@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use super::check::check;
 use super::double::{Dir, link};
-use super::names::Random;
+use super::names::random_name;
 use crate::dir::{Link, is_empty};
 use crate::error::FsError;
 use crate::types::{FileKind, InodeNo};
+
+use test_kit::Rng;
 
 type Model = BTreeMap<Vec<u8>, Link>;
 
@@ -31,16 +33,16 @@ fn compare(dir: &Dir, model: &Model) {
     }
 }
 
-fn any(random: &mut Random, names: &[Vec<u8>]) -> usize {
-    random.below(names.len())
+fn any(random: &mut Rng, names: &[Vec<u8>]) -> usize {
+    random.index(names.len())
 }
 
 /// `steps` operations, of which `growth` of 10 insert.
-fn steps(dir: &mut Dir, model: &mut Model, random: &mut Random, names: &mut Vec<Vec<u8>>, steps: usize, growth: usize) {
+fn steps(dir: &mut Dir, model: &mut Model, random: &mut Rng, names: &mut Vec<Vec<u8>>, steps: usize, growth: usize) {
     for _ in 0..steps {
-        let number = random.next() % 1_000_000 + 2000;
-        if names.is_empty() || random.below(10) < growth {
-            let name = random.name();
+        let number = random.next_u64() % 1_000_000 + 2000;
+        if names.is_empty() || random.index(10) < growth {
+            let name = random_name(random);
             if model.contains_key(&name) {
                 continue;
             }
@@ -48,7 +50,7 @@ fn steps(dir: &mut Dir, model: &mut Model, random: &mut Random, names: &mut Vec<
             dir.insert(&name, link(number)).unwrap();
             model.insert(name.clone(), link(number));
             names.push(name);
-        } else if random.below(4) == 0 {
+        } else if random.index(4) == 0 {
             let name = &names[any(random, names)];
             let old = model.insert(name.clone(), link(number));
             assert_eq!(dir.replace(name, link(number)).ok(), old);
@@ -67,7 +69,7 @@ fn steps(dir: &mut Dir, model: &mut Model, random: &mut Random, names: &mut Vec<
 fn a_directory_behaves_like_a_map() {
     for block_bytes in [512, 1024, 2048, 4096] {
         let (mut dir, mut model) = (Dir::new(block_bytes), new_model());
-        let (mut random, mut names) = (Random(u64::from(block_bytes)), Vec::new());
+        let (mut random, mut names) = (Rng::new(u64::from(block_bytes)), Vec::new());
         compare(&dir, &model);
         assert!(is_empty(&dir.dinode).unwrap());
         for _ in 0..150 {
@@ -90,7 +92,7 @@ fn a_directory_behaves_like_a_map() {
 #[test]
 fn many_names_make_a_deep_tree() {
     let (mut dir, mut model) = (Dir::new(512), new_model());
-    let (mut random, mut names) = (Random(5), Vec::new());
+    let (mut random, mut names) = (Rng::new(5), Vec::new());
     steps(&mut dir, &mut model, &mut random, &mut names, 40_000, 10);
     compare(&dir, &model);
     assert!(dir.dinode.depth >= 14 && dir.dinode.height >= 2);

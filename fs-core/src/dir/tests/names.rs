@@ -1,26 +1,12 @@
-//! Names, random ones and such that share a hash, and a small generator of numbers.
+//! Names, random ones and such that share a hash.
 
 use std::sync::OnceLock;
 
-/// xorshift64*.
-pub(super) struct Random(pub(super) u64);
+use test_kit::Rng;
 
-impl Random {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
-    }
-
-    pub(super) fn below(&mut self, bound: usize) -> usize {
-        (self.next() >> 11) as usize % bound
-    }
-
-    pub(super) fn name(&mut self) -> Vec<u8> {
-        let len = if self.below(20) == 0 { 1 + self.below(255) } else { 1 + self.below(24) };
-        (0..len).map(|_| b"abcdefghijklmnopqrstuvwxyz0123456789_-\xff\x80\x01"[self.below(41)]).collect()
-    }
+pub(super) fn random_name(random: &mut Rng) -> Vec<u8> {
+    let len = if random.one_in(20) { 1 + random.index(255) } else { 1 + random.index(24) };
+    (0..len).map(|_| *random.pick(b"abcdefghijklmnopqrstuvwxyz0123456789_-\xff\x80\x01")).collect()
 }
 
 fn table() -> &'static [u32; 256] {

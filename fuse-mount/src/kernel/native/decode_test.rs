@@ -1,6 +1,8 @@
 use super::super::abi::opcode::Opcode;
 use super::*;
 
+use test_kit::Rng;
+
 /// Bytes of a message, written down field by field.
 #[derive(Default, Clone)]
 struct Bytes(Vec<u8>);
@@ -325,43 +327,30 @@ fn announced_counts_are_not_believed() {
     assert_eq!(decode(&message(Opcode::WRITE, &write, 0), Forms::default()), Some(Err(Refused::Malformed)));
 }
 
-/// A small generator, so that a failure can be repeated.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        self.0 >> 33
-    }
-    fn below(&mut self, limit: usize) -> usize {
-        usize::try_from(self.next()).unwrap() % limit
-    }
-}
-
 #[test]
 fn whatever_arrives_is_a_request_or_an_error() {
     let seed = std::env::var("LUNFS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(7);
-    let mut random = Random(seed);
+    let mut random = Rng::new(seed);
     println!("LUNFS_SEED={seed}");
     let samples = samples();
     let (mut served, mut refused) = (0_u32, 0_u32);
     for round in 0..200_000 {
-        let (opcode, body) = &samples[random.below(samples.len())];
-        let mut message = message(*opcode, body, u16::try_from(random.below(4)).unwrap());
+        let (opcode, body) = &samples[random.index(samples.len())];
+        let mut message = message(*opcode, body, u16::try_from(random.index(4)).unwrap());
         if round % 4 == 0 {
-            let len = 40 + random.below(300);
-            message.resize_with(len, || u8::try_from(random.below(256)).unwrap());
+            let len = 40 + random.index(300);
+            message.resize_with(len, || u8::try_from(random.index(256)).unwrap());
         }
-        for _ in 0..random.below(6) {
-            let place = random.below(message.len());
-            message[place] = if random.below(3) == 0 { 0xff } else { u8::try_from(random.below(256)).unwrap() };
+        for _ in 0..random.index(6) {
+            let place = random.index(message.len());
+            message[place] = if random.index(3) == 0 { 0xff } else { u8::try_from(random.index(256)).unwrap() };
         }
-        message.truncate(40 + random.below(message.len() - 39));
-        if random.below(8) != 0 {
+        message.truncate(40 + random.index(message.len() - 39));
+        if random.index(8) != 0 {
             let len = u32::try_from(message.len()).unwrap();
             message[..4].copy_from_slice(&len.to_ne_bytes());
         }
-        match decode(&message, Forms { setxattr_ext: random.below(2) == 0, ..Forms::default() }) {
+        match decode(&message, Forms { setxattr_ext: random.index(2) == 0, ..Forms::default() }) {
             Some(Ok(_)) => served += 1,
             _ => refused += 1,
         }

@@ -23,9 +23,6 @@ mod scsi;
 #[path = "../../../../cluster/tests/world/mod.rs"]
 mod world;
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use cluster::mistakes::{self, Mistake};
 use models::agreement::{Agreement, Variant};
 use world::Mode;
@@ -35,26 +32,7 @@ use world::stalls::Release;
 
 /// The first failing seed of `count`, and what failed. Panics of the engine are finds, too.
 fn search(count: u64, focus: &Focus) -> Option<(u64, String)> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let next = AtomicU64::new(1);
-    let found = Mutex::new(None::<(u64, String)>);
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed > count || found.lock().unwrap().is_some() {
-                        return;
-                    }
-                    let outcome = std::panic::catch_unwind(|| world::run::play_in(seed, focus, false).failure);
-                    if let Some(text) = outcome.unwrap_or_else(|_| Some("a panic".to_owned())) {
-                        found.lock().unwrap().get_or_insert((seed, text));
-                    }
-                }
-            });
-        }
-    });
-    found.into_inner().unwrap()
+    test_kit::seeds::first_failure(1..count + 1, |seed| world::run::play_in(seed, focus, false).failure)
 }
 
 /// Where a mistake is looked for: bad days of the kind on which it matters.

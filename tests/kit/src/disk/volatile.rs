@@ -3,10 +3,11 @@
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use parking_lot::Mutex;
 
-use super::{ForkDisk, Rng};
+use super::ForkDisk;
+use crate::Rng;
 
 /// Reads see all writes; [`VolatileDisk::after_power_cut`] sees those that were made durable.
-pub(crate) struct VolatileDisk {
+pub struct VolatileDisk {
     now: ForkDisk,
     /// As of the last flush.
     flushed: ForkDisk,
@@ -21,22 +22,23 @@ struct Write {
 }
 
 impl VolatileDisk {
-    pub(crate) fn new(disk: &ForkDisk) -> Self {
+    /// A disk that starts as a copy of `disk`, with an empty cache.
+    pub fn new(disk: &ForkDisk) -> Self {
         Self { now: disk.fork(), flushed: disk.fork(), since: Mutex::default() }
     }
 
     /// What is there when everything is lost that may be lost.
-    pub(crate) fn after_power_cut(&self) -> ForkDisk {
+    pub fn after_power_cut(&self) -> ForkDisk {
         self.after(|| false)
     }
 
     /// What is there when each write that may be lost is lost or not, as `rng` has it.
-    pub(crate) fn after_some_power_cut(&self, rng: &mut Rng) -> ForkDisk {
+    pub fn after_some_power_cut(&self, rng: &mut Rng) -> ForkDisk {
         self.after(|| rng.one_in(2))
     }
 
     /// What is there when the power goes right after the last flush: without what was written durably since.
-    pub(crate) fn at_last_flush(&self) -> ForkDisk {
+    pub fn at_last_flush(&self) -> ForkDisk {
         self.flushed.fork()
     }
 
