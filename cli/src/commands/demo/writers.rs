@@ -100,8 +100,9 @@ impl Load {
     pub(super) fn finish(self) -> anyhow::Result<Acknowledged> {
         self.shared.stopped.store(true, Ordering::SeqCst);
         let mut all = Acknowledged::default();
-        for thread in self.threads {
-            let Ok((acknowledged, error)) = thread.join() else { bail!("a writer thread panicked") };
+        let results: Vec<_> = self.threads.into_iter().map(|thread| thread.join()).collect();
+        for result in results {
+            let Ok((acknowledged, error)) = result else { bail!("a writer thread panicked") };
             if let Some(error) = error {
                 return Err(error.context("a write failed on a node that was not killed"));
             }
