@@ -7,6 +7,7 @@ use block::OpenError;
 use block::claim::ClaimError;
 use fs_core::error::FsError;
 pub use fs_core::error::one_line;
+use rustix::io::Errno;
 
 /// Exit statuses of mount(8) and its helpers.
 pub mod status {
@@ -58,7 +59,7 @@ pub enum MountError {
         target: PathBuf,
         /// What the daemon said.
         #[source]
-        source: Box<crate::control::client::ControlError>,
+        source: Box<ControlError>,
     },
     /// An option that only a new mount can have.
     #[error("{}: option '{asked}' cannot be changed by a remount{}; omit it, or unmount and mount again",
@@ -407,13 +408,64 @@ impl MountError {
     }
 
     /// A failed mount. New kinds of errors use this, because callers may match on all variants.
-    pub(crate) const fn failed(message: String) -> Self {
+    pub const fn failed(message: String) -> Self {
         Self::Reported { status: status::FAILED, message }
     }
 
     /// What failed, for `map_err`.
-    pub(crate) fn system(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
+    pub fn system(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { doing, source }
+    }
+}
+
+/// How every release begins its refusal of a request that it cannot parse. Clients detect older daemons by it.
+pub const NOT_UNDERSTOOD: &str = "not understood";
+
+/// Why a daemon did not do what it was asked for.
+#[derive(Debug, thiserror::Error)]
+pub enum ControlError {
+    /// Nothing of ours is mounted there.
+    #[error("{}: no lunfs volume is mounted there; give the mount point or the device of a mounted volume", spec.display())]
+    NotMounted {
+        /// What was asked for.
+        spec: PathBuf,
+    },
+    /// The volume cannot be looked for.
+    #[error(transparent)]
+    Lookup(#[from] MountError),
+    /// The daemon cannot be talked to.
+    #[error("cannot reach the daemon of {} through its control socket", device.display())]
+    Unreachable {
+        /// What it serves.
+        device: PathBuf,
+        /// What the operating system said.
+        #[source]
+        source: io::Error,
+    },
+    /// The daemon has answered in a way that is not to be understood.
+    #[error("cannot parse the reply of the daemon of {}: {problem}; use the lunfs release that mounted the volume", device.display())]
+    Foreign {
+        /// What it serves.
+        device: PathBuf,
+        /// What is wrong with the answer.
+        problem: String,
+    },
+    /// The daemon says no.
+    #[error("{message}")]
+    Refused {
+        /// As a system call would say it.
+        errno: i32,
+        /// What it says.
+        message: String,
+    },
+}
+
+impl ControlError {
+    /// Whether the daemon is of an older release that lacks the command.
+    #[must_use]
+    pub fn is_unknown_command(&self) -> bool {
+        matches!(self, Self::Refused { errno, message }
+            if *errno == Errno::INVAL.raw_os_error() && message.starts_with(NOT_UNDERSTOOD))
     }
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use fs_core::glock::service::{self, Done};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -15,8 +16,9 @@ use super::mutant::Mutant;
 use super::pages::{ALL, Pages, Recall};
 use super::prune::Pruner;
 use crate::kernel::{NodeId, Notifier, TICK_MAX};
-use crate::mount::connection;
-use crate::mount::mountinfo::FsId;
+use crate::runtime::Gate;
+use crate::system::connection;
+use crate::system::mountinfo::FsId;
 
 /// The interval of polls for something that the kernel does not signal.
 const POLL: Duration = Duration::from_millis(1);
@@ -25,16 +27,11 @@ const RELOCATION_WAIT: Duration = Duration::from_millis(100);
 /// Lookups do not wait for such an invalidation once it has been blocked for this long.
 const RELOCATION_STUCK: Duration = Duration::from_secs(1);
 
-/// The node's lease, which no cache timeout may outlast.
-pub(crate) trait LeaseClock: std::fmt::Debug + Send + Sync {
-    /// How long the lease still lasts.
-    fn remaining(&self) -> Duration;
-}
-
 /// Everything that the kernel may have cached of one mount.
 #[derive(Debug)]
 pub(crate) struct KernelCache {
-    lease: Arc<dyn LeaseClock>,
+    /// The node's lease, which no cache timeout may outlast.
+    pub(crate) lease: OnceLock<Arc<Gate>>,
     /// The connection, and the inode that the kernel knows as [`NodeId::ROOT`].
     kernel: OnceLock<(Notifier, u64)>,
     fs: OnceLock<FsId>,
@@ -52,10 +49,10 @@ impl KernelCache {
     ///
     /// # Errors
     /// Those of memfd_create(2).
-    pub(crate) fn new(lease: Arc<dyn LeaseClock>, note: &str) -> io::Result<Self> {
+    pub(crate) fn new(note: &str) -> io::Result<Self> {
         let table = Arc::new(GuardTable::new(note)?);
         Ok(Self {
-            lease,
+            lease: OnceLock::new(),
             kernel: OnceLock::new(),
             fs: OnceLock::new(),
             metadata: Mutex::new(Metadata::new(Arc::clone(&table), Instant::now())),
@@ -90,7 +87,9 @@ impl KernelCache {
     /// The longest timeout that a reply may get now. Four fifths of a lease is how long peers on the same host wait
     /// after a daemon has died without its guardian.
     pub(super) fn timeout_limit(&self) -> Duration {
-        (self.lease.remaining() * 4 / 5).min(TIMEOUT_MAX).saturating_sub(TICK_MAX)
+        (self.lease.get().map_or(Duration::ZERO, |lease| lease.rest()) * 4 / 5)
+            .min(TIMEOUT_MAX)
+            .saturating_sub(TICK_MAX)
     }
 
     /// A peer wants to deallocate an inode.
@@ -200,6 +199,26 @@ impl Demotion<'_> {
             kernel.invalidate_attributes(self.node).ok();
         }
         true
+    }
+}
+
+impl service::Recall for Demotion<'_> {
+    fn taken_back(&mut self) -> Done<'_> {
+        Box::pin(self.invalidate())
+    }
+
+    fn is_complete(&self) -> bool {
+        self.complete()
+    }
+}
+
+impl service::Recall for Recall {
+    fn taken_back(&mut self) -> Done<'_> {
+        Box::pin(self.invalidate())
+    }
+
+    fn is_complete(&self) -> bool {
+        Self::is_complete(self)
     }
 }
 

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use cluster::id::Tick;
 use cluster::times::{DeadAfter, Lease};
 
-use crate::mount::mountinfo::FsId;
+use crate::system::mountinfo::FsId;
 
 /// One line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

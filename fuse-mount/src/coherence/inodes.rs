@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::probe::{Action, Failure, Finding, Probes, Target};
 use super::size::{Effect, SizeState};
 use crate::kernel::{Errno, NodeId, requester};
-use crate::mount::mountinfo::FsId;
+use crate::system::mountinfo::FsId;
 
 /// After a failed probe, writes and invalidations of the file wait for the barrier. The limit on that wait doubles
 /// with each failure. There is a limit because a probe can itself wait for a write or a demotion.

@@ -41,8 +41,8 @@ use std::sync::{Arc, OnceLock};
 use fs_core::fs::Fs;
 
 use crate::kernel::{NodeId, Notifier};
-use crate::mount::mountinfo::FsId;
-pub(crate) use cache::{Demotion, KernelCache, LeaseClock};
+use crate::system::mountinfo::FsId;
+pub(crate) use cache::KernelCache;
 use failed_writes::FailedWrites;
 pub(crate) use guard_table::{GuardTable, InheritedTable};
 pub(crate) use mutant::Mutant;

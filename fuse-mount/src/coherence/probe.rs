@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
 use crate::kernel::NodeId;
-use crate::mount::mountinfo::{self, FsId};
+use crate::system::mountinfo::{self, FsId};
 
 /// Concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
 const RUNNING_MAX: usize = 256;

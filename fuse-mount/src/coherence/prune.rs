@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::kernel::{NodeId, Notifier};
-use crate::mount::mountinfo::FsId;
-use crate::mount::syscall;
+use crate::system::mountinfo::FsId;
+use crate::system::syscall;
 
 /// Before Linux 6.18 the daemon can only evict all unused inodes, which is costly. It does so at most this often.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

@@ -9,60 +9,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    Command, ExtendedCommand, ExtendedRequest, LINE_MAX_BYTES, Locks, NOT_UNDERSTOOD, Nodes, Outcome, Request,
-    Response, VERSION, Volume,
+    Command, ExtendedCommand, ExtendedRequest, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, VERSION,
+    Volume,
 };
-use crate::daemon::registry::{Registered, State};
+pub use crate::error::ControlError;
 use crate::error::MountError;
-use crate::mount::{spec, umount};
-
-/// Why a daemon did not do what it was asked for.
-#[derive(Debug, thiserror::Error)]
-pub enum ControlError {
-    /// Nothing of ours is mounted there.
-    #[error("{}: no lunfs volume is mounted there; give the mount point or the device of a mounted volume", spec.display())]
-    NotMounted {
-        /// What was asked for.
-        spec: PathBuf,
-    },
-    /// The volume cannot be looked for.
-    #[error(transparent)]
-    Lookup(#[from] MountError),
-    /// The daemon cannot be talked to.
-    #[error("cannot reach the daemon of {} through its control socket", device.display())]
-    Unreachable {
-        /// What it serves.
-        device: PathBuf,
-        /// What the operating system said.
-        #[source]
-        source: io::Error,
-    },
-    /// The daemon has answered in a way that is not to be understood.
-    #[error("cannot parse the reply of the daemon of {}: {problem}; use the lunfs release that mounted the volume", device.display())]
-    Foreign {
-        /// What it serves.
-        device: PathBuf,
-        /// What is wrong with the answer.
-        problem: String,
-    },
-    /// The daemon says no.
-    #[error("{message}")]
-    Refused {
-        /// As a system call would say it.
-        errno: i32,
-        /// What it says.
-        message: String,
-    },
-}
-
-impl ControlError {
-    /// Whether the daemon is of an older release that lacks the command.
-    #[must_use]
-    pub fn is_unknown_command(&self) -> bool {
-        matches!(self, Self::Refused { errno, message }
-            if *errno == Errno::INVAL.raw_os_error() && message.starts_with(NOT_UNDERSTOOD))
-    }
-}
+use crate::system::registry::{Registered, State};
+use crate::system::{spec, target};
 
 /// What a name that a user typed stands for.
 #[derive(Debug)]
@@ -79,7 +32,7 @@ impl Place {
     /// # Errors
     /// Nothing of ours is mounted in a directory; there is no such device.
     pub fn find(spec: &Path) -> Result<Self, MountError> {
-        let (registered, device) = match umount::find(spec) {
+        let (registered, device) = match target::find_mount(spec) {
             Ok(mount) => (Registered::of(mount.fs), mount.source),
             Err(error) if spec.is_dir() => return Err(error),
             Err(_) => {

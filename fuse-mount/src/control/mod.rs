@@ -17,7 +17,6 @@
 //! * Who hangs up, or closes only its sending side, has given up: what can be interrupted is.
 //! * A daemon answers what it does not know with an error, and every version with its own.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use fs_core::error::FsError;
@@ -26,19 +25,17 @@ use fs_core::mount::peers::Unreported;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::mount::settings::Settings;
+pub use crate::status::{Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
+use crate::system::settings::Settings;
 
 pub mod client;
 pub mod fence;
-pub(crate) mod server;
 pub mod sync;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
 pub const VERSION: u32 = 1;
 /// Longest line, in bytes.
-const LINE_MAX_BYTES: u64 = 64 << 10;
-/// How every release begins its refusal of a request that it cannot parse. Clients detect older daemons by it.
-const NOT_UNDERSTOOD: &str = "not understood";
+pub(crate) const LINE_MAX_BYTES: u64 = 64 << 10;
 
 /// One line of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,10 +49,10 @@ pub struct Request {
 
 /// A [`Request`] with an [`ExtendedCommand`].
 #[derive(Debug, Serialize, Deserialize)]
-struct ExtendedRequest {
-    version: u32,
+pub(crate) struct ExtendedRequest {
+    pub(crate) version: u32,
     #[serde(flatten)]
-    command: ExtendedCommand,
+    pub(crate) command: ExtendedCommand,
 }
 
 /// What a daemon can be asked for.
@@ -159,7 +156,7 @@ pub enum ServiceRequest {
 
 impl Command {
     /// Whether only root may ask for it.
-    const fn needs_root(&self) -> bool {
+    pub(crate) const fn needs_root(&self) -> bool {
         match self {
             Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
             Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
@@ -169,7 +166,7 @@ impl Command {
 }
 
 impl ExtendedCommand {
-    const fn needs_root(&self) -> bool {
+    pub(crate) const fn needs_root(&self) -> bool {
         match self {
             Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
@@ -196,15 +193,6 @@ pub enum Outcome {
     Result(Value),
     /// It was not done.
     Error(Refusal),
-}
-
-/// Why a request was not granted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
-    /// As a system call would say it.
-    pub errno: i32,
-    /// For people.
-    pub message: String,
 }
 
 /// A mounted volume.
@@ -286,7 +274,7 @@ impl Grown {
         Self::with(fs, Unreported::Refuse).await
     }
 
-    async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
+    pub(crate) async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
         let added_bytes = fs.grow_with(unreported).await?;
         let space = fs.statfs().await?;
         Ok(Self { added_bytes, size_bytes: space.blocks_total.saturating_mul(space.block_size_bytes.into()) })
@@ -298,147 +286,4 @@ impl Grown {
 pub struct Trimmed {
     /// How much is free, in bytes; what was said before, is not said again.
     pub trimmed_bytes: u64,
-}
-
-/// The nodes of a volume, as the one that was asked sees them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Nodes {
-    /// Members, and those that are gone and not recovered yet.
-    pub nodes: Vec<NodeStatus>,
-    /// Number of what they agreed on last.
-    pub epoch: u64,
-    /// For how long a node may go on after it wrote to the disk, in milliseconds.
-    pub lease_ms: u32,
-    /// The node that was asked may use the volume now; else everything waits there.
-    pub has_lease: bool,
-    /// Who has frozen the volume: its changes wait.
-    pub frozen_by: Option<String>,
-    /// It has the volume for itself.
-    pub is_sole: bool,
-    /// What it can do about dead nodes.
-    pub fencing: Vec<Fencing>,
-}
-
-/// A node of a volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeStatus {
-    /// Its name.
-    pub name: String,
-    /// Slot and generation.
-    pub id: String,
-    /// Where it can be reached.
-    pub addresses: Vec<SocketAddr>,
-    /// What it is.
-    pub state: NodeState,
-    /// Number of its journal. `None`: nobody could tell at once, or it is dead.
-    #[serde(default)]
-    pub journal: Option<u32>,
-    /// Since it was last seen to write to the disk, in milliseconds.
-    pub silent_ms: u64,
-    /// It is heard over the network.
-    pub is_heard: bool,
-    /// It is the one that was asked.
-    pub is_asked: bool,
-}
-
-/// What a node is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum NodeState {
-    /// It uses the volume.
-    Member,
-    /// It has no lease, and waits.
-    Frozen,
-    /// It is about to unmount.
-    Leaving,
-    /// It is gone, and is being fenced.
-    Evicted,
-    /// It is gone, and nothing can prove that it is dead.
-    Doubtful,
-    /// It is dead, and its journal is being recovered.
-    Recovering,
-}
-
-/// A method of fencing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fencing {
-    /// Its name.
-    pub method: String,
-    /// Why it cannot be used; `None`: it can.
-    pub problem: Option<String>,
-}
-
-/// Locks, as one node knows them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Locks {
-    /// What operations of the node wait for because another node has it, longest first.
-    pub waits: Vec<Wait>,
-    /// Requests of programs without an answer for a second or more, longest first.
-    #[serde(default)]
-    pub requests: Vec<Waiting>,
-    /// Locks that programs have on files: all of this node, and those of others that it looks after.
-    pub files: Vec<FileLock>,
-    /// How many there are that this leaves out.
-    pub left_out: u64,
-    /// Locks of the volume that the node has for itself or with others. It gives back what it has not used for long.
-    #[serde(default)]
-    pub held: u64,
-}
-
-/// A program waits for an answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Waiting {
-    /// What it has asked for, as the protocol of FUSE calls it.
-    pub call: String,
-    /// The inode, as stat(2) has it, or the directory of a name.
-    pub inode: u64,
-    /// The thread that waits; 0: the kernel itself.
-    pub process: u32,
-    /// For how long, in milliseconds.
-    pub waits_ms: u64,
-}
-
-/// An operation waits for another node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wait {
-    /// What it is a lock of.
-    pub kind: String,
-    /// Which one: inodes as stat(2) has them, others by their block.
-    pub number: u64,
-    /// Nobody else may have it.
-    pub exclusive: bool,
-    /// For how long, in milliseconds.
-    pub waits_ms: u64,
-    /// The nodes that have it, by their names. None: it was just given back, or a dead node is being recovered.
-    #[serde(default)]
-    pub held_by: Vec<String>,
-}
-
-/// A lock that a program has on a file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileLock {
-    /// Its number, as stat(2) has it.
-    pub inode: u64,
-    /// By which call it was made.
-    pub call: LockCall,
-    /// Nobody else may have it.
-    pub exclusive: bool,
-    /// First byte.
-    pub first: u64,
-    /// Last byte; `None`: to the end, however long the file gets.
-    pub last: Option<u64>,
-    /// Whose it is; 0: a process of another node, or not that of one process.
-    pub process: u32,
-    /// Somebody else is in the way.
-    pub waits: bool,
-}
-
-/// A call that locks files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LockCall {
-    /// flock(2)
-    Flock,
-    /// fcntl(2)
-    Fcntl,
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use super::ExtendedCommand;
 use super::client::{ControlError, Daemon};
 use crate::error::MountError;
-use crate::mount::mountinfo::{self, Mount};
-use crate::mount::{spec, syscall, target};
+use crate::system::mountinfo::{self, Mount};
+use crate::system::{spec, syscall, target};
 
 /// Why changes may not be durable.
 #[derive(Debug, thiserror::Error)]

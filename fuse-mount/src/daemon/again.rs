@@ -17,7 +17,7 @@ use super::detach::Reporter;
 use super::registry::Record;
 use super::{MountRequest, Places, not_mounted, run};
 use crate::error::{MountError, one_line};
-use crate::mount::{leftover, spec, target};
+use crate::system::{leftover, spec, target};
 
 /// Tells a daemon that it replaces another one, and what has come before: see [`history`].
 const AGAIN: &str = "LUNFS_MOUNT_AGAIN";

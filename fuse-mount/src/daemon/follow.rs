@@ -21,8 +21,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use crate::mount::mountinfo::{self, FsId, Mount};
-use crate::mount::syscall;
+use crate::system::mountinfo::{self, FsId, Mount};
+use crate::system::syscall;
 
 /// How long other changes of mounts are left to gather: a machine that starts containers has many.
 const GATHER: Duration = Duration::from_millis(100);

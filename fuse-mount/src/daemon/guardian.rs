@@ -32,10 +32,10 @@ use crate::coherence::guarded::{Line, Word};
 use crate::coherence::{GuardTable, InheritedTable, Mutant};
 use crate::error::status;
 use crate::kernel::{Notifier, state_of};
-use crate::member::clock::now;
-use crate::member::under_way::Notes;
-use crate::mount::connection;
-use crate::mount::mountinfo::FsId;
+use crate::linux::clock::now;
+use crate::linux::under_way::Notes;
+use crate::system::connection;
+use crate::system::mountinfo::FsId;
 
 /// What makes this program a guardian, after the arguments of its daemon.
 pub const GUARD: &str = "--guard";

@@ -11,32 +11,37 @@ use std::time::Duration;
 
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, DeviceError};
-use fs_core::addr::BlockAddr;
-use fs_core::error::{CorruptKind, FsError};
-use fs_core::format::superblock::OFFSET_BYTES;
+use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions, Replay};
 use fs_core::glock::service::{LocalLocks, LockService};
 use fs_core::mount::read_superblock;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
+pub use crate::admin::foreign;
+use crate::admin::{keep_out, not_mounted, runtime};
 use crate::coherence::Mode;
+use crate::coherence::guarded::Word;
 use crate::error::{MountError, one_line, status};
 use crate::handlers::Handlers;
+use crate::host::KernelHost;
 use crate::kernel::Transport;
-use crate::mount::options::Options;
-use crate::mount::{leftover, mountinfo, spec, syscall, target};
-use crate::{progress, share};
+pub use crate::linux::clock;
+use crate::linux::disk_gone::Listed;
+use crate::linux::progress;
+use crate::runtime::{self as share, Host};
+use crate::system::options::Options;
+pub use crate::system::registry;
+use crate::system::{leftover, mountinfo, spec, syscall, target};
 
 mod again;
-pub mod clock;
+mod control;
 mod corruption;
 pub mod detach;
 pub(crate) mod follow;
 pub mod guardian;
 mod memory;
 mod priority;
-pub mod registry;
 mod serve;
 pub mod services;
 mod session;
@@ -45,10 +50,6 @@ mod vhdx;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
-pub(crate) use superblock::sends_syncfs;
-
-/// Where errors place a superblock that does not say how large its blocks are: by the usual size of 4096 bytes.
-const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);
 
 /// One mount that was asked for.
 #[derive(Debug, Clone)]
@@ -321,9 +322,11 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     // Whoever ends a mount that is still on its way ends a member, perhaps. Who goes without a word may be alive to the others.
     let mut stops = serve::Stops::listen(&runtime)?;
     let mut how = options.fs.clone();
+    let host = Arc::new(KernelHost::new(runtime.handle().clone())?);
     let sharing = runtime.block_on(async {
         let (end, ended) = watch::channel(false);
-        let mut joining = pin!(take_part(&device, &places.device, options, ended, &mut how));
+        let mut joining =
+            pin!(take_part(&device, &places.device, options, ended, &mut how, Arc::<KernelHost>::clone(&host)));
         tokio::select! {
             biased;
             sharing = &mut joining => return sharing,
@@ -376,7 +379,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     if let Some(sharing) = sharing.as_ref().filter(|_| fs.is_shared()) {
         runtime.spawn(Arc::clone(&fs).share());
         sharing.resume_with(&fs);
-        let (fs, resign, disk) = (Arc::clone(&fs), sharing.resign(), share::Listed::of(&places.device));
+        let (fs, resign, disk) = (Arc::clone(&fs), sharing.resign(), Listed::of(&places.device));
         let corruption = Arc::clone(&corruption);
         runtime.spawn(async move {
             // Before this node resigns, which closes its lease gate.
@@ -400,7 +403,12 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         None if outdated.is_some() => Mode::Unseen,
         None => Mode::Private,
     };
-    let handlers = Arc::new(Handlers::of_mount(Arc::clone(&fs), mode, sharing.as_ref(), options.allows_idmap()));
+    let handlers = Arc::new(Handlers::of_mount(
+        Arc::clone(&fs),
+        mode,
+        sharing.as_ref().map(|sharing| (sharing, &*host)),
+        options.allows_idmap(),
+    ));
     let nodes = sharing.as_ref().map(share::Sharing::neighbourhood);
     // Whoever stays in front is started anew by who started it.
     let expelled = sharing.as_ref().filter(|_| !options.foreground).map(share::Sharing::expelled);
@@ -408,8 +416,8 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     let is_expelled = expelled.clone();
     stops.expelled = expelled;
     let guarded = sharing.as_ref().map(|sharing| serve::Guarded {
-        cache: sharing.cache(),
-        well: Box::new(sharing.well()),
+        cache: Arc::clone(&host.cache),
+        well: Box::new(sharing.well(Word::Well)),
         folder: folder.clone(),
     });
     let volume = serve::Volume {
@@ -467,6 +475,7 @@ async fn take_part(
     options: &Options,
     ended: watch::Receiver<bool>,
     how: &mut MountOptions,
+    host: Arc<dyn Host>,
 ) -> Result<Option<share::Sharing>, MountError> {
     // Who is no volume at all is told so, and not what it lacks to be shared.
     read_superblock(&**device).await.map_err(|error| not_mounted(path, error))?;
@@ -475,40 +484,14 @@ async fn take_part(
     let times = identity.lease.zip(options.dead_after());
     let identity = share::Identity { lease: identity.lease.filter(|_| times.is_none()), ..identity };
     let sharing = if options.single {
-        keep_out(device, &identity, how, true).await?
+        keep_out(device, &identity, how, Some(host)).await?
     } else {
-        Some(share::Sharing::join_as(Arc::clone(device), &identity, true).await?)
+        Some(share::Sharing::join_as(Arc::clone(device), &identity, Some(host)).await?)
     };
     if let (Some(sharing), Some((lease, dead_after))) = (&sharing, times) {
         sharing.set_times(lease, dead_after);
     }
     Ok(sharing)
-}
-
-/// Keeps the other nodes out. `how` to mount changes where some may be alive, and this node only looks.
-pub(crate) async fn keep_out(
-    device: &Arc<dyn BlockDevice>,
-    identity: &share::Identity,
-    how: &mut MountOptions,
-    is_mount: bool,
-) -> Result<Option<share::Sharing>, MountError> {
-    let device = Arc::clone(device);
-    // Who only looks may look at anything.
-    if how.replay == Replay::Never {
-        return Ok(None);
-    }
-    if device.geometry().read_only {
-        return share::refuse_if_used(device).await.map(|()| None);
-    }
-    match share::Sharing::alone_as(device, identity, is_mount).await {
-        // Mostly a copy of a volume that is mounted. Its journals are not touched: whose they are may come back.
-        Err(error @ MountError::NodesMayLive { .. }) if how.read_only => {
-            tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));
-            how.replay = Replay::Never;
-            Ok(None)
-        }
-        result => result,
-    }
 }
 
 fn leave(runtime: &Runtime, sharing: Option<share::Sharing>, clean: bool) {
@@ -541,27 +524,4 @@ fn check_shared(options: &Options) -> Result<(), MountError> {
         Some((option, _)) => Err(MountError::NeedsSingle { option }),
         None => Ok(()),
     }
-}
-
-pub(crate) fn not_mounted(device: &Path, source: FsError) -> MountError {
-    foreign(device, &source).unwrap_or_else(|| MountError::Volume { device: device.to_owned(), source })
-}
-
-/// Says what is on the device, if `error`, met while its superblock was read, means that it is nothing of ours.
-#[must_use]
-pub fn foreign(device: &Path, error: &FsError) -> Option<MountError> {
-    let is_foreign =
-        matches!(error, FsError::Corrupt { addr, kind: CorruptKind::BadMagic { .. } } if *addr == SUPERBLOCK);
-    is_foreign.then(|| {
-        let found = spec::probe(device).unwrap_or_else(|| "no signature known to blkid".to_owned());
-        MountError::Foreign { device: device.to_owned(), found }
-    })
-}
-
-pub(crate) fn runtime() -> Result<Runtime, MountError> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("lunfs-worker")
-        .build()
-        .map_err(MountError::system("starting threads"))
 }

@@ -16,6 +16,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
+use super::control::{Served, Socket};
 use super::detach::Reporter;
 use super::follow::{Following, Own, follow};
 use super::guardian::{Guardian, Well};
@@ -24,15 +25,14 @@ use super::services::Services;
 use super::superblock::{self, DestroyReply};
 use super::{Places, again};
 use crate::coherence::KernelCache;
-use crate::control::server::{Served, Socket};
 use crate::error::{MountError, one_line, status};
 use crate::handlers::Handlers;
 use crate::kernel::{Ended, NodeId, Notifier, Session, TransportOptions};
-use crate::mount::mountinfo::FsId;
-use crate::mount::options::{Options, flags_of};
-use crate::mount::syscall::{self, FsType};
-use crate::mount::{connection, leftover, settings, utab};
-use crate::share::{Alone, Neighbourhood, Sharing};
+use crate::runtime::{Alone, Neighbourhood, Sharing};
+use crate::system::mountinfo::FsId;
+use crate::system::options::{Options, flags_of};
+use crate::system::syscall::{self, FsType};
+use crate::system::{connection, leftover, settings, utab};
 
 /// How long the kernel may take to forget a file: it waits for requests that may wait for the disk.
 const FORGET_MAX: Duration = Duration::from_secs(5);

@@ -15,10 +15,10 @@ use service::manager::{Manager, Settings};
 use tokio::time::timeout;
 
 use crate::control::{Refusal, ServiceRequest};
-use crate::member::supervisors;
-use crate::mount::mountinfo::{self, FsId};
-use crate::mount::options::Options;
-use crate::share::Sharing;
+use crate::linux::supervisors;
+use crate::runtime::Sharing;
+use crate::system::mountinfo::{self, FsId};
+use crate::system::options::Options;
 
 /// The hidden subcommand of `lunfs service` that calls [`run_as_supervisor`].
 pub const SUPERVISE: &str = "supervise";

@@ -17,12 +17,10 @@ use fs_core::fs::Fs;
 use super::Places;
 use crate::error::MountError;
 use crate::kernel::{Ended, Transport};
-use crate::mount::options::Options;
-use crate::mount::syscall::{self, FsType, Source};
-use crate::mount::{anchor, leftover};
+use crate::system::options::Options;
+use crate::system::syscall::{self, FsType, Source};
+use crate::system::{anchor, features, leftover};
 
-/// The first kernel that sends SYNCFS to `fuseblk` mounts. INIT does not announce it.
-const SYNCFS_FROM: (u32, u32) = (6, 18);
 const NAMESPACE: &str = "/proc/self/ns/mnt";
 /// How long umount(2) waits for a node to leave the cluster.
 const UMOUNT_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +36,7 @@ pub(super) fn create(
     let (device, target) = (&places.device, &places.target);
     let source = |kind| Source { kind, device, block_bytes: fs.block_size_bytes() };
     let is_native = options.transport == Transport::Native;
-    let wants_syncfs = is_native && sends_syncfs(&rustix::system::uname().release().to_string_lossy());
+    let wants_syncfs = is_native && features::supports_syncfs();
     let mut kind = FsType::Fuse;
     // mount(2) would silently reuse a superblock that has this device number.
     if (wants_syncfs || is_native && options.single) && !leftover::is_held(device) {
@@ -80,11 +78,6 @@ fn report_missing_sync(places: &Places, problem: Option<std::io::Error>) {
             tracing::info!(%mount_point, "sync(2) does not reach this mount: that needs Linux 6.18 and transport=native; {REMEDY}");
         }
     }
-}
-
-pub(crate) fn sends_syncfs(release: &str) -> bool {
-    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= SYNCFS_FROM
 }
 
 /// Keeps this process's mount namespace alive until its descriptors have been closed.
@@ -132,21 +125,6 @@ impl Drop for DestroyReply {
             if let Some(thread) = thread.take() {
                 thread.join().ok();
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn syncfs_is_expected_from_linux_6_18() {
-        for release in ["6.18.0", "6.18-rc1", "6.19.4-arch1", "7.0"] {
-            assert!(sends_syncfs(release), "{release}");
-        }
-        for release in ["5.14.0-503.el9.x86_64", "6.2.18", "6.12.48+deb13", "6.17.9", "6", ""] {
-            assert!(!sends_syncfs(release), "{release}");
         }
     }
 }

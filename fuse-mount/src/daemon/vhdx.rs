@@ -9,12 +9,11 @@ use block::vhdx::{checkpoint_of, is_vhdx};
 
 use super::runtime;
 use crate::error::MountError;
-use crate::share;
 
 /// Whether live nodes have the volume in this file mounted. Writes nothing.
 pub(super) fn has_live_nodes(path: &Path) -> Result<bool, MountError> {
     let device = block::open(path, block::OpenOptions { read_only: true, io_uring: false })?;
-    match runtime()?.block_on(share::refuse_if_used(device)) {
+    match runtime()?.block_on(crate::runtime::refuse_if_used(device)) {
         Err(MountError::InUseElsewhere { .. }) => Ok(true),
         checked => checked.map(|()| false),
     }

@@ -10,9 +10,10 @@ use fs_core::error::FsError;
 use fs_core::fs::Fs;
 
 use crate::coherence::{Coherence, Mode};
+use crate::host::{FileLocks, KernelHost};
 use crate::kernel::{Errno, NodeId};
-use crate::mount::mountinfo::FsId;
-use crate::share::{FileLocks, Sharing};
+use crate::runtime::Sharing;
+use crate::system::mountinfo::FsId;
 
 mod attrs;
 mod data;
@@ -47,13 +48,18 @@ impl Handlers {
     }
 
     /// Handlers for a mount. `sharing` is present if the node is a cluster member.
-    pub(crate) fn of_mount(fs: Arc<Fs>, mode: Mode, sharing: Option<&Sharing>, allows_idmap: bool) -> Self {
+    pub(crate) fn of_mount(
+        fs: Arc<Fs>,
+        mode: Mode,
+        sharing: Option<(&Sharing, &KernelHost)>,
+        allows_idmap: bool,
+    ) -> Self {
         let with_peers = sharing.filter(|_| mode.is_shared());
         Self {
-            coherence: Coherence::new(Arc::clone(&fs), mode, sharing.map(Sharing::cache)),
+            coherence: Coherence::new(Arc::clone(&fs), mode, sharing.map(|(_, host)| Arc::clone(&host.cache))),
             fs,
-            is_degraded: with_peers.map_or_else(|| Box::new(|| false) as _, Sharing::is_degraded),
-            file_locks: with_peers.and_then(Sharing::file_locks),
+            is_degraded: with_peers.map_or_else(|| Box::new(|| false) as _, |(sharing, _)| sharing.is_degraded()),
+            file_locks: with_peers.and_then(|(_, host)| host.file_locks.get().cloned()),
             allows_idmap,
             hides_blocks: AtomicBool::new(mode.is_shared()),
         }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::control::client::Daemon;
 use crate::control::{ExtendedCommand, ServiceRequest};
-use crate::daemon::registry::Record;
 use crate::daemon::services::DRAIN_TIMEOUT;
-use crate::member::supervisors;
+use crate::linux::supervisors;
+use crate::system::registry::Record;
 
 /// How long a forced or lazy unmount waits for a daemon that may hang.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,12 +4,12 @@ use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
-use super::settings::{self, Settings};
-use super::{syscall, umount};
 use crate::control::Command;
 use crate::control::client::{ControlError, Daemon};
 use crate::daemon::MountRequest;
 use crate::error::MountError;
+use crate::system::settings::{self, Settings};
+use crate::system::{syscall, target};
 
 /// Changes a mounted volume to what `request` asks for. When it has become read-only, everything is on disk and the
 /// journal is clean.
@@ -20,7 +20,7 @@ pub fn remount(request: &MountRequest) -> Result<(), MountError> {
     if !rustix::process::geteuid().is_root() {
         return Err(MountError::NotRoot);
     }
-    let mount = umount::find(&request.target)?;
+    let mount = target::find_mount(&request.target)?;
     let daemon = Daemon::of(&mount.point).map_err(|error| refused(request, error))?;
     let volume = daemon.volume().map_err(|error| refused(request, error))?;
     // The kernel would write out what it holds back, and wait for a thaw.

@@ -1,15 +1,16 @@
 //! What umount(8) calls for mounts of ours: it returns when everything is on disk.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::mountinfo::{self, FsId, Mount};
-use super::{connection, drain, syscall, target};
+use super::drain;
 use crate::control::client::Daemon;
-use crate::daemon::registry::{Registered, State};
 use crate::error::MountError;
+use crate::system::mountinfo::{self, FsId};
+use crate::system::registry::{Registered, State};
+use crate::system::{connection, syscall, target};
 
 /// How to unmount.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,7 +40,7 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     if !rustix::process::geteuid().is_root() {
         return Err(MountError::NotRoot);
     }
-    let mount = find(what)?;
+    let mount = target::find_mount(what)?;
     if syscall::is_covered(&mount) {
         return Err(MountError::Covered { path: mount.point });
     }
@@ -78,18 +79,6 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         finish(daemon)?;
     }
     Ok(Unmounted::Ended)
-}
-
-/// The mount that is meant: the one visible at a mount point, or the last one of a device.
-///
-/// # Errors
-/// `NotMounted`; when /proc is not there.
-pub(crate) fn find(what: &Path) -> Result<Mount, MountError> {
-    let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
-    let path: PathBuf = target::resolve(what).unwrap_or_else(|_| what.to_owned());
-    let of_device = || mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == path);
-    let found = mountinfo::at(&mounts, &path).filter(|mount| mount.is_ours()).or_else(of_device);
-    found.cloned().ok_or(MountError::NotMounted { path })
 }
 
 /// Whether the filesystem has another mount. It can be in another mount namespace, where it is not seen from here; the

@@ -214,9 +214,9 @@ mod tests {
 
         use super::super::abi::flags::init;
         use super::super::decode;
-        use crate::mount::options::Options;
-        use crate::mount::syscall::{self, FsType, Source};
-        use crate::mount::{connection, mountinfo};
+        use crate::system::options::Options;
+        use crate::system::syscall::{self, FsType, Source};
+        use crate::system::{connection, mountinfo};
 
         let controlled = mountinfo::read().unwrap().iter().any(|mount| mount.kind == "fusectl");
         if !rustix::process::geteuid().is_root() || !controlled {

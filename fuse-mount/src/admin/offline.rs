@@ -1,0 +1,187 @@
+//! A volume that nobody has mounted, as long as a command works on it.
+//!
+//! It is claimed on this machine, and other nodes are kept from it as by a mount with `-o single`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use block::OpenOptions;
+use block::claim::{Claim, ClaimError, Sharing};
+use block::device::BlockDevice;
+use cluster::area::Extent;
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::{Fs, MountOptions};
+use fs_core::quota;
+use tokio::runtime::Runtime;
+
+use super::{keep_out, not_mounted, runtime};
+use crate::error::MountError;
+use crate::linux::clock::Clock;
+use crate::runtime::{self as share, Identity};
+
+/// What is to be done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// Nothing changes, but that journals are replayed.
+    Look,
+    /// Something changes.
+    Change,
+}
+
+/// A volume, mounted within this process only.
+pub struct Offline {
+    runtime: Runtime,
+    fs: Arc<Fs>,
+    device: PathBuf,
+    size_bytes: u64,
+    /// It is to be unmounted.
+    is_open: bool,
+    others: Option<share::Sharing>,
+    _claim: Claim,
+}
+
+impl Offline {
+    /// Mounts the volume on `path`.
+    ///
+    /// # Errors
+    /// Somebody has it mounted, or may have, on whatever machine; it cannot be mounted.
+    pub fn open(path: &Path, access: Access, quota: quota::Mode) -> Result<Self, MountError> {
+        let (claim, device) = claim(path, access)?;
+        let size_bytes = device.geometry().size_bytes;
+        let runtime = runtime()?;
+        let mut options = MountOptions { read_only: access == Access::Look, quota, ..Default::default() };
+        let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
+        let device = others.as_ref().map_or(device, share::Sharing::device);
+        match runtime.block_on(Fs::mount(device, options, Arc::new(Clock))) {
+            Ok(fs) => {
+                Ok(Self { runtime, fs, device: path.to_owned(), size_bytes, is_open: true, others, _claim: claim })
+            }
+            Err(error) => {
+                leave(&runtime, others, true);
+                Err(not_mounted(path, error))
+            }
+        }
+    }
+
+    /// Size of the device, in bytes.
+    #[must_use]
+    pub const fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    /// Carries out one operation.
+    ///
+    /// # Errors
+    /// Those of the operation.
+    pub fn run<T>(&self, operation: impl AsyncFnOnce(&Fs) -> Result<T, FsError>) -> Result<T, FsError> {
+        self.runtime.block_on(operation(&self.fs))
+    }
+
+    /// Everything is on disk on return, and others can mount it.
+    ///
+    /// # Errors
+    /// It could not be written.
+    pub fn close(mut self) -> Result<(), MountError> {
+        self.end().map_err(|error| MountError::NotClean { device: self.device.clone(), problem: one_line(&error) })
+    }
+
+    fn end(&mut self) -> Result<(), FsError> {
+        if !std::mem::take(&mut self.is_open) {
+            return Ok(());
+        }
+        let ended = self.runtime.block_on(self.fs.unmount());
+        leave(&self.runtime, self.others.take(), ended.is_ok());
+        ended
+    }
+}
+
+impl Drop for Offline {
+    fn drop(&mut self) {
+        // Who has not closed it has an error already, and tells that.
+        let _ = self.end();
+    }
+}
+
+fn leave(runtime: &Runtime, others: Option<share::Sharing>, clean: bool) {
+    if let Some(others) = others {
+        runtime.block_on(others.leave(clean));
+    }
+}
+
+/// Keeps everybody from a device, until it is dropped.
+pub struct Kept {
+    runtime: Runtime,
+    others: Option<share::Sharing>,
+    _claim: Claim,
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        leave(&self.runtime, self.others.take(), true);
+    }
+}
+
+/// Claims and opens a device, to read or change what is on it without mounting it. One that cannot be written to is good enough to look at.
+///
+/// # Errors
+/// Somebody has the volume mounted, on whatever machine; the device cannot be opened.
+pub fn open_raw(path: &Path, access: Access) -> Result<(Kept, Arc<dyn BlockDevice>), MountError> {
+    let (claim, device) = claim(path, access)?;
+    let runtime = runtime()?;
+    let mut how = MountOptions { read_only: access == Access::Look, ..Default::default() };
+    let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut how, None))?;
+    let device = others.as_ref().map_or(device, share::Sharing::device);
+    Ok((Kept { runtime, others, _claim: claim }, device))
+}
+
+/// Membership of the cluster for a repair. No node can mount the volume until this is dropped.
+pub struct Exclusion {
+    runtime: Runtime,
+    member: Option<share::Sharing>,
+}
+
+impl Exclusion {
+    /// Joins the cluster in `area` of `device`, which the caller has claimed and opened from `path`. `dead` names the
+    /// nodes that the operator confirms to be powered off. The returned device is usable only while the lease is valid.
+    ///
+    /// # Errors
+    /// `InUseElsewhere`, `NodesMayLive`, and other failures to join.
+    pub fn take(
+        path: &Path,
+        device: Arc<dyn BlockDevice>,
+        area: Extent,
+        dead: &[String],
+    ) -> Result<(Self, Arc<dyn BlockDevice>), MountError> {
+        let runtime = runtime()?;
+        let member = runtime.block_on(share::Sharing::for_repair(device, path, area, dead))?;
+        let device = member.device();
+        Ok((Self { runtime, member: Some(member) }, device))
+    }
+}
+
+impl Drop for Exclusion {
+    fn drop(&mut self) {
+        leave(&self.runtime, self.member.take(), true);
+    }
+}
+
+/// Claims and opens a device on this machine.
+pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn BlockDevice>), MountError> {
+    let open = |read_only| block::open(path, OpenOptions { read_only, io_uring: false });
+    match Claim::take(path, Sharing::Exclusive) {
+        Ok(claim) => match open(access == Access::Look && block::vhdx::is_vhdx(path)) {
+            // Most of them can be opened for writing all the same.
+            Err(refused) if access == Access::Look && refused.is_read_only_medium() => Ok((claim, open(true)?)),
+            opened => Ok((claim, opened?)),
+        },
+        Err(error @ ClaimError::InUse { .. }) => Err(error.into()),
+        Err(error) => match open(false) {
+            Err(refused) if access == Access::Look && refused.is_read_only_medium() => {
+                Ok((Claim::take(path, Sharing::Shared)?, open(true)?))
+            }
+            // Opening knows better words for what is wrong with the name.
+            Err(better) => Err(better.into()),
+            Ok(_) => Err(error.into()),
+        },
+    }
+}

@@ -1,0 +1,385 @@
+//! The daemon's end of the control socket.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fs_core::attr::Capabilities;
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::Fs;
+use fs_core::interrupt::{Interrupt, interruptible};
+use fs_core::mount::peers::Unreported;
+use futures_util::future::{Either, select};
+use rustix::io::Errno;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use crate::control::{
+    Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
+    Trimmed, VERSION, Volume, Waiting,
+};
+use crate::daemon::follow::Following;
+use crate::daemon::services::Services;
+use crate::error::NOT_UNDERSTOOD;
+use crate::kernel::{NodeId, UnderWay, Wish};
+use crate::runtime::Neighbourhood;
+use crate::system::settings::Settings;
+
+/// Connections of users without privileges that are served at a time.
+const CLIENTS_MAX: usize = 32;
+/// How long one of them may take to send a request, or to take the answer: others wait for the place.
+const REQUEST_MAX: Duration = Duration::from_secs(10);
+/// Requests that have waited for less long are not listed: there are always some.
+const WORTH_TELLING: Duration = Duration::from_secs(1);
+/// How long nobody is let in after a connection could not be taken: what is missing comes back with time only.
+const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
+
+/// How often `sync` checks whether page writeback has finished.
+const WRITEBACK_POLL: Duration = Duration::from_millis(5);
+
+/// A socket that can be connected to. It is taken away when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    listener: Option<UnixListener>,
+    path: PathBuf,
+}
+
+/// What the daemon knows of its mount.
+pub(crate) struct Served {
+    pub(crate) fs: Arc<Fs>,
+    pub(crate) requests: Arc<UnderWay>,
+    pub(crate) following: Arc<Following>,
+    pub(crate) settings: Settings,
+    pub(crate) services: Arc<Services>,
+    pub(crate) device: PathBuf,
+    pub(crate) mounted_on: PathBuf,
+    /// `None`: the volume has no place where nodes meet.
+    pub(crate) nodes: Option<Neighbourhood>,
+}
+
+/// Who unmounts waits for commands under way, which may wait for a node that is dead.
+struct Unmounting(Arc<Fs>);
+
+impl Interrupt for Unmounting {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(self.0.until_unmounting())
+    }
+}
+
+/// Who has made a request, while that is carried out.
+#[derive(Debug, Default)]
+struct Client {
+    /// Nothing can follow: nobody waits for the answer.
+    is_gone: AtomicBool,
+    has_frozen: AtomicBool,
+}
+
+impl Socket {
+    /// Makes the socket. To be called within the runtime.
+    ///
+    /// # Errors
+    /// What the operating system reports.
+    pub(crate) fn bind(path: &Path) -> io::Result<Self> {
+        // Its name is that of a live mount of ours: whoever was there before is gone.
+        std::fs::remove_file(path).ok();
+        let listener = Some(UnixListener::bind(path)?);
+        let socket = Self { listener, path: path.to_owned() };
+        // Who may do what is decided for each request.
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666))?;
+        Ok(socket)
+    }
+
+    /// Serves as long as the future is polled.
+    pub(crate) fn serve(&mut self, served: Served) -> impl Future<Output = ()> + Send + 'static {
+        let listener = self.listener.take();
+        async move {
+            let Some(listener) = listener else { return };
+            let (served, room) = (Arc::new(served), Arc::new(Semaphore::new(CLIENTS_MAX)));
+            loop {
+                let stream = match listener.accept().await {
+                    Ok((stream, _)) => stream,
+                    Err(error) => {
+                        // No descriptor is left, for example. Whoever waits for a thaw must be able to come again.
+                        tracing::warn!(%error, "cannot accept a control connection; retrying");
+                        tokio::time::sleep(AFTER_A_FAILURE).await;
+                        continue;
+                    }
+                };
+                let Ok(is_root) = stream.peer_cred().map(|peer| peer.uid() == 0) else { continue };
+                let place = match Arc::clone(&room).try_acquire_owned() {
+                    _ if is_root => None,
+                    Ok(place) => Some(place),
+                    // Closing says it: there is no room.
+                    Err(_) => continue,
+                };
+                let served = Arc::clone(&served);
+                tokio::spawn(async move {
+                    if let Err(error) = served.converse(stream, is_root).await {
+                        tracing::debug!(%error, "control client disconnected");
+                    }
+                    drop(place);
+                });
+            }
+        }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        std::fs::remove_file(&self.path).ok();
+    }
+}
+
+impl Served {
+    /// Answers a client until it has no more requests.
+    async fn converse(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
+        let (reader, mut writer) = stream.into_split();
+        let mut reader = BufReader::new(reader);
+        loop {
+            let mut line = Vec::new();
+            let mut limited = (&mut reader).take(LINE_MAX_BYTES);
+            let read = limited.read_until(b'\n', &mut line);
+            if is_root {
+                read.await?;
+            } else {
+                timeout(REQUEST_MAX, read).await??;
+            }
+            if line.is_empty() {
+                return Ok(());
+            }
+            let is_whole = line.ends_with(b"\n");
+            let client = Client::default();
+            let answer = pin!(self.answer(&line, is_root, &client));
+            // Nobody waits for the answer any more, if nothing can follow.
+            let hung_up = pin!(async {
+                let is_over = reader.fill_buf().await.is_ok_and(<[u8]>::is_empty);
+                client.is_gone.store(is_over, Ordering::Relaxed);
+            });
+            let answered = match select(answer, hung_up).await {
+                Either::Left((answered, _)) => answered,
+                Either::Right(((), answer)) => answer.await,
+            };
+            let outcome = match answered {
+                Ok(value) => Outcome::Result(value),
+                Err(refusal) => Outcome::Error(refusal),
+            };
+            let mut answer = serde_json::to_vec(&Response { version: VERSION, outcome })?;
+            answer.push(b'\n');
+            // Who does not read keeps a place that others want.
+            let tell = writer.write_all(&answer);
+            let told =
+                if is_root { tell.await } else { timeout(REQUEST_MAX, tell).await.map_err(io::Error::from).flatten() };
+            if told.is_err() && client.has_frozen.load(Ordering::Relaxed) {
+                // Nobody knows that a thaw is due.
+                self.fs.thaw();
+            }
+            told?;
+            if !is_whole {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn answer(&self, line: &[u8], is_root: bool, client: &Client) -> Result<Value, Refusal> {
+        let not_understood = |error| refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: {error}"));
+        let Request { version, command } = match serde_json::from_slice(line) {
+            Ok(request) => request,
+            Err(error) if error.to_string().starts_with("unknown variant") => {
+                let ExtendedRequest { version, command } = serde_json::from_slice(line).map_err(not_understood)?;
+                admit(version, is_root || !command.needs_root())?;
+                return self.answer_extended(command, is_root, client).await;
+            }
+            Err(error) => return Err(not_understood(error)),
+        };
+        admit(version, is_root || !command.needs_root())?;
+        match command {
+            Command::Nodes => {
+                let nodes = self.nodes()?.report(&self.fs).await;
+                serde_json::to_value(nodes).map_err(|error| refusal(Errno::IO, error.to_string()))
+            }
+            Command::Locks => {
+                let locks = self.nodes()?.locks(self.waiting()).await;
+                serde_json::to_value(locks).map_err(|error| refusal(Errno::IO, error.to_string()))
+            }
+            Command::Bury { node } => self.nodes()?.bury(&node).await.map(|()| Value::Null),
+            Command::Thaw => self.thaw().await.map(|()| Value::Null),
+            command => self
+                .until_unmounting(self.carry_out(command, client))
+                .await
+                .map(|reply| if is_root { reply } else { without_secrets(reply) }),
+        }
+    }
+
+    async fn answer_extended(
+        &self,
+        command: ExtendedCommand,
+        is_root: bool,
+        client: &Client,
+    ) -> Result<Value, Refusal> {
+        let place = self.mounted_on.to_string_lossy();
+        match command {
+            ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
+            ExtendedCommand::RequestCounts => reply(self.requests.counts()),
+            ExtendedCommand::Failure => {
+                let has_ended = self.nodes.as_ref().is_some_and(Neighbourhood::has_ended);
+                let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));
+                let cause = cause.map(|cause| format!("this node has withdrawn: {}", one_line(&cause)));
+                reply(cause.or_else(|| has_ended.then(|| "this node is no longer a cluster member".to_owned())))
+            }
+            ExtendedCommand::Fencing => reply(self.nodes()?.fence_report(&place)),
+            ExtendedCommand::SetFencing { methods } => reply(self.nodes()?.set_fencing(&methods, &place).await?),
+            ExtendedCommand::TestFencing { node } => reply(self.nodes()?.test_fencing(&node).await?),
+            ExtendedCommand::GrowChecked { assume_rescanned } => {
+                let unreported = if assume_rescanned { Unreported::AssumeRescanned } else { Unreported::Refuse };
+                reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
+            }
+            ExtendedCommand::Sync => {
+                self.wait_for_writeback(client).await;
+                self.until_unmounting(self.fs.sync()).await.map(|()| Value::Null)
+            }
+        }
+    }
+
+    /// Runs filesystem operations whose lock requests an unmount interrupts.
+    async fn until_unmounting<T>(&self, work: impl Future<Output = Result<T, FsError>> + Send) -> Result<T, Refusal> {
+        let result = interruptible(Box::new(Unmounting(Arc::clone(&self.fs))), work).await;
+        result.map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) })
+    }
+
+    /// What programs wait for.
+    fn waiting(&self) -> Vec<Waiting> {
+        let waiting = |(wish, waited): (Wish, Duration)| Waiting {
+            call: wish.call.to_owned(),
+            inode: if wish.node == NodeId::ROOT { self.fs.root().get() } else { wish.node.0 },
+            process: wish.pid,
+            waits_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
+        };
+        self.requests.waiting(WORTH_TELLING).into_iter().map(waiting).collect()
+    }
+
+    fn nodes(&self) -> Result<&Neighbourhood, Refusal> {
+        let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
+        self.nodes.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
+    }
+
+    async fn thaw(&self) -> Result<(), Refusal> {
+        if !self.fs.thaw() {
+            let message = match (self.freezer().await, self.fs.is_frozen()) {
+                (Some(node), _) => format!("node {node} has frozen the volume: thaw it there with 'lunfs thaw'"),
+                (None, true) => "another node has frozen the volume: thaw it there with 'lunfs thaw'".to_owned(),
+                (None, false) => {
+                    "the volume is not frozen. A freeze ends when the freezing node fails or unmounts, so a snapshot taken since may be inconsistent".to_owned()
+                }
+            };
+            return Err(refusal(Errno::INVAL, message));
+        }
+        self.following.look_again();
+        Ok(())
+    }
+
+    /// The other node that has frozen the volume.
+    async fn freezer(&self) -> Option<String> {
+        self.nodes.as_ref()?.freezer(&self.fs).await
+    }
+
+    /// What concerns the filesystem.
+    async fn carry_out(&self, command: Command, client: &Client) -> Result<Value, FsError> {
+        match command {
+            Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
+                return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
+            }
+            Command::Volume => return value(self.volume().await?),
+            Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
+            Command::Grow => return value(Grown::by(&self.fs).await?),
+            Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
+            Command::Label { label } => self.fs.set_label(label.as_bytes(), Capabilities::ALL).await?,
+            Command::Trim { start_bytes, len_bytes, min_bytes } => {
+                let go_on = || !client.is_gone.load(Ordering::Relaxed);
+                let trimmed = self.fs.trim(start_bytes, len_bytes, min_bytes, Capabilities::ALL, &go_on).await?;
+                return value(Trimmed { trimmed_bytes: trimmed });
+            }
+            Command::Freeze => {
+                self.fs.freeze().await?;
+                client.has_frozen.store(true, Ordering::Relaxed);
+            }
+            Command::ReadOnly { read_only } => {
+                let _turn = self.following.turn().await;
+                self.fs.set_read_only(read_only).await?;
+            }
+        }
+        Ok(Value::Null)
+    }
+
+    /// Waits for the page writeback requests that have arrived. Unless it sends SYNCFS, syncfs(2) may not wait for them.
+    async fn wait_for_writeback(&self, client: &Client) {
+        // Before Linux 6.16, a page that was dirtied again during writeback is sent after the first copy is answered.
+        for _ in 0..2 {
+            tokio::time::sleep(WRITEBACK_POLL).await;
+            let began = Instant::now();
+            let is_writeback = |(wish, _): &(Wish, Duration)| wish.call == "WRITE" && wish.pid == 0;
+            while !client.is_gone.load(Ordering::Relaxed)
+                && self.requests.waiting(began.elapsed()).iter().any(is_writeback)
+            {
+                tokio::time::sleep(WRITEBACK_POLL).await;
+            }
+        }
+    }
+
+    async fn volume(&self) -> Result<Volume, FsError> {
+        let space = self.fs.statfs().await?;
+        Ok(Volume {
+            device: self.device.clone(),
+            mounted_on: self.mounted_on.clone(),
+            pid: std::process::id(),
+            label: self.fs.label().await?,
+            block_size_bytes: space.block_size_bytes,
+            blocks_total: space.blocks_total,
+            blocks_free: space.blocks_free,
+            inodes_used: space.inodes_used,
+            read_only: self.fs.is_read_only(),
+            frozen: self.fs.is_frozen(),
+            frozen_by: self.freezer().await,
+            settings: self.settings.clone(),
+        })
+    }
+}
+
+fn admit(version: u32, is_permitted: bool) -> Result<(), Refusal> {
+    if version != VERSION {
+        let message =
+            format!("control protocol version {version} is not supported; this daemon uses version {VERSION}");
+        return Err(refusal(Errno::PROTONOSUPPORT, message));
+    }
+    if !is_permitted {
+        return Err(refusal(Errno::PERM, "only root can run this command; use sudo".to_owned()));
+    }
+    Ok(())
+}
+
+fn value(answer: impl Serialize) -> Result<Value, FsError> {
+    serde_json::to_value(answer).map_err(|_| FsError::Bug("a control reply cannot be serialised"))
+}
+
+fn reply(answer: impl Serialize) -> Result<Value, Refusal> {
+    serde_json::to_value(answer).map_err(|error| refusal(Errno::IO, error.to_string()))
+}
+
+/// Removes the agent's options, which may include a password, from the settings in a [`Volume`].
+fn without_secrets(mut reply: Value) -> Value {
+    if let Some(Value::String(option)) = reply.pointer_mut("/settings/fence") {
+        option.truncate(option.find(',').unwrap_or(option.len()));
+    }
+    reply
+}
+
+fn refusal(errno: Errno, message: String) -> Refusal {
+    Refusal { errno: errno.raw_os_error(), message }
+}

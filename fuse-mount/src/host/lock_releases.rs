@@ -1,0 +1,120 @@
+//! Locks of closed files that are not released yet.
+//!
+//! close(2) returns before the daemon receives RELEASE, which ends the flock(2) and OFD locks of an open file
+//! description. So before a node refuses a lock, it asks each conflicting node to finish the releases that its kernel
+//! has queued, and tries again.
+//!
+//! The question is a glimpse of the holder's *beacon*: a resource that a node keeps exclusively from its first file
+//! lock on. Nodes of release 0.1.0 have no beacon; for them, the requester waits a moment instead.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use dlm::{Class, GlimpseId, Input, Output, ResourceName};
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
+
+use crate::kernel::{NodeId, Notifier};
+use crate::runtime::member::Member;
+
+/// The first class that the format does not use.
+const BEACON: Class = Class(10);
+/// The reply of a node that has finished its releases.
+const FINISHED: &[u8] = &[1];
+/// A node without a beacon has usually received RELEASE after this time.
+const WITHOUT_BEACON: Duration = Duration::from_millis(10);
+/// A non-blocking request waits no longer for a node that does not reply.
+const REPLY_MAX: Duration = Duration::from_millis(500);
+
+/// The beacon of `node`.
+pub(super) fn beacon(node: dlm::NodeId) -> ResourceName {
+    ResourceName { class: BEACON, number: u64::from(node.slot) << 32 | u64::from(node.generation), generation: 0 }
+}
+
+/// The releases in progress on this node, and its questions to other nodes.
+pub(super) struct Releases {
+    member: Member,
+    kernel: OnceLock<Notifier>,
+    /// Each is locked until its release has reached the lock's master.
+    running: Mutex<Vec<Weak<AsyncMutex<()>>>>,
+    questions: Mutex<HashMap<GlimpseId, oneshot::Sender<Output>>>,
+}
+
+impl Releases {
+    pub(super) fn new(member: Member) -> Self {
+        Self { member, kernel: OnceLock::new(), running: Mutex::default(), questions: Mutex::default() }
+    }
+
+    pub(super) fn tell_by(&self, notifier: Notifier) {
+        self.kernel.set(notifier).ok();
+    }
+
+    /// A release runs until the result is dropped. To be called before the handler of RELEASE first waits.
+    pub(super) fn begin(&self) -> Option<OwnedMutexGuard<()>> {
+        let release = Arc::new(AsyncMutex::new(()));
+        let guard = Arc::clone(&release).try_lock_owned().ok();
+        let mut running = self.running.lock();
+        running.retain(|release| release.strong_count() > 0);
+        running.push(Arc::downgrade(&release));
+        guard
+    }
+
+    /// Returns when the releases that the kernel had queued have reached their masters. `files` are those that may
+    /// still be open.
+    pub(super) async fn finish(&self, files: Vec<NodeId>) {
+        if let Some(kernel) = self.kernel.get().cloned() {
+            tokio::task::spawn_blocking(move || files.into_iter().any(|file| kernel.wait_for_queued(file))).await.ok();
+        }
+        let running: Vec<_> = self.running.lock().iter().filter_map(Weak::upgrade).collect();
+        for release in running {
+            drop(release.lock().await);
+        }
+    }
+
+    /// Answers another node's [`Releases::ask`].
+    pub(super) async fn finish_for(&self, asker: dlm::NodeId, glimpse: GlimpseId, files: Vec<NodeId>) {
+        self.finish(files).await;
+        // An error: this node is no longer a member, and has no locks.
+        self.member.lock(Input::Show { asker, glimpse, value: Some(FINISHED.to_vec()) }).ok();
+    }
+
+    /// Makes another node finish its releases.
+    pub(super) async fn ask(&self, holder: dlm::NodeId) {
+        let reply = self.question(|glimpse| Input::Glimpse { glimpse, name: beacon(holder) }).await;
+        if matches!(reply, Some(Output::Glimpsed { value: None, .. })) {
+            tokio::time::sleep(WITHOUT_BEACON).await;
+        }
+    }
+
+    /// The other nodes that hold a lock on `name`.
+    pub(super) async fn holders(&self, name: ResourceName) -> Vec<dlm::NodeId> {
+        match self.question(|glimpse| Input::WhoHolds { glimpse, name }).await {
+            Some(Output::Holders { holders, .. }) => holders,
+            _ => Vec::new(),
+        }
+    }
+
+    async fn question(&self, input: impl FnOnce(GlimpseId) -> Input) -> Option<Output> {
+        let (sender, reply) = oneshot::channel();
+        let mut id = None;
+        let sent = self.member.new_glimpse(|glimpse| {
+            self.questions.lock().insert(glimpse, sender);
+            id = Some(glimpse);
+            input(glimpse)
+        });
+        let reply = match sent {
+            Ok(()) => tokio::time::timeout(REPLY_MAX, reply).await.ok().and_then(Result::ok),
+            Err(_) => None,
+        };
+        self.questions.lock().remove(&id?);
+        reply
+    }
+
+    /// Handles a reply. False if the question was not one of these.
+    pub(super) fn hear(&self, news: &Output) -> bool {
+        let (Output::Glimpsed { glimpse, .. } | Output::Holders { glimpse, .. }) = news else { return false };
+        let waiting = self.questions.lock().remove(glimpse);
+        waiting.map(|waiting| waiting.send(news.clone())).is_some()
+    }
+}

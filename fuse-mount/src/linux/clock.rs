@@ -1,0 +1,40 @@
+//! The clock of leases, and wall-clock time.
+#![allow(unsafe_code)] // `clock_gettime`: the standard library has no clock that goes on while the machine sleeps.
+
+use std::pin::Pin;
+use std::time::{Duration, SystemTime};
+
+use cluster::id::Tick;
+use fs_core::attr::Timestamp;
+use fs_core::env::Env;
+
+/// Microseconds since the machine was started, its sleep included (`CLOCK_BOOTTIME`).
+pub fn now() -> Tick {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is a valid timespec that the call fills. It fails for unknown clocks only.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    let (seconds, nanos) = (u64::try_from(time.tv_sec).unwrap_or(0), u64::try_from(time.tv_nsec).unwrap_or(0));
+    Tick(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000))
+}
+
+/// What the clock on the wall showed when the machine was started, in microseconds since 1970.
+pub(crate) fn unix_at_zero() -> Tick {
+    let wall = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(0));
+    Tick(wall.saturating_sub(now().0))
+}
+
+/// Wall-clock time of this machine, and timers of tokio.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Clock;
+
+impl Env for Clock {
+    fn now(&self) -> Timestamp {
+        // A clock before 1970 is not set; 1970 is then as good as any time.
+        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Timestamp { sec: i64::try_from(since.as_secs()).unwrap_or(i64::MAX), nsec: since.subsec_nanos() }
+    }
+
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+}

@@ -1,0 +1,66 @@
+//! Tells the user of mount(8) what a slow mount is waiting for.
+//!
+//! The daemon shares the standard error of mount(8) until it has reported. Messages are written by a thread of their
+//! own, so a terminal that blocks cannot delay heartbeats.
+
+use std::io::Write;
+use std::sync::OnceLock;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// A mount that completes within this time prints nothing.
+const SILENT_FOR: Duration = Duration::from_secs(3);
+/// A reason is printed once two consecutive polls have returned it.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+static TERMINAL: OnceLock<Instant> = OnceLock::new();
+static LAST_REASON: Mutex<String> = Mutex::new(String::new());
+
+/// Sends messages to standard error as well as to the log. The mount is considered to begin now.
+pub fn use_terminal() {
+    TERMINAL.get_or_init(Instant::now);
+}
+
+fn print(message: &str) {
+    if TERMINAL.get().is_some() {
+        // mount(8) may have been interrupted.
+        std::io::stderr().write_all(format!("mount.lunfs: {message}\n").as_bytes()).ok();
+    }
+}
+
+/// Warns on the terminal and in the log. Only for use before the daemon reports to mount(8).
+pub fn warn(message: &str) {
+    tracing::warn!("{message}");
+    print(&format!("warning: {message}"));
+}
+
+/// Reports until it is dropped.
+#[must_use]
+pub struct Reporting {
+    _stop: mpsc::Sender<()>,
+}
+
+/// Polls `reason`, which completes the sentence "waiting …", and reports each change.
+pub fn report(reason: impl Fn() -> Option<String> + Send + 'static) -> Reporting {
+    let (stop, stopped) = mpsc::channel();
+    let began = TERMINAL.get().copied().unwrap_or_else(Instant::now);
+    let poll = move || {
+        let mut previous = None;
+        while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            let current = (began.elapsed() + POLL_INTERVAL >= SILENT_FOR).then(&reason).flatten();
+            if let Some(text) = current.as_ref().filter(|_| current == previous)
+                && std::mem::replace(&mut *LAST_REASON.lock(), text.clone()) != *text
+            {
+                tracing::info!("waiting {text}");
+                print(&format!("waiting {text}"));
+            }
+            previous = current;
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("lunfs-progress".to_owned()).spawn(poll) {
+        tracing::warn!(%error, "cannot start the thread that reports the progress of the mount");
+    }
+    Reporting { _stop: stop }
+}

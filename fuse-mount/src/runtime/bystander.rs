@@ -1,0 +1,114 @@
+//! What the beats on the disk tell somebody who is no member, and whom nobody sees.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::device::BlockDevice;
+use cluster::area::Area;
+use cluster::area::beat::{Beat, State};
+use cluster::id::Tick;
+use cluster::times::Lease;
+use tokio::sync::watch;
+
+use super::alone::Alone;
+use super::area_of;
+use super::gate::Gate;
+use super::joining::unknown;
+use crate::error::MountError;
+use crate::runtime::member;
+
+/// For a node that wants the volume on `device` for itself, and cannot write there: refused as long as others beat.
+///
+/// # Errors
+/// `InUseElsewhere`, or the device cannot be read.
+pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountError> {
+    // Without an area no other node can have it, but one that has it for itself.
+    let area = match area_of(&device).await {
+        Ok(area) => area,
+        Err(error) => return unknown(error).map_or_else(|_| Ok(()), Err),
+    };
+    let beats = async || area.beats().await.map_err(|error| MountError::Area(error.into()));
+    let before = beats().await?;
+    // Whoever mounts may have chosen another lease than the volume was made with.
+    let lease = before.iter().map(|beat| beat.lease).fold(area.header().lease, Lease::max);
+    let times = lease.times();
+    let ends = tokio::time::Instant::now() + Duration::from_micros(times.disk_silent().0);
+    // Who has left in good order is not among them: mostly there is nobody to wait for.
+    while !before.is_empty() && tokio::time::Instant::now() < ends {
+        tokio::time::sleep(Duration::from_micros(times.beat().0)).await;
+        let now = beats().await?;
+        let names: Vec<&str> = moved(&before, &now).map(|beat| beat.person.name.as_str()).collect();
+        if !names.is_empty() {
+            return Err(MountError::InUseElsewhere { nodes: names.join(", ") });
+        }
+    }
+    Ok(())
+}
+
+/// For a node that others cannot see, and that keeps nobody out: alone until somebody else has the volume, which is when the other result becomes
+/// true.
+pub async fn others_come(device: Arc<dyn BlockDevice>) -> (Alone, watch::Receiver<bool>) {
+    let (come, are_there) = watch::channel(false);
+    let gate = Arc::new(Gate::default());
+    gate.open_until(Tick(u64::MAX));
+    let result = (Alone(Arc::clone(&gate)), are_there);
+    // Without an area nobody could be seen.
+    let Ok(area) = area_of(&device).await else { return result };
+    let Ok(before) = area.beats().await else { return result };
+    tokio::spawn(async move {
+        // So soon after a newcomer's first beat nothing has changed yet.
+        let pause = Duration::from_micros(area.header().lease.times().beat().part(1, 4).0);
+        while area.beats().await.map_or(true, |now| moved(&before, &now).next().is_none()) {
+            tokio::time::sleep(pause).await;
+        }
+        gate.end();
+        come.send_replace(true);
+    });
+    result
+}
+
+/// The beats of those who live.
+fn moved<'a>(before: &'a [Beat], now: &'a [Beat]) -> impl Iterator<Item = &'a Beat> {
+    now.iter().filter(|beat| before.iter().all(|old| (old.nonce, old.sequence) != (beat.nonce, beat.sequence)))
+}
+
+/// The error of a node on `own_port` that got no reply. It names the nodes that have not unmounted the volume.
+pub(super) async fn unreachable(area: &Area, own_port: u16) -> MountError {
+    let mut members = area.beats().await.unwrap_or_default();
+    members.retain(|beat| beat.state != State::Founding);
+    if members.is_empty() {
+        let message = "cannot join the cluster: no other node has the volume mounted, but the disk did not complete this \
+                       node's heartbeats in time. Check the storage path (dmesg) and other load on the disk";
+        return MountError::failed(message.to_owned());
+    }
+    let described = members.iter().map(|beat| {
+        let addresses: Vec<String> = beat.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
+        format!("{} ({})", beat.person.name, addresses.join(", "))
+    });
+    let nodes = described.collect::<Vec<_>>().join(", ");
+    let ports: Vec<u16> = members.iter().flat_map(|beat| &beat.person.addresses).map(|at| at.port()).collect();
+    if ports.is_empty() {
+        return MountError::OutOfReach { nodes };
+    }
+    let [firewalld, ufw] = crate::linux::ports::firewall_commands(ports.into_iter().chain([own_port]));
+    MountError::failed(format!(
+        "cannot join the cluster: no network connection to {nodes}. Check the addresses (-o addr=IP), and open the \
+         firewall on every node with '{firewalld}' or '{ufw}'"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use block::mem::MemDevice;
+    use cluster::area::Seal;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_join_that_times_out_without_peers_blames_the_disk() {
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        let area = Area::create(Arc::new(MemDevice::new(128 << 20)), seal, Lease::MIN, &[]).await.unwrap();
+        let message = unreachable(&area, 7450).await.to_string();
+        assert!(message.contains("storage path") && !message.contains("network"), "{message}");
+    }
+}

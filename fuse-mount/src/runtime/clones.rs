@@ -1,0 +1,110 @@
+//! Chooses the machine identity that a node publishes, and warns about peers with the same identity or name.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use cluster::area::person::{ADDRESS_COUNT_MAX, Host, Person};
+use cluster::area::survey::Survey;
+use cluster::fence::machine::MachineId;
+use cluster::fence::same_host::host_of;
+
+use crate::error::MountError;
+use crate::linux::clock::now;
+use crate::linux::progress;
+use crate::runtime::member::{Member, Settings};
+
+/// This process, as its node is to publish it.
+pub(super) async fn own_host(settings: &Settings) -> Result<Host, MountError> {
+    let host = host_of(std::process::id()).map_err(MountError::system("joining the cluster"))?;
+    let id = MachineId::read();
+    if id.plain == id.mixed {
+        return Ok(host);
+    }
+    let survey = settings.area.survey().await.map_err(|error| MountError::Area(error.into()))?;
+    let is_own = |person: &Person| person.name == settings.name && has_addresses(person, &settings.addresses);
+    Ok(Host { machine: choose(id, host.boot, &unrecovered(&survey), is_own), ..host })
+}
+
+/// The members and victims of the latest epoch.
+fn unrecovered(survey: &Survey) -> Vec<&Person> {
+    let Some(epoch) = survey.epoch() else { return Vec::new() };
+    let slots =
+        survey.slots.iter().filter(|slot| epoch.member(slot.number).is_some() || epoch.victim(slot.number).is_some());
+    slots.filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person)).collect()
+}
+
+/// Two running machines cannot have the same addresses. A node without any proves nothing.
+fn has_addresses(person: &Person, own: &[IpAddr]) -> bool {
+    let own: BTreeSet<IpAddr> = own.iter().take(ADDRESS_COUNT_MAX).map(IpAddr::to_canonical).collect();
+    let published: BTreeSet<IpAddr> = person.addresses.iter().map(|at| at.ip().to_canonical()).collect();
+    own == published && own.iter().any(|address| !address.is_loopback())
+}
+
+/// Nodes of earlier releases publish the plain identity. This node does so too if all such nodes certainly ran on this
+/// machine, so that it can confirm their death: they have its boot ID, or `is_own` holds.
+fn choose(id: MachineId, boot: [u8; 16], nodes: &[&Person], is_own: impl Fn(&Person) -> bool) -> [u8; 16] {
+    let mut plain = nodes.iter().filter(|node| node.host.machine == id.plain).peekable();
+    let continues = plain.peek().is_some()
+        && plain.all(|node| node.host.boot == boot || is_own(node))
+        && nodes.iter().all(|node| node.host.machine != id.mixed);
+    if continues { id.plain } else { id.mixed }
+}
+
+/// Warns about members on other machines that have this node's identity or name.
+pub(super) fn warn_of_duplicates(member: &Member) {
+    let (nodes, nonce) = member.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+    let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.person) else { return };
+    for peer in nodes.iter().filter(|peer| peer.is_heard && peer.person.host.boot != own.host.boot) {
+        let (name, id) = (&peer.person.name, peer.node);
+        if own.host.rebooted(&peer.person.host) {
+            progress::warn(&format!(
+                "node {name} ({id}) has the same machine ID as this host, so either can mistake the other for dead \
+                 and corrupt the volume. Unmount, then run: rm /etc/machine-id && systemd-machine-id-setup"
+            ));
+        }
+        if *name == own.name {
+            progress::warn(&format!(
+                "node {id} on another machine is also named {name}, so a fence agent can power off the wrong one. \
+                 Change the host name, or mount with -o node=NAME"
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddrV6};
+
+    use super::*;
+
+    #[test]
+    fn the_plain_identity_is_kept_only_for_this_machines_own_nodes() {
+        let id = MachineId::new([1; 16], [2; 16]);
+        let node = |name: &str, machine, boot| Person {
+            name: name.to_owned(),
+            host: Host { machine, boot: [boot; 16], ..Host::default() },
+            ..Person::default()
+        };
+        let chosen = |nodes: &[&Person]| choose(id, [9; 16], nodes, |person| person.name == "own");
+        let (crashed, twin) = (node("own", id.plain, 8), node("twin", id.plain, 7));
+        assert_eq!(chosen(&[]), id.mixed);
+        assert_eq!(chosen(&[&crashed, &node("other", [5; 16], 5)]), id.plain);
+        assert_eq!(chosen(&[&node("local", id.plain, 9)]), id.plain);
+        assert_eq!(chosen(&[&twin]), id.mixed);
+        assert_eq!(chosen(&[&crashed, &twin]), id.mixed);
+        assert_eq!(chosen(&[&crashed, &node("own", id.mixed, 6)]), id.mixed);
+    }
+
+    #[test]
+    fn only_equal_routable_addresses_identify_a_machine() {
+        let matches = |published: &[Ipv4Addr], own: &[Ipv4Addr]| {
+            let addresses = published.iter().map(|ip| SocketAddrV6::new(ip.to_ipv6_mapped(), 7450, 0, 0)).collect();
+            let own: Vec<IpAddr> = own.iter().copied().map(IpAddr::V4).collect();
+            has_addresses(&Person { addresses, ..Person::default() }, &own)
+        };
+        let [one, two, bridge] = [1, 2, 3].map(|host| Ipv4Addr::new(192, 0, 2, host));
+        assert!(matches(&[one, bridge], &[bridge, one]));
+        assert!(!matches(&[one, bridge], &[two, bridge]));
+        assert!(!matches(&[], &[]) && !matches(&[Ipv4Addr::LOCALHOST], &[Ipv4Addr::LOCALHOST]));
+    }
+}

@@ -1,0 +1,56 @@
+//! The interface through which a node reaches the caches and file locks of the kernel that it serves.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use fs_core::glock::service::{Done, NothingOutside, Recall};
+
+use super::{Gate, Member};
+use crate::status::FileLock;
+
+/// The kernel above a node. The defaults describe a host that caches nothing and has no file locks.
+pub trait Host: Send + Sync + 'static {
+    /// The node has become a member. Called once, before any lock is requested.
+    fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
+    /// The host is about to cache a range of an inode, whose glock the caller holds.
+    fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
+    /// Whether the host may have cached pages of an inode.
+    fn has_cached_pages(&self, _inode: u64) -> bool {
+        false
+    }
+    /// A peer wants to deallocate an inode.
+    fn prune(&self, _inode: u64) {}
+    /// Begins to invalidate what an inode's glock covers, except for shared access if `keeps_shared`.
+    fn demote(&self, _inode: u64, _keeps_shared: bool) -> Box<dyn Recall + '_> {
+        Box::new(NothingOutside)
+    }
+    /// Ready when dirty pages are written back and no page can be dirtied until [`Host::thaw`].
+    fn freeze(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+    /// Ends a freeze.
+    fn thaw(&self) {}
+    /// Invalidates all attributes and dentries, because peers may get the node's glocks before its lease ends.
+    fn invalidate_all_attributes(&self) {}
+    /// Invalidates the pages of each open file. That file caches no pages until its `Recall` is dropped.
+    fn invalidate_open_files(&self) -> Vec<Box<dyn Recall>> {
+        Vec::new()
+    }
+    /// Handles an event of the lock manager, and returns whether it concerned only file locks.
+    fn on_lock_event(&self, _event: &dlm::Output) -> bool {
+        false
+    }
+    /// The file locks that this node knows.
+    fn file_locks(&self) -> Vec<FileLock> {
+        Vec::new()
+    }
+    /// Releases all file locks before the node leaves cleanly.
+    fn release_file_locks(&self) {}
+    /// All file locks are void; requests fail from now on.
+    fn end_file_locks(&self) {}
+}
+
+/// The host of a command.
+pub(super) struct NoHost;
+
+impl Host for NoHost {}

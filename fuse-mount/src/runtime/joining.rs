@@ -1,0 +1,410 @@
+//! How a node comes to have a volume.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use block::device::BlockDevice;
+use cluster::area::seal::Flaw;
+use cluster::area::{Area, AreaError, Extent};
+use cluster::engine::io as membership;
+use cluster::engine::stall::StallInput;
+use cluster::times::Lease;
+use node::io::Input;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use super::gate::{Gate, Leased};
+use super::host::{Host, NoHost};
+use super::locks::Locks;
+use super::place::area_of;
+use super::{Core, LEAVE_MAX, Sharing, Stage, bystander, clones, waiting};
+use crate::error::{MountError, REPAIR_NODE_PREFIX};
+use crate::linux::disk_gone::Listed;
+use crate::linux::under_way::NotedDevice;
+use crate::runtime::member::fence::Fencing;
+use crate::runtime::member::{self, Client, Member};
+
+/// How long the others may take to let a node in. Mostly it is a second, and where nodes have just died a few more.
+const JOIN_MAX: Duration = Duration::from_secs(30);
+/// The same in leases, where that is longer: where all have died, the first one watches their slots for more than one.
+const JOIN_LEASES_MAX: u32 = 4;
+
+/// How others know this node, and what it wants of them. What is not given is found out.
+#[derive(Debug, Clone, Default)]
+pub struct Identity {
+    /// Its name, for people.
+    pub name: Option<String>,
+    /// Where it can be reached.
+    pub addresses: Vec<IpAddr>,
+    /// For TCP and UDP; 0: the first free default port.
+    pub port: u16,
+    /// The lease that all nodes are to have from now on.
+    pub lease: Option<Lease>,
+    /// How dead nodes are kept off the disk.
+    pub fencing: Fencing,
+    /// Becomes true when whoever joins is to end.
+    pub ended: Option<watch::Receiver<bool>>,
+}
+
+impl Identity {
+    /// The usual one of a node that has opened the volume by `device`.
+    #[must_use]
+    pub fn at(device: &Path) -> Self {
+        Self::default().with_device(device)
+    }
+
+    async fn until_ended(&self) {
+        if let Some(mut ended) = self.ended.clone()
+            && ended.wait_for(|ended| *ended).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
+    }
+
+    /// The same where a user has said something of it.
+    #[must_use]
+    pub fn with_device(mut self, device: &Path) -> Self {
+        self.fencing.device = Some(device.to_owned());
+        self
+    }
+}
+
+/// On which terms a node comes.
+struct Terms {
+    is_sole: bool,
+    /// Present for a mount, which uses the host's fencing file; absent for a command.
+    host: Option<Arc<dyn Host>>,
+    /// Whether this node replays the journals of failed nodes.
+    replays: bool,
+    dead: Vec<String>,
+}
+
+impl Sharing {
+    /// Joins the nodes that have the volume on `device` mounted. To be called within a runtime.
+    ///
+    /// # Errors
+    /// The volume cannot be shared, no socket can be had, or nodes that may be alive cannot be reached.
+    pub async fn join(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self, MountError> {
+        Self::join_as(device, identity, None).await
+    }
+
+    /// As [`Sharing::join`]. Only a mount uses the host's fencing file.
+    pub async fn join_as(device: Device, identity: &Identity, host: Option<Arc<dyn Host>>) -> Result<Self, MountError> {
+        let (device, lane) = lanes(device)?;
+        let area = area_of(&lane).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
+        Self::take_part(device, area, identity, Terms { is_sole: false, host, replays: true, dead: Vec::new() }).await
+    }
+
+    /// Keeps everybody else out, once nobody has the volume and the journals of the dead are replayed. `None`: it has no place where
+    /// others could see that, so no other node can share it either.
+    ///
+    /// # Errors
+    /// Others have it, or may have it.
+    pub async fn alone(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Option<Self>, MountError> {
+        Self::alone_as(device, identity, None).await
+    }
+
+    /// As [`Sharing::alone`]. Only a mount uses the host's fencing file.
+    pub(crate) async fn alone_as(
+        device: Device,
+        identity: &Identity,
+        host: Option<Arc<dyn Host>>,
+    ) -> Result<Option<Self>, MountError> {
+        let (device, lane) = lanes(device)?;
+        let area = match area_of(&lane).await {
+            Ok(area) => area,
+            Err(error) => return unknown(error).map_or_else(|_| Ok(None), Err),
+        };
+        Self::take_part(device, area, identity, Terms { is_sole: true, host, replays: true, dead: Vec::new() })
+            .await
+            .map(Some)
+    }
+
+    /// Recovers the journals of all dead nodes of a volume that nobody has mounted. `dead`: the names of those that are dead on somebody's
+    /// word.
+    ///
+    /// # Errors
+    /// Others have it, or may have it.
+    pub async fn recover(device: Arc<dyn BlockDevice>, identity: &Identity, dead: &[String]) -> Result<(), MountError> {
+        let (device, lane) = lanes(device)?;
+        let area = area_of(&lane).await.map_err(MountError::Area)?;
+        let terms = Terms { is_sole: true, host: None, replays: true, dead: dead.to_vec() };
+        Self::take_part(device, area, identity, terms).await?.leave(true).await;
+        Ok(())
+    }
+
+    /// Joins as the only member for a repair. Failed nodes are fenced, or confirmed dead by their names in `dead`. Their
+    /// journals are left to the caller, because they may be corrupt; the next mount replays any that remain dirty.
+    pub(crate) async fn for_repair(
+        device: Arc<dyn BlockDevice>,
+        path: &Path,
+        area: Extent,
+        dead: &[String],
+    ) -> Result<Self, MountError> {
+        let (device, lane) = lanes(device)?;
+        let area = Area::find(lane, area, &[]).await.map_err(MountError::Area)?;
+        let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
+        Self::take_part(
+            device,
+            area,
+            &identity,
+            Terms { is_sole: true, host: None, replays: false, dead: dead.to_vec() },
+        )
+        .await
+    }
+
+    async fn take_part(
+        device: Arc<dyn BlockDevice>,
+        area: Area,
+        identity: &Identity,
+        terms: Terms,
+    ) -> Result<Self, MountError> {
+        let retry = Member::conflict_retry();
+        let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over_area(device)));
+        let fencing = identity.fencing.clone();
+        let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };
+        let (gate, is_sole) = (Arc::new(Gate::default()), terms.is_sole);
+        let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
+        let core = Arc::new(Core {
+            runtime: Handle::current(),
+            device: Arc::new(Leased { device, gate: Arc::clone(&gate) }),
+            locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host))),
+            gate,
+            host,
+            services: super::services::Hooks::default(),
+            me: Mutex::new(None),
+            is_sole,
+            replays: terms.replays,
+            dead: terms.dead,
+            stage: watch::Sender::new(Stage::Joining),
+            expelled: watch::Sender::new(false),
+            has_ended: AtomicBool::new(false),
+        });
+        let addresses = match &identity.addresses {
+            // Nobody will come.
+            _ if is_sole => Vec::new(),
+            none if none.is_empty() => own_addresses(),
+            given => given.clone(),
+        };
+        let name = identity.name.clone().unwrap_or_else(host_name);
+        let settings = member::Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
+        let client: Arc<dyn Client> = Arc::<Core>::clone(&core);
+        let member = Member::join_as(clones::own_host(&settings).await?, settings, fencing, setup, client)
+            .map_err(MountError::system("joining the cluster"))?;
+        retry.attach(&member);
+        let _reporting = waiting::report(&member, &core);
+        let mut others_awaited = false;
+        let joined = loop {
+            let joined = tokio::select! {
+                joined = core.joined(&member) => joined,
+                () = identity.until_ended() => {
+                    give_up(&member, &core).await;
+                    return Err(MountError::Interrupted);
+                }
+            };
+            match (joined, member.others_come_within()) {
+                (None, _) => {
+                    give_up(&member, &core).await;
+                    return Err(bystander::unreachable(&area, member.port()).await);
+                }
+                // After a power cut they are about to come, which proves that they are dead.
+                (Some(Stage::Blocked(nodes)), Some(most)) if !is_sole && !others_awaited => {
+                    let (nodes, seconds) = (nodes.join(", "), most.as_secs());
+                    tracing::warn!(
+                        %nodes, timeout_s = seconds, "a peer had the volume mounted when this host went down; waiting for it to restart"
+                    );
+                    others_awaited = true;
+                    let mut stage = core.stage.subscribe();
+                    let come = stage.wait_for(|stage| !matches!(stage, Stage::Joining | Stage::Blocked(_)));
+                    tokio::select! {
+                        _ = tokio::time::timeout(most, come) => {}
+                        () = identity.until_ended() => {}
+                    }
+                }
+                (Some(joined), _) => break joined,
+            }
+        };
+        let refused = match joined {
+            Stage::Member => {
+                clones::warn_of_duplicates(&member);
+                if let Some(lease) = identity.lease {
+                    member.tell(Input::Membership(membership::Input::SetLease(lease)));
+                    member.tell_stall(StallInput::SetDeadAfter(lease.into()));
+                }
+                if let Some(disk) = identity.fencing.device.as_deref().and_then(Listed::of) {
+                    tokio::spawn(Arc::clone(&core).end_with_disk(member.clone(), disk));
+                }
+                return Ok(Self { member, core });
+            }
+            Stage::Blocked(nodes) => MountError::NodesMayLive { nodes: nodes.join(", ") },
+            Stage::Occupied(nodes) if is_sole => MountError::InUseElsewhere { nodes: nodes.join(", ") },
+            Stage::Occupied(nodes) => MountError::HadAlone { node: nodes.join(", ") },
+            Stage::OtherVersion(nodes) => MountError::OtherVersion { nodes: nodes.join(", ") },
+            _ => return Err(MountError::NotAdmitted),
+        };
+        give_up(&member, &core).await;
+        Err(refused)
+    }
+}
+
+impl Core {
+    /// Returns what has come of joining; `None`: nobody has answered.
+    async fn joined(&self, member: &Member) -> Option<Stage> {
+        let mut stage = self.stage.subscribe();
+        let joined = async { stage.wait_for(|stage| *stage != Stage::Joining).await.ok().map(|stage| stage.clone()) };
+        let (mut joined, mut within, mut was_stalled) = (pin!(joined), JOIN_MAX, false);
+        loop {
+            match tokio::time::timeout(within, joined.as_mut()).await {
+                Ok(joined) => return joined,
+                // It is one of them, and dead nodes are recovered first.
+                Err(_) if self.me.lock().is_some() => return joined.await,
+                Err(_) => {}
+            }
+            // Who was silent for less than a lease may live.
+            let lease = member.look(|node| node.membership().epoch().lease);
+            let patience = Duration::from_millis(lease.as_ms().into()) * JOIN_LEASES_MAX;
+            if member.look(|node| node.membership().awaits_stalled_member(crate::linux::clock::now())) {
+                // That wait is bounded; the join needs its own time afterwards.
+                (within, was_stalled) = (JOIN_MAX, true);
+                continue;
+            }
+            if within >= patience && !std::mem::take(&mut was_stalled) {
+                return None;
+            }
+            within = patience.max(JOIN_MAX);
+        }
+    }
+}
+
+/// Leaves before anything was done. Others would take a member for dead that goes without a word.
+async fn give_up(member: &Member, core: &Core) {
+    let mut stage = core.stage.subscribe();
+    member.tell(Input::Membership(membership::Input::Leave { clean: true }));
+    tokio::time::timeout(LEAVE_MAX, stage.wait_for(|stage| *stage == Stage::Over)).await.ok();
+}
+
+type Device = Arc<dyn BlockDevice>;
+
+/// Returns one handle for the filesystem and one for the cluster area, so that heartbeats do not queue behind data.
+fn lanes(device: Device) -> Result<(Device, Device), MountError> {
+    let lane = device.priority_lane().map_err(MountError::system("starting the I/O threads for heartbeats"))?;
+    let device = noted(device)?;
+    let lane = lane.map_or_else(|| Ok(Arc::clone(&device)), noted)?;
+    Ok((device, lane))
+}
+
+fn noted(device: Arc<dyn BlockDevice>) -> Result<Arc<dyn BlockDevice>, MountError> {
+    let noted = NotedDevice::over(device).map_err(MountError::system("setting up the record of in-flight writes"))?;
+    Ok(noted)
+}
+
+/// `Err`: there is no area. Else nodes may be alive there that this one cannot see.
+pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
+    match error {
+        AreaError::Header(Flaw::Version(_)) | AreaError::Device(_) => Ok(MountError::UnknownArea(error)),
+        error => Err(error),
+    }
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Where this host can be reached: by all its addresses except floating ones, or from itself if it has no network.
+fn own_addresses() -> Vec<IpAddr> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    let (loopback, outside): (Vec<_>, Vec<_>) = interfaces.into_iter().partition(|interface| interface.is_loopback());
+    // Addresses of one link mean nothing without saying which.
+    let reachable = outside.iter().filter(|interface| !interface.is_link_local());
+    let addresses: Vec<IpAddr> =
+        reachable.map(if_addrs::Interface::ip).filter(|ip| !service::is_floating(*ip)).collect();
+    if !addresses.is_empty() {
+        return addresses;
+    }
+    tracing::warn!(
+        "this host has no network address, so nodes on other hosts cannot join; mount after the network is up (_netdev in fstab)"
+    );
+    loopback.iter().map(if_addrs::Interface::ip).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use block::mem::MemDevice;
+    use cluster::area::Seal;
+    use cluster::area::beat::{Beat, State};
+    use cluster::area::person::Person;
+    use cluster::id::{Generation, Nonce, SlotNo, SlotSet, Span};
+    use cluster::times::Lease;
+
+    use super::super::refuse_if_used;
+    use super::*;
+
+    /// Beats in slot 3, as a node of another machine does.
+    async fn beat(area: &Area, sequence: u64, state: State) {
+        let (seal, place) = (&area.header().seal, area.header().layout.slot(SlotNo(3)));
+        let beat = Beat {
+            nonce: Nonce(7),
+            generation: Generation(1),
+            sequence,
+            state,
+            lease: Lease::MIN,
+            hears: SlotSet(0),
+            epoch: 1,
+            latency: Span(0),
+            person: Person { name: "other".to_owned(), ..Person::nobody() },
+        };
+        area.write(place, &beat.encode(seal, place)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_volume_that_others_use_is_not_had_alone() {
+        let device: Arc<dyn BlockDevice> = Arc::new(MemDevice::new(128 << 20));
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        let area = Area::create(Arc::clone(&device), seal, Lease::MIN, &[]).await.unwrap();
+        refuse_if_used(Arc::clone(&device)).await.unwrap();
+        let lives = async {
+            for sequence in 0.. {
+                beat(&area, sequence, State::Member).await;
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        beat(&area, 0, State::Member).await;
+        let refused = tokio::select! {
+            result = refuse_if_used(Arc::clone(&device)) => result,
+            () = lives => Ok(()),
+        };
+        assert!(matches!(refused, Err(MountError::InUseElsewhere { nodes }) if nodes == "other"));
+        // It has died.
+        refuse_if_used(Arc::clone(&device)).await.unwrap();
+        beat(&area, 99, State::Clean).await;
+        refuse_if_used(device).await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn who_has_a_volume_alone_is_seen_by_all_who_come() {
+        let device: Arc<dyn BlockDevice> = Arc::new(MemDevice::new(128 << 20));
+        let identity = |name: &str| Identity { name: Some(name.to_owned()), ..Identity::default() };
+        let alone = async |name| Sharing::alone(Arc::clone(&device), &identity(name)).await;
+        let join = async |name| Sharing::join(Arc::clone(&device), &identity(name)).await;
+        assert!(alone("without an area").await.unwrap().is_none());
+        let seal = Seal { cluster: [1; 16], key: [2; 32] };
+        Area::create(Arc::clone(&device), seal, Lease::MIN, &[]).await.unwrap();
+
+        let first = alone("first").await.unwrap().unwrap();
+        assert!(matches!(join("late").await.err(), Some(MountError::HadAlone { node }) if node == "first"));
+        assert!(matches!(alone("late").await.err(), Some(MountError::InUseElsewhere { nodes }) if nodes == "first"));
+        first.leave(true).await;
+
+        let shares = join("second").await.unwrap();
+        assert!(matches!(alone("late").await.err(), Some(MountError::InUseElsewhere { nodes }) if nodes == "second"));
+        let third = join("third").await.unwrap();
+        shares.leave(true).await;
+        third.leave(true).await;
+    }
+}

@@ -1,0 +1,373 @@
+//! The locks of the filesystem, from the lock manager of all nodes.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use cluster::epoch::Epoch;
+use dlm::{LockId, Manner, Misuse, Refusal};
+use fs_core::error::FsError;
+use fs_core::format::log::Writer;
+use fs_core::glock::service::{
+    Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
+};
+use fs_core::interrupt;
+use node::bridge;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::gate::Gate;
+use super::host::Host;
+use super::questions::Questions;
+use super::resume::Resume;
+use crate::runtime::member::Member;
+
+/// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.
+const SAY_AFTER: Duration = Duration::from_secs(10);
+
+/// A node as the journals name it.
+pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
+    Writer { slot: u32::from(node.slot.0), generation: node.generation.0 }
+}
+
+/// The locks of this node.
+pub(super) struct Locks {
+    member: OnceLock<Member>,
+    demands: OnceLock<Arc<Demands>>,
+    table: Mutex<Table>,
+    questions: Questions,
+    gate: Arc<Gate>,
+    host: Arc<dyn Host>,
+    /// The attempt to keep these locks across an eviction.
+    pub(super) resume: Resume,
+}
+
+#[derive(Default)]
+struct Table {
+    held: HashMap<Name, Held>,
+    names: HashMap<LockId, Name>,
+    neighbours: Option<Neighbours>,
+}
+
+struct Held {
+    lock: LockId,
+    asked: Option<Asked>,
+}
+
+/// A wish that the lock manager has not answered.
+struct Asked {
+    mode: dlm::Mode,
+    since: Instant,
+    answer: oneshot::Sender<Result<(), Refusal>>,
+}
+
+impl Asked {
+    fn now(mode: dlm::Mode, answer: oneshot::Sender<Result<(), Refusal>>) -> Option<Self> {
+        Some(Self { mode, since: Instant::now(), answer })
+    }
+}
+
+impl Locks {
+    /// Nobody asks for a lock before [`Locks::are_of`].
+    pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>) -> Self {
+        let (member, demands) = (OnceLock::new(), OnceLock::new());
+        Self {
+            member,
+            demands,
+            table: Mutex::default(),
+            questions: Questions::default(),
+            gate,
+            host,
+            resume: Resume::default(),
+        }
+    }
+
+    /// Whose locks they are.
+    pub(super) fn are_of(&self, member: &Member) {
+        self.member.set(member.clone()).ok();
+    }
+
+    /// There is a new epoch; `me` is in it.
+    pub(super) fn enter(&self, me: Writer, epoch: &Epoch) {
+        let nodes = epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node));
+        let others: BTreeSet<Writer> = nodes.map(writer).filter(|node| *node != me).collect();
+        self.table.lock().neighbours = Some(Neighbours { me, others });
+    }
+
+    /// Gives back what there is: the filesystem has ended.
+    pub(super) fn give_all_back(&self) {
+        let mut names: Vec<Name> = self.table.lock().held.keys().copied().collect();
+        names.sort_unstable();
+        names.into_iter().for_each(|name| self.unlock(name));
+    }
+
+    /// All locks are void. Whoever waits for one gets an error.
+    pub(super) fn end(&self) {
+        let mut table = self.table.lock();
+        table.held.clear();
+        table.names.clear();
+        drop(table);
+        self.questions.end();
+    }
+
+    /// How many locks the node has, or asks for.
+    pub(super) fn count(&self) -> usize {
+        self.table.lock().held.len()
+    }
+
+    /// What operations of this node wait for, longest first: which lock, whether for it alone, and for how long.
+    pub(super) fn waits(&self) -> Vec<(Name, bool, Duration)> {
+        let table = self.table.lock();
+        let asked = table.held.iter().filter_map(|(name, held)| Some((*name, held.asked.as_ref()?)));
+        let mut waits: Vec<_> =
+            asked.map(|(name, asked)| (name, asked.mode == dlm::Mode::Exclusive, asked.since.elapsed())).collect();
+        waits.sort_by_key(|(_, _, waited)| std::cmp::Reverse(*waited));
+        waits
+    }
+
+    /// The other nodes that have a lock.
+    pub(super) async fn holders(&self, name: Name) -> Vec<dlm::NodeId> {
+        match self.member.get() {
+            Some(member) => self.questions.holders(member, name).await,
+            None => Vec::new(),
+        }
+    }
+
+    /// The same, by their names.
+    pub(super) async fn names_of_holders(&self, name: Name) -> Vec<String> {
+        match self.member.get() {
+            Some(member) => self.questions.names_of_holders(member, name).await,
+            None => Vec::new(),
+        }
+    }
+
+    /// What the lock manager has to say.
+    pub(super) fn hear(&self, news: dlm::Output) {
+        match news {
+            dlm::Output::Granted { lock, .. } => self.answer(lock, Ok(())),
+            dlm::Output::Refused { lock, reason, held: Some(_) } => self.answer(lock, Err(reason)),
+            dlm::Output::Refused { lock, reason, held: None } => {
+                // Forgotten first: who hears of it may ask again at once, under the same name.
+                if let Some(asked) = self.forget(lock).and_then(|held| held.asked) {
+                    asked.answer.send(Err(reason)).ok();
+                }
+            }
+            dlm::Output::Blocking { lock, wanted } => {
+                let name = self.table.lock().names.get(&lock).copied();
+                if let (Some(name), Some(demands)) = (name, self.demands.get()) {
+                    let keep = if wanted.compatible(dlm::Mode::ProtectedRead) { Mode::Shared } else { Mode::Unlocked };
+                    tracing::trace!(lock = %name, %keep, "demote request");
+                    demands.add(name, keep);
+                }
+            }
+            dlm::Output::Glimpsed { glimpse, value } => self.questions.answered(glimpse, value),
+            dlm::Output::Holders { glimpse, holders } => self.questions.named(glimpse, holders),
+            dlm::Output::Show { asker, glimpse, lock } => {
+                let name = self.table.lock().names.get(&lock).copied();
+                let Some(member) = self.member.get().cloned() else { return };
+                let tell = move |value| {
+                    if let Err(error) = member.lock(dlm::Input::Show { asker, glimpse, value }) {
+                        tracing::debug!(%error, "cannot reply to a glimpse");
+                    }
+                };
+                match (name, self.demands.get()) {
+                    (Some(name), Some(demands)) => demands.ask(Question::new(name, tell)),
+                    // Given up meanwhile.
+                    _ => tell(None),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn answer(&self, lock: LockId, answer: Result<(), Refusal>) {
+        let mut table = self.table.lock();
+        let name = table.names.get(&lock).copied();
+        tracing::trace!(lock = name.map(tracing::field::display), granted = answer.is_ok(), "lock reply");
+        let asked = name.and_then(|name| table.held.get_mut(&name)).and_then(|held| held.asked.take());
+        if let Some(asked) = asked {
+            // Who asked may be gone, with the whole volume.
+            asked.answer.send(answer).ok();
+        }
+    }
+
+    fn forget(&self, lock: LockId) -> Option<Held> {
+        let mut table = self.table.lock();
+        let name = table.names.remove(&lock)?;
+        table.held.remove(&name)
+    }
+
+    fn member(&self) -> Result<&Member, FsError> {
+        self.member.get().ok_or(FsError::Withdrawn)
+    }
+
+    /// A lock that the node has not.
+    async fn request(&self, name: Name, mode: dlm::Mode, manner: Manner) -> Result<Result<(), Refusal>, FsError> {
+        let (sender, answer) = oneshot::channel();
+        let asked = self.member()?.new_lock(|lock| {
+            let mut table = self.table.lock();
+            table.names.insert(lock, name);
+            table.held.insert(name, Held { lock, asked: Asked::now(mode, sender) });
+            dlm::Input::Request { lock, name: bridge::resource(name), mode, manner }
+        });
+        asked.map_err(outside)?;
+        self.patiently(name, mode, answer).await
+    }
+
+    /// Another mode of one that it has.
+    async fn convert(&self, name: Name, mode: dlm::Mode, manner: Manner) -> Result<Result<(), Refusal>, FsError> {
+        let (sender, answer) = oneshot::channel();
+        let lock = {
+            let mut table = self.table.lock();
+            let held = table.held.get_mut(&name).ok_or(FsError::Withdrawn)?;
+            held.asked = Asked::now(mode, sender);
+            held.lock
+        };
+        self.member()?.lock(dlm::Input::Convert { lock, mode, manner, value: None }).map_err(outside)?;
+        self.patiently(name, mode, answer).await
+    }
+
+    /// Waits for an answer, and says so if it takes long. If nobody waits for the operation any more the wish is taken back; it is answered
+    /// all the same, perhaps by the lock that has just come.
+    async fn patiently(
+        &self,
+        name: Name,
+        mode: dlm::Mode,
+        mut answer: oneshot::Receiver<Result<(), Refusal>>,
+    ) -> Result<Result<(), Refusal>, FsError> {
+        let (mut waited, mut is_taken_back) = (Duration::ZERO, false);
+        let mut interrupt = pin!(interrupt::came());
+        loop {
+            let answered = tokio::select! {
+                answered = tokio::time::timeout(SAY_AFTER, &mut answer) => answered,
+                () = &mut interrupt, if !is_taken_back => {
+                    is_taken_back = true;
+                    let lock = self.table.lock().held.get(&name).map(|held| held.lock);
+                    lock.into_iter().for_each(|lock| self.tell(dlm::Input::Cancel { lock }));
+                    continue;
+                }
+            };
+            match answered {
+                Ok(Ok(Err(Refusal::Cancelled))) => return Err(FsError::Interrupted),
+                Ok(answer) => return answer.map_err(|_| FsError::Withdrawn),
+                Err(_) => {
+                    waited += SAY_AFTER;
+                    let holders = self.names_of_holders(name).await;
+                    // Who could tell may be the one that everybody waits for.
+                    let unknown = || "unknown".to_owned();
+                    let whose = if holders.is_empty() { unknown() } else { holders.join(", ") };
+                    tracing::warn!(lock = %name, exclusive = mode == dlm::Mode::Exclusive, waited_s = waited.as_secs(), node = %whose, "lock request is blocked by another node; see 'lunfs status' and 'lunfs locks'");
+                }
+            }
+        }
+    }
+
+    fn unlock(&self, name: Name) {
+        let lock = {
+            let mut table = self.table.lock();
+            let Some(held) = table.held.remove(&name) else { return };
+            table.names.remove(&held.lock);
+            held.lock
+        };
+        self.tell(dlm::Input::Unlock { lock, value: None });
+    }
+
+    fn tell(&self, input: dlm::Input) {
+        if let Some(Err(error)) = self.member.get().map(|member| member.lock(input)) {
+            tracing::debug!(%error, "cannot release a lock");
+        }
+    }
+}
+
+fn outside(error: Misuse) -> FsError {
+    tracing::debug!(%error, "cannot request a lock");
+    FsError::Withdrawn
+}
+
+impl LockService for Locks {
+    fn neighbours(&self) -> Option<Neighbours> {
+        self.table.lock().neighbours.clone()
+    }
+
+    fn ask_by(&self, demands: Arc<Demands>) {
+        self.demands.set(demands).ok();
+    }
+
+    fn acquire(&self, name: Name, mode: Mode, waits: bool) -> Answer<'_> {
+        Box::pin(async move {
+            tracing::trace!(lock = %name, %mode, waits, "lock request");
+            let Some(mode) = bridge::mode(mode) else { return Ok(Grant::Still) };
+            let manner = Manner { try_only: !waits, alternate: None };
+            let is_held = self.table.lock().held.contains_key(&name);
+            if is_held {
+                match self.convert(name, mode, manner).await? {
+                    Ok(()) => return Ok(Grant::Still),
+                    Err(_) => return Ok(Grant::Refused),
+                }
+            }
+            Ok(if self.request(name, mode, manner).await?.is_ok() { Grant::Anew } else { Grant::Refused })
+        })
+    }
+
+    fn glimpse(&self, name: Name) -> Told<'_> {
+        Box::pin(async move { self.questions.value(self.member.get()?, name).await })
+    }
+
+    fn holder_names(&self, name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
+        Box::pin(self.names_of_holders(name))
+    }
+
+    fn is_in_force(&self) -> bool {
+        self.gate.is_open()
+    }
+
+    fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        Box::pin(async move { self.gate.in_force().await.map_err(|_| FsError::Withdrawn) })
+    }
+
+    fn lend(&self, name: Name, range_bytes: Range<u64>) {
+        self.host.cache_pages(name.number, range_bytes);
+    }
+
+    fn is_lent(&self, name: Name) -> bool {
+        name.kind == Kind::Inode && self.host.has_cached_pages(name.number)
+    }
+
+    fn recall(&self, name: Name, keep: Mode) -> Box<dyn Recall + '_> {
+        if name.kind == Kind::Iopen {
+            // Somebody wants to free it. Where it is in use that changes nothing.
+            self.host.prune(name.number);
+        }
+        if name.kind != Kind::Inode {
+            return Box::new(NothingOutside);
+        }
+        self.host.demote(name.number, keep == Mode::Shared)
+    }
+
+    fn freeze(&self) -> Done<'_> {
+        self.host.freeze()
+    }
+
+    fn thaw(&self) {
+        self.host.thaw();
+    }
+
+    fn release(&self, name: Name, keep: Mode) {
+        tracing::trace!(lock = %name, %keep, "lock demoted");
+        let Some(mode) = bridge::mode(keep) else { return self.unlock(name) };
+        let lock = self.table.lock().held.get(&name).map(|held| held.lock);
+        if let Some(lock) = lock {
+            self.tell(dlm::Input::Convert { lock, mode, manner: Manner::default(), value: None });
+        }
+    }
+
+    fn room(&self) -> Done<'_> {
+        Box::pin(async {
+            if let Some(member) = self.member.get() {
+                member.room().await;
+            }
+        })
+    }
+}

@@ -1,0 +1,290 @@
+//! `lunfs fence test`: a member simulates a hang, and its peers evict and fence it as after a real failure.
+//!
+//! A healthy node that is evicted confirms that itself, which would test no method. The victim therefore holds back its
+//! cluster area I/O and its datagrams, and leaves its watchdog armed, until the request on the disk is withdrawn. Its
+//! lease gate closes as in any stall, so a method that fails harms no data.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use block::device::DeviceError;
+use cluster::area::policy::TestRequest;
+use cluster::area::ring::Event;
+use cluster::engine::standing::{Part, Standing};
+use cluster::epoch::{Epoch, Proof};
+use cluster::id::{NodeId, Nonce};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use tokio::sync::watch;
+
+use crate::linux::clock::now;
+use crate::runtime::member::{Member, address, reachability};
+use crate::status::FenceTest;
+use crate::status::Refusal;
+
+/// Longest simulated hang without a watchdog: eviction, and two actions of a slow agent.
+const HANG_MAX: Duration = Duration::from_secs(900);
+/// Longest hang that a victim accepts, which covers the longest watchdog timeout.
+const LIMIT_MAX: Duration = Duration::from_secs(2 * 3600);
+/// Interval at which both sides check for progress.
+const POLL: Duration = Duration::from_millis(100);
+/// Time that a victim needs to resume, or a peer to write its event log, beyond a lease.
+const SETTLE: Duration = Duration::from_secs(1);
+
+/// This node's part in a fencing test.
+#[derive(Debug, Default)]
+pub(in crate::runtime::member) struct Drill {
+    is_hanging: watch::Sender<bool>,
+    /// The last request that this node obeyed.
+    obeyed: Mutex<Option<TestRequest>>,
+    /// The test that this node runs.
+    running: Mutex<Option<Observed>>,
+}
+
+/// What the tester has seen of its victim.
+#[derive(Debug, Clone)]
+struct Observed {
+    victim: NodeId,
+    evicted_at: Option<Instant>,
+    fenced: Option<(Proof, Instant)>,
+    failures: Vec<String>,
+}
+
+impl Drill {
+    /// Whether this node simulates a hang.
+    pub(in crate::runtime::member) fn is_hanging(&self) -> bool {
+        *self.is_hanging.borrow()
+    }
+
+    /// Waits while this node simulates a hang.
+    pub(in crate::runtime::member) async fn resumed(&self) {
+        if self.is_hanging() {
+            self.is_hanging.subscribe().wait_for(|is_hanging| !is_hanging).await.ok();
+        }
+    }
+
+    /// Records the victim's progress. Polling could miss the epoch that names the method.
+    pub(in crate::runtime::member) fn note_epoch(&self, epoch: &Epoch) {
+        let mut running = self.running.lock();
+        let Some(observed) = running.as_mut().filter(|observed| !epoch.has(observed.victim)) else { return };
+        observed.evicted_at.get_or_insert_with(Instant::now);
+        let victim = epoch.victims.iter().find(|victim| victim.node == observed.victim);
+        if let Some((proof, _)) = victim.and_then(|victim| victim.fenced) {
+            observed.fenced.get_or_insert((proof, Instant::now()));
+        }
+    }
+
+    /// Records the first failures of fencing methods during a test.
+    pub(super) fn note_failure(&self, error: &str) {
+        if let Some(Observed { failures, .. }) = self.running.lock().as_mut()
+            && failures.len() < 4
+            && !failures.iter().any(|known| known == error)
+        {
+            failures.push(error.to_owned());
+        }
+    }
+}
+
+fn refusal(errno: Errno, message: String) -> Refusal {
+    Refusal { errno: errno.raw_os_error(), message }
+}
+
+fn disk_failed(error: &DeviceError) -> Refusal {
+    refusal(Errno::IO, format!("cannot access the cluster area: {error}"))
+}
+
+/// The name of a fencing method, or `None` for a confirmation that no method gave.
+const fn method_of(proof: Proof) -> Option<&'static str> {
+    match proof {
+        Proof::Reservation => Some(super::RESERVATION),
+        Proof::Agent => Some(super::AGENT),
+        Proof::Exited => Some("same host"),
+        Proof::Watchdog => Some(super::WATCHDOG),
+        Proof::Silence => Some("silence"),
+        Proof::NewBoot => Some("reboot"),
+        Proof::Confirmed | Proof::Drained | Proof::DrainedInDoubt | Proof::NeverStarted => None,
+    }
+}
+
+impl Member {
+    /// Simulates a hang for as long as a request for this incarnation is on the disk.
+    pub(super) async fn obey_test_request(&self) {
+        let (ladder, nonce) = (&self.0.ladder, self.look(|node| node.membership().nonce()));
+        let Some(request) = ladder.setup.lock().stored.test.filter(|request| request.victim == nonce) else { return };
+        if ladder.drill.obeyed.lock().replace(request) == Some(request) {
+            return;
+        }
+        tracing::warn!("lunfs fence test was run against this node; simulating a hang until it is fenced");
+        ladder.drill.is_hanging.send_replace(true);
+        let withdrawn = async {
+            while self.0.area.policy().await.is_ok_and(|stored| stored.test == Some(request)) {
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        tokio::time::timeout(LIMIT_MAX.min(Duration::from_secs(request.limit_s.into())), withdrawn).await.ok();
+        ladder.drill.is_hanging.send_replace(false);
+        tracing::warn!("fencing test is over; resuming");
+    }
+
+    /// Has the member with this name or ID simulate a hang, and waits until it is fenced and recovered.
+    pub(crate) async fn test_fencing(&self, name: &str) -> Result<FenceTest, Refusal> {
+        self.refresh_fencing(false).await.map_err(|error| disk_failed(&error))?;
+        let victim = self.choose_victim(name)?;
+        let running = &self.0.ladder.drill.running;
+        {
+            let mut running = running.lock();
+            if running.is_some() {
+                return Err(refusal(Errno::BUSY, "another fencing test is running; wait for its end".to_owned()));
+            }
+            *running = Some(Observed { victim: victim.node, evicted_at: None, fenced: None, failures: Vec::new() });
+        }
+        let result = self.run_test(&victim).await;
+        *running.lock() = None;
+        result
+    }
+
+    fn choose_victim(&self, name: &str) -> Result<Standing, Refusal> {
+        let (standings, nonce) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+        let invalid = |problem: &str| refusal(Errno::INVAL, format!("{}: {problem}", name.escape_debug()));
+        let called: Vec<&Standing> =
+            standings.iter().filter(|it| it.person.name == name || it.node.to_string() == name).collect();
+        let victim = match called.as_slice() {
+            [victim] => *victim,
+            [] => return Err(invalid("no such node; see lunfs status")),
+            _ => return Err(invalid("several nodes have this name; give the ID that lunfs status shows")),
+        };
+        let is_healthy = |it: &Standing| it.part == Part::Member && !it.is_frozen && it.is_heard;
+        let own = standings.iter().find(|it| it.node.nonce == nonce).filter(|_| standings.iter().all(is_healthy));
+        let own =
+            own.ok_or_else(|| invalid("not tested, because a node has failed or is unreachable; see lunfs status"))?;
+        if victim.node == own.node {
+            return Err(invalid("a node cannot fence itself; run the test on another node"));
+        }
+        if self.methods_against(&own.person, &victim.person).is_empty() {
+            return Err(invalid("this node has no fencing method against it; see lunfs fence show"));
+        }
+        Ok(victim.clone())
+    }
+
+    async fn run_test(&self, victim: &Standing) -> Result<FenceTest, Refusal> {
+        let (area, name) = (&self.0.area, &victim.person.name);
+        let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
+        let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
+        let request = TestRequest { victim: victim.node.nonce, id: crate::runtime::member::random(), limit_s };
+        let first_epoch = self.look(|node| node.membership().epoch().number);
+        tracing::warn!(node = %name, "fencing test started");
+        let requested = area.set_test_request(Some(request)).await;
+        let waited = match requested {
+            Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node)).await,
+            Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),
+        };
+        let recovered_at = Instant::now();
+        let failed = |reason: &str| refusal(Errno::IO, format!("fencing test of node {name} failed: {reason}"));
+        let outcome = async {
+            let stopped_at =
+                waited.map_err(|_| failed("timed out; the node resumes"))?.map_err(|reason| failed(&reason))?;
+            let observed = self.0.ladder.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
+            let fenced = match observed.fenced {
+                None => self.logged_proof(victim, first_epoch).await.map(|proof| (proof, recovered_at)),
+                fenced => fenced,
+            };
+            let (proof, fenced_at) = fenced.ok_or_else(|| failed("it left the cluster; see lunfs events"))?;
+            let method = method_of(proof).ok_or_else(|| failed(&format!("no method fenced it; {proof}")))?;
+            if matches!(proof, Proof::Agent | Proof::Watchdog)
+                && self.is_running(victim).await.map_err(|error| disk_failed(&error))?
+            {
+                return Err(failed(&format!(
+                    "it counted as fenced ({proof}) but is still running. A real failure could corrupt the volume; \
+                     correct the configuration of the {method}"
+                )));
+            }
+            Ok((stopped_at, observed, method, fenced_at))
+        };
+        let outcome = outcome.await;
+        area.set_test_request(None).await.map_err(|error| disk_failed(&error))?;
+        let (stopped_at, observed, method, fenced_at) = outcome?;
+        let since_stop =
+            |at: Instant| u64::try_from(at.saturating_duration_since(stopped_at).as_millis()).unwrap_or(u64::MAX);
+        Ok(FenceTest {
+            node: name.clone(),
+            method: method.to_owned(),
+            evicted_ms: since_stop(observed.evicted_at.unwrap_or(fenced_at)),
+            fenced_ms: since_stop(fenced_at),
+            recovered_ms: since_stop(recovered_at),
+            failures: observed.failures,
+        })
+    }
+
+    fn lease(&self) -> Duration {
+        Duration::from_millis(self.bounds().lease.as_ms().into())
+    }
+
+    /// Waits until the victim is gone from the epoch. Returns the time of its last heartbeat.
+    async fn wait_for_recovery(&self, victim: NodeId) -> Result<Instant, String> {
+        let (started, mut stopped_at) = (Instant::now(), None);
+        let response_limit = (self.policy_interval() + self.lease()) * 3;
+        loop {
+            let standings = self.look(|node| node.membership().standings(now()));
+            let Some(standing) = standings.into_iter().find(|standing| standing.node == victim) else {
+                return Ok(stopped_at.unwrap_or(started));
+            };
+            let silent = Duration::from_micros(standing.silent.0);
+            if silent >= self.lease() / 2 {
+                stopped_at = stopped_at.or_else(|| Instant::now().checked_sub(silent));
+            } else if standing.part == Part::Member {
+                stopped_at = None;
+            }
+            if standing.part == (Part::Evicted { is_blocked: true }) {
+                let failures = self.0.ladder.drill.running.lock().as_ref().map(|observed| observed.failures.join("; "));
+                return Err(format!("no method could fence it, so it resumes. {}", failures.unwrap_or_default()));
+            }
+            if stopped_at.is_none() && started.elapsed() > response_limit {
+                return Err("it ignored the request and was not fenced; upgrade lunfs on that node".to_owned());
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Whether the machine of a recovered victim still runs. Withdraws the request if it does not reply.
+    ///
+    /// A victim replies to probes for as long as it hangs. Once it resumes, it may write no further heartbeat, so
+    /// the disk is only a second source: it covers a firewall that drops the probes, and a daemon that was restarted.
+    async fn is_running(&self, victim: &Standing) -> Result<bool, DeviceError> {
+        let (key, before) = (&self.0.area.header().seal.key, self.beats_of_boot(victim).await?);
+        let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
+        if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
+            return Ok(true);
+        }
+        self.0.area.set_test_request(None).await?;
+        let started = Instant::now();
+        while started.elapsed() < self.lease() + SETTLE {
+            tokio::time::sleep(self.lease() / 5).await;
+            if !self.beats_of_boot(victim).await?.is_subset(&before) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The nonce and sequence number of each heartbeat from the victim's machine, unless that has rebooted.
+    async fn beats_of_boot(&self, victim: &Standing) -> Result<BTreeSet<(Nonce, u64)>, DeviceError> {
+        let beats = self.0.area.beats().await?.into_iter();
+        let own =
+            beats.filter(|beat| beat.nonce == victim.node.nonce || beat.person.host.same_boot(&victim.person.host));
+        Ok(own.map(|beat| (beat.nonce, beat.sequence)).collect())
+    }
+
+    /// The confirmation from the event log, for a tester that skipped the epoch that recorded it. Without an entry,
+    /// the test fails.
+    async fn logged_proof(&self, victim: &Standing, first_epoch: u64) -> Option<Proof> {
+        tokio::time::sleep(self.lease() + SETTLE).await;
+        let events = self.0.area.events().await.ok()?;
+        let name = &victim.person.name;
+        let is_logged = |proof: &Proof| {
+            let texts = [name.clone(), format!("{name} ({})", victim.node)].map(|node| Event::fenced(&node, *proof));
+            events.iter().any(|event| event.epoch > first_epoch && texts.contains(&event.text))
+        };
+        Proof::ALL.into_iter().find(is_logged)
+    }
+}

@@ -1,0 +1,236 @@
+//! Applies changes of the fencing policy and of the host's fencing file to a running member.
+//!
+//! Peers count on a watchdog as soon as a heartbeat announces it. It is therefore armed before it is announced, and
+//! disarmed only when no record of this incarnation announces it any more.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use block::device::DeviceError;
+use cluster::area::beat::Beat;
+use cluster::area::layout::SECTOR_BYTES;
+use cluster::area::policy::Policy;
+use cluster::area::register::Record;
+use cluster::engine::io::Piece;
+use cluster::engine::stall::StallInput;
+use cluster::id::{Nonce, Span};
+use node::io::Input;
+
+use super::in_words;
+use super::setup::{Choice, Probe, Sources};
+use super::timer::{Armed, Bounds};
+use crate::linux::clock::now;
+use crate::runtime::member::Member;
+
+/// The policy is read every two leases, but at least this often.
+const POLL_MAX: Duration = Duration::from_secs(5);
+/// Interval between probes of an agent that works, and of one that does not.
+const PROBE_AFTER_SUCCESS: Duration = Duration::from_secs(3600);
+const PROBE_AFTER_FAILURE: Duration = Duration::from_secs(30);
+/// Interval at which a node checks whether its slot still announces a watchdog.
+const RETRACT_POLL: Duration = Duration::from_millis(100);
+
+/// Follows the policy until the membership is over.
+pub(in crate::runtime::member) async fn follow_policy(member: Member) {
+    let (mut logged, mut probing) = (Vec::new(), tokio::task::JoinSet::new());
+    loop {
+        tokio::time::sleep(member.policy_interval()).await;
+        if member.0.state.lock().is_over {
+            return;
+        }
+        if member.look(|node| node.membership().member().is_none()) {
+            continue;
+        }
+        // The heartbeat reports a failing disk.
+        if member.refresh_fencing(false).await.is_err() {
+            continue;
+        }
+        member.obey_test_request().await;
+        while probing.try_join_next().is_some() {}
+        if probing.is_empty() {
+            let member = member.clone();
+            probing.spawn_blocking(move || member.probe_agent_if_due());
+        }
+        let report = member.fence_report("MOUNTPOINT");
+        let current = [report.problems, report.warnings].concat();
+        current.iter().filter(|line| !logged.contains(*line)).for_each(|line| tracing::warn!("{line}"));
+        logged = current;
+    }
+}
+
+impl Member {
+    pub(super) fn policy_interval(&self) -> Duration {
+        POLL_MAX.min(Duration::from_millis(self.bounds().lease.as_ms().into()) * 2)
+    }
+
+    pub(super) fn bounds(&self) -> Bounds {
+        self.look(|node| Bounds::new(node.membership().epoch().lease, node.membership().dead_after()))
+    }
+
+    /// Sets up the fencing methods of a new incarnation, before it joins.
+    pub(in crate::runtime::member) async fn equip(&self, nonce: Nonce) {
+        let ladder = &self.0.ladder;
+        let _turn = ladder.turn.lock().await;
+        if let Err(error) = self.load(false).await {
+            tracing::warn!(%error, "cannot read the fencing policy; using the last known one");
+        }
+        if ladder.watchdog().is_none() {
+            // The lease gate is closed, and the first lease arms it.
+            let armed = self.try_watchdog().await;
+            *ladder.watchdog.lock() = armed;
+        }
+        if let Some(equipped) = ladder.equip(nonce).await {
+            self.tell(Input::Membership(equipped));
+        }
+        self.announce();
+    }
+
+    /// Stores `policy` on the volume and applies it to this node.
+    pub(crate) async fn set_fencing_policy(&self, policy: Policy) -> Result<(), DeviceError> {
+        {
+            let _turn = self.0.ladder.turn.lock().await;
+            self.0.area.set_policy(policy).await?;
+        }
+        self.refresh_fencing(true).await
+    }
+
+    /// Applies the current policy and file. `is_forced` checks and probes the agent even if nothing has changed.
+    pub(super) async fn refresh_fencing(&self, is_forced: bool) -> Result<(), DeviceError> {
+        let ladder = &self.0.ladder;
+        let _turn = ladder.turn.lock().await;
+        self.load(is_forced).await?;
+        self.announce();
+        let bounds = self.bounds();
+        let choice = ladder.setup.lock().watchdog_choice.clone();
+        if let Some(armed) = ladder.watchdog() {
+            match choice {
+                Choice::Chosen(choice) if armed.matches(&choice, bounds) => return Ok(()),
+                Choice::Invalid(_) => return Ok(()),
+                _ => self.retract_watchdog(armed).await,
+            }
+        }
+        if let Some(armed) = self.try_watchdog().await {
+            self.introduce_watchdog(armed).await;
+        }
+        Ok(())
+    }
+
+    async fn load(&self, is_forced: bool) -> Result<(), DeviceError> {
+        let (stored, ladder) = (self.0.area.policy().await?, Arc::clone(&self.0.ladder));
+        let load = move || {
+            let (options, old) = (&ladder.options, ladder.setup.lock().clone());
+            if old.stored.policy != stored.policy {
+                tracing::info!(methods = super::methods::words(stored.policy).join(" "), "fencing policy changed");
+            }
+            let sources = Sources { options, volume: ladder.area.header().seal.cluster, is_mount: ladder.is_mount };
+            let mut new = old.updated(stored, &sources, is_forced);
+            let mut setup = ladder.setup.lock();
+            // A background probe may have finished meanwhile.
+            if new.agent.as_ref().zip(setup.agent.as_ref()).is_some_and(|(new, old)| Arc::ptr_eq(new, old)) {
+                new.agent_probe = setup.agent_probe.take();
+            }
+            *setup = new;
+        };
+        tokio::task::spawn_blocking(load).await.ok();
+        Ok(())
+    }
+
+    fn methods_with(&self, watchdog: Option<&Armed>) -> StallInput {
+        let ladder = &self.0.ladder;
+        StallInput::FencingChanged {
+            has_agent: ladder.agent().is_some(),
+            trusts_silence: ladder.trusts_silence(),
+            watchdog: watchdog.map_or(Span(0), Armed::fires_within),
+        }
+    }
+
+    /// Tells the engine the current methods.
+    fn announce(&self) {
+        self.tell_stall(self.methods_with(self.0.ladder.watchdog().as_deref()));
+    }
+
+    /// The chosen watchdog, not armed, if there is one and it works.
+    async fn try_watchdog(&self) -> Option<Arc<Armed>> {
+        let (setup, bounds) = (&self.0.ladder.setup, self.bounds());
+        let Choice::Chosen(choice) = setup.lock().watchdog_choice.clone() else { return None };
+        let tried = tokio::task::spawn_blocking(move || Armed::try_out(choice, bounds)).await.ok()?;
+        setup.lock().watchdog_refusal = tried.as_ref().err().map(in_words);
+        tried.ok().map(Arc::new)
+    }
+
+    /// Arms a watchdog while the lease gate may be open, and then announces it.
+    async fn introduce_watchdog(&self, armed: Arc<Armed>) {
+        let member = self.clone();
+        let introduce = move || {
+            armed.pet().map_err(|error| in_words(&error))?;
+            let input = member.methods_with(Some(&armed));
+            // A node without a lease would neither pet nor disarm it.
+            let is_in_use = member.with(|state| {
+                let has_lease = state.node.membership().has_lease();
+                if has_lease {
+                    *member.0.ladder.watchdog.lock() = Some(Arc::clone(&armed));
+                    state.node.handle_stall(input, now());
+                }
+                has_lease
+            });
+            if is_in_use {
+                tracing::info!(timeout_ms = armed.fires_within().as_ms(), "watchdog armed");
+                return Ok(());
+            }
+            armed.disarm().map_err(|error| in_words(&error))?;
+            Err("watchdog: not armed until this node has a lease".to_owned())
+        };
+        if let Ok(introduced) = tokio::task::spawn_blocking(introduce).await {
+            self.0.ladder.setup.lock().watchdog_refusal = introduced.err();
+        }
+    }
+
+    /// Stops announcing the watchdog, waits until the disk shows that, and disarms it.
+    async fn retract_watchdog(&self, armed: Arc<Armed>) {
+        self.tell_stall(self.methods_with(None));
+        let started = Instant::now();
+        while self.announces_watchdog().await {
+            tokio::time::sleep(RETRACT_POLL).await;
+        }
+        *self.0.ladder.watchdog.lock() = None;
+        match tokio::task::spawn_blocking(move || armed.disarm()).await {
+            Ok(Err(error)) => {
+                tracing::error!(error = %in_words(&error), "cannot disarm the watchdog; it will reset this host")
+            }
+            _ => tracing::info!(elapsed_ms = started.elapsed().as_millis(), "watchdog disarmed"),
+        }
+    }
+
+    /// Whether peers may still count on the watchdog.
+    async fn announces_watchdog(&self) -> bool {
+        let Some(node) = self.look(|node| node.membership().member()) else {
+            // An evicted node needs it until its writes have drained, which disarms it.
+            return self.0.ladder.watchdog().is_some_and(|armed| armed.is_armed());
+        };
+        let Ok(slots) = self.0.area.read(&[Piece::Slot(node.slot)]).await else { return true };
+        let (header, slot) = (self.0.area.header(), slots.concat());
+        let place = header.layout.slot(node.slot);
+        let sector = usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(..len)).unwrap_or_default();
+        let beat = Beat::decode(&header.seal, place, sector).map(|beat| (beat.nonce, beat.person.watchdog));
+        let register = Record::of_slot(&header.seal, place, &slot).map(|record| (record.nonce, record.person.watchdog));
+        [beat, register] != [Ok((node.nonce, Span(0))); 2]
+    }
+
+    /// Blocks.
+    fn probe_agent_if_due(&self) {
+        let setup = &self.0.ladder.setup;
+        let (agent, last) = {
+            let setup = setup.lock();
+            (setup.agent.clone(), setup.agent_probe.clone())
+        };
+        let (Some(agent), Some(last)) = (agent, last) else { return };
+        if last.at.elapsed() < if last.failure.is_some() { PROBE_AFTER_FAILURE } else { PROBE_AFTER_SUCCESS } {
+            return;
+        }
+        let probe = Probe::of(&agent, Duration::MAX);
+        let mut setup = setup.lock();
+        if setup.agent.as_ref().is_some_and(|current| Arc::ptr_eq(current, &agent)) {
+            setup.agent_probe = Some(probe);
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! The fencing ladder, as far as this machine has it: what can be done from here about dead nodes, and what others can do about this one.
+//!
+//! ```text
+//! reservation of the disk ─▶ agent ─▶ process of this machine ─▶ watchdog ─▶ none
+//! ```
+//! Laws
+//! * What blocks does so on threads that may, and never with the node locked.
+//! * The methods of the mount options and of the volume's policy add up. The policy is followed while mounted.
+
+mod disk;
+mod drill;
+pub(super) mod follow;
+pub mod host_file;
+pub mod methods;
+mod neighbour;
+mod registration;
+mod report;
+pub(super) mod reserve;
+mod setting;
+mod setup;
+mod timer;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
+
+use cluster::area::Area;
+use cluster::area::person::Fences;
+use cluster::area::policy::Reserve;
+use cluster::engine::io::{Input, Rung};
+use cluster::fence::agent::CheckedAgents;
+use cluster::fence::same_host::SameHostFence;
+use cluster::fence::{FenceError, FenceMethod, Target};
+use cluster::id::{Nonce, Span};
+use parking_lot::Mutex;
+
+use crate::linux::under_way::Notes;
+use drill::Drill;
+use reserve::{ReserveMode, Reserver};
+pub use setting::{Fencing, Method, Timer};
+pub(crate) use setup::Setup;
+use timer::Armed;
+
+const RESERVATION: &str = "reservation";
+const AGENT: &str = "fence agent";
+const WATCHDOG: &str = "watchdog";
+
+/// What was found out about a rung, for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// Which.
+    pub rung: &'static str,
+    /// Whether it can be used, or else why not.
+    pub answer: Result<(), String>,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.answer {
+            Ok(()) => write!(f, "{}: available", self.rung),
+            // It begins with the name of the method.
+            Err(why) => write!(f, "{why}"),
+        }
+    }
+}
+
+fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
+    FenceError::Unusable { method, reason: reason.into() }
+}
+
+/// An error with its cause.
+fn in_words(error: &FenceError) -> String {
+    std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
+}
+
+/// What this node has of the ladder.
+pub(super) struct Ladder {
+    area: Area,
+    /// The mount options.
+    options: Fencing,
+    is_mount: bool,
+    /// The name of this node.
+    name: String,
+    same_host: SameHostFence,
+    reserver: Arc<Reserver>,
+    setup: Mutex<Setup>,
+    /// Held while `setup` or `watchdog` is being changed.
+    turn: tokio::sync::Mutex<()>,
+    /// The watchdog that peers may count on.
+    watchdog: Mutex<Option<Arc<Armed>>>,
+    drill: Drill,
+    /// The methods that are probed once per incarnation.
+    findings: Mutex<Vec<Finding>>,
+    /// Why fencing has failed. It is tried again and again, and each reason said once.
+    failures: Mutex<BTreeSet<String>>,
+}
+
+impl Ladder {
+    /// `setup` is that of a mount; see [`Fencing::prepare`].
+    pub(super) fn new(
+        area: Area,
+        options: Fencing,
+        setup: Option<Setup>,
+        name: String,
+        same_host: SameHostFence,
+    ) -> Self {
+        Self {
+            reserver: Arc::new(Reserver::new(area.clone(), options.device.clone(), same_host.own)),
+            is_mount: setup.is_some(),
+            setup: Mutex::new(setup.unwrap_or_default()),
+            turn: tokio::sync::Mutex::default(),
+            watchdog: Mutex::default(),
+            drill: Drill::default(),
+            findings: Mutex::default(),
+            failures: Mutex::default(),
+            area,
+            options,
+            name,
+            same_host,
+        }
+    }
+
+    pub(super) fn trusts_silence(&self) -> bool {
+        matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
+    }
+
+    pub(super) const fn same_host(&self) -> &SameHostFence {
+        &self.same_host
+    }
+
+    pub(super) fn watchdog(&self) -> Option<Arc<Armed>> {
+        self.watchdog.lock().clone()
+    }
+
+    pub(super) const fn drill(&self) -> &Drill {
+        &self.drill
+    }
+
+    fn agent(&self) -> Option<Arc<CheckedAgents>> {
+        self.setup.lock().agent.clone()
+    }
+
+    /// Whether there is a disk that may have reservations.
+    pub(super) fn has_disk(&self) -> bool {
+        self.reserver.has_disk()
+    }
+
+    pub(super) const fn reserver(&self) -> &Arc<Reserver> {
+        &self.reserver
+    }
+
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.findings.lock().clone();
+        // Reservations can stop working after the probe.
+        if let Some(fault) = self.reserver.fault()
+            && let Some(finding) = findings.iter_mut().find(|finding| finding.rung == RESERVATION)
+        {
+            finding.answer = Err(fault);
+        }
+        findings.extend(self.setup.lock().findings());
+        if self.trusts_silence() {
+            findings.push(Finding { rung: "silence", answer: Ok(()) });
+        }
+        findings
+    }
+
+    /// Registers a new incarnation with the disk and probes the other methods.
+    async fn equip(self: &Arc<Self>, nonce: Nonce) -> Option<Input> {
+        let mode = match (&self.options.method, self.setup.lock().stored.policy.reserve) {
+            (Method::ScsiPr, _) => ReserveMode::Scsi,
+            (Method::Nvme, _) => ReserveMode::Nvme,
+            (_, Reserve::Auto) => ReserveMode::Auto,
+            (_, Reserve::Never) => ReserveMode::Never,
+            (_, Reserve::Scsi) => ReserveMode::Scsi,
+            (_, Reserve::Nvme) => ReserveMode::Nvme,
+        };
+        let (registered, ladder) = (self.reserver.register(nonce, mode).await, Arc::clone(self));
+        tokio::task::spawn_blocking(move || ladder.probe(registered)).await.ok()
+    }
+
+    fn probe(&self, registered: Result<(), FenceError>) -> Input {
+        let (mut fences, mut findings) = (Fences::default(), Vec::new());
+        let mut found = |rung, answer: Result<(), FenceError>, fence| {
+            if answer.is_ok() {
+                fences = fences.with(fence);
+            }
+            findings.push(Finding { rung, answer: answer.map_err(|error| in_words(&error)) });
+        };
+        found(RESERVATION, registered, Fences::RESERVATION);
+        found("same host", self.same_host.clone().probe(), Fences::SAME_HOST);
+        let has_agent = self.agent().is_some();
+        let fences = if has_agent { fences.with(Fences::AGENT) } else { fences };
+        let watchdog = self.watchdog().map_or(Span(0), |armed| armed.fires_within());
+        let mut before = self.findings.lock();
+        if *before != findings {
+            findings.iter().for_each(|finding| tracing::info!("fencing method {finding}"));
+            *before = findings;
+        }
+        Input::Equipped { fences, watchdog, has_agent }
+    }
+
+    fn power_off(&self, target: &Target) -> Result<(), FenceError> {
+        if target.person.name == self.name {
+            return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
+        }
+        self.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?.fence(target)
+    }
+
+    /// Ends the process of a neighbour, if it has not ended by itself.
+    fn kill(&self, target: &Target) -> Result<(), FenceError> {
+        let host = &target.person.host;
+        if !self.same_host.has_exited(host)? && neighbour::uses_another_disk(host.pid, &self.area, target.node) {
+            let reason = "the node's process is running on another disk, so this volume is a copy".to_owned();
+            return Err(FenceError::Unusable { method: "same host", reason });
+        }
+        let notes = Notes::of(host.pid);
+        self.same_host.clone().fence(target)?;
+        notes.wait_for_guardian();
+        Ok(())
+    }
+
+    /// Fences, and says whether there is a proof.
+    pub(super) async fn fence(self: Arc<Self>, rung: Rung, target: Target) -> bool {
+        let (who, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
+        let answer = match rung {
+            Rung::Reservation => self.reserver.fence(target).await,
+            Rung::Agent | Rung::SameHost => {
+                let ladder = Arc::clone(&self);
+                let fence = move || if rung == Rung::Agent { ladder.power_off(&target) } else { ladder.kill(&target) };
+                let done = tokio::task::spawn_blocking(fence).await;
+                done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))
+            }
+        };
+        let took = started.elapsed().as_millis();
+        match &answer {
+            Ok(()) => tracing::info!(node = %who, method = %rung, elapsed_ms = took, "node fenced"),
+            Err(error) => {
+                let error = in_words(error);
+                self.drill.note_failure(&error);
+                // An agent's output differs in each attempt; the text before it does not.
+                let kind = error.split_once("): ").map_or(error.as_str(), |(kind, _)| kind);
+                if self.failures.lock().insert(format!("{who} {rung} {kind}")) {
+                    tracing::warn!(node = %who, method = %rung, %error, "fencing failed; see lunfs status");
+                }
+            }
+        }
+        answer.is_ok()
+    }
+
+    /// Lets a machine come back that an agent has switched off.
+    pub(super) async fn switch_on(self: Arc<Self>, target: Target) {
+        let Some(agent) = self.agent() else { return };
+        let done = tokio::task::spawn_blocking(move || agent.switch_on(&target).map_err(|error| in_words(&error)));
+        if let Ok(Err(why)) = done.await {
+            tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
+        }
+    }
+
+    /// This node has left. Blocks. `is_clean`: nobody has to fence it any more.
+    pub(super) fn leave(&self, is_clean: bool) {
+        self.reserver.leave(is_clean);
+    }
+}

@@ -1,0 +1,154 @@
+//! Which nodes can be fenced, and the remedy for those that cannot.
+
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use cluster::area::person::{Fences, Person};
+use cluster::engine::standing::{Part, Standing};
+use cluster::id::Span;
+
+use super::setup::Choice;
+use super::{AGENT, RESERVATION, WATCHDOG, host_file, methods};
+use crate::linux::clock::now;
+use crate::runtime::member::Member;
+use crate::status::Fencing;
+use crate::status::{Coverage, FenceReport};
+
+/// Whether other machines may be attached to the device. Image files, loop devices and RAM disks are local.
+fn may_be_shared(device: &Path) -> bool {
+    let Some(found) = std::fs::metadata(device).ok().filter(|found| found.file_type().is_block_device()) else {
+        return false;
+    };
+    let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+    let sysfs = std::fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).unwrap_or_default();
+    let name = sysfs.file_name().unwrap_or_default().to_string_lossy();
+    !["loop", "ram", "zram"].iter().any(|local| name.starts_with(local))
+}
+
+impl Member {
+    /// The methods by which `fencer` can fence `victim` from another machine. One of the two is this node.
+    fn methods_between(&self, fencer: &Person, victim: &Person) -> Vec<&'static str> {
+        let ladder = &self.0.ladder;
+        let findings = ladder.findings();
+        let reserves = findings.iter().any(|finding| finding.rung == RESERVATION && finding.answer.is_ok());
+        let both = |fence| fencer.fences.has(fence) && victim.fences.has(fence);
+        // The configuration of a peer's agent is unknown, so that of this node stands in for it.
+        let is_covered = ladder.agent().is_some_and(|agent| agent.covers(&victim.name));
+        let is_distinct = fencer.name != victim.name || fencer.host == victim.host;
+        let methods = [
+            (RESERVATION, reserves && both(Fences::RESERVATION)),
+            (AGENT, is_covered && is_distinct && both(Fences::AGENT)),
+            (WATCHDOG, victim.watchdog > Span(0)),
+            ("silence", ladder.trusts_silence()),
+        ];
+        methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect()
+    }
+
+    /// The methods by which this node can fence a peer.
+    pub(super) fn methods_against(&self, own: &Person, peer: &Person) -> Vec<&'static str> {
+        let mut methods = self.methods_between(own, peer);
+        if own.host.same_boot(&peer.host) {
+            methods.retain(|method| ![RESERVATION, AGENT].contains(method));
+            if own.host.namespaces != 0 && own.host.namespaces == peer.host.namespaces {
+                methods.insert(0, "same host");
+            }
+        }
+        methods
+    }
+
+    /// The methods by which other machines can fence this node. Without any, the node stands in for future peers.
+    fn methods_against_self(&self, own: &Person, remote: &[&Person]) -> Vec<&'static str> {
+        let mut methods = Vec::new();
+        for fencer in if remote.is_empty() { std::slice::from_ref(&own) } else { remote } {
+            let new: Vec<_> =
+                self.methods_between(fencer, own).into_iter().filter(|it| !methods.contains(it)).collect();
+            methods.extend(new);
+        }
+        methods
+    }
+
+    /// The fencing state of this node. `place` names the volume in remedies.
+    pub(crate) fn fence_report(&self, place: &str) -> FenceReport {
+        let ladder = &self.0.ladder;
+        let findings = ladder.findings();
+        let setup = ladder.setup.lock().clone();
+        let (nodes, mut problems) = self.coverage(place);
+        let configured = findings.iter().filter(|finding| [AGENT, WATCHDOG].contains(&finding.rung));
+        let broken = configured.filter_map(|finding| finding.answer.as_ref().err());
+        problems.extend(broken.map(|reason| format!("A fencing method does not work on this node: {reason}")));
+        problems.extend(setup.stored.corruption.map(|flaw| {
+            format!(
+                "The fencing policy is corrupt ({flaw}), so the default applies. Run: lunfs fence set {place} METHOD..."
+            )
+        }));
+        problems.extend(ladder.reserver.lost_flushes());
+        if ladder.drill.is_hanging() {
+            problems.push("This node simulates a hang for lunfs fence test. It resumes when the test ends.".to_owned());
+        }
+        let mut warnings = match &setup.watchdog_choice {
+            Choice::Chosen(choice) => choice.warnings(self.bounds()),
+            _ => Vec::new(),
+        };
+        warnings.extend(ladder.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
+        if setup.agent.is_some_and(|agent| !agent.has_metadata()) {
+            warnings.push(
+                "The fence agent has no metadata. Verify that it powers off the machine that plug names.".to_owned(),
+            );
+        }
+        FenceReport {
+            policy: methods::words(setup.stored.policy),
+            host_file: host_file::path_of(self.0.area.header().seal.cluster),
+            methods: findings
+                .into_iter()
+                .map(|it| Fencing { method: it.rung.to_owned(), problem: it.answer.err() })
+                .collect(),
+            nodes,
+            problems,
+            warnings,
+            dead_after_ms: Some(self.look(|node| node.membership().dead_after()).as_ms()),
+        }
+    }
+
+    /// The methods against each member, and a problem if a failure would need an operator.
+    fn coverage(&self, place: &str) -> (Vec<Coverage>, Vec<String>) {
+        let (mut members, nonce) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+        // The descriptor of a node that has just joined may be unknown.
+        members
+            .retain(|member| matches!(member.part, Part::Member | Part::Leaving) && member.person != Person::default());
+        let Some(own) = members.iter().find(|member| member.node.nonce == nonce).map(|member| &member.person) else {
+            return (Vec::new(), Vec::new());
+        };
+        let peers = members.iter().filter(|member| member.node.nonce != nonce).map(|member| &member.person);
+        let remote: Vec<&Person> = peers.filter(|peer| !own.host.same_boot(&peer.host)).collect();
+        let cover = |member: &Standing| {
+            let is_local = member.node.nonce == nonce;
+            let methods = if is_local {
+                self.methods_against_self(own, &remote)
+            } else {
+                self.methods_against(own, &member.person)
+            };
+            Coverage {
+                name: member.person.name.clone(),
+                id: member.node.to_string(),
+                is_local,
+                methods: methods.into_iter().map(str::to_owned).collect(),
+            }
+        };
+        let nodes: Vec<Coverage> = members.iter().map(cover).collect();
+        let is_first =
+            members.len() == 1 && !own.is_sole && self.0.ladder.options.device.as_deref().is_some_and(may_be_shared);
+        let exposed: Vec<&str> =
+            nodes.iter().filter(|node| node.methods.is_empty()).map(|node| node.name.as_str()).collect();
+        if exposed.is_empty() || remote.is_empty() && !is_first {
+            return (nodes, Vec::new());
+        }
+        let single = if is_first { " If no other machine will mount the volume, mount it with -o single." } else { "" };
+        let problem = format!(
+            "No fencing method covers {}. If such a node fails, other machines cannot take over until it returns or an \
+             operator runs lunfs evict.{single} On every node, run: lunfs fence set {place} agent=FILE (or \
+             watchdog=/dev/watchdog; see lunfs fence set --help)",
+            exposed.join(", ")
+        );
+        (nodes, vec![problem])
+    }
+}

@@ -1,0 +1,287 @@
+//! Fencing by persistent reservation: when a node registers and reserves, and how it fences.
+//!
+//! A node reserves a disk only if that excludes no member. It registers with a disk that is already reserved whatever
+//! its options say, because it could not write otherwise.
+
+mod retry;
+mod roster;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use block::device::DeviceError;
+use cluster::area::Area;
+use cluster::area::beat::Beat;
+use cluster::area::person::{Host, Person};
+use cluster::fence::reservation::{Preempted, without_registration};
+use cluster::fence::{FenceError, Target};
+use cluster::id::Nonce;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use super::disk::{self, Disk, Kind};
+use super::in_words;
+use super::registration::{Registration, Users};
+use roster::Roster;
+
+pub(in crate::runtime::member) use upkeep::watch;
+
+/// Delay before a failed registration is retried.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// Whether a node reserves a disk that has no reservation yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::runtime::member) enum ReserveMode {
+    /// If the volume is the only user of the disk.
+    Auto,
+    /// Any SCSI disk.
+    Scsi,
+    /// Any NVMe namespace.
+    Nvme,
+    /// Never.
+    Never,
+}
+
+fn unusable(reason: impl Into<String>) -> FenceError {
+    FenceError::Unusable { method: "reservation", reason: reason.into() }
+}
+
+fn unreadable(error: DeviceError) -> FenceError {
+    unusable(format!("cannot read the cluster area: {error}"))
+}
+
+fn shared_initiator(peer: &str) -> FenceError {
+    unusable(format!(
+        "this node shares an initiator with node {peer}, as guests with a passthrough disk on one host do, so the disk \
+         cannot fence it. Use a fence agent"
+    ))
+}
+
+/// This node's use of the disk's persistent reservations.
+pub(in crate::runtime::member) struct Reserver {
+    area: Area,
+    host: Host,
+    /// The disk below the volume, or why there is none.
+    disk: Result<Disk, String>,
+    /// The device that holds the volume.
+    device: Option<PathBuf>,
+    users: Option<Users>,
+    registration: Mutex<Option<Registration>>,
+    /// The key that this node has registered; 0: none.
+    key: AtomicU64,
+    /// Held while this node registers.
+    registering: tokio::sync::Mutex<()>,
+    /// Held shared by each filesystem write in flight, and exclusively while a member registers a path.
+    writes: Arc<tokio::sync::RwLock<()>>,
+    /// The same for the cluster area. It is taken second, so heartbeats continue while filesystem writes drain.
+    area_writes: Arc<tokio::sync::RwLock<()>>,
+    /// Whether a path may be registered although this node was fenced. Writes fail until the next incarnation.
+    is_barred: AtomicBool,
+    /// How often paths were registered after joining.
+    repairs: AtomicU64,
+    fault: Mutex<Option<String>>,
+    is_over: AtomicBool,
+    runtime: Handle,
+}
+
+impl Reserver {
+    /// `host` is this process. Changes nothing on the disk. Must be called within a runtime.
+    pub(in crate::runtime::member) fn new(area: Area, device: Option<PathBuf>, host: Host) -> Self {
+        let no_device = || Err("the volume has no backing device".to_owned());
+        let disk = device.as_ref().map_or_else(no_device, |device| Disk::below(device));
+        Self {
+            area,
+            host,
+            users: disk.as_ref().ok().and_then(|disk| Users::join(disk).ok()),
+            disk,
+            device,
+            registration: Mutex::default(),
+            key: AtomicU64::new(0),
+            registering: tokio::sync::Mutex::default(),
+            writes: Arc::default(),
+            area_writes: Arc::default(),
+            is_barred: AtomicBool::new(false),
+            repairs: AtomicU64::new(0),
+            fault: Mutex::default(),
+            is_over: AtomicBool::new(false),
+            runtime: Handle::current(),
+        }
+    }
+
+    fn key(&self) -> Option<u64> {
+        Some(self.key.load(Ordering::Relaxed)).filter(|key| *key != 0)
+    }
+
+    /// Whether there is a disk that may support reservations.
+    pub(in crate::runtime::member) const fn has_disk(&self) -> bool {
+        self.disk.is_ok()
+    }
+
+    /// Why the method does not work now although [`register`](Self::register) succeeded. Begins with the method's name.
+    pub(in crate::runtime::member) fn fault(&self) -> Option<String> {
+        self.fault.lock().clone()
+    }
+
+    /// The problem and its remedy, if the volume's device does not flush the disk's write cache.
+    pub(in crate::runtime::member) fn lost_flushes(&self) -> Option<String> {
+        let (disk, device) = (self.disk.as_ref().ok()?, self.device.as_ref()?);
+        disk.loses_flushes_of(&disk::sysfs_directory(device).ok()?).then(|| {
+            format!(
+                "The disk has a write cache, but {} does not flush it, so a power loss of the storage can lose synced \
+                 data. Reload the device and those below it, from the bottom: multipath -r, kpartx -u, lvchange \
+                 --refresh",
+                device.display()
+            )
+        })
+    }
+
+    /// `Ok` confirms that no write of the victim can reach the disk any more.
+    pub(in crate::runtime::member) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
+        let victim = target.node.nonce.0;
+        if self.at_disk(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
+            return Ok(());
+        }
+        let preempted = tokio::time::Instant::now();
+        let lease = Roster::read(&self.area).await.map_err(unreadable)?.lease().unwrap_or(self.area.header().lease);
+        tokio::time::sleep_until(preempted + Duration::from_micros(lease.times().drain().0)).await;
+        self.at_disk(move |registration| registration.fence.confirm(victim)).await
+    }
+
+    /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence
+    /// them.
+    pub(in crate::runtime::member) async fn register(
+        self: &Arc<Self>,
+        nonce: Nonce,
+        mode: ReserveMode,
+    ) -> Result<(), FenceError> {
+        let _registering = self.registering.lock().await;
+        *self.fault.lock() = None;
+        let answer = self.register_key(nonce.0, mode).await;
+        // Also without a reservation: the disk may have had one when this host booted.
+        let redetected = self.at_disk(|registration| {
+            registration.redetect_write_cache(|_| true);
+            Ok(())
+        });
+        redetected.await.ok();
+        // The previous incarnation has no write in flight.
+        self.is_barred.store(false, Ordering::Relaxed);
+        answer
+    }
+
+    async fn register_key(self: &Arc<Self>, key: u64, mode: ReserveMode) -> Result<(), FenceError> {
+        loop {
+            let is_reserved = self.at_disk(|registration| registration.fence.is_reserved()).await?;
+            let reserves = !is_reserved && self.may_reserve(mode).await?;
+            self.refuse_shared_initiator().await?;
+            let reserver = Arc::clone(self);
+            let answer = self.at_disk(move |Registration { fence, .. }| {
+                let answer = fence.register(key).and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
+                // Another node may have reserved the disk meanwhile.
+                let keeps_key = answer.is_ok() || !matches!(fence.is_reserved(), Ok(false));
+                if !keeps_key {
+                    fence.give_up().ok();
+                }
+                reserver.key.store(if keeps_key { fence.key() } else { 0 }, Ordering::Relaxed);
+                answer
+            });
+            match answer.await {
+                // This node could not even write a join request.
+                Err(error @ FenceError::Io { .. }) if is_reserved && !self.is_over.load(Ordering::Relaxed) => {
+                    tracing::warn!(error = %in_words(&error), "cannot register with the reserved disk; retrying");
+                    tokio::time::sleep(ASK_AGAIN).await;
+                }
+                Ok(()) if !is_reserved && !reserves => {
+                    self.set_fault(Some(unusable("the disk is not reserved until all other nodes have registered")));
+                    return Ok(());
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Registering would replace the key of a node that shares the initiator, which could then write after it was
+    /// fenced.
+    async fn refuse_shared_initiator(self: &Arc<Self>) -> Result<(), FenceError> {
+        let roster = Roster::read(&self.area).await.map_err(unreadable)?;
+        let peers = roster.peers(&self.host);
+        match self.at_disk(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
+            Some(peer) => {
+                self.key.store(0, Ordering::Relaxed);
+                Err(shared_initiator(&roster.name(peer)))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Does something with the disk over its current paths, on a thread that may block.
+    async fn at_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut Registration) -> Result<T, FenceError> + Send + 'static,
+    ) -> Result<T, FenceError> {
+        let reserver = Arc::clone(self);
+        let done = self.runtime.spawn_blocking(move || {
+            let disk = reserver.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
+            let mut registration = reserver.registration.lock();
+            let registration = match &mut *registration {
+                Some(open) => open,
+                none => none.insert(Registration::open(&reserver.device.clone().unwrap_or_default(), disk)?),
+            };
+            registration.refresh()?;
+            work(registration)
+        });
+        done.await.unwrap_or_else(|_| Err(unusable("this node is shutting down")))
+    }
+
+    /// Whether this node reserves an unreserved disk at once. `false`: it only registers, and the periodic check
+    /// reserves when all members have registered or were evicted.
+    ///
+    /// # Errors
+    /// The disk is not to be reserved.
+    async fn may_reserve(self: &Arc<Self>, mode: ReserveMode) -> Result<bool, FenceError> {
+        let disk = self.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
+        match (mode, disk.kind, &disk.other_use) {
+            (ReserveMode::Auto, kind, Some(other_use)) => {
+                let method = if kind == Kind::Scsi { "scsi-pr" } else { "nvme" };
+                return Err(unusable(format!(
+                    "{other_use}, and a reservation would block other users of the disk (fence={method} reserves it anyway)"
+                )));
+            }
+            (ReserveMode::Auto, ..) | (ReserveMode::Scsi, Kind::Scsi, _) | (ReserveMode::Nvme, Kind::Nvme, _) => {}
+            _ => return Err(unusable("not selected by the fencing policy or the fence= option")),
+        }
+        // A node that is joining now is not seen. It registers when its writes are refused.
+        let peers = Roster::read(&self.area).await.map_err(unreadable)?.peers(&self.host);
+        // Missing heartbeats prove nothing, because a member may be stalled.
+        Ok(!self.unregistered().await?.iter().any(|beat| peers.contains(&beat.nonce.0)))
+    }
+
+    /// The last heartbeats of nodes on other machines that have no registration.
+    async fn unregistered(self: &Arc<Self>) -> Result<Vec<Beat>, FenceError> {
+        let mut beats = self.area.beats().await.map_err(unreadable)?;
+        let keys = self.at_disk(|registration| registration.fence.keys()).await?;
+        let nodes: Vec<(u64, Person)> = beats.iter().map(|beat| (beat.nonce.0, beat.person.clone())).collect();
+        let blocked = without_registration(&nodes, &keys);
+        beats.retain(|beat| blocked.contains(&beat.nonce.0) && !beat.person.host.same_boot(&self.host));
+        Ok(beats)
+    }
+
+    /// This node has left. Blocks. `is_clean`: no node has to fence it any more.
+    pub(in crate::runtime::member) fn leave(&self, is_clean: bool) {
+        self.is_over.store(true, Ordering::Relaxed);
+        let is_registered = self.key.swap(0, Ordering::Relaxed) != 0;
+        // Other nodes of this machine write with the same registration.
+        if !is_clean || !is_registered || !self.users.as_ref().is_some_and(Users::is_last) {
+            return;
+        }
+        if let Some(registration) = self.registration.lock().as_mut()
+            && let Err(error) = registration.refresh().and_then(|()| registration.fence.give_up())
+        {
+            tracing::warn!(error = %in_words(&error), "cannot remove this host's registration from the disk");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The driver's part of [stall tolerance](cluster::engine::stall): probes and the service deadline.
+
+use cluster::engine::stall::StallInput;
+use cluster::id::Tick;
+use node::probe::Datagram;
+use tokio::sync::watch;
+
+use super::{Member, State};
+use crate::linux::clock::now;
+
+impl Member {
+    /// See [`StallInput`].
+    pub fn tell_stall(&self, input: StallInput) {
+        self.with(|state| {
+            // Like `Drained`, it is given when no write is in flight.
+            state.is_quiet |= input == StallInput::Resume;
+            state.node.handle_stall(input, now());
+            self.follow_stall(state);
+        });
+    }
+
+    /// Follows [`Engine::service_deadline`](cluster::engine::Engine::service_deadline).
+    #[must_use]
+    pub fn service_deadline(&self) -> watch::Receiver<Tick> {
+        self.0.service_deadline.subscribe()
+    }
+
+    /// Call after each input to the membership. Lock traffic changes nothing here.
+    pub(super) fn follow_stall(&self, state: &mut State) {
+        let deadline = state.node.membership().service_deadline();
+        self.0.service_deadline.send_if_modified(|old| std::mem::replace(old, deadline) != deadline);
+        while let Some((to, probe)) = state.node.poll_probe() {
+            if self.0.ladder.drill().is_hanging() {
+                continue;
+            }
+            let from = state.node.membership().nonce();
+            let datagram = Datagram { from, to, probe }.encode(&self.0.area.header().seal.key);
+            self.0.sockets.send(&datagram, &state.addresses_of(to));
+        }
+    }
+
+    /// Handles a datagram that is not a hint.
+    pub(super) fn receive_probe(&self, bytes: &[u8]) {
+        let Some(Datagram { from, to, probe }) = Datagram::decode(&self.0.area.header().seal.key, bytes) else {
+            return;
+        };
+        if to == self.look(|node| node.membership().nonce()) {
+            self.tell_stall(StallInput::Received { from, probe });
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Streams to the other members, and what comes over them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddrV6;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cluster::id::{NodeId, Span, Tick};
+use node::io::{Input, Output};
+use transport::identity::VolumeId;
+use transport::mesh::{self, Mesh};
+use transport::secure::{Credentials, PreSharedKey};
+
+use super::backlog::{self, Backlog};
+use super::{Member, Shared, State, socket};
+use crate::linux::clock::now;
+
+/// The interval between frames on an idle stream. Release 0.1.0 reconnects after 1 s without one.
+const KEEPALIVE: Duration = Duration::from_millis(400);
+
+/// The network of one life.
+#[derive(Default)]
+pub(super) struct Streams {
+    mesh: Option<Mesh>,
+    pub(super) backlog: Backlog,
+    /// To whom streams are needed.
+    peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>,
+    /// Who has one: a new member may connect before this node hears that it is one.
+    up: BTreeSet<dlm::NodeId>,
+    /// Peers without a connection, and since when.
+    down: BTreeMap<dlm::NodeId, Tick>,
+    /// Who is to blame for the end of its stream, and why.
+    blamed: BTreeMap<dlm::NodeId, String>,
+}
+
+impl Streams {
+    pub(super) fn begin(&mut self, mesh: Mesh) {
+        self.mesh = Some(mesh);
+    }
+
+    /// This life is over.
+    pub(super) fn end(&mut self) {
+        if let Some(mesh) = self.mesh.take() {
+            mesh.stop();
+        }
+        self.backlog.clear();
+        self.up.clear();
+        self.down.clear();
+        self.blamed.clear();
+    }
+
+    /// From now on, whatever this peer sends is answered with the reason why its stream is over.
+    pub(super) fn blame(&mut self, peer: dlm::NodeId, why: String) {
+        self.blamed.insert(peer, why);
+    }
+
+    pub(super) fn is_blamed(&self, peer: dlm::NodeId) -> bool {
+        self.blamed.contains_key(&peer)
+    }
+
+    /// It has had no connection for so long.
+    pub(super) fn is_down_for(&self, peer: dlm::NodeId, time: Span, now: Tick) -> bool {
+        self.down.get(&peer).is_some_and(|since| now.since(*since) >= time)
+    }
+
+    fn has_connection(&mut self, peer: dlm::NodeId, has: bool) {
+        if has {
+            self.up.insert(peer);
+            self.down.remove(&peer);
+            return;
+        }
+        self.up.remove(&peer);
+        if self.peers.iter().any(|(node, _)| *node == peer) {
+            self.down.entry(peer).or_insert_with(now);
+        }
+    }
+
+    pub(super) fn is_current(&self, mesh: &Mesh) -> bool {
+        self.mesh.as_ref().is_some_and(|current| current.node() == mesh.node())
+    }
+
+    /// Sends a message, in order. Whoever does not take what is sent loses its stream, and so has to leave: the others would wait for it
+    /// for ever, or run out of memory.
+    pub(super) fn send(&mut self, member: &Member, to: dlm::NodeId, message: Bytes) {
+        let Some(mesh) = self.mesh.as_ref().filter(|_| !self.is_blamed(to)) else { return };
+        if self.backlog.send(member, mesh, to, message).is_err() {
+            let mesh = mesh.clone();
+            self.cut_off(&mesh, to);
+        }
+    }
+
+    fn cut_off(&mut self, mesh: &Mesh, to: dlm::NodeId) {
+        let why = format!("node {to} is not reading its messages ({} MiB queued)", backlog::BYTES_MAX >> 20);
+        tracing::error!(node = %to, reason = %why, "disconnecting peer; it will leave the cluster");
+        self.blame(to, why);
+        self.backlog.forget(to);
+        // The next connection begins a new stream, by which it sees that it has lost something.
+        mesh.remove_peer(to.slot);
+        if let Some((_, addresses)) = self.peers.iter().find(|(node, _)| *node == to) {
+            introduce(mesh, to, addresses);
+        }
+    }
+
+    pub(super) fn set_peers(&mut self, peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>) {
+        let before = std::mem::replace(&mut self.peers, peers);
+        self.down.retain(|node, _| self.peers.iter().any(|(peer, _)| peer == node));
+        for (peer, _) in self.peers.iter().filter(|(peer, _)| !self.up.contains(peer)) {
+            self.down.entry(*peer).or_insert_with(now);
+        }
+        let Some(mesh) = &self.mesh else { return };
+        // Who was never named may have heard earlier than this node that it is a member.
+        for (gone, _) in before.iter().filter(|(node, _)| !self.peers.iter().any(|(peer, _)| peer.slot == node.slot)) {
+            // The next life in its slot may have connected already, before this node hears that it is a member.
+            if !is_replaced(mesh, transport_node(*gone)) {
+                mesh.remove_peer(gone.slot);
+            }
+        }
+        for (node, addresses) in &self.peers {
+            introduce(mesh, *node, addresses);
+        }
+    }
+}
+
+/// A later life has connected from its slot: this one is over, whether or not this node has heard of it.
+fn is_replaced(mesh: &Mesh, peer: transport::identity::NodeId) -> bool {
+    mesh.peers().iter().any(|(now, _)| now.slot == peer.slot && now.generation > peer.generation)
+}
+
+fn introduce(mesh: &Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
+    let addresses = addresses.iter().map(socket::reachable).collect();
+    if let Err(error) = mesh.set_peer(transport_node(node), addresses) {
+        tracing::warn!(%node, %error, "cannot add peer");
+    }
+}
+
+impl State {
+    /// Between two members that live nothing may be lost. If it was, the locks of one of them are worth nothing: of the one that is to
+    /// blame, else of this one.
+    fn stream_ended(&mut self, mesh: &Mesh, peer: transport::identity::NodeId) {
+        if is_replaced(mesh, peer) {
+            return;
+        }
+        let streams = &self.streams;
+        let lost = streams.peers.iter().map(|(node, _)| *node).find(|node| transport_node(*node) == peer);
+        if let Some(peer) = lost.filter(|peer| streams.is_current(mesh) && !streams.is_blamed(*peer)) {
+            self.queue.tell(Output::StreamLost { peer });
+        }
+    }
+}
+
+impl Member {
+    /// The network of a new life.
+    pub(super) fn connect(&self, node: NodeId) -> io::Result<Mesh> {
+        let seal = &self.0.area.header().seal;
+        let name = node::lock_node(node);
+        let credentials =
+            Credentials { key: PreSharedKey(seal.key), volume: VolumeId(seal.cluster), node: transport_node(name) };
+        let mut config = mesh::Config::new(credentials, now().0);
+        (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
+        Mesh::on(config, self.0.sockets.listener()?, Arc::new(Inbox(Arc::downgrade(&self.0))))
+    }
+}
+
+pub(super) fn transport_node(node: dlm::NodeId) -> transport::identity::NodeId {
+    transport::identity::NodeId { slot: node.slot, generation: u64::from(node.generation) }
+}
+
+/// What members send.
+struct Inbox(Weak<Shared>);
+
+impl Inbox {
+    fn note(&self, mesh: &Mesh, peer: transport::identity::NodeId, is_up: bool) {
+        if let (Some(member), Ok(generation)) = (self.0.upgrade().map(Member), u32::try_from(peer.generation)) {
+            let peer = dlm::NodeId { slot: peer.slot, generation };
+            member.with(|state| {
+                if state.streams.is_current(mesh) {
+                    state.streams.has_connection(peer, is_up);
+                }
+            });
+        }
+    }
+}
+
+impl mesh::Handler for Inbox {
+    fn message(&self, mesh: &Mesh, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
+        let Some(member) = self.0.upgrade().map(Member) else { return Ok(()) };
+        let Ok(generation) = u32::try_from(from.generation) else {
+            return Err(mesh::Nonsense { why: "invalid generation number".to_owned() });
+        };
+        let from = dlm::NodeId { slot: from.slot, generation };
+        member.with(|state| {
+            // Not a message to an earlier life, nor one that follows others that were lost.
+            if state.streams.is_current(mesh) && !state.streams.is_blamed(from) {
+                state.node.handle(Input::Frame { from, bytes: message.to_vec() }, now());
+            }
+        });
+        let why = member.0.state.lock().streams.blamed.get(&from).cloned();
+        why.map_or(Ok(()), |why| Err(mesh::Nonsense { why }))
+    }
+
+    fn event(&self, mesh: &Mesh, event: mesh::Event) {
+        match event {
+            mesh::Event::Up { peer, .. } => {
+                tracing::debug!(node = %peer, "connected to peer");
+                self.note(mesh, peer, true);
+            }
+            mesh::Event::Down { peer, reason } => {
+                tracing::debug!(node = %peer, %reason, "disconnected from peer");
+                self.note(mesh, peer, false);
+            }
+            mesh::Event::Ended { peer, unacknowledged } => {
+                tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");
+                if let Some(member) = self.0.upgrade().map(Member) {
+                    member.with(|state| state.stream_ended(mesh, peer));
+                }
+            }
+            mesh::Event::Unreachable { peer, why } => {
+                tracing::info!(node = %peer, reason = %why, "peer is unreachable");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "streams_test.rs"]
+mod tests;

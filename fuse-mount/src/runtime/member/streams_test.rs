@@ -1,0 +1,163 @@
+use std::net::{Ipv4Addr, SocketAddr};
+
+use block::mem::MemDevice;
+use cluster::area::{Area, Seal};
+use cluster::engine::io as membership;
+use cluster::times::Lease;
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use transport::mesh::{Config, Event, Handler, Nonsense};
+
+use super::*;
+use crate::runtime::member::{Client, Settings};
+
+const SEAL: Seal = Seal { cluster: [5; 16], key: [6; 32] };
+
+struct Ears(UnboundedSender<Output>);
+
+impl Client for Ears {
+    fn hear(&self, _: &Member, news: Output) {
+        // The test may be over.
+        let _: Result<(), _> = self.0.send(news);
+    }
+}
+
+/// A node that reads nothing more after its first message, until it is told to.
+struct Deaf {
+    wake: Mutex<std::sync::mpsc::Receiver<()>>,
+    events: UnboundedSender<Event>,
+}
+
+impl Handler for Deaf {
+    fn message(&self, _: &Mesh, _: transport::identity::NodeId, _: &Bytes) -> Result<(), Nonsense> {
+        // An error: it has been woken for good.
+        let _: Result<(), _> = self.wake.lock().recv();
+        Ok(())
+    }
+
+    fn event(&self, _: &Mesh, event: Event) {
+        let _: Result<(), _> = self.events.send(event);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
+    let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
+    let (sender, mut news) = unbounded_channel();
+    let settings = Settings {
+        area,
+        name: "busy".to_owned(),
+        port: 0,
+        addresses: vec![Ipv4Addr::LOCALHOST.into()],
+        is_sole: false,
+    };
+    let member = Member::join(settings, Arc::new(Ears(sender))).unwrap();
+    let me = loop {
+        if let Output::Membership(membership::Output::Joined { node, .. }) = news.recv().await.unwrap() {
+            break node::lock_node(node);
+        }
+    };
+
+    let deaf = dlm::NodeId { slot: me.slot + 1, generation: 1 };
+    let credentials =
+        Credentials { key: PreSharedKey(SEAL.key), volume: VolumeId(SEAL.cluster), node: transport_node(deaf) };
+    let (wake, sleep) = std::sync::mpsc::channel();
+    let (events, mut heard) = unbounded_channel();
+    let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let handler = Arc::new(Deaf { wake: Mutex::new(sleep), events });
+    let mesh = Mesh::start(Config::new(credentials, 1), any_port, handler).await.unwrap();
+    let port = member.0.sockets.port();
+    mesh.set_peer(transport_node(me), vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))]).unwrap();
+    member.with(|state| state.streams.set_peers(vec![(deaf, Vec::new())]));
+    while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
+
+    // All are one piece of memory.
+    let message = Bytes::from(vec![0; 60_000]);
+    let fits = backlog::BYTES_MAX / (message.len() + 64);
+    member.with(|state| (0..fits).for_each(|_| state.streams.send(&member, deaf, message.clone())));
+    assert!(!member.0.state.lock().streams.is_blamed(deaf), "so much may wait");
+    assert!(member.room().now_or_never().is_none(), "what can wait should not be added");
+    member.with(|state| (0..fits).for_each(|_| state.streams.send(&member, deaf, message.clone())));
+    assert!(member.0.state.lock().streams.is_blamed(deaf));
+    member.room().await;
+
+    // Now it reads again, and finds that something is missing.
+    drop(wake);
+    while !matches!(heard.recv().await.unwrap(), Event::Ended { .. }) {}
+    mesh.stop();
+    member.tell(Input::Membership(membership::Input::Leave { clean: true }));
+    loop {
+        match news.recv().await.unwrap() {
+            Output::StreamLost { peer } => panic!("{peer} is to blame, and this node would leave"),
+            Output::Membership(membership::Output::Left { clean }) => break assert!(clean),
+            _ => {}
+        }
+    }
+}
+
+/// Datagrams may pass where streams do not.
+#[test]
+fn who_has_had_no_connection_for_long_is_known() {
+    let (peer, other) = (dlm::NodeId { slot: 1, generation: 3 }, dlm::NodeId { slot: 2, generation: 1 });
+    let (mut streams, began, long) = (Streams::default(), now(), Span::ms(1000));
+    streams.set_peers(vec![(peer, Vec::new())]);
+    let later = now().after(long);
+    assert!(!streams.is_down_for(peer, long, began) && streams.is_down_for(peer, long, later));
+    [peer, other].into_iter().for_each(|node| streams.has_connection(node, true));
+    streams.set_peers(vec![(peer, Vec::new()), (other, Vec::new())]);
+    assert!(
+        [peer, other].iter().all(|node| !streams.is_down_for(*node, long, later)),
+        "it was connected before it was named"
+    );
+    streams.has_connection(peer, false);
+    assert!(streams.is_down_for(peer, long, now().after(long)));
+    streams.set_peers(vec![(other, Vec::new())]);
+    streams.has_connection(peer, false);
+    assert!(!streams.is_down_for(peer, long, now().after(long)), "nobody needs it any more");
+}
+
+/// Who comes back into its slot may connect before a member that is behind hears that its last life has ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one() {
+    let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
+    let (sender, mut news) = unbounded_channel();
+    let addresses = vec![Ipv4Addr::LOCALHOST.into()];
+    let settings = Settings { area, name: "behind".to_owned(), port: 0, addresses, is_sole: false };
+    let member = Member::join(settings, Arc::new(Ears(sender))).unwrap();
+    let me = loop {
+        if let Output::Membership(membership::Output::Joined { node, .. }) = news.recv().await.unwrap() {
+            break node::lock_node(node);
+        }
+    };
+    let port = member.0.sockets.port();
+    let life = |generation| dlm::NodeId { slot: me.slot + 1, generation };
+    let connect = async |generation| {
+        let node = transport_node(life(generation));
+        let credentials = Credentials { key: PreSharedKey(SEAL.key), volume: VolumeId(SEAL.cluster), node };
+        let (events, heard) = unbounded_channel();
+        let handler = Arc::new(Deaf { wake: Mutex::new(std::sync::mpsc::channel().1), events });
+        let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let mesh = Mesh::start(Config::new(credentials, 1), any_port, handler).await.unwrap();
+        mesh.set_peer(transport_node(me), vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))]).unwrap();
+        (mesh, heard)
+    };
+    member.with(|state| state.streams.set_peers(vec![(life(1), Vec::new())]));
+    let (first, mut heard) = connect(1).await;
+    while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
+    first.stop();
+    let (second, mut heard) = connect(2).await;
+    while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
+    while !member.0.state.lock().streams.up.contains(&life(2)) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    // It hears of the two epochs one after the other.
+    member.with(|state| state.streams.set_peers(Vec::new()));
+    member.with(|state| state.streams.set_peers(vec![(life(2), Vec::new())]));
+    let peers = member.0.state.lock().streams.mesh.as_ref().unwrap().peers();
+    assert_eq!(peers, [(transport_node(life(2)), true)]);
+    while let Ok(news) = news.try_recv() {
+        assert!(!matches!(news, Output::StreamLost { .. }), "{news:?}");
+    }
+    second.stop();
+}

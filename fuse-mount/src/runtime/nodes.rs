@@ -1,0 +1,203 @@
+//! The nodes of a volume, for those who ask this daemon about them.
+
+mod fencing;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::engine::io as membership;
+use cluster::engine::standing::{Part, Standing};
+use fs_core::fs::Fs;
+use fs_core::glock::service::{Kind, Name};
+use futures_util::future::join_all;
+use node::io::Input;
+use rustix::io::Errno;
+
+use super::Core;
+use crate::linux::clock::now;
+use crate::runtime::member::Member;
+use crate::status::{Fencing, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
+
+/// How long nodes are listed without their journals at the latest.
+const JOURNALS_MAX: Duration = Duration::from_secs(1);
+/// Locks of each kind that are told at most: an answer has one line of limited length.
+const LISTED_MAX: usize = 200;
+
+/// How long the journal of a node that was said to be dead may take to be recovered before whoever said so is told that it goes on.
+const RECOVERY_MAX: Duration = Duration::from_secs(60);
+/// How often it is looked at meanwhile.
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Knows the nodes that have the volume mounted.
+#[derive(Clone)]
+pub struct Neighbourhood {
+    pub(super) member: Member,
+    pub(super) core: Arc<Core>,
+}
+
+impl Neighbourhood {
+    /// How all of them are.
+    pub async fn report(&self, fs: &Arc<Fs>) -> Nodes {
+        let journals = self.journals(fs).await;
+        let freezer = self.freezer(fs).await;
+        let (standings, own, epoch, has_lease) = self.member.look(|node| {
+            let membership = node.membership();
+            (membership.standings(now()), membership.nonce(), membership.epoch().clone(), membership.has_lease())
+        });
+        let status = |standing: &Standing| NodeStatus {
+            name: standing.person.name.clone(),
+            id: standing.node.to_string(),
+            addresses: standing.person.addresses.iter().map(crate::runtime::member::address).collect(),
+            state: match standing.part {
+                Part::Member | Part::Leaving if standing.is_frozen => NodeState::Frozen,
+                Part::Member => NodeState::Member,
+                Part::Leaving => NodeState::Leaving,
+                Part::Evicted { is_blocked: false } => NodeState::Evicted,
+                Part::Evicted { is_blocked: true } => NodeState::Doubtful,
+                Part::Recovering { .. } => NodeState::Recovering,
+            },
+            journal: journals.get(&node::lock_node(standing.node)).copied(),
+            silent_ms: standing.silent.as_ms(),
+            is_heard: standing.is_heard,
+            is_asked: standing.node.nonce == own,
+        };
+        let asked = standings.iter().find(|standing| standing.node.nonce == own);
+        let own_name = asked.map(|standing| standing.person.name.clone()).unwrap_or_default();
+        let fencing = self.member.fencing().into_iter();
+        Nodes {
+            nodes: standings.iter().map(status).collect(),
+            epoch: epoch.number,
+            lease_ms: epoch.lease.as_ms(),
+            has_lease,
+            frozen_by: freezer.or_else(|| fs.has_frozen().then_some(own_name)),
+            is_sole: standings.iter().any(|standing| standing.person.is_sole),
+            fencing: fencing
+                .map(|finding| Fencing { method: finding.rung.to_owned(), problem: finding.answer.err() })
+                .collect(),
+        }
+    }
+
+    /// The other node that has frozen the volume: it has the locks of all others.
+    pub async fn freezer(&self, fs: &Fs) -> Option<String> {
+        match fs.is_frozen() {
+            true => self.core.locks.names_of_holders(Name::node(fs.jid())).await.into_iter().next(),
+            false => None,
+        }
+    }
+
+    /// Which node writes which journal: each holds the lock of its own.
+    async fn journals(&self, fs: &Arc<Fs>) -> HashMap<dlm::NodeId, u32> {
+        // Their number stands in a file that another node may be changing, and this one may have no lease. What has asked for a lock goes on
+        // until it has it.
+        let asking = Arc::clone(fs);
+        let asking = tokio::spawn(async move { asking.journals().await });
+        let Ok(Ok(Ok(journals))) = tokio::time::timeout(JOURNALS_MAX, asking).await else { return HashMap::new() };
+        let me = self.member.look(|node| node.membership().member());
+        let writers = async |jid| match jid == journals.own {
+            true => me.map(|me| (node::lock_node(me), jid)).into_iter().collect::<Vec<_>>(),
+            false => self.core.locks.holders(Name::journal(jid)).await.into_iter().map(|node| (node, jid)).collect(),
+        };
+        join_all((0..journals.count).map(writers)).await.into_iter().flatten().collect()
+    }
+
+    /// What this node waits for, and the locks of files that it knows of. `requests`: what its programs wait for.
+    pub async fn locks(&self, mut requests: Vec<Waiting>) -> Locks {
+        let (mut waits, mut files) = (self.core.locks.waits(), self.core.host.file_locks());
+        let left_out = shorten(&mut requests) + shorten(&mut waits) + shorten(&mut files);
+        let wait = async |(name, exclusive, waited): (Name, bool, Duration)| Wait {
+            kind: kind(name.kind).to_owned(),
+            number: name.number,
+            exclusive,
+            waits_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
+            held_by: self.core.locks.names_of_holders(name).await,
+        };
+        Locks {
+            requests,
+            waits: join_all(waits.into_iter().map(wait)).await,
+            files,
+            left_out,
+            held: self.core.locks.count() as u64,
+        }
+    }
+
+    /// Takes somebody's word for it that a node is dead, and returns when its journal is recovered. `name`: its name, or its slot and
+    /// generation.
+    ///
+    /// # Errors
+    /// There is no such node, or it lives.
+    pub async fn bury(&self, name: &str) -> Result<(), Refusal> {
+        let refusal = |errno: Errno, message: String| Refusal { errno: errno.raw_os_error(), message };
+        let (standings, lease) =
+            self.member.look(|node| (node.membership().standings(now()), node.membership().epoch().lease));
+        let called: Vec<&Standing> =
+            standings.iter().filter(|standing| is_called(name, standing.node, &standing.person.name)).collect();
+        let dead = match called.as_slice() {
+            [dead] => *dead,
+            [] => {
+                let names: Vec<&str> = standings.iter().map(|standing| standing.person.name.as_str()).collect();
+                return Err(refusal(Errno::NOENT, format!("{name}: no such node; the nodes are {}", names.join(", "))));
+            }
+            several => {
+                let ids: Vec<String> = several.iter().map(|standing| standing.node.to_string()).collect();
+                let ids = ids.join(", ");
+                return Err(refusal(
+                    Errno::NOTUNIQ,
+                    format!("{name}: several nodes have this name; give one of their IDs: {ids}"),
+                ));
+            }
+        };
+        let silent_max = lease.times().disk_silent();
+        if dead.silent < silent_max {
+            let (silent, rest) = (dead.silent.as_ms(), (silent_max.as_ms() - dead.silent.as_ms()).div_ceil(1000));
+            let message = format!(
+                "cannot evict {name}: it is alive or has only just failed (last disk heartbeat {silent} ms ago); unmount the volume on that node, or try again in {rest} s"
+            );
+            return Err(refusal(Errno::BUSY, message));
+        }
+        let node = dead.node;
+        self.member
+            .tell(Input::Membership(membership::Input::ConfirmDead { slot: node.slot, generation: node.generation }));
+        let is_gone = async {
+            let is_known = || {
+                self.member.look(|member| {
+                    let epoch = member.membership().epoch();
+                    epoch.has(node) || epoch.victims.iter().any(|victim| victim.node == node)
+                })
+            };
+            while is_known() {
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        };
+        let late = || {
+            refusal(
+                Errno::TIMEDOUT,
+                format!("timed out waiting for the recovery of {name}; recovery continues, see 'lunfs status'"),
+            )
+        };
+        tokio::time::timeout(RECOVERY_MAX, is_gone).await.map_err(|_| late())
+    }
+}
+
+/// Leaves what can be told; how many it has left out.
+fn shorten<T>(list: &mut Vec<T>) -> u64 {
+    let left_out = list.len().saturating_sub(LISTED_MAX);
+    list.truncate(LISTED_MAX);
+    left_out as u64
+}
+
+const fn kind(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Inode => "inode",
+        Kind::Iopen => "use of inode",
+        Kind::Rgrp => "resource group",
+        Kind::Journal => "journal",
+        Kind::Quota => "quota",
+        Kind::NonDisk => "volume",
+    }
+}
+
+/// Whether `name` means this node: people know its name, and where two have the same one, slot and generation.
+pub(super) fn is_called(name: &str, node: cluster::id::NodeId, own_name: &str) -> bool {
+    name == own_name || name == node.to_string()
+}

@@ -1,0 +1,124 @@
+//! Recovering the journals of dead nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::device::{BlockDevice, DeviceError};
+use cluster::id::NodeId;
+use dlm::{Class, Subject, Subjects};
+use fs_core::env::Env;
+use fs_core::error::{FsError, one_line};
+use fs_core::glock::service::{Kind, Name};
+use fs_core::mount::dead::Journals;
+use node::bridge;
+use node::io::Input;
+
+use super::locks::writer;
+use crate::linux::clock::Clock;
+use crate::runtime::member::Member;
+
+/// Looks at the journals, before the volume is taken for damaged: one may just be added.
+const ATTEMPTS_MAX: u32 = 20;
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Does `work` until it succeeds, or until nothing will change any more. `drain`: how long a write that was answered with an error may still land.
+async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
+    victim: NodeId,
+    drain: Duration,
+    work: impl Fn() -> F + Send,
+) -> Result<T, FsError> {
+    let (mut attempts, mut has_failed) = (0, false);
+    loop {
+        match work().await {
+            Err(FsError::Corrupt { .. }) if attempts < ATTEMPTS_MAX => {
+                attempts += 1;
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+            Err(error @ FsError::Device(_)) if !is_over(&error) => {
+                if !std::mem::replace(&mut has_failed, true) {
+                    tracing::error!(
+                        node = %victim, error = %one_line(&error), "journal recovery is blocked as long as the disk fails, and will be retried; the failed node's locks stay held. Check the device"
+                    );
+                }
+                // It may work again: a path comes back, or there is room again below it.
+                tokio::time::sleep(drain).await;
+            }
+            done => return done,
+        }
+    }
+}
+
+/// What the dead node's changes belong to, and its journal itself: nobody takes that before it is replayed.
+async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, FsError> {
+    let journals = Journals::find(device).await?;
+    let Some(dead) = journals.inspect(writer(victim)).await? else { return Ok(Subjects::Some(BTreeSet::new())) };
+    let mut subjects = bridge::subjects(dead.owners());
+    if let Subjects::Some(subjects) = &mut subjects {
+        subjects.insert(Subject { class: Class(Kind::Journal as u8), number: u64::from(dead.jid()) });
+        // Who mounts reads system files past their locks, and who freezes the volume has the locks of all its nodes.
+        for name in [Name::MOUNT, Name::node(dead.jid())] {
+            subjects.insert(Subject { class: Class(name.kind as u8), number: name.number });
+        }
+    }
+    Ok(subjects)
+}
+
+/// Replays the journal of `victim` and returns its number, or `None` if there was nothing to replay.
+async fn replay(device: Arc<dyn BlockDevice>, victim: NodeId, drain: Duration) -> Result<Option<u32>, FsError> {
+    let journals = patiently(victim, drain, || Journals::find(Arc::clone(&device))).await?;
+    let Some(dead) = patiently(victim, drain, || journals.inspect(writer(victim))).await? else {
+        tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
+        return Ok(None);
+    };
+    // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.
+    let replayed = patiently(victim, drain, || journals.replay(&dead, Clock.now())).await?;
+    let (journal, blocks) = (dead.jid(), replayed.blocks);
+    tracing::warn!(node = %victim, journal, blocks, "failed node recovered; its journal was replayed");
+    Ok(Some(journal))
+}
+
+fn drain_of(member: &Member) -> Duration {
+    Duration::from_millis(member.look(|node| node.membership().epoch().lease).times().drain().as_ms())
+}
+
+/// Reads the journal, and tells the member.
+pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
+    let drain = drain_of(&member);
+    match patiently(victim, drain, || scan(Arc::clone(&device), victim)).await {
+        Ok(subjects) => member.tell(Input::Scanned { victim, subjects }),
+        Err(error) => not_recovered(victim, &error),
+    }
+}
+
+/// Replays the journal, and tells the member.
+pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
+    match replay(device, victim, drain_of(&member)).await {
+        Ok(journal) => {
+            if let Some(journal) = journal {
+                member.note_journal(victim, journal);
+            }
+            member.tell(Input::Replayed { victim });
+        }
+        Err(error) => not_recovered(victim, &error),
+    }
+}
+
+/// The scan result of a node that leaves the journal alone.
+pub(super) const fn nothing_scanned(victim: NodeId) -> Input {
+    Input::Scanned { victim, subjects: Subjects::Some(BTreeSet::new()) }
+}
+
+/// This node has lost the volume: another one recovers what is left.
+fn is_over(error: &FsError) -> bool {
+    matches!(error, FsError::Device(cause) if matches!(**cause, DeviceError::Closed { .. }))
+}
+
+fn not_recovered(victim: NodeId, error: &FsError) {
+    if is_over(error) {
+        return;
+    }
+    tracing::error!(
+        node = %victim, error = %one_line(error), "journal recovery failed; the failed node's locks stay held. Unmount the volume on all nodes and run fsck.lunfs"
+    );
+}

@@ -1,0 +1,149 @@
+//! Gives the `service` crate its view of this node: lock manager, membership and the stored definitions.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+
+use cluster::engine::stall::StallInput;
+use cluster::engine::standing::{Part, Standing};
+use dlm::{LockId, Misuse};
+use fs_core::attr::{Caller, SetXattr};
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::Fs;
+use fs_core::interrupt::{Interrupt, interruptible};
+use futures_util::future::BoxFuture;
+use node::io::Output;
+use service::Interlock;
+use service::admin::Admin;
+use service::locks::Locks;
+use service::manager::{Manager, Settings};
+use service::node::{LockManager, Node, View};
+
+use super::Sharing;
+use crate::linux::clock::now;
+use crate::runtime::member::Member;
+
+/// The attribute of the root directory that holds the definitions. Only root can read or write its namespace, and
+/// unlike a file, it cannot be replaced by a user who may write to the root directory.
+const ATTRIBUTE: &[u8] = b"trusted.lunfs.services";
+
+/// The part of the services that follows the membership.
+#[derive(Default)]
+pub(super) struct Hooks {
+    locks: OnceLock<Arc<Locks>>,
+    pub(super) interlock: Interlock,
+}
+
+impl Hooks {
+    /// Returns whether the event concerned only services.
+    pub(super) fn on_event(&self, event: &Output) -> bool {
+        match (self.locks.get(), event) {
+            (Some(locks), Output::Locks(event)) => return locks.on_event(event),
+            (Some(locks), Output::Membership(cluster::engine::io::Output::EpochChanged { .. })) => locks.wake(),
+            _ => {}
+        }
+        false
+    }
+}
+
+impl Sharing {
+    /// Prepares the service commands. With `settings`, it also starts this node's manager on the current runtime.
+    pub fn services(&self, fs: &Arc<Fs>, settings: Option<Settings>) -> (Admin, Option<Manager>) {
+        let hooks = &self.core.services;
+        let locks = hooks.locks.get_or_init(|| Locks::new(Box::new(self.member.clone())));
+        let node: Arc<dyn Node> = Arc::new(Volume { member: self.member.clone(), fs: Arc::clone(fs) });
+        let manager = settings.map(|settings| {
+            let (node, interlock) = (Arc::clone(&node), hooks.interlock.clone());
+            Manager::start(node, Arc::clone(locks), interlock, self.service_deadline(), settings)
+        });
+        (Admin::new(node, Arc::clone(locks), manager.clone()), manager)
+    }
+}
+
+impl LockManager for Member {
+    fn submit_new(&self, build: Box<dyn FnOnce(u64) -> dlm::Input + '_>) -> Result<(), Misuse> {
+        self.new_lock(|LockId(id)| build(id))
+    }
+
+    fn submit(&self, input: dlm::Input) {
+        if let Err(error) = self.lock(input) {
+            tracing::debug!(%error, "cannot update a service lock");
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Volume {
+    member: Member,
+    fs: Arc<Fs>,
+}
+
+/// An unmount must not wait for a lock that a failed node holds.
+impl Interrupt for Volume {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(self.fs.until_unmounting())
+    }
+}
+
+impl Node for Volume {
+    fn view(&self) -> Option<View> {
+        let (standings, own, epoch, has_lease) = self.member.look(|node| {
+            let membership = node.membership();
+            (membership.standings(now()), membership.member(), membership.epoch().clone(), membership.has_lease())
+        });
+        let is_member = |standing: &&Standing| matches!(standing.part, Part::Member | Part::Leaving);
+        let describe = |standing: &Standing| service::node::Member {
+            id: node::lock_node(standing.node),
+            name: standing.person.name.clone(),
+            addresses: standing
+                .person
+                .addresses
+                .iter()
+                .map(|address| crate::runtime::member::address(address).ip())
+                .collect(),
+        };
+        let is_healthy = |standing: &Standing| {
+            is_member(&standing)
+                && standing.is_heard
+                && !standing.is_frozen
+                && standing.silent < epoch.lease.times().lease
+        };
+        let is_stalled = !has_lease || self.fs.is_frozen() || !standings.iter().all(is_healthy);
+        let (own, peers): (Vec<_>, Vec<_>) =
+            standings.iter().filter(is_member).partition(|standing| Some(standing.node) == own);
+        let (own, peers) = (describe(own.first()?), peers.into_iter().map(describe).collect());
+        Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
+    }
+
+    fn set_runs_services(&self, runs_services: bool) {
+        self.member.tell_stall(StallInput::RunsServices(runs_services));
+    }
+
+    fn load(&self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
+        Box::pin(async {
+            match interruptible(Box::new(self.clone()), self.fs.getxattr(self.fs.root(), ATTRIBUTE)).await {
+                Ok(bytes) => Ok(Some(bytes)),
+                Err(FsError::NoAttribute | FsError::Unsupported(_)) => Ok(None),
+                Err(error) => Err(format!("cannot read the service definitions: {}", one_line(&error))),
+            }
+        })
+    }
+
+    fn store(&self, catalog: Vec<u8>) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let (fs, root) = (&self.fs, self.fs.root());
+            let store = async {
+                if fs.is_frozen() {
+                    return Err(FsError::Frozen);
+                }
+                fs.setxattr(root, ATTRIBUTE, &catalog, &SetXattr::default(), Caller::default()).await?;
+                fs.fsync(root).await
+            };
+            interruptible(Box::new(self.clone()), store).await.map_err(|error| match error {
+                FsError::Unsupported(_) => "cannot store the service definitions: they need on-disk format 1802. \
+                                            Unmount the volume on all nodes and run: tunegfs2 -r 1802 DEVICE"
+                    .to_owned(),
+                error => format!("cannot store the service definitions: {}", one_line(&error)),
+            })
+        })
+    }
+}

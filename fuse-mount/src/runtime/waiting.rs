@@ -1,0 +1,148 @@
+//! Finds out what a mount is waiting for. Each reason completes the sentence "waiting …".
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use cluster::engine::standing::{Part, Standing};
+use cluster::id::Span;
+use fs_core::glock::service::Name;
+
+use super::{Core, Sharing, Stage};
+use crate::linux::clock::now;
+use crate::linux::progress::{self, Reporting};
+use crate::runtime::member::{self, Member};
+
+/// The reason of a mount that is waiting for no other node.
+const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any that are dirty";
+/// How long the master of a lock may take to name its holders.
+const HOLDERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reports what mounting the filesystem waits for.
+pub fn report_mount(sharing: Option<&Sharing>) -> Reporting {
+    match sharing {
+        Some(sharing) => report(&sharing.member, &sharing.core),
+        None => progress::report(|| Some(FOR_JOURNALS.to_owned())),
+    }
+}
+
+pub(super) fn report(member: &Member, core: &Arc<Core>) -> Reporting {
+    let (member, core) = (member.clone(), Arc::clone(core));
+    progress::report(move || Some(reason(&member, &core)))
+}
+
+fn reason(member: &Member, core: &Arc<Core>) -> String {
+    let stage = core.stage.borrow().clone();
+    if let Stage::Blocked(nodes) = &stage {
+        let (nodes, remedy) = (nodes.join(", "), "lunfs evict DEVICE NODE... --confirm-dead");
+        return format!(
+            "up to a minute for {nodes} to boot and mount again: not unmounted and cannot be fenced. \
+             If powered off for good, run: {remedy}"
+        );
+    }
+    let (peers, lease) = member.look(|node| {
+        let membership = node.membership();
+        let mut peers = membership.standings(now());
+        peers.retain(|peer| peer.node.nonce != membership.nonce());
+        (peers, membership.epoch().lease)
+    });
+    let stopped_after = lease.times().gap();
+    if core.me.lock().is_none() {
+        return for_admission(&peers, stopped_after);
+    }
+    if !core.gate.is_open() {
+        return "for the disk: this node cannot renew its lease. Check the storage path (dmesg)".to_owned();
+    }
+    let lock = core.locks.waits().first().map(|(name, ..)| *name);
+    if stage == Stage::Member && lock.is_none() {
+        return FOR_JOURNALS.to_owned();
+    }
+    for_failed(&peers).or_else(|| Some(for_lock(core, lock?))).unwrap_or_else(|| FOR_JOURNALS.to_owned())
+}
+
+/// `stopped_after`: the age from which a heartbeat counts as stopped.
+fn for_admission(peers: &[Standing], stopped_after: Span) -> String {
+    let is_member = |peer: &Standing| matches!(peer.part, Part::Member | Part::Leaving);
+    let is_live = |peer: &Standing| is_member(peer) && peer.silent < stopped_after;
+    let with_addresses = |peer: &Standing| {
+        let addresses: Vec<String> = peer.person.addresses.iter().map(|at| member::address(at).to_string()).collect();
+        format!("{} ({})", name(peer), addresses.join(", "))
+    };
+    let unreachable: Vec<String> =
+        peers.iter().filter(|peer| is_live(peer) && !peer.is_heard).map(with_addresses).collect();
+    if !unreachable.is_empty() {
+        return format!("for a reply from {}. Check the firewall for TCP and UDP", unreachable.join(", "));
+    }
+    if let Some(nodes) = names(peers, |peer| is_member(peer) && !is_live(peer)) {
+        return format!("to see whether the disk heartbeats of {nodes} have stopped");
+    }
+    match names(peers, is_live) {
+        Some(nodes) => format!("for {nodes} to admit this node"),
+        None => for_failed(peers).unwrap_or_else(|| "for the disk: joining the cluster".to_owned()),
+    }
+}
+
+fn for_failed(peers: &[Standing]) -> Option<String> {
+    if let Some(nodes) = names(peers, |peer| peer.part == Part::Evicted { is_blocked: true }) {
+        return Some(format!(
+            "for {nodes}: failed and cannot be fenced. Mount the volume there again, or verify that the machine is \
+             powered off and run on a mounted node: lunfs evict MOUNTPOINT NODE --confirm-dead"
+        ));
+    }
+    let fencing = names(peers, |peer| matches!(peer.part, Part::Evicted { .. }));
+    let replaying = names(peers, |peer| matches!(peer.part, Part::Recovering { .. }));
+    fencing
+        .map(|nodes| format!("for the fencing of {nodes}"))
+        .or_else(|| replaying.map(|nodes| format!("for the journal replay of {nodes}")))
+}
+
+fn for_lock(core: &Arc<Core>, lock: Name) -> String {
+    let (answer, answered) = mpsc::channel();
+    let locks = Arc::clone(&core.locks);
+    core.runtime.spawn(async move { answer.send(locks.names_of_holders(lock).await) });
+    let holders = answered.recv_timeout(HOLDERS_TIMEOUT).unwrap_or_default();
+    let holders = if holders.is_empty() { "another node".to_owned() } else { holders.join(", ") };
+    let lock = if lock == Name::MOUNT { "the mount lock".to_owned() } else { format!("lock {lock}") };
+    format!("for {lock}, held by {holders}. See 'lunfs status' on a mounted node")
+}
+
+fn name(peer: &Standing) -> String {
+    if peer.person.name.is_empty() { peer.node.to_string() } else { peer.person.name.clone() }
+}
+
+fn names(peers: &[Standing], is_meant: impl Fn(&Standing) -> bool) -> Option<String> {
+    let names: Vec<String> = peers.iter().filter(|peer| is_meant(peer)).map(name).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::area::person::Person;
+    use cluster::id::{Generation, NodeId, Nonce, SlotNo};
+
+    use super::*;
+
+    fn peer(name: &str, part: Part, silent_ms: u64, is_heard: bool) -> Standing {
+        Standing {
+            node: NodeId { slot: SlotNo(1), generation: Generation(1), nonce: Nonce(1) },
+            person: Person { name: name.to_owned(), ..Person::default() },
+            part,
+            is_frozen: false,
+            silent: Span::ms(silent_ms),
+            is_heard,
+        }
+    }
+
+    #[test]
+    fn the_reason_names_the_peers_that_cause_the_wait() {
+        let reason = |peers: &[Standing]| for_admission(peers, Span::ms(1000));
+        let (live, stopped) = (peer("a", Part::Member, 0, true), peer("b", Part::Member, 2000, false));
+        assert_eq!(reason(std::slice::from_ref(&live)), "for a to admit this node");
+        assert_eq!(reason(&[live.clone(), stopped.clone()]), "to see whether the disk heartbeats of b have stopped");
+        assert!(reason(&[stopped, peer("c", Part::Member, 0, false)]).starts_with("for a reply from c ("));
+        let failed = |part| for_failed(&[live.clone(), peer("d", part, 9000, false)]);
+        assert_eq!(failed(Part::Member), None);
+        assert_eq!(failed(Part::Evicted { is_blocked: false }).unwrap(), "for the fencing of d");
+        assert_eq!(failed(Part::Recovering { by: SlotNo(0) }).unwrap(), "for the journal replay of d");
+        assert!(failed(Part::Evicted { is_blocked: true }).unwrap().contains("--confirm-dead"));
+    }
+}

@@ -1,0 +1,437 @@
+//! The options after `-o`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cluster::times::{DeadAfter, Lease};
+use fs_core::atime::AtimePolicy;
+use fs_core::fs::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
+use fs_core::quota;
+use rustix::mount::MountFlags;
+
+use crate::error::MountError;
+use crate::kernel::Transport;
+use crate::runtime::Identity;
+use crate::runtime::member::fence::Method;
+use crate::system::mountinfo::Mount;
+use crate::system::settings;
+
+/// What the options say.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// For the filesystem.
+    pub fs: MountOptions,
+    /// For mount(2).
+    pub flags: MountFlags,
+    /// Handed on to the kernel: the contexts of security modules.
+    pub security: Vec<String>,
+    /// The daemon stays in front.
+    pub foreground: bool,
+    /// No other node will mount the volume meanwhile.
+    pub single: bool,
+    /// How other nodes know this one.
+    pub identity: Identity,
+    /// The options for leases, fencing and coherence, as they were written.
+    pub terms: Vec<String>,
+    /// Reads may go through io_uring.
+    pub io_uring: bool,
+    /// Who speaks with the kernel.
+    pub transport: Transport,
+    /// What is mounted already is changed.
+    pub remount: bool,
+    /// Names of the settings (see [`super::settings`]) that were mentioned.
+    pub mentioned: BTreeSet<&'static str>,
+    /// Accepted, without a meaning here.
+    pub ignored: Vec<String>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            fs: MountOptions::default(),
+            flags: MountFlags::empty(),
+            security: Vec::new(),
+            foreground: false,
+            single: false,
+            identity: Identity::default(),
+            terms: Vec::new(),
+            io_uring: true,
+            transport: Transport::default(),
+            remount: false,
+            mentioned: BTreeSet::new(),
+            ignored: Vec::new(),
+        }
+    }
+}
+
+/// Options that mount(8), systemd and fstab handle, and defaults.
+const FOR_OTHERS: &[&str] = &[
+    "defaults",
+    "auto",
+    "noauto",
+    "nouser",
+    "nofail",
+    "_netdev",
+    "loud",
+    "silent",
+    "nomand",
+    "mand",
+    "loop",
+    "iversion",
+    "noiversion",
+    "allow_other",
+    "default_permissions",
+    "errors=withdraw",
+    "sloppy",
+];
+
+/// Options of mount.gfs2 that mean nothing here, so that an old line in fstab goes on working.
+const MEANINGLESS: &[&str] = &[
+    "barrier",
+    "nobarrier",
+    "debug",
+    "nodebug",
+    "upgrade",
+    "localflocks",
+    "localcaching",
+    "oopses_ok",
+    "ignore_local_fs",
+    "loccookie",
+    "noloccookie",
+    "rgrplvb",
+    "norgrplvb",
+];
+
+/// The same for options with a value.
+const MEANINGLESS_WITH_VALUE: &[&str] = &[
+    "lockproto",
+    "locktable",
+    "hostdata",
+    "num_glockd",
+    "statfs_quantum",
+    "statfs_percent",
+    "comment",
+    "user_id",
+    "group_id",
+    "blksize",
+    "max_read",
+    "helper",
+    "uhelper",
+];
+
+/// Options that are understood and cannot be honoured yet.
+const NOT_YET: &[(&str, &str)] = &[
+    ("meta", "the metadata filesystem cannot be mounted"),
+    ("iface", "addr=IP selects the address instead"),
+    ("metrics", "metrics are not implemented"),
+];
+
+/// Contexts of security modules, which the kernel reads itself.
+const SECURITY: &[&str] = &["context", "fscontext", "defcontext", "rootcontext"];
+
+/// What says when times of last access change. The kernel keeps what a mount has, if a remount says none of them.
+const ATIME_FLAGS: MountFlags = MountFlags::NOATIME.union(MountFlags::RELATIME).union(MountFlags::STRICTATIME);
+
+/// Largest block cache that can be asked for, in bytes: enough for anybody, and far from an overflow.
+const CACHE_MAX_BYTES: u64 = 1 << 50;
+/// Smallest one, in bytes: the largest operation needs some of it.
+const CACHE_MIN_BYTES: u64 = 16 << 20;
+
+impl Options {
+    /// Reads the values of all `-o`, in order; of contradicting options the last one counts.
+    ///
+    /// # Errors
+    /// An option that is unknown (unless `sloppy`), wrong, or not in this version.
+    pub fn parse<S: AsRef<str>>(lists: &[S], sloppy: bool) -> Result<Self, MountError> {
+        let mut options = Self::default();
+        for list in lists {
+            for option in split(list.as_ref()) {
+                match options.apply(option) {
+                    Err(MountError::UnknownOption(name)) if sloppy => options.ignored.push(name),
+                    result => result?,
+                }
+            }
+        }
+        options.fs.nodiratime = options.flags.contains(MountFlags::NODIRATIME);
+        // As GFS2 has it; mount(8) says rw whether somebody has written it or not.
+        options.fs.read_only |= options.fs.replay == Replay::Never;
+        options.flags.set(MountFlags::RDONLY, options.fs.read_only);
+        options.fs.synchronous = if options.flags.contains(MountFlags::SYNCHRONOUS) {
+            Synchronous::Everything
+        } else if options.flags.contains(MountFlags::DIRSYNC) {
+            Synchronous::Names
+        } else {
+            Synchronous::Asked
+        };
+        if let Some(dead_after) = options.dead_after() {
+            let fitting = Lease::from_ms(dead_after.as_ms()).map_or(Lease::DEFAULT, |lease| lease.min(Lease::DEFAULT));
+            if DeadAfter::from(*options.identity.lease.get_or_insert(fitting)) > dead_after {
+                return Err(MountError::BadValue {
+                    option: format!("dead_after={}", f64::from(dead_after.as_ms()) / 1000.0),
+                    expected: "must not be shorter than the lease",
+                });
+            }
+        }
+        Ok(options)
+    }
+
+    /// The `dead_after` that all nodes are to use from now on.
+    #[must_use]
+    pub fn dead_after(&self) -> Option<DeadAfter> {
+        let value = self.terms.iter().rev().find_map(|option| option.strip_prefix("dead_after="))?;
+        milliseconds(value).and_then(DeadAfter::from_ms)
+    }
+
+    fn apply(&mut self, option: &str) -> Result<(), MountError> {
+        let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
+        self.mentioned.extend(settings::of_option(name));
+        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog" | "coherence") {
+            self.terms.push(option.to_owned());
+        }
+        match (name, value) {
+            ("ro", None) => self.fs.read_only = true,
+            ("rw", None) => self.fs.read_only = false,
+            ("relatime", None) => self.set_atime(AtimePolicy::Relatime, MountFlags::RELATIME),
+            ("noatime", None) => self.set_atime(AtimePolicy::Noatime, MountFlags::NOATIME),
+            ("strictatime", None) => self.set_atime(AtimePolicy::Strictatime, MountFlags::STRICTATIME),
+            // Each takes back one of them, and leaves what is usual.
+            ("atime", None) => self.no_longer(MountFlags::NOATIME),
+            ("norelatime", None) => self.no_longer(MountFlags::RELATIME),
+            ("nostrictatime", None) => self.no_longer(MountFlags::STRICTATIME),
+            ("user" | "users", None) => self.flags |= MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC,
+            ("owner" | "group", None) => self.flags |= MountFlags::NOSUID | MountFlags::NODEV,
+            ("foreground", None) => self.foreground = true,
+            ("discard", None) => self.fs.discard = true,
+            ("nodiscard", None) => self.fs.discard = false,
+            ("suiddir", None) => self.fs.new_owner = NewOwner::SetuidDirectory,
+            ("nosuiddir", None) => self.fs.new_owner = NewOwner::Maker,
+            ("acl", None) => self.fs.acl = true,
+            ("noacl", None) => self.fs.acl = false,
+            ("quota", None) => self.fs.quota = quota::Mode::On,
+            ("noquota", None) => self.fs.quota = quota::Mode::Off,
+            ("quota", Some(value)) => self.fs.quota = quota_mode(option, value)?,
+            ("quota_quantum", Some(value)) => self.fs.quota_quantum = seconds(option, value)?,
+            // What GFS2 calls a volume of one machine.
+            ("single", None) | ("lockproto", Some("lock_nolock")) => self.single = true,
+            ("node", Some(value)) => self.identity.name = Some(node_name(option, value)?),
+            ("addr", Some(value)) => self.identity.addresses.push(parsed(option, value, "expected an IP address")?),
+            ("port", Some(value)) => self.identity.port = parsed(option, value, "expected a port number")?,
+            ("dead_after", Some(value)) => _ = dead_after(option, value)?,
+            ("lease", Some(value)) => self.identity.lease = Some(lease(option, value)?),
+            ("fence", Some(value)) => self.identity.fencing.method = fence(option, value)?,
+            ("watchdog", Some(value)) => {
+                self.identity.fencing.watchdog =
+                    Some(parsed(option, value, "expected a device, for example watchdog=/dev/watchdog")?)
+            }
+            ("coherence", Some("cached" | "strict")) => {}
+            ("coherence", _) => {
+                return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cached or strict" });
+            }
+            ("remount", None) => self.remount = true,
+            // Recorded in `mentioned`.
+            ("noidmap" | "services", None) => {}
+            ("io_uring", None) => self.io_uring = true,
+            ("no_io_uring", None) => self.io_uring = false,
+            ("transport", Some(value)) => self.transport = transport(option, value)?,
+            ("data", Some(value)) => self.fs.data = data_order(option, value)?,
+            ("norecovery" | "spectator", None) => self.fs.replay = Replay::Never,
+            ("errors", Some("panic")) => return Err(MountError::Panic),
+            ("commit", Some(value)) => self.fs.commit_interval = seconds(option, value)?,
+            ("cache", Some(value)) => self.fs.cache_bytes = cache_bytes(option, value)?,
+            (_, Some(_)) if SECURITY.contains(&name) => self.security.push(option.to_owned()),
+            _ => return self.apply_flag_or_refuse(option, name),
+        }
+        Ok(())
+    }
+
+    /// Whether this node may run the volume's services.
+    pub(crate) fn runs_services(&self) -> bool {
+        self.mentioned.contains("services")
+    }
+
+    /// Whether the kernel caches nothing but mapped pages on a shared mount.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.terms.iter().rev().find_map(|option| option.strip_prefix("coherence=")) == Some("strict")
+    }
+
+    /// Whether idmapped mounts of the volume are allowed.
+    pub(crate) fn allows_idmap(&self) -> bool {
+        !self.mentioned.contains("noidmap")
+    }
+
+    fn apply_flag_or_refuse(&mut self, option: &str, name: &str) -> Result<(), MountError> {
+        if let Some((flag, set)) = kernel_flag(option) {
+            self.flags.set(flag, set);
+            return Ok(());
+        }
+        if FOR_OTHERS.contains(&option)
+            || MEANINGLESS.contains(&option)
+            || MEANINGLESS_WITH_VALUE.contains(&name)
+            || name.starts_with("x-")
+            || name.starts_with("X-")
+        {
+            self.ignored.push(option.to_owned());
+            return Ok(());
+        }
+        match NOT_YET.iter().find(|(known, _)| *known == option || *known == name) {
+            Some((_, reason)) => Err(MountError::NotYet { option: option.to_owned(), reason }),
+            None => Err(MountError::UnknownOption(option.to_owned())),
+        }
+    }
+
+    fn set_atime(&mut self, policy: AtimePolicy, flag: MountFlags) {
+        self.fs.atime = policy;
+        self.flags.remove(ATIME_FLAGS);
+        self.flags |= flag;
+    }
+
+    fn no_longer(&mut self, flag: MountFlags) {
+        if !self.flags.intersects(ATIME_FLAGS - flag) {
+            self.set_atime(AtimePolicy::Relatime, MountFlags::RELATIME);
+        }
+    }
+}
+
+/// The flags of mount(2) that a mount has, as the kernel shows them.
+#[must_use]
+pub fn flags_of(mount: &Mount) -> MountFlags {
+    let options = || mount.options.split(',').chain(mount.fs_options.split(','));
+    let flag = |option| match option {
+        "ro" => Some(MountFlags::RDONLY),
+        "noatime" => Some(MountFlags::NOATIME),
+        "relatime" => Some(MountFlags::RELATIME),
+        _ => kernel_flag(option).filter(|(_, is_set)| *is_set).map(|(flag, _)| flag),
+    };
+    let flags = options().filter_map(flag).collect::<MountFlags>();
+    if flags.intersects(ATIME_FLAGS) { flags } else { flags | MountFlags::STRICTATIME }
+}
+
+/// Options that are flags of mount(2), and whether they set or clear it.
+fn kernel_flag(option: &str) -> Option<(MountFlags, bool)> {
+    Some(match option {
+        "nosuid" => (MountFlags::NOSUID, true),
+        "suid" => (MountFlags::NOSUID, false),
+        "nodev" => (MountFlags::NODEV, true),
+        "dev" => (MountFlags::NODEV, false),
+        "noexec" => (MountFlags::NOEXEC, true),
+        "exec" => (MountFlags::NOEXEC, false),
+        "sync" => (MountFlags::SYNCHRONOUS, true),
+        "async" => (MountFlags::SYNCHRONOUS, false),
+        "dirsync" => (MountFlags::DIRSYNC, true),
+        "nodiratime" => (MountFlags::NODIRATIME, true),
+        "diratime" => (MountFlags::NODIRATIME, false),
+        // Allows to write times late, which nobody does here: the kernel shows it, and that is all.
+        "lazytime" => (MountFlags::LAZYTIME, true),
+        "nolazytime" => (MountFlags::LAZYTIME, false),
+        "nosymfollow" => (MountFlags::NOSYMFOLLOW, true),
+        "symfollow" => (MountFlags::NOSYMFOLLOW, false),
+        _ => return None,
+    })
+}
+
+fn parsed<T: std::str::FromStr>(option: &str, value: &str, expected: &'static str) -> Result<T, MountError> {
+    value.parse().map_err(|_| MountError::BadValue { option: option.to_owned(), expected })
+}
+
+fn node_name(option: &str, value: &str) -> Result<String, MountError> {
+    let fits = |letter: char| letter.is_alphanumeric() || "._-".contains(letter);
+    if !value.is_empty() && value.chars().all(fits) {
+        return Ok(value.to_owned());
+    }
+    Err(MountError::BadValue {
+        option: option.to_owned(),
+        expected: "expected a name made of letters, digits, '.', '_' and '-'",
+    })
+}
+
+fn milliseconds(seconds: &str) -> Option<u32> {
+    let ms = seconds.parse::<f64>().ok().map(|seconds| (seconds * 1000.0).round()).filter(|ms| (0.0..1e6).contains(ms));
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // The range is checked above.
+    ms.map(|ms| ms as u32)
+}
+
+fn dead_after(option: &str, value: &str) -> Result<DeadAfter, MountError> {
+    milliseconds(value).and_then(DeadAfter::from_ms).ok_or_else(|| MountError::BadValue {
+        option: option.to_owned(),
+        expected: "expected 1 to 300 seconds, for example dead_after=7",
+    })
+}
+
+fn lease(option: &str, value: &str) -> Result<Lease, MountError> {
+    milliseconds(value).and_then(Lease::from_ms).ok_or_else(|| MountError::BadValue {
+        option: option.to_owned(),
+        expected: "expected 1 to 60 seconds, for example lease=2.5",
+    })
+}
+
+fn fence(option: &str, value: &str) -> Result<Method, MountError> {
+    // The options of an agent may be secret.
+    let option = option.split_once(',').map_or_else(|| option.to_owned(), |(start, _)| format!("{start},..."));
+    value.parse().map_err(|expected| MountError::BadValue { option, expected })
+}
+
+fn transport(option: &str, value: &str) -> Result<Transport, MountError> {
+    match value {
+        "native" => Ok(Transport::Native),
+        "fuser" => Ok(Transport::Fuser),
+        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected native or fuser" }),
+    }
+}
+
+fn data_order(option: &str, value: &str) -> Result<DataOrder, MountError> {
+    match value {
+        "ordered" => Ok(DataOrder::Ordered),
+        "writeback" => Ok(DataOrder::Writeback),
+        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected ordered or writeback" }),
+    }
+}
+
+fn quota_mode(option: &str, value: &str) -> Result<quota::Mode, MountError> {
+    match value {
+        "off" => Ok(quota::Mode::Off),
+        "account" => Ok(quota::Mode::Account),
+        "on" => Ok(quota::Mode::On),
+        "quiet" => Ok(quota::Mode::Quiet),
+        _ => Err(MountError::BadValue { option: option.to_owned(), expected: "expected off, account, on or quiet" }),
+    }
+}
+
+fn seconds(option: &str, value: &str) -> Result<Duration, MountError> {
+    let seconds = value.parse::<u64>().ok().filter(|seconds| (1..=3600).contains(seconds));
+    seconds
+        .map(Duration::from_secs)
+        .ok_or_else(|| MountError::BadValue { option: option.to_owned(), expected: "expected 1 to 3600 seconds" })
+}
+
+/// A number of bytes with a binary suffix, as in `512M`.
+fn cache_bytes(option: &str, value: &str) -> Result<u64, MountError> {
+    let expected = "expected a size of at least 16M, for example cache=512M";
+    let wrong = || MountError::BadValue { option: option.to_owned(), expected };
+    let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
+    let shift = match value.get(digits.len()..).unwrap_or_default().to_ascii_uppercase().as_str() {
+        "" | "B" => 0,
+        "K" | "KB" | "KIB" => 10,
+        "M" | "MB" | "MIB" => 20,
+        "G" | "GB" | "GIB" => 30,
+        "T" | "TB" | "TIB" => 40,
+        _ => return Err(wrong()),
+    };
+    let number: u64 = digits.parse().map_err(|_| wrong())?;
+    let bytes = number.checked_mul(1 << shift).ok_or_else(wrong)?;
+    if (CACHE_MIN_BYTES..=CACHE_MAX_BYTES).contains(&bytes) { Ok(bytes) } else { Err(wrong()) }
+}
+
+/// Splits at commas outside of double quotes; empty parts are left out.
+fn split(list: &str) -> impl Iterator<Item = &str> {
+    let mut quoted = false;
+    list.split(move |c| {
+        quoted ^= c == '"';
+        c == ',' && !quoted
+    })
+    .map(str::trim)
+    .filter(|option| !option.is_empty())
+}
+
+#[cfg(test)]
+#[path = "options_test.rs"]
+mod tests;
