@@ -1,4 +1,4 @@
-//! The public paths of release 0.1.0.
+//! The public paths of release 0.1.0 that now belong to the `node` crate.
 
-pub use crate::admin::{adopt, offline};
-pub use crate::runtime::{self as share, member};
+pub use node::admin::{adopt, offline};
+pub use node::runtime::{self as share, member};

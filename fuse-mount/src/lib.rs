@@ -8,21 +8,17 @@
 //! * A request that waits holds no FUSE thread.
 //! * A mount appears only when the filesystem behind it can answer, and the daemon ends only when all is on disk.
 
-pub mod admin;
 mod coherence;
 mod compat;
 pub mod control;
 pub mod daemon;
-pub mod error;
 pub mod handlers;
 mod host;
 pub mod kernel;
-pub mod linux;
 pub mod log;
 pub mod mount;
 pub mod quota;
-pub mod runtime;
-pub mod status;
 mod system;
 
 pub use compat::*;
+pub use node::error;

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fs_core::glock::service::{self, Done};
+use node::runtime::Gate;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -16,7 +17,6 @@ use super::mutant::Mutant;
 use super::pages::{ALL, Pages, Recall};
 use super::prune::Pruner;
 use crate::kernel::{NodeId, Notifier, TICK_MAX};
-use crate::runtime::Gate;
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 

@@ -1,10 +1,10 @@
 //! Replies to the fencing commands.
 
+pub use node::status::{Coverage, FenceReport, FenceTest};
 use serde::de::DeserializeOwned;
 
 use super::ExtendedCommand;
 use super::client::{ControlError, Daemon};
-pub use crate::status::{Coverage, FenceReport, FenceTest};
 
 impl Daemon {
     /// The fencing state of the node.

@@ -22,10 +22,10 @@ use std::path::PathBuf;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use fs_core::mount::peers::Unreported;
+pub use node::status::{Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use crate::status::{Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
 use crate::system::settings::Settings;
 
 pub mod client;

@@ -14,6 +14,7 @@ use fs_core::fs::Fs;
 use fs_core::interrupt::{Interrupt, interruptible};
 use fs_core::mount::peers::Unreported;
 use futures_util::future::{Either, select};
+use node::runtime::Neighbourhood;
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::Value;
@@ -30,7 +31,6 @@ use crate::daemon::follow::Following;
 use crate::daemon::services::Services;
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{NodeId, UnderWay, Wish};
-use crate::runtime::Neighbourhood;
 use crate::system::settings::Settings;
 
 /// Connections of users without privileges that are served at a time.

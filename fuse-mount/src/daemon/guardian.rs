@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 
 use cluster::id::Tick;
 use cluster::times::{DeadAfter, Lease};
+use node::linux::clock::now;
+use node::linux::under_way::Notes;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -32,8 +34,6 @@ use crate::coherence::guarded::{Line, Word};
 use crate::coherence::{GuardTable, InheritedTable, Mutant};
 use crate::error::status;
 use crate::kernel::{Notifier, state_of};
-use crate::linux::clock::now;
-use crate::linux::under_way::Notes;
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 

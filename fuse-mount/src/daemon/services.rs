@@ -7,6 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fs_core::fs::Fs;
+use node::linux::supervisors;
+use node::runtime::Sharing;
 use rustix::io::Errno;
 use serde_json::Value;
 use service::admin::{Admin, LoadError};
@@ -15,8 +17,6 @@ use service::manager::{Manager, Settings};
 use tokio::time::timeout;
 
 use crate::control::{Refusal, ServiceRequest};
-use crate::linux::supervisors;
-use crate::runtime::Sharing;
 use crate::system::mountinfo::{self, FsId};
 use crate::system::options::Options;
 

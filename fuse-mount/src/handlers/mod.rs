@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use node::runtime::Sharing;
 
 use crate::coherence::{Coherence, Mode};
 use crate::host::{FileLocks, KernelHost};
 use crate::kernel::{Errno, NodeId};
-use crate::runtime::Sharing;
 use crate::system::mountinfo::FsId;
 
 mod attrs;

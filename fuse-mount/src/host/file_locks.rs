@@ -13,15 +13,15 @@ use dlm::{
 };
 use fs_core::interrupt;
 use futures_util::future::join_all;
+use node::runtime::Gate;
+use node::runtime::member::Member;
+use node::status::{FileLock, LockCall};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as Turn, OnceCell, oneshot};
 
 use super::lock_releases::{self, Releases};
 use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId, Notifier};
-use crate::runtime::Gate;
-use crate::runtime::member::Member;
-use crate::status::{FileLock, LockCall};
 
 /// Resources of flock(2) and of fcntl(2), after those of the filesystem; the numbers are those of the format's lock types.
 const FLOCK: Class = Class(6);

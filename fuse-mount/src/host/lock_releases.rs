@@ -12,11 +12,11 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use dlm::{Class, GlimpseId, Input, Output, ResourceName};
+use node::runtime::member::Member;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 
 use crate::kernel::{NodeId, Notifier};
-use crate::runtime::member::Member;
 
 /// The first class that the format does not use.
 const BEACON: Class = Class(10);

@@ -7,12 +7,12 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use fs_core::glock::service::{Done, Recall};
+use node::runtime::member::Member;
+use node::runtime::{Gate, Host};
 use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache};
 use crate::error::MountError;
-use crate::runtime::member::Member;
-use crate::runtime::{Gate, Host};
 pub(crate) use file_locks::FileLocks;
 
 /// The kernel's side of one mount.
@@ -25,7 +25,7 @@ pub(crate) struct KernelHost {
 
 impl KernelHost {
     pub(crate) fn new(runtime: Handle) -> Result<Self, MountError> {
-        let cache = KernelCache::new(&crate::linux::under_way::name(std::process::id()));
+        let cache = KernelCache::new(&node::linux::under_way::name(std::process::id()));
         let cache = Arc::new(cache.map_err(MountError::system("setting up the record of cached inodes"))?);
         Ok(Self { runtime, cache, file_locks: OnceLock::new() })
     }
@@ -73,7 +73,7 @@ impl Host for KernelHost {
         self.file_locks.get().is_some_and(|locks| locks.hear(event, &self.runtime))
     }
 
-    fn file_locks(&self) -> Vec<crate::status::FileLock> {
+    fn file_locks(&self) -> Vec<node::status::FileLock> {
         self.file_locks.get().map_or(Vec::new(), |locks| locks.list())
     }
 

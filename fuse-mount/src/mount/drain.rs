@@ -4,10 +4,11 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use node::linux::supervisors;
+
 use crate::control::client::Daemon;
 use crate::control::{ExtendedCommand, ServiceRequest};
 use crate::daemon::services::DRAIN_TIMEOUT;
-use crate::linux::supervisors;
 use crate::system::registry::Record;
 
 /// How long a forced or lazy unmount waits for a daemon that may hang.

@@ -7,12 +7,12 @@ use cluster::times::{DeadAfter, Lease};
 use fs_core::atime::AtimePolicy;
 use fs_core::fs::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
 use fs_core::quota;
+use node::runtime::Identity;
+use node::runtime::member::fence::Method;
 use rustix::mount::MountFlags;
 
 use crate::error::MountError;
 use crate::kernel::Transport;
-use crate::runtime::Identity;
-use crate::runtime::member::fence::Method;
 use crate::system::mountinfo::Mount;
 use crate::system::settings;
 

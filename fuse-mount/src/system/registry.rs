@@ -12,11 +12,11 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use block::ofd::{self, Lock};
+use node::linux::folders;
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::linux::folders;
 use crate::system::mountinfo::FsId;
 
 /// Longest record that is read, in bytes: paths are limited, so nothing sensible is longer.

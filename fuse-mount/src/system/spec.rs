@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use block::probe::blkid;
+pub use node::admin::probe;
 
-pub use crate::admin::probe;
 use crate::error::MountError;
 
 /// Tags, the folder in which udev links devices by them, and what blkid calls them.

@@ -4,5 +4,3 @@
 
 #[path = "../handlers.rs"]
 mod handlers;
-#[path = "../member.rs"]
-mod member;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use dlm::{GlimpseId, Misuse};
 use fs_core::glock::service::Name;
-use node::bridge;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::engine::bridge;
 use crate::linux::clock::now;
 use crate::runtime::member::Member;
 
@@ -62,9 +62,10 @@ impl Questions {
             member.look(|node| (node.membership().standings(now()), node.membership().epoch().lease.times()));
         // Without an answer, the request waits for a member that does not respond: the master or the directory node.
         let silent = standings.iter().filter(|standing| !standing.is_heard && standing.silent >= times.net_silent());
-        let holders = answer.unwrap_or_else(|| silent.map(|standing| node::lock_node(standing.node)).collect());
+        let holders =
+            answer.unwrap_or_else(|| silent.map(|standing| crate::engine::lock_node(standing.node)).collect());
         let called = |holder: &dlm::NodeId| {
-            let known = standings.iter().find(|standing| node::lock_node(standing.node) == *holder);
+            let known = standings.iter().find(|standing| crate::engine::lock_node(standing.node) == *holder);
             known.map_or_else(|| holder.to_string(), |standing| standing.person.name.clone())
         };
         holders.iter().map(called).collect()

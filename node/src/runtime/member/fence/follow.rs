@@ -14,11 +14,11 @@ use cluster::area::register::Record;
 use cluster::engine::io::Piece;
 use cluster::engine::stall::StallInput;
 use cluster::id::{Nonce, Span};
-use node::io::Input;
 
 use super::in_words;
 use super::setup::{Choice, Probe, Sources};
 use super::timer::{Armed, Bounds};
+use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::runtime::member::Member;
 

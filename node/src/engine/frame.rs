@@ -12,7 +12,7 @@
 
 use dlm::{Class, NodeId, Subject};
 
-use crate::io::Nonsense;
+use crate::engine::io::Nonsense;
 
 const LOCKS: u8 = 1;
 const SCANNED: u8 = 2;

@@ -2,10 +2,10 @@
 
 use cluster::engine::stall::StallInput;
 use cluster::id::Tick;
-use node::probe::Datagram;
 use tokio::sync::watch;
 
 use super::{Member, State};
+use crate::engine::probe::Datagram;
 use crate::linux::clock::now;
 
 impl Member {

@@ -37,12 +37,12 @@ use cluster::epoch::Epoch;
 use cluster::id::{NodeId, Tick};
 use cluster::times::{DeadAfter, Lease};
 use fs_core::glock::service::LockService;
-use node::io::{Input, Output};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::engine::io::{Input, Output};
 use crate::linux::disk_gone::Listed;
 use crate::runtime::member::{Client, Member};
 pub use alone::Alone;

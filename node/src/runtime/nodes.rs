@@ -11,10 +11,10 @@ use cluster::engine::standing::{Part, Standing};
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::join_all;
-use node::io::Input;
 use rustix::io::Errno;
 
 use super::Core;
+use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::runtime::member::Member;
 use crate::status::{Fencing, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
@@ -57,7 +57,7 @@ impl Neighbourhood {
                 Part::Evicted { is_blocked: true } => NodeState::Doubtful,
                 Part::Recovering { .. } => NodeState::Recovering,
             },
-            journal: journals.get(&node::lock_node(standing.node)).copied(),
+            journal: journals.get(&crate::engine::lock_node(standing.node)).copied(),
             silent_ms: standing.silent.as_ms(),
             is_heard: standing.is_heard,
             is_asked: standing.node.nonce == own,
@@ -95,7 +95,7 @@ impl Neighbourhood {
         let Ok(Ok(Ok(journals))) = tokio::time::timeout(JOURNALS_MAX, asking).await else { return HashMap::new() };
         let me = self.member.look(|node| node.membership().member());
         let writers = async |jid| match jid == journals.own {
-            true => me.map(|me| (node::lock_node(me), jid)).into_iter().collect::<Vec<_>>(),
+            true => me.map(|me| (crate::engine::lock_node(me), jid)).into_iter().collect::<Vec<_>>(),
             false => self.core.locks.holders(Name::journal(jid)).await.into_iter().map(|node| (node, jid)).collect(),
         };
         join_all((0..journals.count).map(writers)).await.into_iter().flatten().collect()

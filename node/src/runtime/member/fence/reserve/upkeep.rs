@@ -8,11 +8,11 @@ use cluster::area::person::Person;
 use cluster::engine::standing::Part;
 use cluster::fence::FenceError;
 use cluster::fence::reservation::{Audit, Restored};
-use node::io::Output;
 
 use super::super::disk;
 use super::roster::Roster;
 use super::{Reserver, in_words, shared_initiator, unreadable, unusable};
+use crate::engine::io::Output;
 use crate::linux::clock::now;
 use crate::runtime::member::Member;
 

@@ -14,7 +14,6 @@ use fs_core::glock::service::{
     Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
 };
 use fs_core::interrupt;
-use node::bridge;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -22,6 +21,7 @@ use super::gate::Gate;
 use super::host::Host;
 use super::questions::Questions;
 use super::resume::Resume;
+use crate::engine::bridge;
 use crate::runtime::member::Member;
 
 /// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.

@@ -12,9 +12,9 @@ use cluster::epoch::Epoch;
 use cluster::id::{NodeId as Member, SlotNo};
 use dlm::{NodeId, Subject, Subjects};
 
-use crate::frame::{Part, SUBJECTS_MAX};
-use crate::io::Nonsense;
-use crate::lock_node;
+use crate::engine::frame::{Part, SUBJECTS_MAX};
+use crate::engine::io::Nonsense;
+use crate::engine::lock_node;
 
 /// Most things that a journal names one by one; [`fs_core`] says that of more all are concerned.
 const NAMED_MAX: usize = fs_core::journal::owner::OWNERS_MAX;

@@ -9,12 +9,12 @@ use cluster::area::person::Host;
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
 use cluster::id::NodeId;
-use node::io::Input;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::AbortHandle;
 
 use super::Member;
+use crate::engine::io::Input;
 use crate::linux::under_way::Notes;
 
 /// The longest cache timeout of release 0.1.0, whose guardian invalidates only pages.

@@ -1,4 +1,4 @@
-//! This machine as a node of its cluster: [`node::Node`] with a disk, a clock, a network and fencing methods around it.
+//! This machine as a node of its cluster: [`crate::engine::Node`] with a disk, a clock, a network and fencing methods around it.
 //!
 //! ```text
 //!   beats, claims, registers ──▶ cluster area of the disk        (tasks of the runtime)
@@ -35,12 +35,12 @@ use cluster::engine::stall::StallInput;
 use cluster::fence::same_host::{SameHostFence, host_of};
 use cluster::id::{Span, Tick};
 use dlm::{GlimpseId, LockId, Misuse};
-use node::Node;
-use node::io::{Input, Output};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+use crate::engine::Node;
+use crate::engine::io::{Input, Output};
 use crate::linux::boot;
 use crate::linux::clock::{self, now};
 pub use crate::linux::{ports, under_way};

@@ -10,9 +10,10 @@ use std::time::{Duration, SystemTime};
 
 use cluster::engine::io::Message;
 use cluster::id::Nonce;
-use node::hint::{HINT_BYTES, Hint};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::engine::hint::{HINT_BYTES, Hint};
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 const UDP_TIMEOUT: Duration = Duration::from_millis(400);

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use cluster::engine::io as membership;
 use cluster::id::{Span, Tick};
-use node::io::{Input, Output};
 
 use super::Member;
+use crate::engine::io::{Input, Output};
 use crate::linux::clock::now;
 
 /// So much one thread tells the client in a row, which may have other things to do.

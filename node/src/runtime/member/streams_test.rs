@@ -55,7 +55,7 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
     let member = Member::join(settings, Arc::new(Ears(sender))).unwrap();
     let me = loop {
         if let Output::Membership(membership::Output::Joined { node, .. }) = news.recv().await.unwrap() {
-            break node::lock_node(node);
+            break crate::engine::lock_node(node);
         }
     };
 
@@ -127,7 +127,7 @@ async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one
     let member = Member::join(settings, Arc::new(Ears(sender))).unwrap();
     let me = loop {
         if let Output::Membership(membership::Output::Joined { node, .. }) = news.recv().await.unwrap() {
-            break node::lock_node(node);
+            break crate::engine::lock_node(node);
         }
     };
     let port = member.0.sockets.port();

@@ -6,10 +6,10 @@ use cluster::area::layout::SECTOR_BYTES;
 use cluster::engine::io as membership;
 use cluster::fence::Target;
 use cluster::id::NodeId;
-use node::io::{Input, Output};
 
 use super::news::Duty;
 use super::{Member, State};
+use crate::engine::io::{Input, Output};
 
 /// How long until a process that has not exited yet is looked at again.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, SocketAddrV6};
 
 use cluster::engine::io::{self as membership, Message};
 use cluster::id::Nonce;
-use node::hint::{HINT_BYTES, Heard, Hint};
-use node::io::Input;
 
 use super::socket::published;
 use super::{Member, State};
+use crate::engine::hint::{HINT_BYTES, Heard, Hint};
+use crate::engine::io::Input;
 use crate::linux::clock::now;
 
 /// What was sent, and what was heard.
@@ -63,7 +63,7 @@ impl State {
     /// cannot be spoken of with it, so it counts as not heard, and one of the two has to go.
     fn is_out_of_reach(&mut self, node: Nonce) -> bool {
         let epoch = self.node.membership().epoch();
-        let Some(member) = epoch.member_called(node).map(node::lock_node) else { return false };
+        let Some(member) = epoch.member_called(node).map(crate::engine::lock_node) else { return false };
         let is_down = self.streams.is_down_for(member, epoch.lease.times().single_evidence(), now());
         if is_down && self.hints.unreachable.insert(member) {
             tracing::error!(node = %member, "peer is reachable by UDP but not by TCP; open its port for both");

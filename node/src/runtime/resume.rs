@@ -10,11 +10,11 @@ use std::time::Duration;
 use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Tick};
 use fs_core::fs::Fs;
-use node::io::Input;
 use parking_lot::Mutex;
 
 use super::locks::writer;
 use super::{Core, Sharing, Stage, recovery};
+use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::runtime::member::Member;
 

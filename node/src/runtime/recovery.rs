@@ -11,10 +11,10 @@ use fs_core::env::Env;
 use fs_core::error::{FsError, one_line};
 use fs_core::glock::service::{Kind, Name};
 use fs_core::mount::dead::Journals;
-use node::bridge;
-use node::io::Input;
 
 use super::locks::writer;
+use crate::engine::bridge;
+use crate::engine::io::Input;
 use crate::linux::clock::Clock;
 use crate::runtime::member::Member;
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::id::{NodeId, Span, Tick};
-use node::io::{Input, Output};
 use transport::identity::VolumeId;
 use transport::mesh::{self, Mesh};
 use transport::secure::{Credentials, PreSharedKey};
 
 use super::backlog::{self, Backlog};
 use super::{Member, Shared, State, socket};
+use crate::engine::io::{Input, Output};
 use crate::linux::clock::now;
 
 /// The interval between frames on an idle stream. Release 0.1.0 reconnects after 1 s without one.
@@ -154,7 +154,7 @@ impl Member {
     /// The network of a new life.
     pub(super) fn connect(&self, node: NodeId) -> io::Result<Mesh> {
         let seal = &self.0.area.header().seal;
-        let name = node::lock_node(node);
+        let name = crate::engine::lock_node(node);
         let credentials =
             Credentials { key: PreSharedKey(seal.key), volume: VolumeId(seal.cluster), node: transport_node(name) };
         let mut config = mesh::Config::new(credentials, now().0);

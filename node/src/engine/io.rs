@@ -5,7 +5,7 @@ use std::net::SocketAddrV6;
 use cluster::engine::io as membership;
 use dlm::{NodeId, Subjects};
 
-/// Everything that can happen. What users of locks want comes by [`Node::lock`](crate::Node::lock).
+/// Everything that can happen. What users of locks want comes by [`Node::lock`](crate::engine::Node::lock).
 #[derive(Debug, Clone)]
 pub enum Input {
     /// What a driver or an administrator has for the membership. [`membership::Input::Recovered`] is this node's own affair.

@@ -11,7 +11,6 @@ use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
 use fs_core::interrupt::{Interrupt, interruptible};
 use futures_util::future::BoxFuture;
-use node::io::Output;
 use service::Interlock;
 use service::admin::Admin;
 use service::locks::Locks;
@@ -19,6 +18,7 @@ use service::manager::{Manager, Settings};
 use service::node::{LockManager, Node, View};
 
 use super::Sharing;
+use crate::engine::io::Output;
 use crate::linux::clock::now;
 use crate::runtime::member::Member;
 
@@ -92,7 +92,7 @@ impl Node for Volume {
         });
         let is_member = |standing: &&Standing| matches!(standing.part, Part::Member | Part::Leaving);
         let describe = |standing: &Standing| service::node::Member {
-            id: node::lock_node(standing.node),
+            id: crate::engine::lock_node(standing.node),
             name: standing.person.name.clone(),
             addresses: standing
                 .person

@@ -1,0 +1,379 @@
+//! One node of a cluster: membership (`cluster`), locks (`dlm`) and the recovery of dead nodes, wired together as one state
+//! machine without I/O. The driver of a mounted volume and the simulated world run the same code.
+//!
+//! ```text
+//!                       disk, time, hints                     frames of members        who wants locks
+//!                              │                                     │                       │
+//!                              ▼            epochs, fenced           ▼                       ▼
+//!                    cluster::Engine ───────────────────────▶ dlm::Lockspace ──▶ granted, in the way, …
+//!                              │  ▲                                  ▲
+//!        this node recovers X  ▼  │ X is recovered                   │ what X's journal names · it is replayed
+//!                           recovery ────────────────────────────────┴──▶ the same to all members
+//! ```
+//!
+//! Laws
+//! * A journal is read after its node was fenced, and by one node: the one that the epoch names.
+//! * Nothing that a dead node may have changed is granted before its journal is replayed; everything else is granted as soon as the
+//!   journal has been read.
+//! * A node is another one after each loss of membership: frames and recoveries of the former incarnation are void, and
+//!   so are its locks unless the node [resumes](cluster::engine::resume).
+
+pub mod bridge;
+pub mod frame;
+pub mod hint;
+pub mod io;
+pub mod probe;
+mod recovery;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddrV6;
+
+use cluster::engine::Engine;
+use cluster::engine::io as membership;
+use cluster::engine::stall::{Probe, StallInput};
+use cluster::epoch::Epoch;
+use cluster::id::{Nonce, Tick};
+use dlm::{EpochRecord, Lockspace, Misuse, NodeId, Reclaiming};
+
+use frame::{Frame, Part};
+use io::{Input, Nonsense, Output};
+use recovery::{News, Recoveries};
+
+/// What exists while this node is a member: one life.
+#[derive(Debug)]
+struct Life {
+    locks: Lockspace,
+    epoch: Epoch,
+    recoveries: Recoveries,
+    /// What other members say of journals.
+    news: News,
+    /// Locks were used since the epoch was entered: not everybody may have heard of it.
+    has_used_locks: bool,
+    /// This node is about to leave, and nothing is lost with it.
+    has_handed_over: bool,
+    /// The membership has yet to hear how the reclaim of inherited locks has ended.
+    is_reclaiming: bool,
+}
+
+/// One node.
+#[derive(Debug)]
+pub struct Node {
+    membership: Engine,
+    life: Option<Life>,
+    /// The locks of an evicted incarnation that may have a successor.
+    suspended: Option<Lockspace>,
+    /// What was said last of the streams that are needed.
+    peers: Vec<(NodeId, Vec<SocketAddrV6>)>,
+    out: VecDeque<Output>,
+}
+
+/// The name of a member among those who share locks.
+#[must_use]
+pub const fn lock_node(node: cluster::id::NodeId) -> NodeId {
+    NodeId { slot: node.slot.0 as u16, generation: node.generation.0 }
+}
+
+impl Node {
+    /// A node that wants to join.
+    #[must_use]
+    pub fn new(config: membership::Config, now: Tick) -> Self {
+        let mut node = Self {
+            membership: Engine::new(config, now),
+            life: None,
+            suspended: None,
+            peers: Vec::new(),
+            out: VecDeque::new(),
+        };
+        node.follow_membership();
+        node
+    }
+
+    /// Something has happened. Never blocks, never reads a clock: `now` is the caller's, and does not go back.
+    pub fn handle(&mut self, input: Input, now: Tick) {
+        match input {
+            // Most of all that happens, and of no concern to the membership.
+            Input::Frame { from, bytes } => {
+                self.frame(from, bytes);
+                self.follow_locks();
+                self.follow_reclaim(now);
+                return self.hand_over(now);
+            }
+            Input::Membership(input) => self.membership.handle(input, now),
+            Input::Scanned { victim, subjects } => self.scanned(victim, subjects, now),
+            Input::Replayed { victim } => self.replayed(victim, now),
+        }
+        self.follow(now);
+    }
+
+    fn follow(&mut self, now: Tick) {
+        self.follow_membership();
+        self.follow_locks();
+        self.follow_reclaim(now);
+        self.hand_over(now);
+    }
+
+    /// Tells the membership, once, whether the inherited locks are held again.
+    fn follow_reclaim(&mut self, now: Tick) {
+        let Some(life) = self.life.as_mut().filter(|life| life.is_reclaiming) else { return };
+        let Some(state) = life.locks.reclaiming().filter(|state| *state != Reclaiming::Pending) else { return };
+        life.is_reclaiming = false;
+        self.handle_stall(StallInput::Reclaimed(state == Reclaiming::Done), now);
+    }
+
+    /// As [`Node::handle`]; see [`Engine::handle_stall`].
+    pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
+        self.membership.handle_stall(input, now);
+        self.follow(now);
+    }
+
+    /// See [`Engine::poll_probe`].
+    pub fn poll_probe(&mut self) -> Option<(Nonce, Probe)> {
+        self.membership.poll_probe()
+    }
+
+    /// What somebody here wants of locks: [`dlm::Input::Request`], `Create`, `Convert`, `Unlock`, `Cancel`, `Glimpse`, `Show`, `Range`. Everything else
+    /// that a lockspace is told is this node's own affair.
+    ///
+    /// # Errors
+    /// [`Misuse`]; [`Misuse::Outside`] also while this node is not a member. Nothing has changed then.
+    pub fn lock(&mut self, input: dlm::Input) -> Result<(), Misuse> {
+        use dlm::Input::{Epoch, Fenced, Frame, Recovered, Scanned};
+        let is_own = matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
+        let result = self.locks_mut().filter(|_| !is_own).ok_or(Misuse::Outside)?.handle(input);
+        if let Some(life) = &mut self.life {
+            life.has_used_locks = true;
+        }
+        self.follow_locks();
+        result
+    }
+
+    /// The next thing to do. To be called until there is none after every [`Node::handle`] and [`Node::lock`], and obeyed in
+    /// this order.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.out.pop_front()
+    }
+
+    /// When to say [`membership::Input::DeadlinePassed`]; changes only by [`Node::handle`].
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Tick> {
+        self.membership.next_deadline()
+    }
+
+    /// Its membership, to look at.
+    #[must_use]
+    pub const fn membership(&self) -> &Engine {
+        &self.membership
+    }
+
+    /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Replayed`].
+    pub fn note_journal(&mut self, victim: cluster::id::NodeId, journal: u32) {
+        self.membership.note_journal(victim, journal);
+    }
+
+    /// Its locks, to look at; `None`: it is not a member.
+    #[must_use]
+    pub fn locks(&self) -> Option<&Lockspace> {
+        self.life.as_ref().map(|life| &life.locks).or(self.suspended.as_ref())
+    }
+
+    fn locks_mut(&mut self) -> Option<&mut Lockspace> {
+        self.life.as_mut().map(|life| &mut life.locks).or(self.suspended.as_mut())
+    }
+
+    /// The lockspace of a new incarnation.
+    fn new_locks(&mut self, node: cluster::id::NodeId) -> Lockspace {
+        let locks = Lockspace::new(lock_node(node));
+        let mut locks = if self.membership.tolerates_stalls() { locks.with_extensions() } else { locks };
+        if let Some(predecessor) = self.suspended.take() {
+            locks.inherit(predecessor);
+        }
+        locks
+    }
+
+    /// Does what the membership asks for.
+    fn follow_membership(&mut self) {
+        while let Some(output) = self.membership.poll_output() {
+            if let membership::Output::Recover { victim } = output {
+                if self.life.as_mut().is_some_and(|life| life.recoveries.begin(victim)) {
+                    self.out.push_back(Output::Scan { victim });
+                }
+                continue;
+            }
+            self.out.push_back(Output::Membership(output.clone()));
+            match output {
+                membership::Output::Joined { node, epoch } => {
+                    self.life = Some(Life {
+                        is_reclaiming: self.suspended.is_some(),
+                        locks: self.new_locks(node),
+                        epoch: Epoch::none(epoch.lease),
+                        recoveries: Recoveries::default(),
+                        news: News::default(),
+                        has_used_locks: false,
+                        has_handed_over: false,
+                    });
+                    self.enter(&epoch);
+                }
+                membership::Output::EpochChanged { epoch } => self.enter(&epoch),
+                membership::Output::Expelled { .. } | membership::Output::Left { .. } => {
+                    self.follow_locks();
+                    self.suspended = self.life.take().map(|life| life.locks).filter(|_| self.membership.may_resume());
+                    self.suspended.iter_mut().for_each(Lockspace::suspend);
+                }
+                _ => {}
+            }
+        }
+        if !self.membership.may_resume() && self.membership.predecessor().is_none() {
+            self.suspended = None;
+        }
+        self.name_peers();
+    }
+
+    /// Hands on what the locks ask for.
+    fn follow_locks(&mut self) {
+        while let Some(output) = self.locks_mut().and_then(Lockspace::poll_output) {
+            self.out.push_back(match output {
+                dlm::Output::Send { to, frame } => Output::Send { to, bytes: frame::of_locks(frame) },
+                dlm::Output::Fault { peer, fault } => Output::Nonsense { peer, what: Nonsense::Locks(fault) },
+                other => Output::Locks(other),
+            });
+        }
+    }
+
+    /// The locks hear of a new epoch, and of what it says about the dead.
+    fn enter(&mut self, epoch: &Epoch) {
+        let Some(life) = &mut self.life else { return };
+        let before = std::mem::replace(&mut life.epoch, epoch.clone());
+        (life.has_used_locks, life.has_handed_over) = (false, false);
+        life.locks.keep_backup_records(self.membership.may_stay_unfenced());
+        tell(&mut life.locks, dlm::Input::Epoch(record(&before, epoch)));
+        for victim in epoch.victims.iter().filter(|victim| victim.fenced.is_some() || mistake!(FencedWithoutProof)) {
+            tell(&mut life.locks, dlm::Input::Fenced { victim: lock_node(victim.node) });
+        }
+        life.recoveries.retain(epoch);
+        life.news.retain(epoch);
+        // Before anything is sent to them.
+        self.name_peers();
+        let Some(life) = &self.life else { return };
+        // Who is new has not heard what was said before.
+        let new: Vec<NodeId> =
+            epoch.members.iter().filter(|node| !before.has(**node)).copied().map(lock_node).collect();
+        let told: Vec<Part> = life.recoveries.told().collect();
+        self.send(&new, &told);
+        self.follow_locks();
+    }
+
+    /// Tells the membership, once, that this node may go: it is about to leave, and the others know by now what only it knew.
+    fn hand_over(&mut self, now: Tick) {
+        let Some(life) = &mut self.life else { return };
+        let is_me = |node: &cluster::id::NodeId| lock_node(*node) == life.locks.me();
+        let leaves = life.epoch.members.iter().any(|node| is_me(node) && life.epoch.leaving.contains(node.slot));
+        let is_done = life.locks.may_leave() && !life.has_used_locks || mistake!(HandedOverTooEarly);
+        if leaves && is_done && !life.has_handed_over {
+            life.has_handed_over = true;
+            let epoch = life.epoch.number;
+            self.membership.handle(membership::Input::HandedOver { epoch }, now);
+            self.follow_membership();
+        }
+    }
+
+    /// Says which streams are needed, if others are than before.
+    fn name_peers(&mut self) {
+        let mut peers = Vec::new();
+        if let Some(life) = &self.life {
+            for node in life.epoch.members.iter().filter(|node| lock_node(**node) != life.locks.me()) {
+                let addresses = self.membership.person(node.nonce).map(|person| person.addresses.clone());
+                peers.push((lock_node(*node), addresses.unwrap_or_default()));
+            }
+        }
+        if peers != self.peers {
+            self.peers.clone_from(&peers);
+            self.out.push_back(Output::Peers(peers));
+        }
+    }
+
+    fn frame(&mut self, from: NodeId, bytes: Vec<u8>) {
+        let Some(life) = &mut self.life else { return };
+        match frame::decode(bytes) {
+            Ok(Frame::Locks(bytes)) => tell(&mut life.locks, dlm::Input::Frame { from, bytes }),
+            Ok(Frame::Journal(part)) => match life.news.take(from, part) {
+                Ok(Some(input)) => tell(&mut life.locks, input),
+                Ok(None) => {}
+                Err(what) => self.out.push_back(Output::Nonsense { peer: from, what }),
+            },
+            Err(what) => self.out.push_back(Output::Nonsense { peer: from, what }),
+        }
+    }
+
+    /// The journal that this node recovers has been read: everybody may go on with what it does not name.
+    fn scanned(&mut self, victim: cluster::id::NodeId, subjects: dlm::Subjects, now: Tick) {
+        let subjects = if mistake!(ScanForgotten) { dlm::Subjects::Some(BTreeSet::new()) } else { subjects };
+        let Some(life) = &mut self.life else { return };
+        if !life.recoveries.scanned(victim, &subjects) {
+            return;
+        }
+        tell(&mut life.locks, dlm::Input::Scanned { victim: lock_node(victim), subjects });
+        let told: Vec<Part> = life.recoveries.told_of(victim).collect();
+        self.send_to_all(&told);
+        if mistake!(ReplayedTooEarly) {
+            self.send_to_all(&[Part::Replayed { victim: lock_node(victim) }]);
+        }
+        if mistake!(RecoveredTooEarly) {
+            self.membership.handle(membership::Input::Recovered { victim }, now);
+        }
+        self.out.push_back(Output::Replay { victim });
+    }
+
+    /// It is replayed: everybody may have everything.
+    fn replayed(&mut self, victim: cluster::id::NodeId, now: Tick) {
+        let Some(life) = &mut self.life else { return };
+        if !life.recoveries.replayed(victim) {
+            return;
+        }
+        tell(&mut life.locks, dlm::Input::Recovered { victim: lock_node(victim) });
+        self.send_to_all(&[Part::Replayed { victim: lock_node(victim) }]);
+        self.membership.handle(membership::Input::Recovered { victim }, now);
+    }
+
+    fn send_to_all(&mut self, parts: &[Part]) {
+        let Some(life) = &self.life else { return };
+        let all: Vec<NodeId> = life.epoch.members.iter().copied().map(lock_node).collect();
+        self.send(&all, parts);
+    }
+
+    fn send(&mut self, nodes: &[NodeId], parts: &[Part]) {
+        let Some(me) = self.life.as_ref().map(|life| life.locks.me()) else { return };
+        for to in nodes.iter().filter(|node| **node != me) {
+            let frames = parts.iter().map(|part| Output::Send { to: *to, bytes: frame::of_journal(part) });
+            self.out.extend(frames);
+        }
+    }
+}
+
+/// What the node itself says to its locks breaks none of their rules.
+fn tell(locks: &mut Lockspace, input: dlm::Input) {
+    let result = locks.handle(input);
+    debug_assert!(result.is_ok(), "{result:?}");
+}
+
+/// An epoch, as those who share locks need it. `before`: the last one that this node has entered.
+fn record(before: &Epoch, epoch: &Epoch) -> EpochRecord {
+    let victims: BTreeSet<_> = epoch.victims.iter().map(|victim| victim.node).collect();
+    // Who was evicted is a victim in the next epoch at least. Where some were missed, nobody knows.
+    let follows = before.number.checked_add(1) == Some(epoch.number);
+    let left = before
+        .members
+        .iter()
+        .filter(|node| follows && before.leaving.contains(node.slot) && !epoch.has(**node) && !victims.contains(*node));
+    let leaving = epoch.members.iter().filter(|node| epoch.leaving.contains(node.slot) && !mistake!(LeaverNotNamed));
+    EpochRecord {
+        epoch: dlm::Epoch(epoch.number),
+        members: epoch.members.iter().copied().map(lock_node).collect(),
+        victims: victims.iter().copied().map(lock_node).collect(),
+        leaving: leaving.copied().map(lock_node).collect(),
+        left: left.copied().map(lock_node).collect(),
+        latest: (0_u16..)
+            .zip(epoch.generations)
+            .map(|(slot, generation)| NodeId { slot, generation: generation.0 })
+            .collect(),
+    }
+}
