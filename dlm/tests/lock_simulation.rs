@@ -69,3 +69,9 @@ fn one_seed_is_one_run() {
         assert_eq!(simulation::run(seed, false).digest, simulation::run(seed, true).digest, "seed {seed}");
     }
 }
+
+/// In this run, the user requests a lock before it has noticed that the reclaim failed.
+#[test]
+fn a_request_after_a_failed_reclaim_is_no_misuse() {
+    assert_eq!(simulation::run_extended(14_673_626_398_495_994_007, false).violation, None);
+}

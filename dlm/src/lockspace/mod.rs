@@ -153,7 +153,10 @@ impl Lockspace {
     /// # Errors
     /// [`Misuse`]: the caller has broken a rule that [`Input`] states; nothing has changed. Frames never fail.
     pub fn handle(&mut self, input: Input) -> Result<(), Misuse> {
-        if self.reclaiming() == Some(Reclaiming::Pending) { self.handle_as_successor(input) } else { self.apply(input) }
+        match self.reclaiming() {
+            Some(Reclaiming::Pending | Reclaiming::Failed) => self.handle_as_successor(input),
+            Some(Reclaiming::Done) | None => self.apply(input),
+        }
     }
 
     fn apply(&mut self, input: Input) -> Result<(), Misuse> {

@@ -32,7 +32,8 @@ pub enum Reclaiming {
     Pending,
     /// Every inherited lock is held again.
     Done,
-    /// The predecessor was fenced, or a member lacks the extensions. Every lock is void.
+    /// The predecessor was fenced, or a member lacks the extensions. Every lock is void, and the user's inputs are
+    /// refused with [`Misuse::Outside`].
     Failed,
 }
 
@@ -96,6 +97,9 @@ impl Lockspace {
     pub(super) fn handle_as_successor(&mut self, input: Input) -> Result<(), Misuse> {
         use Input::{Epoch, Fenced, Frame, Recovered, Scanned};
         let is_users = !matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
+        if is_users && self.reclaiming() == Some(Reclaiming::Failed) {
+            return Err(Misuse::Outside);
+        }
         if is_users && let Some(predecessor) = self.reclaim.as_mut().and_then(|reclaim| reclaim.predecessor.as_mut()) {
             let result = predecessor.apply(input);
             self.outputs.append(&mut predecessor.outputs);
