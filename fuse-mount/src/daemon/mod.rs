@@ -19,7 +19,7 @@ pub use node::admin::foreign;
 use node::admin::{keep_out, not_mounted, runtime};
 pub use node::linux::clock;
 use node::linux::disk_gone::Listed;
-use node::linux::progress;
+use node::linux::{self, progress};
 use node::runtime::{self as share, Host};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -339,63 +339,31 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     })?;
     // Whoever can only read the device is seen by nobody.
     let is_unseen = sharing.is_none() && device.geometry().read_only && how.replay != Replay::Never;
-    let (unseen, outdated) = is_unseen.then(|| runtime.block_on(share::others_come(Arc::clone(&device)))).unzip();
+    let (unseen, outdated) = is_unseen.then(|| runtime.block_on(linux::others_come(Arc::clone(&device)))).unzip();
     let alone = unseen.or_else(|| sharing.as_ref().filter(|_| options.single).map(share::Sharing::has_alone));
     let device = sharing.as_ref().map_or(device, share::Sharing::device);
-    let locks: Arc<dyn LockService> = match (&alone, &sharing) {
-        (Some(alone), _) => Arc::new(alone.clone()),
-        (None, Some(sharing)) => sharing.locks(),
-        (None, None) => Arc::new(LocalLocks),
-    };
     let corruption = Arc::new(corruption::Flag::new(Arc::clone(&device), how.replay));
-    let mounted = runtime.block_on(async {
-        let _reporting = share::waiting::report_mount(sharing.as_ref());
-        let mut mounting = pin!(Fs::mount_with(device, how, Arc::new(clock::Clock), locks));
-        tokio::select! {
-            mounted = &mut mounting => return Some(mounted),
-            _ = stops.next() => {}
-        }
-        // What is on its way to the disk is answered first: whoever recovers the journal must not be overtaken by it.
-        if let Some(sharing) = &sharing {
-            sharing.abandon();
-            drop(mounting.await);
-        }
-        None
-    });
-    let fs = match mounted {
-        Some(Ok(fs)) => fs,
-        None => {
-            leave(&runtime, sharing, false);
-            return Err(MountError::Interrupted);
-        }
-        Some(Err(source)) => {
-            // What may have been written is for others to recover.
-            leave(&runtime, sharing, matches!(source, FsError::NotMountable(_)));
-            return Err(not_mounted(&places.device, source));
-        }
+    let (flag, disk) = (Arc::clone(&corruption), Listed::of(&places.device));
+    let remounts_after = async move |cause: FsError| {
+        flag.record(Some(&cause)).await;
+        // Without its disk nothing that was said of it counts.
+        (disk.is_some_and(|disk| disk.is_gone()) || may_pass(&cause)) && again::is_worth_trying()
     };
+    let mounted = runtime.block_on(async {
+        let _reporting = linux::waiting::report_mount(sharing.as_ref());
+        let stop = async { _ = stops.next().await };
+        if let Some(sharing) = &sharing {
+            return sharing.mount(how, stop, remounts_after).await;
+        }
+        let locks: Arc<dyn LockService> = alone.clone().map_or(Arc::new(LocalLocks), |alone| Arc::new(alone));
+        tokio::select! {
+            mounted = Fs::mount_with(device, how, Arc::new(clock::Clock), locks) => mounted.map(Some),
+            () = stop => Ok(None),
+        }
+    });
+    let fs = mounted.map_err(|source| not_mounted(&places.device, source))?.ok_or(MountError::Interrupted)?;
     runtime.block_on(corruption.warn_if_set());
     runtime.spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
-    if let Some(sharing) = sharing.as_ref().filter(|_| fs.is_shared()) {
-        runtime.spawn(Arc::clone(&fs).share());
-        sharing.resume_with(&fs);
-        let (fs, resign, disk) = (Arc::clone(&fs), sharing.resign(), Listed::of(&places.device));
-        let corruption = Arc::clone(&corruption);
-        runtime.spawn(async move {
-            // Before this node resigns, which closes its lease gate.
-            corruption.watch(Arc::clone(&fs)).await;
-            // Without its disk nothing that was said of it counts.
-            let is_gone = disk.is_some_and(|disk| disk.is_gone());
-            let comes_back =
-                (is_gone || fs.withdrawn().is_some_and(|cause| may_pass(&cause))) && again::is_worth_trying();
-            if comes_back {
-                tracing::info!(
-                    "node withdrew after a device failure; the volume will be remounted when the device works again"
-                );
-            }
-            resign(comes_back);
-        });
-    }
     let mode = match &sharing {
         Some(_) if options.single => Mode::Single,
         Some(_) if options.is_strict() => Mode::Strict,
@@ -479,10 +447,10 @@ async fn take_part(
 ) -> Result<Option<share::Sharing>, MountError> {
     // Who is no volume at all is told so, and not what it lacks to be shared.
     read_superblock(&**device).await.map_err(|error| not_mounted(path, error))?;
-    let identity = share::Identity { ended: Some(ended), ..options.identity.clone().with_device(path) };
+    let identity = linux::Identity { ended: Some(ended), ..options.identity.clone().with_device(path) };
     // A lease in the identity would set `dead_after` as well.
     let times = identity.lease.zip(options.dead_after());
-    let identity = share::Identity { lease: identity.lease.filter(|_| times.is_none()), ..identity };
+    let identity = linux::Identity { lease: identity.lease.filter(|_| times.is_none()), ..identity };
     let sharing = if options.single {
         keep_out(device, &identity, how, Some(host)).await?
     } else {
@@ -507,7 +475,7 @@ fn leave(runtime: &Runtime, sharing: Option<share::Sharing>, clean: bool) {
 pub fn bury(device: &Path, nodes: &[String]) -> Result<(), MountError> {
     let _claim = claim_shared(device)?;
     let opened = block::open(device, block::OpenOptions::default())?;
-    runtime()?.block_on(share::Sharing::recover(opened, &share::Identity::at(device), nodes))
+    runtime()?.block_on(share::Sharing::recover(opened, &linux::Identity::at(device), nodes))
 }
 
 /// Some things can be done by one node only, as yet.

@@ -85,7 +85,6 @@ pub(super) fn serve(
 ) -> End {
     let (runtime, fs, nodes) = (volume.runtime, Arc::clone(&volume.fs), volume.nodes.clone());
     let (guarded, alone) = (volume.guarded.take(), volume.alone.take());
-    let cache = guarded.as_ref().map(|guarded| Arc::clone(&guarded.cache));
     let background = runtime.spawn(Arc::clone(&fs).background());
     let (mut registration, mut socket, mut ended, mut follower, mut guardian) = (None, None, None, None, None);
     let following = Arc::new(Following::default());
@@ -135,11 +134,7 @@ pub(super) fn serve(
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
         tracing::error!("internal error: the mount table watcher panicked; please report this bug");
     }
-    if let Some(cache) = cache {
-        // After a forced unmount, processes may still use the kernel's caches, and the locks go now.
-        runtime.block_on(cache.drain());
-    }
-    let stopped = stop(runtime, &fs, places);
+    let stopped = stop(runtime, &fs, sharing, places);
     if runtime.block_on(background).is_err() {
         tracing::error!("internal error: the background task panicked; please report this bug");
     }
@@ -375,16 +370,11 @@ fn detach_now(fs: FsId) {
 }
 
 /// Writes everything and leaves the volume.
-fn stop(runtime: &Runtime, fs: &Arc<Fs>, places: &Places) -> Result<(), MountError> {
-    let unmounted = runtime.block_on(fs.unmount());
-    let device = || Path::to_owned(&places.device);
-    match (fs.withdrawn(), unmounted) {
-        (Some(cause), _) | (None, Err(cause)) => {
-            let problem = format!("{}; {}", one_line(&cause), remedy(&cause));
-            Err(MountError::NotClean { device: device(), problem })
-        }
-        (None, Ok(())) => Ok(()),
-    }
+fn stop(runtime: &Runtime, fs: &Fs, sharing: Option<&Sharing>, places: &Places) -> Result<(), MountError> {
+    runtime.block_on(node::runtime::unmount(fs, sharing)).map_err(|cause| MountError::NotClean {
+        device: Path::to_owned(&places.device),
+        problem: format!("{}; {}", one_line(&cause), remedy(&cause)),
+    })
 }
 
 /// Why a mount has to end.

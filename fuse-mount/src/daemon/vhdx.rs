@@ -13,7 +13,7 @@ use crate::error::MountError;
 /// Whether live nodes have the volume in this file mounted. Writes nothing.
 pub(super) fn has_live_nodes(path: &Path) -> Result<bool, MountError> {
     let device = block::open(path, block::OpenOptions { read_only: true, io_uring: false })?;
-    match runtime()?.block_on(node::runtime::refuse_if_used(device)) {
+    match runtime()?.block_on(node::linux::refuse_if_used(device)) {
         Err(MountError::InUseElsewhere { .. }) => Ok(true),
         checked => checked.map(|()| false),
     }

@@ -69,6 +69,10 @@ impl Host for KernelHost {
         self.cache.pages.recall_open_files().into_iter().map(|recall| Box::new(recall) as _).collect()
     }
 
+    fn drain(&self) -> Done<'_> {
+        Box::pin(self.cache.drain())
+    }
+
     fn on_lock_event(&self, event: &dlm::Output) -> bool {
         self.file_locks.get().is_some_and(|locks| locks.hear(event, &self.runtime))
     }

@@ -7,8 +7,8 @@ use cluster::times::{DeadAfter, Lease};
 use fs_core::atime::AtimePolicy;
 use fs_core::fs::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
 use fs_core::quota;
-use node::runtime::Identity;
-use node::runtime::member::fence::Method;
+use node::linux::Identity;
+use node::linux::fence::Method;
 use rustix::mount::MountFlags;
 
 use crate::error::MountError;

@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::offline::{Access, Offline, claim, open_raw};
 use super::{not_mounted, runtime};
 use crate::error::MountError;
-use crate::runtime::{self as share, place};
+use crate::linux::{self, place};
 
 /// Why a volume is not adopted.
 const FOREIGN_FILE: &str = "the root directory contains a .lunfs-nodes that lunfs did not create; mount with -o single, rename that file, unmount, and run lunfs adopt again";
@@ -43,7 +43,7 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
             let found = find(path, &device, &superblock).await?;
             if device.grows() {
                 // A node in single-node mode on another host would keep using its own copy of the block table.
-                share::refuse_if_used(Arc::clone(&device)).await?;
+                linux::refuse_if_used(Arc::clone(&device)).await?;
                 device.allocate_fixed().await.map_err(|error| not_mounted(path, error.into()))?;
             }
             Ok::<_, MountError>((superblock, found))
@@ -104,7 +104,7 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
         let (_kept, device) = open_raw(path, Access::Change)?;
         set(&*device, UNDER_WAY, None)?;
         runtime()?.block_on(async {
-            match share::area_of(&device).await {
+            match linux::area_of(&device).await {
                 Ok(area) => area.remove().await.map_err(|error| MountError::Area(error.into())),
                 Err(error) if is_none(&error) => Ok(()),
                 Err(error) => Err(MountError::Area(error)),
@@ -134,7 +134,7 @@ const fn is_none(error: &AreaError) -> bool {
 }
 
 async fn find(path: &Path, device: &Arc<dyn BlockDevice>, superblock: &Superblock) -> Result<Found, MountError> {
-    match share::area_of(device).await {
+    match linux::area_of(device).await {
         Ok(_) => return Ok(Found::Place),
         Err(error) if is_none(&error) => {}
         Err(error) => return Err(MountError::Area(error)),

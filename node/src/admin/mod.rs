@@ -14,7 +14,8 @@ use fs_core::fs::{MountOptions, Replay};
 use tokio::runtime::Runtime;
 
 use crate::error::MountError;
-use crate::runtime::{Host, Identity, Sharing, refuse_if_used};
+use crate::linux::{Identity, refuse_if_used};
+use crate::runtime::{Host, Sharing};
 
 /// Where errors place a superblock that does not say how large its blocks are: by the usual size of 4096 bytes.
 const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);

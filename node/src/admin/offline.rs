@@ -16,8 +16,9 @@ use tokio::runtime::Runtime;
 
 use super::{keep_out, not_mounted, runtime};
 use crate::error::MountError;
+use crate::linux::Identity;
 use crate::linux::clock::Clock;
-use crate::runtime::{self as share, Identity};
+use crate::runtime as share;
 
 /// What is to be done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

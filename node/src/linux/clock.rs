@@ -2,11 +2,16 @@
 #![allow(unsafe_code)] // `clock_gettime`: the standard library has no clock that goes on while the machine sleeps.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use cluster::id::Tick;
 use fs_core::attr::Timestamp;
 use fs_core::env::Env;
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+
+use crate::runtime::platform;
 
 /// Microseconds since the machine was started, its sleep included (`CLOCK_BOOTTIME`).
 pub fn now() -> Tick {
@@ -18,7 +23,7 @@ pub fn now() -> Tick {
 }
 
 /// What the clock on the wall showed when the machine was started, in microseconds since 1970.
-pub(crate) fn unix_at_zero() -> Tick {
+fn unix_at_zero() -> Tick {
     let wall = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(0));
     Tick(wall.saturating_sub(now().0))
 }
@@ -36,5 +41,36 @@ impl Env for Clock {
 
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(tokio::time::sleep(duration))
+    }
+}
+
+/// The clocks of this host, with the timers and tasks of the current tokio runtime.
+pub(crate) fn current() -> Arc<dyn platform::Clock> {
+    Arc::new(TokioClock(Handle::current()))
+}
+
+#[derive(Debug)]
+struct TokioClock(Handle);
+
+impl platform::Clock for TokioClock {
+    fn now(&self) -> Tick {
+        now()
+    }
+
+    fn unix_at_zero(&self) -> Tick {
+        unix_at_zero()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let _entered = self.0.enter();
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+        self.0.spawn(task);
+    }
+
+    fn env(&self) -> Arc<dyn Env> {
+        Arc::new(Clock)
     }
 }

@@ -1,14 +1,30 @@
-//! What a node needs of its Linux host.
+//! A node on a Linux host: clock, sockets, fencing methods, and the steps of joining that depend on the host.
 
-pub(crate) mod boot;
+mod boot;
+mod bystander;
 pub mod clock;
+mod clones;
 pub mod disk_gone;
+pub mod fence;
+#[cfg(test)]
+mod glimpse_test;
+mod joining;
+mod member;
+pub(crate) mod place;
 pub mod ports;
 pub mod progress;
+pub mod reachability;
+mod socket;
 pub mod supervisors;
 pub mod under_way;
+pub mod waiting;
 
 use std::path::{Path, PathBuf};
+
+pub use bystander::{others_come, refuse_if_used};
+pub use joining::Identity;
+pub(crate) use place::area_of;
+pub use place::find_area;
 
 /// The folders that can hold the files of daemons: of the system, or of a user without access to it.
 #[must_use]
@@ -18,4 +34,10 @@ pub fn folders() -> Vec<PathBuf> {
         folders.push(Path::new(&own).join("lunfs"));
     }
     folders
+}
+
+/// Random bits that differ for each process.
+fn random() -> u64 {
+    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+    high ^ low
 }

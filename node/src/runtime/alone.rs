@@ -12,7 +12,7 @@ use super::gate::Gate;
 
 /// That this node has the volume for itself.
 #[derive(Debug, Clone)]
-pub struct Alone(pub(super) Arc<Gate>);
+pub struct Alone(pub(crate) Arc<Gate>);
 
 impl Alone {
     /// Returns when others may have the volume, for now or for good. [`LockService::in_force`] tells which.

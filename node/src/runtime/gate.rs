@@ -1,21 +1,22 @@
 //! The gate before the disk: without a lease nothing of the volume is read or written.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 use cluster::id::Tick;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::linux::clock::now;
+use super::platform::Clock;
 
 /// The end of a lease may come earlier than it was: it can be shortened, and a machine that sleeps does not notice how time goes by.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
 /// Opens and closes with the lease of this node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Gate {
+    clock: Arc<dyn Clock>,
     state: Mutex<State>,
     changed: Notify,
     ended: Notify,
@@ -29,18 +30,23 @@ struct State {
     /// Requests that change the disk.
     under_way: usize,
     /// When the disk last answered one of them with an error: it may land all the same.
-    failed_at: Option<Instant>,
+    failed_at: Option<Tick>,
 }
 
 impl Gate {
+    /// A gate that is closed until the first lease.
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, state: Mutex::default(), changed: Notify::new(), ended: Notify::new() }
+    }
+
     /// The lease allows requests until then.
-    pub(super) fn open_until(&self, until: Tick) {
+    pub(crate) fn open_until(&self, until: Tick) {
         self.state.lock().open_until = until;
         self.changed.notify_waiters();
     }
 
     /// The lease allows requests.
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         !self.rest().is_zero()
     }
 
@@ -52,14 +58,14 @@ impl Gate {
             if rest.is_zero() {
                 return;
             }
-            tokio::time::timeout(rest.min(LOOK_AGAIN), ended).await.ok();
+            self.clock.timeout(rest.min(LOOK_AGAIN), ended).await;
         }
     }
 
     /// How much longer the lease allows requests.
     pub fn rest(&self) -> Duration {
         let state = self.state.lock();
-        if state.is_over { Duration::ZERO } else { Duration::from_micros(state.open_until.since(now()).0) }
+        if state.is_over { Duration::ZERO } else { Duration::from_micros(state.open_until.since(self.clock.now()).0) }
     }
 
     /// Until when the last lease allows requests, or has allowed them.
@@ -68,7 +74,7 @@ impl Gate {
     }
 
     /// Closes it for good: what waits fails.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.state.lock().is_over = true;
         self.changed.notify_waiters();
         self.ended.notify_waiters();
@@ -91,7 +97,7 @@ impl Gate {
                 if state.is_over {
                     return Err(DeviceError::Closed { operation });
                 }
-                if now() < state.open_until {
+                if self.clock.now() < state.open_until {
                     enter(&mut state);
                     return Ok(());
                 }
@@ -111,8 +117,8 @@ impl Gate {
             changed.await;
         }
         let failed_at = self.state.lock().failed_at;
-        if let Some(left) = failed_at.and_then(|at| drain.checked_sub(at.elapsed())) {
-            tokio::time::sleep(left).await;
+        if let Some(left) = failed_at.and_then(|at| drain.checked_sub(self.clock.elapsed(at))) {
+            self.clock.sleep(left).await;
         }
     }
 
@@ -142,7 +148,7 @@ impl Drop for UnderWay<'_> {
             let mut state = self.gate.state.lock();
             state.under_way -= 1;
             if !self.is_done {
-                state.failed_at = Some(Instant::now());
+                state.failed_at = Some(self.gate.clock.now());
             }
         }
         self.gate.changed.notify_waiters();
@@ -194,10 +200,11 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::linux::clock::{self, now};
 
     #[tokio::test]
     async fn without_a_lease_nothing_reaches_the_disk() {
-        let gate = Arc::new(Gate::default());
+        let gate = Arc::new(Gate::new(clock::current()));
         let device = Arc::new(MemDevice::new(1 << 20));
         let leased = Leased { device: Arc::<MemDevice>::clone(&device), gate: Arc::clone(&gate) };
         let data = IoBuf::copied_from(&[7; 4096]);

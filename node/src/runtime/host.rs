@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use fs_core::glock::service::{Done, NothingOutside, Recall};
 
-use super::{Gate, Member};
+use super::Gate;
+use super::member::Member;
 use crate::status::FileLock;
 
 /// The kernel above a node. The defaults describe a host that caches nothing and has no file locks.
@@ -35,6 +36,10 @@ pub trait Host: Send + Sync + 'static {
     /// Invalidates the pages of each open file. That file caches no pages until its `Recall` is dropped.
     fn invalidate_open_files(&self) -> Vec<Box<dyn Recall>> {
         Vec::new()
+    }
+    /// The mount is gone. Ready when the host serves nothing more from its caches, so that the glocks can go.
+    fn drain(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
     }
     /// Handles an event of the lock manager, and returns whether it concerned only file locks.
     fn on_lock_event(&self, _event: &dlm::Output) -> bool {

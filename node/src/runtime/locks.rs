@@ -4,9 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::epoch::Epoch;
+use cluster::id::Tick;
 use dlm::{LockId, Manner, Misuse, Refusal};
 use fs_core::error::FsError;
 use fs_core::format::log::Writer;
@@ -19,8 +20,8 @@ use tokio::sync::oneshot;
 
 use super::gate::Gate;
 use super::host::Host;
+use super::platform::Clock;
 use super::questions::Questions;
-use super::resume::Resume;
 use crate::engine::bridge;
 use crate::runtime::member::Member;
 
@@ -33,15 +34,14 @@ pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
 }
 
 /// The locks of this node.
-pub(super) struct Locks {
+pub(crate) struct Locks {
     member: OnceLock<Member>,
     demands: OnceLock<Arc<Demands>>,
     table: Mutex<Table>,
     questions: Questions,
     gate: Arc<Gate>,
     host: Arc<dyn Host>,
-    /// The attempt to keep these locks across an eviction.
-    pub(super) resume: Resume,
+    clock: Arc<dyn Clock>,
 }
 
 #[derive(Default)]
@@ -59,29 +59,21 @@ struct Held {
 /// A wish that the lock manager has not answered.
 struct Asked {
     mode: dlm::Mode,
-    since: Instant,
+    since: Tick,
     answer: oneshot::Sender<Result<(), Refusal>>,
 }
 
 impl Asked {
-    fn now(mode: dlm::Mode, answer: oneshot::Sender<Result<(), Refusal>>) -> Option<Self> {
-        Some(Self { mode, since: Instant::now(), answer })
+    fn at(since: Tick, mode: dlm::Mode, answer: oneshot::Sender<Result<(), Refusal>>) -> Option<Self> {
+        Some(Self { mode, since, answer })
     }
 }
 
 impl Locks {
     /// Nobody asks for a lock before [`Locks::are_of`].
-    pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>) -> Self {
+    pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>, clock: Arc<dyn Clock>) -> Self {
         let (member, demands) = (OnceLock::new(), OnceLock::new());
-        Self {
-            member,
-            demands,
-            table: Mutex::default(),
-            questions: Questions::default(),
-            gate,
-            host,
-            resume: Resume::default(),
-        }
+        Self { member, demands, table: Mutex::default(), questions: Questions::default(), gate, host, clock }
     }
 
     /// Whose locks they are.
@@ -106,9 +98,12 @@ impl Locks {
     /// All locks are void. Whoever waits for one gets an error.
     pub(super) fn end(&self) {
         let mut table = self.table.lock();
-        table.held.clear();
+        let mut held: Vec<_> = table.held.drain().collect();
         table.names.clear();
         drop(table);
+        // Requesters wake in this order, which a simulation must be able to repeat.
+        held.sort_unstable_by_key(|(name, _)| *name);
+        drop(held);
         self.questions.end();
     }
 
@@ -118,11 +113,12 @@ impl Locks {
     }
 
     /// What operations of this node wait for, longest first: which lock, whether for it alone, and for how long.
-    pub(super) fn waits(&self) -> Vec<(Name, bool, Duration)> {
+    pub(crate) fn waits(&self) -> Vec<(Name, bool, Duration)> {
         let table = self.table.lock();
         let asked = table.held.iter().filter_map(|(name, held)| Some((*name, held.asked.as_ref()?)));
-        let mut waits: Vec<_> =
-            asked.map(|(name, asked)| (name, asked.mode == dlm::Mode::Exclusive, asked.since.elapsed())).collect();
+        let mut waits: Vec<_> = asked
+            .map(|(name, asked)| (name, asked.mode == dlm::Mode::Exclusive, self.clock.elapsed(asked.since)))
+            .collect();
         waits.sort_by_key(|(_, _, waited)| std::cmp::Reverse(*waited));
         waits
     }
@@ -136,7 +132,7 @@ impl Locks {
     }
 
     /// The same, by their names.
-    pub(super) async fn names_of_holders(&self, name: Name) -> Vec<String> {
+    pub(crate) async fn names_of_holders(&self, name: Name) -> Vec<String> {
         match self.member.get() {
             Some(member) => self.questions.names_of_holders(member, name).await,
             None => Vec::new(),
@@ -209,7 +205,7 @@ impl Locks {
         let asked = self.member()?.new_lock(|lock| {
             let mut table = self.table.lock();
             table.names.insert(lock, name);
-            table.held.insert(name, Held { lock, asked: Asked::now(mode, sender) });
+            table.held.insert(name, Held { lock, asked: Asked::at(self.clock.now(), mode, sender) });
             dlm::Input::Request { lock, name: bridge::resource(name), mode, manner }
         });
         asked.map_err(outside)?;
@@ -222,7 +218,7 @@ impl Locks {
         let lock = {
             let mut table = self.table.lock();
             let held = table.held.get_mut(&name).ok_or(FsError::Withdrawn)?;
-            held.asked = Asked::now(mode, sender);
+            held.asked = Asked::at(self.clock.now(), mode, sender);
             held.lock
         };
         self.member()?.lock(dlm::Input::Convert { lock, mode, manner, value: None }).map_err(outside)?;
@@ -241,7 +237,8 @@ impl Locks {
         let mut interrupt = pin!(interrupt::came());
         loop {
             let answered = tokio::select! {
-                answered = tokio::time::timeout(SAY_AFTER, &mut answer) => answered,
+                biased;
+                answered = self.clock.timeout(SAY_AFTER, &mut answer) => answered,
                 () = &mut interrupt, if !is_taken_back => {
                     is_taken_back = true;
                     let lock = self.table.lock().held.get(&name).map(|held| held.lock);
@@ -250,9 +247,9 @@ impl Locks {
                 }
             };
             match answered {
-                Ok(Ok(Err(Refusal::Cancelled))) => return Err(FsError::Interrupted),
-                Ok(answer) => return answer.map_err(|_| FsError::Withdrawn),
-                Err(_) => {
+                Some(Ok(Err(Refusal::Cancelled))) => return Err(FsError::Interrupted),
+                Some(answer) => return answer.map_err(|_| FsError::Withdrawn),
+                None => {
                     waited += SAY_AFTER;
                     let holders = self.names_of_holders(name).await;
                     // Who could tell may be the one that everybody waits for.

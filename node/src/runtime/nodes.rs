@@ -1,7 +1,5 @@
 //! The nodes of a volume, for those who ask this daemon about them.
 
-mod fencing;
-
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +13,6 @@ use rustix::io::Errno;
 
 use super::Core;
 use crate::engine::io::Input;
-use crate::linux::clock::now;
 use crate::runtime::member::Member;
 use crate::status::{Fencing, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
 
@@ -32,18 +29,28 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// Knows the nodes that have the volume mounted.
 #[derive(Clone)]
 pub struct Neighbourhood {
-    pub(super) member: Member,
-    pub(super) core: Arc<Core>,
+    pub(crate) member: Member,
+    pub(crate) core: Arc<Core>,
 }
 
 impl Neighbourhood {
+    /// Whether this node was evicted or has withdrawn, and will not resume.
+    pub fn has_ended(&self) -> bool {
+        self.core.phase().has_failed()
+    }
+
     /// How all of them are.
     pub async fn report(&self, fs: &Arc<Fs>) -> Nodes {
         let journals = self.journals(fs).await;
         let freezer = self.freezer(fs).await;
         let (standings, own, epoch, has_lease) = self.member.look(|node| {
             let membership = node.membership();
-            (membership.standings(now()), membership.nonce(), membership.epoch().clone(), membership.has_lease())
+            (
+                membership.standings(self.member.now()),
+                membership.nonce(),
+                membership.epoch().clone(),
+                membership.has_lease(),
+            )
         });
         let status = |standing: &Standing| NodeStatus {
             name: standing.person.name.clone(),
@@ -90,9 +97,11 @@ impl Neighbourhood {
     async fn journals(&self, fs: &Arc<Fs>) -> HashMap<dlm::NodeId, u32> {
         // Their number stands in a file that another node may be changing, and this one may have no lease. What has asked for a lock goes on
         // until it has it.
-        let asking = Arc::clone(fs);
-        let asking = tokio::spawn(async move { asking.journals().await });
-        let Ok(Ok(Ok(journals))) = tokio::time::timeout(JOURNALS_MAX, asking).await else { return HashMap::new() };
+        let (fs, (reply, journals)) = (Arc::clone(fs), tokio::sync::oneshot::channel());
+        self.core.clock.spawn(async move { drop(reply.send(fs.journals().await)) });
+        let Some(Ok(Ok(journals))) = self.core.clock.timeout(JOURNALS_MAX, journals).await else {
+            return HashMap::new();
+        };
         let me = self.member.look(|node| node.membership().member());
         let writers = async |jid| match jid == journals.own {
             true => me.map(|me| (crate::engine::lock_node(me), jid)).into_iter().collect::<Vec<_>>(),
@@ -129,7 +138,7 @@ impl Neighbourhood {
     pub async fn bury(&self, name: &str) -> Result<(), Refusal> {
         let refusal = |errno: Errno, message: String| Refusal { errno: errno.raw_os_error(), message };
         let (standings, lease) =
-            self.member.look(|node| (node.membership().standings(now()), node.membership().epoch().lease));
+            self.member.look(|node| (node.membership().standings(self.member.now()), node.membership().epoch().lease));
         let called: Vec<&Standing> =
             standings.iter().filter(|standing| is_called(name, standing.node, &standing.person.name)).collect();
         let dead = match called.as_slice() {
@@ -166,7 +175,7 @@ impl Neighbourhood {
                 })
             };
             while is_known() {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                self.core.clock.sleep(LOOK_AGAIN).await;
             }
         };
         let late = || {
@@ -175,7 +184,7 @@ impl Neighbourhood {
                 format!("timed out waiting for the recovery of {name}; recovery continues, see 'lunfs status'"),
             )
         };
-        tokio::time::timeout(RECOVERY_MAX, is_gone).await.map_err(|_| late())
+        self.core.clock.timeout(RECOVERY_MAX, is_gone).await.ok_or_else(late)
     }
 }
 

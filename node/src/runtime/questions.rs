@@ -1,6 +1,6 @@
 //! What this node asks others about locks that they have.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::engine::bridge;
-use crate::linux::clock::now;
 use crate::runtime::member::Member;
 
 /// Who has a lock is told at once, unless somebody is being recovered or the network is slow. Nobody waits for it.
@@ -19,7 +18,7 @@ const HOLDERS_MAX: Duration = Duration::from_secs(1);
 /// Those without an answer. Each gets one; who has asked may be gone by then.
 #[derive(Default)]
 pub(super) struct Questions {
-    open: Mutex<HashMap<GlimpseId, Asked>>,
+    open: Mutex<BTreeMap<GlimpseId, Asked>>,
 }
 
 enum Asked {
@@ -52,14 +51,14 @@ impl Questions {
         let (sender, answer) = oneshot::channel();
         let name = bridge::resource(name);
         self.ask(member, Asked::Holders(sender), |glimpse| dlm::Input::WhoHolds { glimpse, name }).ok()?;
-        tokio::time::timeout(HOLDERS_MAX, answer).await.ok()?.ok()
+        member.clock().timeout(HOLDERS_MAX, answer).await?.ok()
     }
 
     /// The same, by their names.
     pub(super) async fn names_of_holders(&self, member: &Member, name: Name) -> Vec<String> {
         let answer = self.ask_holders(member, name).await;
         let (standings, times) =
-            member.look(|node| (node.membership().standings(now()), node.membership().epoch().lease.times()));
+            member.look(|node| (node.membership().standings(member.now()), node.membership().epoch().lease.times()));
         // Without an answer, the request waits for a member that does not respond: the master or the directory node.
         let silent = standings.iter().filter(|standing| !standing.is_heard && standing.silent >= times.net_silent());
         let holders =

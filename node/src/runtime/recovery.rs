@@ -7,7 +7,6 @@ use std::time::Duration;
 use block::device::{BlockDevice, DeviceError};
 use cluster::id::NodeId;
 use dlm::{Class, Subject, Subjects};
-use fs_core::env::Env;
 use fs_core::error::{FsError, one_line};
 use fs_core::glock::service::{Kind, Name};
 use fs_core::mount::dead::Journals;
@@ -15,17 +14,16 @@ use fs_core::mount::dead::Journals;
 use super::locks::writer;
 use crate::engine::bridge;
 use crate::engine::io::Input;
-use crate::linux::clock::Clock;
 use crate::runtime::member::Member;
 
 /// Looks at the journals, before the volume is taken for damaged: one may just be added.
 const ATTEMPTS_MAX: u32 = 20;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Does `work` until it succeeds, or until nothing will change any more. `drain`: how long a write that was answered with an error may still land.
+/// Does `work` until it succeeds, or until nothing will change any more.
 async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
+    member: &Member,
     victim: NodeId,
-    drain: Duration,
     work: impl Fn() -> F + Send,
 ) -> Result<T, FsError> {
     let (mut attempts, mut has_failed) = (0, false);
@@ -33,7 +31,7 @@ async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
         match work().await {
             Err(FsError::Corrupt { .. }) if attempts < ATTEMPTS_MAX => {
                 attempts += 1;
-                tokio::time::sleep(LOOK_AGAIN).await;
+                member.clock().sleep(LOOK_AGAIN).await;
             }
             Err(error @ FsError::Device(_)) if !is_over(&error) => {
                 if !std::mem::replace(&mut has_failed, true) {
@@ -42,7 +40,7 @@ async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
                     );
                 }
                 // It may work again: a path comes back, or there is room again below it.
-                tokio::time::sleep(drain).await;
+                member.clock().sleep(member.drain_time()).await;
             }
             done => return done,
         }
@@ -65,27 +63,22 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
 }
 
 /// Replays the journal of `victim` and returns its number, or `None` if there was nothing to replay.
-async fn replay(device: Arc<dyn BlockDevice>, victim: NodeId, drain: Duration) -> Result<Option<u32>, FsError> {
-    let journals = patiently(victim, drain, || Journals::find(Arc::clone(&device))).await?;
-    let Some(dead) = patiently(victim, drain, || journals.inspect(writer(victim))).await? else {
+async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Option<u32>, FsError> {
+    let journals = patiently(member, victim, || Journals::find(Arc::clone(&device))).await?;
+    let Some(dead) = patiently(member, victim, || journals.inspect(writer(victim))).await? else {
         tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
         return Ok(None);
     };
     // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.
-    let replayed = patiently(victim, drain, || journals.replay(&dead, Clock.now())).await?;
+    let replayed = patiently(member, victim, || journals.replay(&dead, member.clock().env().now())).await?;
     let (journal, blocks) = (dead.jid(), replayed.blocks);
     tracing::warn!(node = %victim, journal, blocks, "failed node recovered; its journal was replayed");
     Ok(Some(journal))
 }
 
-fn drain_of(member: &Member) -> Duration {
-    Duration::from_millis(member.look(|node| node.membership().epoch().lease).times().drain().as_ms())
-}
-
 /// Reads the journal, and tells the member.
 pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
-    let drain = drain_of(&member);
-    match patiently(victim, drain, || scan(Arc::clone(&device), victim)).await {
+    match patiently(&member, victim, || scan(Arc::clone(&device), victim)).await {
         Ok(subjects) => member.tell(Input::Scanned { victim, subjects }),
         Err(error) => not_recovered(victim, &error),
     }
@@ -93,7 +86,7 @@ pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, vi
 
 /// Replays the journal, and tells the member.
 pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
-    match replay(device, victim, drain_of(&member)).await {
+    match replay(&member, device, victim).await {
         Ok(journal) => {
             if let Some(journal) = journal {
                 member.note_journal(victim, journal);

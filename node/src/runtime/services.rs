@@ -19,7 +19,6 @@ use service::node::{LockManager, Node, View};
 
 use super::Sharing;
 use crate::engine::io::Output;
-use crate::linux::clock::now;
 use crate::runtime::member::Member;
 
 /// The attribute of the root directory that holds the definitions. Only root can read or write its namespace, and
@@ -88,7 +87,12 @@ impl Node for Volume {
     fn view(&self) -> Option<View> {
         let (standings, own, epoch, has_lease) = self.member.look(|node| {
             let membership = node.membership();
-            (membership.standings(now()), membership.member(), membership.epoch().clone(), membership.has_lease())
+            (
+                membership.standings(self.member.now()),
+                membership.member(),
+                membership.epoch().clone(),
+                membership.has_lease(),
+            )
         });
         let is_member = |standing: &&Standing| matches!(standing.part, Part::Member | Part::Leaving);
         let describe = |standing: &Standing| service::node::Member {

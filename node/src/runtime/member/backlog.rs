@@ -1,15 +1,16 @@
 //! Messages that the stream to a member has no room for at present. They wait here, in order, up to a bound.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use dlm::NodeId;
 use tokio::sync::watch;
 use transport::link::SendError;
-use transport::mesh::Mesh;
 
 use super::Member;
 use super::streams::transport_node;
+use crate::runtime::platform::Mesh;
 
 /// So much waits for one member beside what its stream holds. Who has much to send that nobody waits for stops long before that ([`LONG_BYTES`]), so
 /// only who does not read at all, or is about to be evicted, comes to it.
@@ -66,7 +67,13 @@ impl Backlog {
     }
 
     /// Sends a message, or keeps it until there is room.
-    pub(super) fn send(&mut self, member: &Member, mesh: &Mesh, to: NodeId, message: Bytes) -> Result<(), Overflow> {
+    pub(super) fn send(
+        &mut self,
+        member: &Member,
+        mesh: &Arc<dyn Mesh>,
+        to: NodeId,
+        message: Bytes,
+    ) -> Result<(), Overflow> {
         if let Some(waiting) = self.waiting.get_mut(&to) {
             waiting.push(message)?;
             self.measure();
@@ -78,7 +85,7 @@ impl Backlog {
                 let mut waiting = Waiting::default();
                 waiting.push(message)?;
                 self.waiting.insert(to, waiting);
-                tokio::spawn(send_rest(member.clone(), mesh.clone(), to));
+                member.clock().spawn(send_rest(member.clone(), Arc::clone(mesh), to));
             }
             // The next epoch will be without it.
             Err(error) => tracing::debug!(node = %to, %error, "dropped message to peer"),
@@ -100,7 +107,7 @@ impl Backlog {
 }
 
 /// Sends what waits for `to`, as room comes.
-async fn send_rest(member: Member, mesh: Mesh, to: NodeId) {
+async fn send_rest(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
     loop {
         let first = member
             .0
@@ -116,7 +123,7 @@ async fn send_rest(member: Member, mesh: Mesh, to: NodeId) {
             break;
         }
         let mut state = member.0.state.lock();
-        if !state.streams.is_current(&mesh) {
+        if !state.streams.is_current(mesh.node()) {
             // Another life has its own.
             return;
         }
@@ -135,7 +142,7 @@ async fn send_rest(member: Member, mesh: Mesh, to: NodeId) {
     }
     // Nobody is there any more. What was for an earlier life went with it.
     let mut state = member.0.state.lock();
-    if state.streams.is_current(&mesh) {
+    if state.streams.is_current(mesh.node()) {
         state.streams.backlog.forget(to);
     }
 }

@@ -4,13 +4,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::{SocketAddr, SocketAddrV6};
 
 use cluster::engine::io::{self as membership, Message};
-use cluster::id::Nonce;
+use cluster::id::{Nonce, Tick};
 
-use super::socket::published;
-use super::{Member, State};
+use super::{Member, State, published};
 use crate::engine::hint::{HINT_BYTES, Heard, Hint};
 use crate::engine::io::Input;
-use crate::linux::clock::now;
 
 /// What was sent, and what was heard.
 #[derive(Debug, Default)]
@@ -61,10 +59,10 @@ impl State {
 
     /// A member whose datagrams arrive, and that has had no stream for long, as behind a firewall that lets only some of them through. Locks
     /// cannot be spoken of with it, so it counts as not heard, and one of the two has to go.
-    fn is_out_of_reach(&mut self, node: Nonce) -> bool {
+    fn is_out_of_reach(&mut self, node: Nonce, now: Tick) -> bool {
         let epoch = self.node.membership().epoch();
         let Some(member) = epoch.member_called(node).map(crate::engine::lock_node) else { return false };
-        let is_down = self.streams.is_down_for(member, epoch.lease.times().single_evidence(), now());
+        let is_down = self.streams.is_down_for(member, epoch.lease.times().single_evidence(), now);
         if is_down && self.hints.unreachable.insert(member) {
             tracing::error!(node = %member, "peer is reachable by UDP but not by TCP; open its port for both");
         }
@@ -78,12 +76,13 @@ pub(super) async fn receive(member: Member) {
     let mut datagram = [0; HINT_BYTES + 1];
     loop {
         // Errors are those of earlier datagrams that met nobody.
-        let Ok((len, address)) = member.0.sockets.datagrams().recv_from(&mut datagram).await else { continue };
+        let Ok((len, address)) = member.0.network.receive(&mut datagram).await else { continue };
         let key = &member.0.area.header().seal.key;
         let bytes = datagram.get(..len).unwrap_or_default();
         let Some(hint) = Hint::decode(key, bytes) else {
-            match super::reachability::answer(key, bytes, || member.look(|node| node.membership().nonce())) {
-                Some(reply) => member.0.sockets.send(&reply, &[published(address.ip(), address.port())]),
+            let unix_ms = member.clock().unix_at_zero().0.saturating_add(member.now().0) / 1000;
+            match answer(key, bytes, unix_ms, || member.look(|node| node.membership().nonce())) {
+                Some(reply) => member.0.network.send(&reply, &[published(address.ip(), address.port())]),
                 None => member.receive_probe(bytes),
             }
             continue;
@@ -91,15 +90,27 @@ pub(super) async fn receive(member: Member) {
         member.with(|state| {
             if hint.to == state.node.membership().nonce()
                 && state.hints.heard.takes(&hint)
-                && !state.is_out_of_reach(hint.from)
+                && !state.is_out_of_reach(hint.from, member.now())
             {
                 state.hints.came_from(hint.from, address);
                 let input = membership::Input::Received { from: hint.from, message: hint.message };
-                state.node.handle(Input::Membership(input), now());
+                state.node.handle(Input::Membership(input), member.now());
                 member.follow_stall(state);
             }
         });
     }
+}
+
+/// The reply of the node that `own` returns, if `datagram` is a clock request to it.
+pub(crate) fn answer(key: &[u8; 32], datagram: &[u8], unix_ms: u64, own: impl FnOnce() -> Nonce) -> Option<Vec<u8>> {
+    let key = clock_key(key);
+    let request = Hint::decode(&key, datagram).filter(|hint| hint.message == Message::Ping && hint.to == own())?;
+    Some(Hint { from: request.to, to: request.from, number: unix_ms, message: Message::Pong }.encode(&key))
+}
+
+/// The key of clock requests, which older releases therefore ignore.
+pub(crate) fn clock_key(key: &[u8; 32]) -> [u8; 32] {
+    key.map(|byte| byte ^ 0x5c)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! This machine as a node of its cluster: [`crate::engine::Node`] with a disk, a clock, a network and fencing methods around it.
+//! This machine as a node of its cluster: [`Node`] with a disk, a clock, a network and fencing methods around it.
 //!
 //! ```text
 //!   beats, claims, registers ──▶ cluster area of the disk        (tasks of the runtime)
 //!   hints ─────────────────────▶ UDP ┐ one port
 //!   messages of members ───────▶ TCP ┘ (`transport`)
-//!   fencing, watchdog ─────────▶ threads that may block
+//!   fencing, watchdog ─────────▶ Fencer
 //!   answers, news ─────────────▶ Client, in order
 //! ```
 //!
@@ -13,46 +13,35 @@
 //! * A request to the disk is answered when it is over, however long that takes, and never given up.
 
 mod backlog;
-pub mod fence;
-mod hints;
+pub(crate) mod hints;
 mod neighbours;
 mod news;
-pub mod reachability;
 mod serve;
-mod socket;
 mod stall;
 mod streams;
 
-use std::io;
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::area::Area;
-use cluster::area::person::{Fences, Host, Person, Protocols};
+use cluster::area::person::{Fences, Person, Protocols};
 use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
-use cluster::fence::same_host::{SameHostFence, host_of};
 use cluster::id::{Span, Tick};
 use dlm::{GlimpseId, LockId, Misuse};
+use futures_util::future::AbortHandle;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
 
+use super::platform::{Clock, Duty, Fencer, Finding, Network, Platform};
 use crate::engine::Node;
 use crate::engine::io::{Input, Output};
-use crate::linux::boot;
-use crate::linux::clock::{self, now};
-pub use crate::linux::{ports, under_way};
-use fence::{Fencing, Finding, Ladder};
 use hints::Hints;
 use neighbours::Neighbours;
-use news::{Duty, Queue};
-use socket::Sockets;
+use news::Queue;
 use streams::Streams;
-
-/// How long a killed process may take to exit before its fence counts as failed: longer than a write that a disk still answers.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a member is told once.
 #[derive(Debug)]
@@ -61,10 +50,10 @@ pub struct Settings {
     pub area: Area,
     /// This node's name, for people.
     pub name: String,
-    /// The port to listen on, for TCP and UDP; 0: the first free one of [`ports::DEFAULT`].
+    /// The port to listen on, for TCP and UDP; 0: the first free one of the default ports.
     pub port: u16,
     /// Under which others reach this machine.
-    pub addresses: Vec<std::net::IpAddr>,
+    pub addresses: Vec<IpAddr>,
     /// It wants the volume for itself.
     pub is_sole: bool,
 }
@@ -87,12 +76,10 @@ pub struct Member(Arc<Shared>);
 
 struct Shared {
     area: Area,
-    ladder: Arc<Ladder>,
+    clock: Arc<dyn Clock>,
+    network: Arc<dyn Network>,
+    fencer: Arc<dyn Fencer>,
     client: Arc<dyn Client>,
-    sockets: Sockets,
-    runtime: tokio::runtime::Handle,
-    /// When it began to join.
-    began: Instant,
     /// The next deadline may be another one.
     deadline: Notify,
     /// More than a little waits to be sent.
@@ -133,47 +120,24 @@ impl State {
     }
 }
 
-/// An address that a node has published, as one to connect to.
-pub(crate) fn address(published: &std::net::SocketAddrV6) -> std::net::SocketAddr {
-    socket::reachable(published)
+/// An address in the form in which it is stored on the disk: always IPv6.
+pub(crate) fn published(address: IpAddr, port: u16) -> SocketAddrV6 {
+    let ip = match address {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    SocketAddrV6::new(ip, port, 0, 0)
 }
 
-/// Other bits for each process.
-fn random() -> u64 {
-    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-    high ^ low
+/// An address that a node has published, as one to connect to.
+pub(crate) fn address(published: &SocketAddrV6) -> SocketAddr {
+    SocketAddr::new(published.ip().to_canonical(), published.port())
 }
 
 impl Member {
-    /// Begins to join. `client` hears of it: `Joined`, or `Blocked` by whom. Has to be called within a runtime, which has to last
-    /// as long as the member.
-    ///
-    /// # Errors
-    /// No socket, or the machine does not say what is needed to know its processes again.
-    pub fn join(settings: Settings, client: Arc<dyn Client>) -> io::Result<Self> {
-        Self::join_fenced(settings, Fencing::default(), client)
-    }
-
-    /// The same, where somebody has said how dead nodes are to be fenced.
-    ///
-    /// # Errors
-    /// As above.
-    pub fn join_fenced(settings: Settings, fencing: Fencing, client: Arc<dyn Client>) -> io::Result<Self> {
-        Self::join_as(host_of(std::process::id())?, settings, fencing, None, client)
-    }
-
-    /// The same with a given description of this process, and the fencing `setup` of a mount.
-    pub(crate) fn join_as(
-        host: Host,
-        settings: Settings,
-        fencing: Fencing,
-        setup: Option<fence::Setup>,
-        client: Arc<dyn Client>,
-    ) -> io::Result<Self> {
-        let sockets = Sockets::bind(settings.port, settings.is_sole)?;
-        let executable = std::fs::read_link("/proc/self/exe")?;
-        let same_host = SameHostFence { own: host, executable, timeout: EXIT_TIMEOUT };
-        let ladder = Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host);
+    /// Begins to join. `client` gets `Joined`, or the reason for a delay.
+    pub(crate) fn start(settings: Settings, platform: Platform, client: Arc<dyn Client>) -> Self {
+        let Platform { clock, network, fencer, seed } = platform;
         let header = settings.area.header();
         let config = membership::Config {
             seal: header.seal.clone(),
@@ -181,36 +145,28 @@ impl Member {
             lease: header.lease,
             person: Person {
                 name: settings.name,
-                addresses: settings
-                    .addresses
-                    .iter()
-                    .map(|address| socket::published(*address, sockets.port()))
-                    .collect(),
-                host,
+                addresses: settings.addresses.iter().map(|address| published(*address, network.port())).collect(),
+                host: fencer.host(),
                 // What there is is looked at when the node registers.
                 fences: Fences::default(),
                 watchdog: Span(0),
                 is_sole: settings.is_sole,
                 protocols: Protocols { oldest: *dlm::wire::VERSIONS.start(), newest: *dlm::wire::VERSIONS.end() },
             },
-            seed: random(),
+            seed,
             has_agent: false,
-            trusts_silence: ladder.trusts_silence(),
-            unix_at_zero: clock::unix_at_zero(),
+            trusts_silence: fencer.trusts_silence(),
+            unix_at_zero: clock.unix_at_zero(),
         };
         let streams = Streams::default();
         let shared = Arc::new(Shared {
             area: settings.area,
-            ladder: Arc::new(ladder),
             client,
-            sockets,
-            runtime: tokio::runtime::Handle::current(),
-            began: Instant::now(),
             deadline: Notify::new(),
             is_behind: streams.backlog.is_long(),
             service_deadline: watch::Sender::new(Tick(0)),
             state: Mutex::new(State {
-                node: Node::new(config, now()),
+                node: Node::new(config, clock.now()),
                 streams,
                 neighbours: Neighbours::default(),
                 hints: Hints::default(),
@@ -223,16 +179,54 @@ impl Member {
                 register_writes: 0,
                 is_over: false,
             }),
+            clock,
+            network,
+            fencer,
         });
         let member = Self(shared);
         member.tell_stall(StallInput::Enable);
-        let receiver = tokio::spawn(hints::receive(member.clone())).abort_handle();
-        tokio::spawn(keep_time(member.clone(), receiver));
-        tokio::spawn(fence::follow::follow_policy(member.clone()));
-        if member.0.ladder.has_disk() {
-            tokio::spawn(fence::reserve::watch(member.clone()));
-        }
-        Ok(member)
+        let receiver = member.clock().spawn_abortable(hints::receive(member.clone()));
+        member.clock().spawn(keep_time(member.clone(), receiver));
+        member
+    }
+
+    pub(crate) fn clock(&self) -> &dyn Clock {
+        &*self.0.clock
+    }
+
+    pub(crate) fn now(&self) -> Tick {
+        self.0.clock.now()
+    }
+
+    pub(crate) fn fencer(&self) -> Arc<dyn Fencer> {
+        Arc::clone(&self.0.fencer)
+    }
+
+    /// Whether the node has left.
+    pub(crate) fn is_over(&self) -> bool {
+        self.0.state.lock().is_over
+    }
+
+    /// How long a write that has failed may still reach the disk.
+    pub(crate) fn drain_time(&self) -> Duration {
+        Duration::from_millis(self.look(|node| node.membership().epoch().lease).times().drain().as_ms())
+    }
+
+    /// Passes an event of the fencer to the client.
+    pub(crate) fn report(&self, event: Output) {
+        self.with(|state| state.queue.tell(event));
+    }
+
+    /// If the node has a lease, calls `prepare` and handles `input` in one step. Returns whether it had.
+    pub(crate) fn tell_stall_if_leased(&self, input: StallInput, prepare: impl FnOnce()) -> bool {
+        self.with(|state| {
+            let has_lease = state.node.membership().has_lease();
+            if has_lease {
+                prepare();
+                state.node.handle_stall(input, self.now());
+            }
+            has_lease
+        })
     }
 
     /// Ready when no more than a little waits to be sent to others.
@@ -276,7 +270,7 @@ impl Member {
             && let Some(services) = self.0.client.services().filter(|services| !services.close()).cloned()
         {
             let member = self.clone();
-            self.0.runtime.spawn(async move {
+            self.clock().spawn(async move {
                 services.idle().await;
                 member.tell(input);
             });
@@ -286,7 +280,7 @@ impl Member {
             // Both are said when nothing of the client is on its way.
             state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));
             state.is_quiet |= state.is_leaving || matches!(input, Input::Membership(membership::Input::Drained));
-            state.node.handle(input, now());
+            state.node.handle(input, self.now());
             self.follow_stall(state);
         });
     }
@@ -301,13 +295,13 @@ impl Member {
     /// What was found out about each method of fencing, for status.
     #[must_use]
     pub fn fencing(&self) -> Vec<Finding> {
-        self.0.ladder.findings()
+        self.0.fencer.findings()
     }
 
     /// This machine has just started, and others may be about to: for how long they are to be waited for.
     #[must_use]
     pub fn others_come_within(&self) -> Option<Duration> {
-        boot::OTHERS_COME_WITHIN.checked_sub(self.0.began.elapsed()).filter(|_| boot::is_recent())
+        self.0.fencer.boot_grace()
     }
 
     /// Tells the event log which journal was replayed for `victim`.
@@ -317,7 +311,7 @@ impl Member {
 
     /// The port that this node listens on.
     pub(crate) fn port(&self) -> u16 {
-        self.0.sockets.port()
+        self.0.network.port()
     }
 
     /// Looks at the node.
@@ -328,7 +322,6 @@ impl Member {
     /// Does something with the node, then what it asks for, then tells the client.
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         let result = {
-            let _runtime = self.0.runtime.enter();
             let mut state = self.0.state.lock();
             let result = act(&mut state);
             self.obey(&mut state);
@@ -349,7 +342,7 @@ impl Member {
                 Output::Membership(output) => self.serve(state, output),
                 Output::Send { to, bytes } => state.streams.send(self, to, Bytes::from(bytes)),
                 Output::Peers(peers) => {
-                    state.streams.set_peers(peers);
+                    state.streams.set_peers(peers, self.now());
                     state.neighbours.watch(self, state.node.membership());
                 }
                 Output::Nonsense { peer, what } => {
@@ -370,19 +363,16 @@ async fn keep_time(member: Member, receiver: AbortHandle) {
     loop {
         let deadline = {
             let mut state = member.0.state.lock();
-            state.queue.look(now());
+            state.queue.look(member.now());
             state.alarm = state.node.next_deadline().filter(|_| !state.is_over);
             state.alarm
         };
         let Some(deadline) = deadline else { return receiver.abort() };
-        let wait = Duration::from_micros(deadline.since(now()).0);
+        let wait = Duration::from_micros(deadline.since(member.now()).0);
         if wait.is_zero() {
             member.tell(Input::Membership(membership::Input::DeadlinePassed));
             continue;
         }
-        tokio::select! {
-            () = tokio::time::sleep(wait) => {}
-            () = member.0.deadline.notified() => {}
-        }
+        member.clock().timeout(wait, member.0.deadline.notified()).await;
     }
 }

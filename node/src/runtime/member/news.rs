@@ -6,8 +6,8 @@ use cluster::engine::io as membership;
 use cluster::id::{Span, Tick};
 
 use super::Member;
-use crate::engine::io::{Input, Output};
-use crate::linux::clock::now;
+use crate::engine::io::Output;
+use crate::runtime::platform::Duty;
 
 /// So much one thread tells the client in a row, which may have other things to do.
 const NEWS_IN_A_ROW: usize = 64;
@@ -20,17 +20,6 @@ const PATIENCE: Span = Span::ms(1000);
 enum News {
     Tell(Output),
     Do(Duty),
-}
-
-/// What blocks, and has to be done before the client hears what follows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Duty {
-    /// The lease was renewed.
-    PetWatchdog,
-    /// The gate is closed, and nothing is on its way.
-    DisarmWatchdog,
-    /// This node is no member any more, and will not be one again.
-    GiveUpDisk { is_clean: bool },
 }
 
 /// The queue, and who empties it.
@@ -95,8 +84,8 @@ impl Member {
                 Some(News::Do(duty)) => {
                     drop(state);
                     let member = self.clone();
-                    self.0.runtime.spawn_blocking(move || {
-                        member.perform(duty);
+                    self.clock().spawn(async move {
+                        member.fencer().perform(member.clone(), duty).await;
                         member.go_on_telling();
                     });
                     return;
@@ -105,47 +94,22 @@ impl Member {
             if self.is_withheld(&news) {
                 continue;
             }
-            state.queue.hearing = Some((now(), PATIENCE));
+            state.queue.hearing = Some((self.now(), PATIENCE));
             drop(state);
             self.0.client.hear(self, news);
             state = self.0.state.lock();
-            state.queue.heard(now());
+            state.queue.heard(self.now());
         }
         state.queue.is_telling = false;
         if !state.queue.news.is_empty() {
             let member = self.clone();
-            self.0.runtime.spawn(async move { member.tell_client() });
+            self.clock().spawn(async move { member.tell_client() });
         }
     }
 
     /// The others count on the watchdog whenever the gate is open.
     fn is_withheld(&self, news: &Output) -> bool {
         matches!(news, Output::Membership(membership::Output::LeaseUntil { .. }))
-            && self.0.ladder.watchdog().is_some_and(|watchdog| !watchdog.is_armed())
-    }
-
-    fn perform(&self, duty: Duty) {
-        let (ladder, state) = (&self.0.ladder, &self.0.state);
-        match (duty, ladder.watchdog()) {
-            (Duty::PetWatchdog, Some(watchdog)) => {
-                // Right before it: this process may have been stopped since it was asked to.
-                if !state.lock().node.membership().may_pet(now()) {
-                    return;
-                }
-                if let Err(error) = watchdog.pet() {
-                    tracing::error!(%error, "cannot arm the watchdog; leaving the cluster");
-                    // The gate has been closed since nothing was on its way.
-                    self.tell(Input::Membership(membership::Input::Leave { clean: false }));
-                }
-            }
-            (Duty::DisarmWatchdog, _) if ladder.drill().is_hanging() => {}
-            (Duty::DisarmWatchdog, Some(watchdog)) => {
-                watchdog.disarm().unwrap_or_else(
-                    |error| tracing::error!(%error, "cannot disarm the watchdog; it will reset this host"),
-                );
-            }
-            (Duty::GiveUpDisk { is_clean }, _) => ladder.leave(is_clean),
-            (Duty::PetWatchdog | Duty::DisarmWatchdog, None) => {}
-        }
+            && self.0.fencer.is_watchdog_disarmed()
     }
 }

@@ -6,7 +6,6 @@ use tokio::sync::watch;
 
 use super::{Member, State};
 use crate::engine::probe::Datagram;
-use crate::linux::clock::now;
 
 impl Member {
     /// See [`StallInput`].
@@ -14,7 +13,7 @@ impl Member {
         self.with(|state| {
             // Like `Drained`, it is given when no write is in flight.
             state.is_quiet |= input == StallInput::Resume;
-            state.node.handle_stall(input, now());
+            state.node.handle_stall(input, self.now());
             self.follow_stall(state);
         });
     }
@@ -30,12 +29,12 @@ impl Member {
         let deadline = state.node.membership().service_deadline();
         self.0.service_deadline.send_if_modified(|old| std::mem::replace(old, deadline) != deadline);
         while let Some((to, probe)) = state.node.poll_probe() {
-            if self.0.ladder.drill().is_hanging() {
+            if self.0.fencer.is_hanging() {
                 continue;
             }
             let from = state.node.membership().nonce();
             let datagram = Datagram { from, to, probe }.encode(&self.0.area.header().seal.key);
-            self.0.sockets.send(&datagram, &state.addresses_of(to));
+            self.0.network.send(&datagram, &state.addresses_of(to));
         }
     }
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::id::{NodeId, Span, Tick};
 use transport::identity::VolumeId;
-use transport::mesh::{self, Mesh};
+use transport::mesh;
 use transport::secure::{Credentials, PreSharedKey};
 
 use super::backlog::{self, Backlog};
-use super::{Member, Shared, State, socket};
+use super::{Member, Shared, State, address};
 use crate::engine::io::{Input, Output};
-use crate::linux::clock::now;
+use crate::runtime::platform::{Mesh, StreamHandler};
 
 /// The interval between frames on an idle stream. Release 0.1.0 reconnects after 1 s without one.
 const KEEPALIVE: Duration = Duration::from_millis(400);
@@ -23,7 +23,7 @@ const KEEPALIVE: Duration = Duration::from_millis(400);
 /// The network of one life.
 #[derive(Default)]
 pub(super) struct Streams {
-    mesh: Option<Mesh>,
+    mesh: Option<Arc<dyn Mesh>>,
     pub(super) backlog: Backlog,
     /// To whom streams are needed.
     peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>,
@@ -36,7 +36,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn begin(&mut self, mesh: Mesh) {
+    pub(super) fn begin(&mut self, mesh: Arc<dyn Mesh>) {
         self.mesh = Some(mesh);
     }
 
@@ -65,7 +65,7 @@ impl Streams {
         self.down.get(&peer).is_some_and(|since| now.since(*since) >= time)
     }
 
-    fn has_connection(&mut self, peer: dlm::NodeId, has: bool) {
+    fn has_connection(&mut self, peer: dlm::NodeId, has: bool, now: Tick) {
         if has {
             self.up.insert(peer);
             self.down.remove(&peer);
@@ -73,12 +73,12 @@ impl Streams {
         }
         self.up.remove(&peer);
         if self.peers.iter().any(|(node, _)| *node == peer) {
-            self.down.entry(peer).or_insert_with(now);
+            self.down.entry(peer).or_insert(now);
         }
     }
 
-    pub(super) fn is_current(&self, mesh: &Mesh) -> bool {
-        self.mesh.as_ref().is_some_and(|current| current.node() == mesh.node())
+    pub(super) fn is_current(&self, node: transport::identity::NodeId) -> bool {
+        self.mesh.as_ref().is_some_and(|current| current.node() == node)
     }
 
     /// Sends a message, in order. Whoever does not take what is sent loses its stream, and so has to leave: the others would wait for it
@@ -86,12 +86,12 @@ impl Streams {
     pub(super) fn send(&mut self, member: &Member, to: dlm::NodeId, message: Bytes) {
         let Some(mesh) = self.mesh.as_ref().filter(|_| !self.is_blamed(to)) else { return };
         if self.backlog.send(member, mesh, to, message).is_err() {
-            let mesh = mesh.clone();
-            self.cut_off(&mesh, to);
+            let mesh = Arc::clone(mesh);
+            self.cut_off(&*mesh, to);
         }
     }
 
-    fn cut_off(&mut self, mesh: &Mesh, to: dlm::NodeId) {
+    fn cut_off(&mut self, mesh: &dyn Mesh, to: dlm::NodeId) {
         let why = format!("node {to} is not reading its messages ({} MiB queued)", backlog::BYTES_MAX >> 20);
         tracing::error!(node = %to, reason = %why, "disconnecting peer; it will leave the cluster");
         self.blame(to, why);
@@ -103,13 +103,13 @@ impl Streams {
         }
     }
 
-    pub(super) fn set_peers(&mut self, peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>) {
+    pub(super) fn set_peers(&mut self, peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>, now: Tick) {
         let before = std::mem::replace(&mut self.peers, peers);
         self.down.retain(|node, _| self.peers.iter().any(|(peer, _)| peer == node));
         for (peer, _) in self.peers.iter().filter(|(peer, _)| !self.up.contains(peer)) {
-            self.down.entry(*peer).or_insert_with(now);
+            self.down.entry(*peer).or_insert(now);
         }
-        let Some(mesh) = &self.mesh else { return };
+        let Some(mesh) = self.mesh.as_deref() else { return };
         // Who was never named may have heard earlier than this node that it is a member.
         for (gone, _) in before.iter().filter(|(node, _)| !self.peers.iter().any(|(peer, _)| peer.slot == node.slot)) {
             // The next life in its slot may have connected already, before this node hears that it is a member.
@@ -124,12 +124,12 @@ impl Streams {
 }
 
 /// A later life has connected from its slot: this one is over, whether or not this node has heard of it.
-fn is_replaced(mesh: &Mesh, peer: transport::identity::NodeId) -> bool {
+fn is_replaced(mesh: &dyn Mesh, peer: transport::identity::NodeId) -> bool {
     mesh.peers().iter().any(|(now, _)| now.slot == peer.slot && now.generation > peer.generation)
 }
 
-fn introduce(mesh: &Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
-    let addresses = addresses.iter().map(socket::reachable).collect();
+fn introduce(mesh: &dyn Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
+    let addresses = addresses.iter().map(address).collect();
     if let Err(error) = mesh.set_peer(transport_node(node), addresses) {
         tracing::warn!(%node, %error, "cannot add peer");
     }
@@ -138,13 +138,13 @@ fn introduce(mesh: &Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
 impl State {
     /// Between two members that live nothing may be lost. If it was, the locks of one of them are worth nothing: of the one that is to
     /// blame, else of this one.
-    fn stream_ended(&mut self, mesh: &Mesh, peer: transport::identity::NodeId) {
-        if is_replaced(mesh, peer) {
+    fn stream_ended(&mut self, own: transport::identity::NodeId, peer: transport::identity::NodeId) {
+        if self.streams.mesh.as_deref().is_none_or(|mesh| mesh.node() != own || is_replaced(mesh, peer)) {
             return;
         }
         let streams = &self.streams;
         let lost = streams.peers.iter().map(|(node, _)| *node).find(|node| transport_node(*node) == peer);
-        if let Some(peer) = lost.filter(|peer| streams.is_current(mesh) && !streams.is_blamed(*peer)) {
+        if let Some(peer) = lost.filter(|peer| !streams.is_blamed(*peer)) {
             self.queue.tell(Output::StreamLost { peer });
         }
     }
@@ -152,14 +152,14 @@ impl State {
 
 impl Member {
     /// The network of a new life.
-    pub(super) fn connect(&self, node: NodeId) -> io::Result<Mesh> {
+    pub(super) fn connect(&self, node: NodeId) -> io::Result<Arc<dyn Mesh>> {
         let seal = &self.0.area.header().seal;
         let name = crate::engine::lock_node(node);
         let credentials =
             Credentials { key: PreSharedKey(seal.key), volume: VolumeId(seal.cluster), node: transport_node(name) };
-        let mut config = mesh::Config::new(credentials, now().0);
+        let mut config = mesh::Config::new(credentials, self.now().0);
         (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
-        Mesh::on(config, self.0.sockets.listener()?, Arc::new(Inbox(Arc::downgrade(&self.0))))
+        self.0.network.listen(config, Arc::new(Inbox { member: Arc::downgrade(&self.0), node: transport_node(name) }))
     }
 }
 
@@ -167,53 +167,56 @@ pub(super) fn transport_node(node: dlm::NodeId) -> transport::identity::NodeId {
     transport::identity::NodeId { slot: node.slot, generation: u64::from(node.generation) }
 }
 
-/// What members send.
-struct Inbox(Weak<Shared>);
+/// Receives the streams of the incarnation `node`.
+struct Inbox {
+    member: Weak<Shared>,
+    node: transport::identity::NodeId,
+}
 
 impl Inbox {
-    fn note(&self, mesh: &Mesh, peer: transport::identity::NodeId, is_up: bool) {
-        if let (Some(member), Ok(generation)) = (self.0.upgrade().map(Member), u32::try_from(peer.generation)) {
+    fn note(&self, peer: transport::identity::NodeId, is_up: bool) {
+        if let (Some(member), Ok(generation)) = (self.member.upgrade().map(Member), u32::try_from(peer.generation)) {
             let peer = dlm::NodeId { slot: peer.slot, generation };
             member.with(|state| {
-                if state.streams.is_current(mesh) {
-                    state.streams.has_connection(peer, is_up);
+                if state.streams.is_current(self.node) {
+                    state.streams.has_connection(peer, is_up, member.now());
                 }
             });
         }
     }
 }
 
-impl mesh::Handler for Inbox {
-    fn message(&self, mesh: &Mesh, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
-        let Some(member) = self.0.upgrade().map(Member) else { return Ok(()) };
+impl StreamHandler for Inbox {
+    fn message(&self, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
+        let Some(member) = self.member.upgrade().map(Member) else { return Ok(()) };
         let Ok(generation) = u32::try_from(from.generation) else {
             return Err(mesh::Nonsense { why: "invalid generation number".to_owned() });
         };
         let from = dlm::NodeId { slot: from.slot, generation };
         member.with(|state| {
             // Not a message to an earlier life, nor one that follows others that were lost.
-            if state.streams.is_current(mesh) && !state.streams.is_blamed(from) {
-                state.node.handle(Input::Frame { from, bytes: message.to_vec() }, now());
+            if state.streams.is_current(self.node) && !state.streams.is_blamed(from) {
+                state.node.handle(Input::Frame { from, bytes: message.to_vec() }, member.now());
             }
         });
         let why = member.0.state.lock().streams.blamed.get(&from).cloned();
         why.map_or(Ok(()), |why| Err(mesh::Nonsense { why }))
     }
 
-    fn event(&self, mesh: &Mesh, event: mesh::Event) {
+    fn event(&self, event: mesh::Event) {
         match event {
             mesh::Event::Up { peer, .. } => {
                 tracing::debug!(node = %peer, "connected to peer");
-                self.note(mesh, peer, true);
+                self.note(peer, true);
             }
             mesh::Event::Down { peer, reason } => {
                 tracing::debug!(node = %peer, %reason, "disconnected from peer");
-                self.note(mesh, peer, false);
+                self.note(peer, false);
             }
             mesh::Event::Ended { peer, unacknowledged } => {
                 tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");
-                if let Some(member) = self.0.upgrade().map(Member) {
-                    member.with(|state| state.stream_ended(mesh, peer));
+                if let Some(member) = self.member.upgrade().map(Member) {
+                    member.with(|state| state.stream_ended(self.node, peer));
                 }
             }
             mesh::Event::Unreachable { peer, why } => {

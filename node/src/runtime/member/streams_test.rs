@@ -7,9 +7,10 @@ use cluster::times::Lease;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
-use transport::mesh::{Config, Event, Handler, Nonsense};
+use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
 
 use super::*;
+use crate::linux::clock::now;
 use crate::runtime::member::{Client, Settings};
 
 const SEAL: Seal = Seal { cluster: [5; 16], key: [6; 32] };
@@ -67,9 +68,9 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let handler = Arc::new(Deaf { wake: Mutex::new(sleep), events });
     let mesh = Mesh::start(Config::new(credentials, 1), any_port, handler).await.unwrap();
-    let port = member.0.sockets.port();
+    let port = member.port();
     mesh.set_peer(transport_node(me), vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))]).unwrap();
-    member.with(|state| state.streams.set_peers(vec![(deaf, Vec::new())]));
+    member.with(|state| state.streams.set_peers(vec![(deaf, Vec::new())], now()));
     while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
 
     // All are one piece of memory.
@@ -101,19 +102,19 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
 fn who_has_had_no_connection_for_long_is_known() {
     let (peer, other) = (dlm::NodeId { slot: 1, generation: 3 }, dlm::NodeId { slot: 2, generation: 1 });
     let (mut streams, began, long) = (Streams::default(), now(), Span::ms(1000));
-    streams.set_peers(vec![(peer, Vec::new())]);
+    streams.set_peers(vec![(peer, Vec::new())], now());
     let later = now().after(long);
     assert!(!streams.is_down_for(peer, long, began) && streams.is_down_for(peer, long, later));
-    [peer, other].into_iter().for_each(|node| streams.has_connection(node, true));
-    streams.set_peers(vec![(peer, Vec::new()), (other, Vec::new())]);
+    [peer, other].into_iter().for_each(|node| streams.has_connection(node, true, now()));
+    streams.set_peers(vec![(peer, Vec::new()), (other, Vec::new())], now());
     assert!(
         [peer, other].iter().all(|node| !streams.is_down_for(*node, long, later)),
         "it was connected before it was named"
     );
-    streams.has_connection(peer, false);
+    streams.has_connection(peer, false, now());
     assert!(streams.is_down_for(peer, long, now().after(long)));
-    streams.set_peers(vec![(other, Vec::new())]);
-    streams.has_connection(peer, false);
+    streams.set_peers(vec![(other, Vec::new())], now());
+    streams.has_connection(peer, false, now());
     assert!(!streams.is_down_for(peer, long, now().after(long)), "nobody needs it any more");
 }
 
@@ -130,7 +131,7 @@ async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one
             break crate::engine::lock_node(node);
         }
     };
-    let port = member.0.sockets.port();
+    let port = member.port();
     let life = |generation| dlm::NodeId { slot: me.slot + 1, generation };
     let connect = async |generation| {
         let node = transport_node(life(generation));
@@ -142,7 +143,7 @@ async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one
         mesh.set_peer(transport_node(me), vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))]).unwrap();
         (mesh, heard)
     };
-    member.with(|state| state.streams.set_peers(vec![(life(1), Vec::new())]));
+    member.with(|state| state.streams.set_peers(vec![(life(1), Vec::new())], now()));
     let (first, mut heard) = connect(1).await;
     while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
     first.stop();
@@ -152,8 +153,8 @@ async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     // It hears of the two epochs one after the other.
-    member.with(|state| state.streams.set_peers(Vec::new()));
-    member.with(|state| state.streams.set_peers(vec![(life(2), Vec::new())]));
+    member.with(|state| state.streams.set_peers(Vec::new(), now()));
+    member.with(|state| state.streams.set_peers(vec![(life(2), Vec::new())], now()));
     let peers = member.0.state.lock().streams.mesh.as_ref().unwrap().peers();
     assert_eq!(peers, [(transport_node(life(2)), true)]);
     while let Ok(news) = news.try_recv() {

@@ -7,10 +7,11 @@ use cluster::engine::standing::{Part, Standing};
 use cluster::id::Span;
 use fs_core::glock::service::Name;
 
-use super::{Core, Sharing, Stage};
 use crate::linux::clock::now;
 use crate::linux::progress::{self, Reporting};
+use crate::runtime::lifecycle::Phase;
 use crate::runtime::member::{self, Member};
+use crate::runtime::{Core, Sharing};
 
 /// The reason of a mount that is waiting for no other node.
 const FOR_JOURNALS: &str = "for the disk: reading the journals and replaying any that are dirty";
@@ -31,8 +32,8 @@ pub(super) fn report(member: &Member, core: &Arc<Core>) -> Reporting {
 }
 
 fn reason(member: &Member, core: &Arc<Core>) -> String {
-    let stage = core.stage.borrow().clone();
-    if let Stage::Blocked(nodes) = &stage {
+    let phase = core.phase();
+    if let Phase::Blocked(nodes) = &phase {
         let (nodes, remedy) = (nodes.join(", "), "lunfs evict DEVICE NODE... --confirm-dead");
         return format!(
             "up to a minute for {nodes} to boot and mount again: not unmounted and cannot be fenced. \
@@ -46,14 +47,14 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
         (peers, membership.epoch().lease)
     });
     let stopped_after = lease.times().gap();
-    if core.me.lock().is_none() {
+    if !core.is_admitted() {
         return for_admission(&peers, stopped_after);
     }
     if !core.gate.is_open() {
         return "for the disk: this node cannot renew its lease. Check the storage path (dmesg)".to_owned();
     }
     let lock = core.locks.waits().first().map(|(name, ..)| *name);
-    if stage == Stage::Member && lock.is_none() {
+    if phase == Phase::Active && lock.is_none() {
         return FOR_JOURNALS.to_owned();
     }
     for_failed(&peers).or_else(|| Some(for_lock(core, lock?))).unwrap_or_else(|| FOR_JOURNALS.to_owned())
@@ -98,7 +99,7 @@ fn for_failed(peers: &[Standing]) -> Option<String> {
 fn for_lock(core: &Arc<Core>, lock: Name) -> String {
     let (answer, answered) = mpsc::channel();
     let locks = Arc::clone(&core.locks);
-    core.runtime.spawn(async move { answer.send(locks.names_of_holders(lock).await) });
+    core.clock.spawn(async move { drop(answer.send(locks.names_of_holders(lock).await)) });
     let holders = answered.recv_timeout(HOLDERS_TIMEOUT).unwrap_or_default();
     let holders = if holders.is_empty() { "another node".to_owned() } else { holders.join(", ") };
     let lock = if lock == Name::MOUNT { "the mount lock".to_owned() } else { format!("lock {lock}") };

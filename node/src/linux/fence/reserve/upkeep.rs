@@ -14,7 +14,7 @@ use super::roster::Roster;
 use super::{Reserver, in_words, shared_initiator, unreadable, unusable};
 use crate::engine::io::Output;
 use crate::linux::clock::now;
-use crate::runtime::member::Member;
+use crate::linux::fence::FencedMember;
 
 /// Interval at which sysfs is checked for path changes.
 const TICK: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     /// `None`: this node has no lease.
-    fn of(member: &Member) -> Option<Self> {
+    fn of(member: &FencedMember) -> Option<Self> {
         let standings =
             member.look(|node| node.membership().has_lease().then(|| node.membership().standings(now())))?;
         let mut nodes = Self::default();
@@ -53,12 +53,12 @@ impl Nodes {
 }
 
 /// Runs until the membership is over.
-pub(in crate::runtime::member) async fn watch(member: Member) {
-    let reserver = member.0.ladder.reserver();
+pub(in crate::linux) async fn watch(member: FencedMember) {
+    let reserver = member.ladder.reserver();
     let (mut audited, mut verified, mut known) = (Instant::now(), Instant::now(), Nodes::default());
     loop {
         tokio::time::sleep(TICK).await;
-        if member.0.state.lock().is_over {
+        if member.is_over() {
             return;
         }
         let Some(nodes) = Nodes::of(&member).filter(|_| reserver.key().is_some()) else { continue };
@@ -73,7 +73,7 @@ pub(in crate::runtime::member) async fn watch(member: Member) {
         if nodes != known || audited.elapsed() >= AUDIT_INTERVAL || reserver.fault().is_some() {
             audited = Instant::now();
             if reserver.check(&nodes).await {
-                member.with(|state| state.queue.tell(Output::ReservationLost));
+                member.report(Output::ReservationLost);
             }
             known = nodes;
         }

@@ -12,7 +12,8 @@ use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use tokio::task::JoinHandle;
 
-use super::{Identity, Sharing};
+use super::Identity;
+use crate::runtime::Sharing;
 
 const VOLUME_BYTES: u64 = 256 << 20;
 

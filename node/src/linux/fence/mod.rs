@@ -7,9 +7,11 @@
 //! * What blocks does so on threads that may, and never with the node locked.
 //! * The methods of the mount options and of the volume's policy add up. The policy is followed while mounted.
 
+mod control;
 mod disk;
 mod drill;
-pub(super) mod follow;
+mod fencer;
+mod follow;
 pub mod host_file;
 pub mod methods;
 mod neighbour;
@@ -21,7 +23,6 @@ mod setup;
 mod timer;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -36,7 +37,9 @@ use cluster::id::{Nonce, Span};
 use parking_lot::Mutex;
 
 use crate::linux::under_way::Notes;
+pub use crate::runtime::platform::Finding;
 use drill::Drill;
+use fencer::FencedMember;
 use reserve::{ReserveMode, Reserver};
 pub use setting::{Fencing, Method, Timer};
 pub(crate) use setup::Setup;
@@ -45,25 +48,6 @@ use timer::Armed;
 const RESERVATION: &str = "reservation";
 const AGENT: &str = "fence agent";
 const WATCHDOG: &str = "watchdog";
-
-/// What was found out about a rung, for people.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// Which.
-    pub rung: &'static str,
-    /// Whether it can be used, or else why not.
-    pub answer: Result<(), String>,
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.answer {
-            Ok(()) => write!(f, "{}: available", self.rung),
-            // It begins with the name of the method.
-            Err(why) => write!(f, "{why}"),
-        }
-    }
-}
 
 fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
     FenceError::Unusable { method, reason: reason.into() }
@@ -80,6 +64,8 @@ pub(super) struct Ladder {
     /// The mount options.
     options: Fencing,
     is_mount: bool,
+    /// When the node began to join.
+    began: Instant,
     /// The name of this node.
     name: String,
     same_host: SameHostFence,
@@ -108,6 +94,7 @@ impl Ladder {
         Self {
             reserver: Arc::new(Reserver::new(area.clone(), options.device.clone(), same_host.own)),
             is_mount: setup.is_some(),
+            began: Instant::now(),
             setup: Mutex::new(setup.unwrap_or_default()),
             turn: tokio::sync::Mutex::default(),
             watchdog: Mutex::default(),
@@ -121,20 +108,12 @@ impl Ladder {
         }
     }
 
-    pub(super) fn trusts_silence(&self) -> bool {
+    fn trusts_silence(&self) -> bool {
         matches!(self.options.method, Method::Lease) || self.setup.lock().stored.policy.silence
-    }
-
-    pub(super) const fn same_host(&self) -> &SameHostFence {
-        &self.same_host
     }
 
     pub(super) fn watchdog(&self) -> Option<Arc<Armed>> {
         self.watchdog.lock().clone()
-    }
-
-    pub(super) const fn drill(&self) -> &Drill {
-        &self.drill
     }
 
     fn agent(&self) -> Option<Arc<CheckedAgents>> {
@@ -221,7 +200,7 @@ impl Ladder {
     }
 
     /// Fences, and says whether there is a proof.
-    pub(super) async fn fence(self: Arc<Self>, rung: Rung, target: Target) -> bool {
+    async fn apply(self: Arc<Self>, rung: Rung, target: Target) -> bool {
         let (who, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
         let answer = match rung {
             Rung::Reservation => self.reserver.fence(target).await,
@@ -255,10 +234,5 @@ impl Ladder {
         if let Ok(Err(why)) = done.await {
             tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
         }
-    }
-
-    /// This node has left. Blocks. `is_clean`: nobody has to fence it any more.
-    pub(super) fn leave(&self, is_clean: bool) {
-        self.reserver.leave(is_clean);
     }
 }

@@ -10,12 +10,10 @@ use cluster::id::Tick;
 use cluster::times::Lease;
 use tokio::sync::watch;
 
-use super::alone::Alone;
 use super::area_of;
-use super::gate::Gate;
 use super::joining::unknown;
 use crate::error::MountError;
-use crate::runtime::member;
+use crate::runtime::{Alone, Gate, member};
 
 /// For a node that wants the volume on `device` for itself, and cannot write there: refused as long as others beat.
 ///
@@ -49,7 +47,7 @@ pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountErr
 /// true.
 pub async fn others_come(device: Arc<dyn BlockDevice>) -> (Alone, watch::Receiver<bool>) {
     let (come, are_there) = watch::channel(false);
-    let gate = Arc::new(Gate::default());
+    let gate = Arc::new(Gate::new(super::clock::current()));
     gate.open_until(Tick(u64::MAX));
     let result = (Alone(Arc::clone(&gate)), are_there);
     // Without an area nobody could be seen.

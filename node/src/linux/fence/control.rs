@@ -1,22 +1,20 @@
 //! The fencing commands of the control socket.
 
-use std::sync::atomic::Ordering;
-
 use rustix::io::Errno;
 
-use super::Neighbourhood;
-use crate::runtime::member::fence::methods;
+use super::{FencedMember, methods};
+use crate::runtime::Neighbourhood;
 use crate::status::{FenceReport, FenceTest, Refusal};
 
 impl Neighbourhood {
-    /// Whether this node was evicted or has withdrawn, and will not resume.
-    pub fn has_ended(&self) -> bool {
-        self.core.has_ended.load(Ordering::Relaxed)
+    fn fenced(&self) -> Result<FencedMember, Refusal> {
+        let message = "this node does not use the fencing methods of its host".to_owned();
+        FencedMember::of(&self.member).ok_or(Refusal { errno: Errno::OPNOTSUPP.raw_os_error(), message })
     }
 
     /// `place` names the volume in remedies.
     pub fn fence_report(&self, place: &str) -> FenceReport {
-        self.member.fence_report(place)
+        self.fenced().map(|member| member.fence_report(place)).unwrap_or_default()
     }
 
     /// Stores the fencing policy of the volume.
@@ -26,13 +24,13 @@ impl Neighbourhood {
         if !self.core.gate.is_open() {
             return Err(refusal(Errno::AGAIN, "this node has no lease; see lunfs status".to_owned()));
         }
-        let stored = self.member.set_fencing_policy(policy).await;
+        let stored = self.fenced()?.set_fencing_policy(policy).await;
         stored.map_err(|error| refusal(Errno::IO, format!("cannot write the fencing policy: {error}")))?;
         Ok(self.fence_report(place))
     }
 
     /// Fences a member as a test.
     pub async fn test_fencing(&self, node: &str) -> Result<FenceTest, Refusal> {
-        self.member.test_fencing(node).await
+        self.fenced()?.test_fencing(node).await
     }
 }

@@ -2,37 +2,23 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use block::device::BlockDevice;
 use cluster::area::seal::Flaw;
 use cluster::area::{Area, AreaError, Extent};
-use cluster::engine::io as membership;
-use cluster::engine::stall::StallInput;
 use cluster::times::Lease;
-use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::gate::{Gate, Leased};
-use super::host::{Host, NoHost};
-use super::locks::Locks;
+use super::disk_gone::Listed;
+use super::fence::Fencing;
+use super::fence::reserve::ConflictRetry;
 use super::place::area_of;
-use super::{Core, LEAVE_MAX, Sharing, Stage, bystander, clones, waiting};
-use crate::engine::io::Input;
+use super::under_way::NotedDevice;
+use super::{bystander, clones, member, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
-use crate::linux::disk_gone::Listed;
-use crate::linux::under_way::NotedDevice;
-use crate::runtime::member::fence::Fencing;
-use crate::runtime::member::{self, Client, Member};
-
-/// How long the others may take to let a node in. Mostly it is a second, and where nodes have just died a few more.
-const JOIN_MAX: Duration = Duration::from_secs(30);
-/// The same in leases, where that is longer: where all have died, the first one watches their slots for more than one.
-const JOIN_LEASES_MAX: u32 = 4;
+use crate::runtime::member::Settings;
+use crate::runtime::{Host, JoinError, Sharing, Terms};
 
 /// How others know this node, and what it wants of them. What is not given is found out.
 #[derive(Debug, Clone, Default)]
@@ -75,16 +61,6 @@ impl Identity {
     }
 }
 
-/// On which terms a node comes.
-struct Terms {
-    is_sole: bool,
-    /// Present for a mount, which uses the host's fencing file; absent for a command.
-    host: Option<Arc<dyn Host>>,
-    /// Whether this node replays the journals of failed nodes.
-    replays: bool,
-    dead: Vec<String>,
-}
-
 impl Sharing {
     /// Joins the nodes that have the volume on `device` mounted. To be called within a runtime.
     ///
@@ -98,7 +74,7 @@ impl Sharing {
     pub async fn join_as(device: Device, identity: &Identity, host: Option<Arc<dyn Host>>) -> Result<Self, MountError> {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(|error| unknown(error).unwrap_or_else(MountError::Area))?;
-        Self::take_part(device, area, identity, Terms { is_sole: false, host, replays: true, dead: Vec::new() }).await
+        Self::take_part(device, area, identity, false, Terms { host, ..Terms::default() }).await
     }
 
     /// Keeps everybody else out, once nobody has the volume and the journals of the dead are replayed. `None`: it has no place where
@@ -121,9 +97,7 @@ impl Sharing {
             Ok(area) => area,
             Err(error) => return unknown(error).map_or_else(|_| Ok(None), Err),
         };
-        Self::take_part(device, area, identity, Terms { is_sole: true, host, replays: true, dead: Vec::new() })
-            .await
-            .map(Some)
+        Self::take_part(device, area, identity, true, Terms { host, ..Terms::default() }).await.map(Some)
     }
 
     /// Recovers the journals of all dead nodes of a volume that nobody has mounted. `dead`: the names of those that are dead on somebody's
@@ -134,8 +108,8 @@ impl Sharing {
     pub async fn recover(device: Arc<dyn BlockDevice>, identity: &Identity, dead: &[String]) -> Result<(), MountError> {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(MountError::Area)?;
-        let terms = Terms { is_sole: true, host: None, replays: true, dead: dead.to_vec() };
-        Self::take_part(device, area, identity, terms).await?.leave(true).await;
+        let terms = Terms { dead: dead.to_vec(), ..Terms::default() };
+        Self::take_part(device, area, identity, true, terms).await?.leave(true).await;
         Ok(())
     }
 
@@ -150,42 +124,21 @@ impl Sharing {
         let (device, lane) = lanes(device)?;
         let area = Area::find(lane, area, &[]).await.map_err(MountError::Area)?;
         let identity = Identity { name: Some(format!("{REPAIR_NODE_PREFIX}{}", host_name())), ..Identity::at(path) };
-        Self::take_part(
-            device,
-            area,
-            &identity,
-            Terms { is_sole: true, host: None, replays: false, dead: dead.to_vec() },
-        )
-        .await
+        Self::take_part(device, area, &identity, true, Terms { host: None, skips_replay: true, dead: dead.to_vec() })
+            .await
     }
 
     async fn take_part(
-        device: Arc<dyn BlockDevice>,
+        device: Device,
         area: Area,
         identity: &Identity,
+        is_sole: bool,
         terms: Terms,
     ) -> Result<Self, MountError> {
-        let retry = Member::conflict_retry();
+        let retry = ConflictRetry::default();
         let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over_area(device)));
         let fencing = identity.fencing.clone();
         let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };
-        let (gate, is_sole) = (Arc::new(Gate::default()), terms.is_sole);
-        let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
-        let core = Arc::new(Core {
-            runtime: Handle::current(),
-            device: Arc::new(Leased { device, gate: Arc::clone(&gate) }),
-            locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host))),
-            gate,
-            host,
-            services: super::services::Hooks::default(),
-            me: Mutex::new(None),
-            is_sole,
-            replays: terms.replays,
-            dead: terms.dead,
-            stage: watch::Sender::new(Stage::Joining),
-            expelled: watch::Sender::new(false),
-            has_ended: AtomicBool::new(false),
-        });
         let addresses = match &identity.addresses {
             // Nobody will come.
             _ if is_sole => Vec::new(),
@@ -193,100 +146,27 @@ impl Sharing {
             given => given.clone(),
         };
         let name = identity.name.clone().unwrap_or_else(host_name);
-        let settings = member::Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
-        let client: Arc<dyn Client> = Arc::<Core>::clone(&core);
-        let member = Member::join_as(clones::own_host(&settings).await?, settings, fencing, setup, client)
+        let settings = Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
+        let (platform, ladder) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
             .map_err(MountError::system("joining the cluster"))?;
-        retry.attach(&member);
-        let _reporting = waiting::report(&member, &core);
-        let mut others_awaited = false;
-        let joined = loop {
-            let joined = tokio::select! {
-                joined = core.joined(&member) => joined,
-                () = identity.until_ended() => {
-                    give_up(&member, &core).await;
-                    return Err(MountError::Interrupted);
-                }
-            };
-            match (joined, member.others_come_within()) {
-                (None, _) => {
-                    give_up(&member, &core).await;
-                    return Err(bystander::unreachable(&area, member.port()).await);
-                }
-                // After a power cut they are about to come, which proves that they are dead.
-                (Some(Stage::Blocked(nodes)), Some(most)) if !is_sole && !others_awaited => {
-                    let (nodes, seconds) = (nodes.join(", "), most.as_secs());
-                    tracing::warn!(
-                        %nodes, timeout_s = seconds, "a peer had the volume mounted when this host went down; waiting for it to restart"
-                    );
-                    others_awaited = true;
-                    let mut stage = core.stage.subscribe();
-                    let come = stage.wait_for(|stage| !matches!(stage, Stage::Joining | Stage::Blocked(_)));
-                    tokio::select! {
-                        _ = tokio::time::timeout(most, come) => {}
-                        () = identity.until_ended() => {}
-                    }
-                }
-                (Some(joined), _) => break joined,
-            }
-        };
-        let refused = match joined {
-            Stage::Member => {
-                clones::warn_of_duplicates(&member);
-                if let Some(lease) = identity.lease {
-                    member.tell(Input::Membership(membership::Input::SetLease(lease)));
-                    member.tell_stall(StallInput::SetDeadAfter(lease.into()));
-                }
-                if let Some(disk) = identity.fencing.device.as_deref().and_then(Listed::of) {
-                    tokio::spawn(Arc::clone(&core).end_with_disk(member.clone(), disk));
-                }
-                return Ok(Self { member, core });
-            }
-            Stage::Blocked(nodes) => MountError::NodesMayLive { nodes: nodes.join(", ") },
-            Stage::Occupied(nodes) if is_sole => MountError::InUseElsewhere { nodes: nodes.join(", ") },
-            Stage::Occupied(nodes) => MountError::HadAlone { node: nodes.join(", ") },
-            Stage::OtherVersion(nodes) => MountError::OtherVersion { nodes: nodes.join(", ") },
-            _ => return Err(MountError::NotAdmitted),
-        };
-        give_up(&member, &core).await;
-        Err(refused)
-    }
-}
-
-impl Core {
-    /// Returns what has come of joining; `None`: nobody has answered.
-    async fn joined(&self, member: &Member) -> Option<Stage> {
-        let mut stage = self.stage.subscribe();
-        let joined = async { stage.wait_for(|stage| *stage != Stage::Joining).await.ok().map(|stage| stage.clone()) };
-        let (mut joined, mut within, mut was_stalled) = (pin!(joined), JOIN_MAX, false);
-        loop {
-            match tokio::time::timeout(within, joined.as_mut()).await {
-                Ok(joined) => return joined,
-                // It is one of them, and dead nodes are recovered first.
-                Err(_) if self.me.lock().is_some() => return joined.await,
-                Err(_) => {}
-            }
-            // Who was silent for less than a lease may live.
-            let lease = member.look(|node| node.membership().epoch().lease);
-            let patience = Duration::from_millis(lease.as_ms().into()) * JOIN_LEASES_MAX;
-            if member.look(|node| node.membership().awaits_stalled_member(crate::linux::clock::now())) {
-                // That wait is bounded; the join needs its own time afterwards.
-                (within, was_stalled) = (JOIN_MAX, true);
-                continue;
-            }
-            if within >= patience && !std::mem::take(&mut was_stalled) {
-                return None;
-            }
-            within = patience.max(JOIN_MAX);
+        retry.use_reserver(ladder.reserver());
+        let sharing = Self::start(device, settings, platform, terms);
+        ladder.maintain(&sharing.member);
+        let _reporting = waiting::report(&sharing.member, &sharing.core);
+        match sharing.admitted(identity.until_ended()).await {
+            Ok(()) => {}
+            Err(JoinError::Refused(error)) => return Err(error),
+            Err(JoinError::NoReply) => return Err(bystander::unreachable(&area, sharing.member.port()).await),
         }
+        clones::warn_of_duplicates(&sharing.member);
+        if let Some(lease) = identity.lease {
+            sharing.set_times(lease, lease.into());
+        }
+        if let Some(disk) = identity.fencing.device.as_deref().and_then(Listed::of) {
+            sharing.stop_when_removed(disk.gone());
+        }
+        Ok(sharing)
     }
-}
-
-/// Leaves before anything was done. Others would take a member for dead that goes without a word.
-async fn give_up(member: &Member, core: &Core) {
-    let mut stage = core.stage.subscribe();
-    member.tell(Input::Membership(membership::Input::Leave { clean: true }));
-    tokio::time::timeout(LEAVE_MAX, stage.wait_for(|stage| *stage == Stage::Over)).await.ok();
 }
 
 type Device = Arc<dyn BlockDevice>;
@@ -335,6 +215,8 @@ fn own_addresses() -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use block::mem::MemDevice;
     use cluster::area::Seal;
     use cluster::area::beat::{Beat, State};

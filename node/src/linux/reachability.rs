@@ -14,6 +14,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::engine::hint::{HINT_BYTES, Hint};
+use crate::runtime::member::hints::clock_key;
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
 const UDP_TIMEOUT: Duration = Duration::from_millis(400);
@@ -76,17 +77,6 @@ pub(super) async fn ping(key: &[u8; 32], to: Nonce, address: SocketAddr) -> io::
     result
 }
 
-/// The reply of the node that `own` returns, if `datagram` is a clock request to it.
-pub(super) fn answer(key: &[u8; 32], datagram: &[u8], own: impl FnOnce() -> Nonce) -> Option<Vec<u8>> {
-    let key = clock_key(key);
-    let request = Hint::decode(&key, datagram).filter(|hint| hint.message == Message::Ping && hint.to == own())?;
-    Some(Hint { from: request.to, to: request.from, number: unix_ms(), message: Message::Pong }.encode(&key))
-}
-
-fn clock_key(key: &[u8; 32]) -> [u8; 32] {
-    key.map(|byte| byte ^ 0x5c)
-}
-
 fn unix_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
 }
@@ -94,6 +84,7 @@ fn unix_ms() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::member::hints::answer;
 
     const KEY: [u8; 32] = [7; 32];
     const NODE: Nonce = Nonce(5);
@@ -123,10 +114,10 @@ mod tests {
             Some(Hint { from: NODE, to: ping.from, number, message: Message::Pong }.encode(&key))
         };
         let (current, behind, earlier, other) = tokio::join!(
-            probe_mock(|bytes| answer(&KEY, bytes, || NODE)),
+            probe_mock(|bytes| answer(&KEY, bytes, unix_ms(), || NODE)),
             probe_mock(|bytes| pong(clock_key(&KEY), unix_ms() - 60_000, bytes)),
             probe_mock(|bytes| pong(KEY, 1, bytes)),
-            probe_mock(|bytes| answer(&KEY, bytes, || Nonce(6))),
+            probe_mock(|bytes| answer(&KEY, bytes, unix_ms(), || Nonce(6))),
         );
         assert!(current.unwrap().clock_offset_ms.unwrap().abs() < 1000);
         assert!((behind.unwrap().clock_offset_ms.unwrap() + 60_000).abs() < 1000);
@@ -137,8 +128,8 @@ mod tests {
     #[test]
     fn only_clock_requests_are_answered() {
         let request = Hint { from: Nonce(1), to: NODE, number: 1, message: Message::Ping };
-        let reply = answer(&KEY, &request.encode(&clock_key(&KEY)), || NODE).unwrap();
-        assert_eq!(answer(&KEY, &reply, || Nonce(1)), None);
-        assert_eq!(answer(&KEY, &request.encode(&KEY), || NODE), None);
+        let reply = answer(&KEY, &request.encode(&clock_key(&KEY)), unix_ms(), || NODE).unwrap();
+        assert_eq!(answer(&KEY, &reply, unix_ms(), || Nonce(1)), None);
+        assert_eq!(answer(&KEY, &request.encode(&KEY), unix_ms(), || NODE), None);
     }
 }

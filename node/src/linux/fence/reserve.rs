@@ -29,14 +29,15 @@ use super::in_words;
 use super::registration::{Registration, Users};
 use roster::Roster;
 
-pub(in crate::runtime::member) use upkeep::watch;
+pub(in crate::linux) use retry::ConflictRetry;
+pub(in crate::linux) use upkeep::watch;
 
 /// Delay before a failed registration is retried.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Whether a node reserves a disk that has no reservation yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::runtime::member) enum ReserveMode {
+pub(in crate::linux) enum ReserveMode {
     /// If the volume is the only user of the disk.
     Auto,
     /// Any SCSI disk.
@@ -63,7 +64,7 @@ fn shared_initiator(peer: &str) -> FenceError {
 }
 
 /// This node's use of the disk's persistent reservations.
-pub(in crate::runtime::member) struct Reserver {
+pub(in crate::linux) struct Reserver {
     area: Area,
     host: Host,
     /// The disk below the volume, or why there is none.
@@ -91,7 +92,7 @@ pub(in crate::runtime::member) struct Reserver {
 
 impl Reserver {
     /// `host` is this process. Changes nothing on the disk. Must be called within a runtime.
-    pub(in crate::runtime::member) fn new(area: Area, device: Option<PathBuf>, host: Host) -> Self {
+    pub(in crate::linux) fn new(area: Area, device: Option<PathBuf>, host: Host) -> Self {
         let no_device = || Err("the volume has no backing device".to_owned());
         let disk = device.as_ref().map_or_else(no_device, |device| Disk::below(device));
         Self {
@@ -118,17 +119,17 @@ impl Reserver {
     }
 
     /// Whether there is a disk that may support reservations.
-    pub(in crate::runtime::member) const fn has_disk(&self) -> bool {
+    pub(in crate::linux) const fn has_disk(&self) -> bool {
         self.disk.is_ok()
     }
 
     /// Why the method does not work now although [`register`](Self::register) succeeded. Begins with the method's name.
-    pub(in crate::runtime::member) fn fault(&self) -> Option<String> {
+    pub(in crate::linux) fn fault(&self) -> Option<String> {
         self.fault.lock().clone()
     }
 
     /// The problem and its remedy, if the volume's device does not flush the disk's write cache.
-    pub(in crate::runtime::member) fn lost_flushes(&self) -> Option<String> {
+    pub(in crate::linux) fn lost_flushes(&self) -> Option<String> {
         let (disk, device) = (self.disk.as_ref().ok()?, self.device.as_ref()?);
         disk.loses_flushes_of(&disk::sysfs_directory(device).ok()?).then(|| {
             format!(
@@ -141,7 +142,7 @@ impl Reserver {
     }
 
     /// `Ok` confirms that no write of the victim can reach the disk any more.
-    pub(in crate::runtime::member) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
+    pub(in crate::linux) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
         if self.at_disk(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
             return Ok(());
@@ -154,7 +155,7 @@ impl Reserver {
 
     /// Registers the key of a new incarnation. `Ok`: other nodes can fence this one by reservation, and it can fence
     /// them.
-    pub(in crate::runtime::member) async fn register(
+    pub(in crate::linux) async fn register(
         self: &Arc<Self>,
         nonce: Nonce,
         mode: ReserveMode,
@@ -271,7 +272,7 @@ impl Reserver {
     }
 
     /// This node has left. Blocks. `is_clean`: no node has to fence it any more.
-    pub(in crate::runtime::member) fn leave(&self, is_clean: bool) {
+    pub(in crate::linux) fn leave(&self, is_clean: bool) {
         self.is_over.store(true, Ordering::Relaxed);
         let is_registered = self.key.swap(0, Ordering::Relaxed) != 0;
         // Other nodes of this machine write with the same registration.

@@ -99,7 +99,7 @@ impl WatchdogChoice {
 
 /// A watchdog that has passed a trial and may be armed.
 #[derive(Debug)]
-pub(in crate::runtime::member) struct Armed {
+pub(in crate::linux) struct Armed {
     choice: WatchdogChoice,
     timeout_s: u32,
     fires_within: Span,
@@ -141,7 +141,7 @@ impl Armed {
     }
 
     /// Puts the reset off, or arms it.
-    pub(in crate::runtime::member) fn pet(&self) -> Result<(), FenceError> {
+    pub(in crate::linux) fn pet(&self) -> Result<(), FenceError> {
         let mut armed = self.watchdog.lock();
         match &*armed {
             // If it was not petted, it fires sooner than the others count on.
@@ -151,11 +151,11 @@ impl Armed {
         Ok(())
     }
 
-    pub(in crate::runtime::member) fn is_armed(&self) -> bool {
+    pub(in crate::linux) fn is_armed(&self) -> bool {
         self.watchdog.lock().is_some()
     }
 
-    pub(in crate::runtime::member) fn disarm(&self) -> Result<(), FenceError> {
+    pub(in crate::linux) fn disarm(&self) -> Result<(), FenceError> {
         self.watchdog.lock().take().map_or(Ok(()), Watchdog::disarm)
     }
 }

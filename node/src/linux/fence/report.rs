@@ -10,7 +10,7 @@ use cluster::id::Span;
 use super::setup::Choice;
 use super::{AGENT, RESERVATION, WATCHDOG, host_file, methods};
 use crate::linux::clock::now;
-use crate::runtime::member::Member;
+use crate::linux::fence::FencedMember;
 use crate::status::Fencing;
 use crate::status::{Coverage, FenceReport};
 
@@ -25,10 +25,10 @@ fn may_be_shared(device: &Path) -> bool {
     !["loop", "ram", "zram"].iter().any(|local| name.starts_with(local))
 }
 
-impl Member {
+impl FencedMember {
     /// The methods by which `fencer` can fence `victim` from another machine. One of the two is this node.
     fn methods_between(&self, fencer: &Person, victim: &Person) -> Vec<&'static str> {
-        let ladder = &self.0.ladder;
+        let ladder = &self.ladder;
         let findings = ladder.findings();
         let reserves = findings.iter().any(|finding| finding.rung == RESERVATION && finding.answer.is_ok());
         let both = |fence| fencer.fences.has(fence) && victim.fences.has(fence);
@@ -69,7 +69,7 @@ impl Member {
 
     /// The fencing state of this node. `place` names the volume in remedies.
     pub(crate) fn fence_report(&self, place: &str) -> FenceReport {
-        let ladder = &self.0.ladder;
+        let ladder = &self.ladder;
         let findings = ladder.findings();
         let setup = ladder.setup.lock().clone();
         let (nodes, mut problems) = self.coverage(place);
@@ -97,7 +97,7 @@ impl Member {
         }
         FenceReport {
             policy: methods::words(setup.stored.policy),
-            host_file: host_file::path_of(self.0.area.header().seal.cluster),
+            host_file: host_file::path_of(self.ladder.area.header().seal.cluster),
             methods: findings
                 .into_iter()
                 .map(|it| Fencing { method: it.rung.to_owned(), problem: it.answer.err() })
@@ -136,7 +136,7 @@ impl Member {
         };
         let nodes: Vec<Coverage> = members.iter().map(cover).collect();
         let is_first =
-            members.len() == 1 && !own.is_sole && self.0.ladder.options.device.as_deref().is_some_and(may_be_shared);
+            members.len() == 1 && !own.is_sole && self.ladder.options.device.as_deref().is_some_and(may_be_shared);
         let exposed: Vec<&str> =
             nodes.iter().filter(|node| node.methods.is_empty()).map(|node| node.name.as_str()).collect();
         if exposed.is_empty() || remote.is_empty() && !is_first {

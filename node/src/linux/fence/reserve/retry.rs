@@ -10,7 +10,6 @@ use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFut
 use rustix::io::Errno;
 
 use super::Reserver;
-use crate::runtime::member::Member;
 
 /// Retries of one request. Each follows the registration of a path.
 const RETRIES_MAX: usize = 8;
@@ -19,15 +18,8 @@ const RETRIES_MAX: usize = 8;
 #[derive(Clone, Default)]
 pub(crate) struct ConflictRetry(Arc<OnceLock<Weak<Reserver>>>);
 
-impl Member {
-    /// Returns the wrapper for the devices of a member that is about to join.
-    pub(crate) fn conflict_retry() -> ConflictRetry {
-        ConflictRetry::default()
-    }
-}
-
 impl ConflictRetry {
-    /// Wraps a device. It passes requests through until a member is [attached](Self::attach) and has registered.
+    /// Wraps a device. It passes requests through until a member is [attached](Self::use_reserver) and has registered.
     pub(crate) fn over(&self, device: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         Arc::new(RetryDevice { device, retry: self.clone(), is_area: false })
     }
@@ -37,12 +29,8 @@ impl ConflictRetry {
         Arc::new(RetryDevice { device, retry: self.clone(), is_area: true })
     }
 
-    /// `member` writes through the wrapped devices.
-    pub(crate) fn attach(&self, member: &Member) {
-        self.use_reserver(member.0.ladder.reserver());
-    }
-
-    pub(super) fn use_reserver(&self, reserver: &Arc<Reserver>) {
+    /// The devices belong to the node that `reserver` registers.
+    pub(in crate::linux) fn use_reserver(&self, reserver: &Arc<Reserver>) {
         self.0.get_or_init(|| Arc::downgrade(reserver));
     }
 }

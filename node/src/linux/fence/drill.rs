@@ -18,8 +18,10 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::watch;
 
+use super::FencedMember;
 use crate::linux::clock::now;
-use crate::runtime::member::{Member, address, reachability};
+use crate::linux::reachability;
+use crate::runtime::member::address;
 use crate::status::FenceTest;
 use crate::status::Refusal;
 
@@ -34,7 +36,7 @@ const SETTLE: Duration = Duration::from_secs(1);
 
 /// This node's part in a fencing test.
 #[derive(Debug, Default)]
-pub(in crate::runtime::member) struct Drill {
+pub(in crate::linux) struct Drill {
     is_hanging: watch::Sender<bool>,
     /// The last request that this node obeyed.
     obeyed: Mutex<Option<TestRequest>>,
@@ -53,19 +55,19 @@ struct Observed {
 
 impl Drill {
     /// Whether this node simulates a hang.
-    pub(in crate::runtime::member) fn is_hanging(&self) -> bool {
+    pub(in crate::linux) fn is_hanging(&self) -> bool {
         *self.is_hanging.borrow()
     }
 
     /// Waits while this node simulates a hang.
-    pub(in crate::runtime::member) async fn resumed(&self) {
+    pub(in crate::linux) async fn resumed(&self) {
         if self.is_hanging() {
             self.is_hanging.subscribe().wait_for(|is_hanging| !is_hanging).await.ok();
         }
     }
 
     /// Records the victim's progress. Polling could miss the epoch that names the method.
-    pub(in crate::runtime::member) fn note_epoch(&self, epoch: &Epoch) {
+    pub(in crate::linux) fn note_epoch(&self, epoch: &Epoch) {
         let mut running = self.running.lock();
         let Some(observed) = running.as_mut().filter(|observed| !epoch.has(observed.victim)) else { return };
         observed.evicted_at.get_or_insert_with(Instant::now);
@@ -107,10 +109,10 @@ const fn method_of(proof: Proof) -> Option<&'static str> {
     }
 }
 
-impl Member {
+impl FencedMember {
     /// Simulates a hang for as long as a request for this incarnation is on the disk.
     pub(super) async fn obey_test_request(&self) {
-        let (ladder, nonce) = (&self.0.ladder, self.look(|node| node.membership().nonce()));
+        let (ladder, nonce) = (&self.ladder, self.look(|node| node.membership().nonce()));
         let Some(request) = ladder.setup.lock().stored.test.filter(|request| request.victim == nonce) else { return };
         if ladder.drill.obeyed.lock().replace(request) == Some(request) {
             return;
@@ -118,7 +120,7 @@ impl Member {
         tracing::warn!("lunfs fence test was run against this node; simulating a hang until it is fenced");
         ladder.drill.is_hanging.send_replace(true);
         let withdrawn = async {
-            while self.0.area.policy().await.is_ok_and(|stored| stored.test == Some(request)) {
+            while self.ladder.area.policy().await.is_ok_and(|stored| stored.test == Some(request)) {
                 tokio::time::sleep(POLL).await;
             }
         };
@@ -131,7 +133,7 @@ impl Member {
     pub(crate) async fn test_fencing(&self, name: &str) -> Result<FenceTest, Refusal> {
         self.refresh_fencing(false).await.map_err(|error| disk_failed(&error))?;
         let victim = self.choose_victim(name)?;
-        let running = &self.0.ladder.drill.running;
+        let running = &self.ladder.drill.running;
         {
             let mut running = running.lock();
             if running.is_some() {
@@ -168,10 +170,10 @@ impl Member {
     }
 
     async fn run_test(&self, victim: &Standing) -> Result<FenceTest, Refusal> {
-        let (area, name) = (&self.0.area, &victim.person.name);
+        let (area, name) = (&self.ladder.area, &victim.person.name);
         let limit = HANG_MAX + Duration::from_micros(victim.person.watchdog.0);
         let limit_s = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
-        let request = TestRequest { victim: victim.node.nonce, id: crate::runtime::member::random(), limit_s };
+        let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
         let first_epoch = self.look(|node| node.membership().epoch().number);
         tracing::warn!(node = %name, "fencing test started");
         let requested = area.set_test_request(Some(request)).await;
@@ -184,7 +186,7 @@ impl Member {
         let outcome = async {
             let stopped_at =
                 waited.map_err(|_| failed("timed out; the node resumes"))?.map_err(|reason| failed(&reason))?;
-            let observed = self.0.ladder.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
+            let observed = self.ladder.drill.running.lock().clone().ok_or_else(|| failed("it was cancelled"))?;
             let fenced = match observed.fenced {
                 None => self.logged_proof(victim, first_epoch).await.map(|proof| (proof, recovered_at)),
                 fenced => fenced,
@@ -236,7 +238,7 @@ impl Member {
                 stopped_at = None;
             }
             if standing.part == (Part::Evicted { is_blocked: true }) {
-                let failures = self.0.ladder.drill.running.lock().as_ref().map(|observed| observed.failures.join("; "));
+                let failures = self.ladder.drill.running.lock().as_ref().map(|observed| observed.failures.join("; "));
                 return Err(format!("no method could fence it, so it resumes. {}", failures.unwrap_or_default()));
             }
             if stopped_at.is_none() && started.elapsed() > response_limit {
@@ -251,12 +253,12 @@ impl Member {
     /// A victim replies to probes for as long as it hangs. Once it resumes, it may write no further heartbeat, so
     /// the disk is only a second source: it covers a firewall that drops the probes, and a daemon that was restarted.
     async fn is_running(&self, victim: &Standing) -> Result<bool, DeviceError> {
-        let (key, before) = (&self.0.area.header().seal.key, self.beats_of_boot(victim).await?);
+        let (key, before) = (&self.ladder.area.header().seal.key, self.beats_of_boot(victim).await?);
         let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
         if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
             return Ok(true);
         }
-        self.0.area.set_test_request(None).await?;
+        self.ladder.area.set_test_request(None).await?;
         let started = Instant::now();
         while started.elapsed() < self.lease() + SETTLE {
             tokio::time::sleep(self.lease() / 5).await;
@@ -269,7 +271,7 @@ impl Member {
 
     /// The nonce and sequence number of each heartbeat from the victim's machine, unless that has rebooted.
     async fn beats_of_boot(&self, victim: &Standing) -> Result<BTreeSet<(Nonce, u64)>, DeviceError> {
-        let beats = self.0.area.beats().await?.into_iter();
+        let beats = self.ladder.area.beats().await?.into_iter();
         let own =
             beats.filter(|beat| beat.nonce == victim.node.nonce || beat.person.host.same_boot(&victim.person.host));
         Ok(own.map(|beat| (beat.nonce, beat.sequence)).collect())
@@ -279,7 +281,7 @@ impl Member {
     /// the test fails.
     async fn logged_proof(&self, victim: &Standing, first_epoch: u64) -> Option<Proof> {
         tokio::time::sleep(self.lease() + SETTLE).await;
-        let events = self.0.area.events().await.ok()?;
+        let events = self.ladder.area.events().await.ok()?;
         let name = &victim.person.name;
         let is_logged = |proof: &Proof| {
             let texts = [name.clone(), format!("{name} ({})", victim.node)].map(|node| Event::fenced(&node, *proof));

@@ -19,8 +19,7 @@ use super::in_words;
 use super::setup::{Choice, Probe, Sources};
 use super::timer::{Armed, Bounds};
 use crate::engine::io::Input;
-use crate::linux::clock::now;
-use crate::runtime::member::Member;
+use crate::linux::fence::FencedMember;
 
 /// The policy is read every two leases, but at least this often.
 const POLL_MAX: Duration = Duration::from_secs(5);
@@ -31,11 +30,11 @@ const PROBE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 const RETRACT_POLL: Duration = Duration::from_millis(100);
 
 /// Follows the policy until the membership is over.
-pub(in crate::runtime::member) async fn follow_policy(member: Member) {
+pub(in crate::linux) async fn follow_policy(member: FencedMember) {
     let (mut logged, mut probing) = (Vec::new(), tokio::task::JoinSet::new());
     loop {
         tokio::time::sleep(member.policy_interval()).await;
-        if member.0.state.lock().is_over {
+        if member.is_over() {
             return;
         }
         if member.look(|node| node.membership().member().is_none()) {
@@ -58,7 +57,7 @@ pub(in crate::runtime::member) async fn follow_policy(member: Member) {
     }
 }
 
-impl Member {
+impl FencedMember {
     pub(super) fn policy_interval(&self) -> Duration {
         POLL_MAX.min(Duration::from_millis(self.bounds().lease.as_ms().into()) * 2)
     }
@@ -68,8 +67,8 @@ impl Member {
     }
 
     /// Sets up the fencing methods of a new incarnation, before it joins.
-    pub(in crate::runtime::member) async fn equip(&self, nonce: Nonce) {
-        let ladder = &self.0.ladder;
+    pub(in crate::linux) async fn equip(&self, nonce: Nonce) {
+        let ladder = &self.ladder;
         let _turn = ladder.turn.lock().await;
         if let Err(error) = self.load(false).await {
             tracing::warn!(%error, "cannot read the fencing policy; using the last known one");
@@ -88,15 +87,15 @@ impl Member {
     /// Stores `policy` on the volume and applies it to this node.
     pub(crate) async fn set_fencing_policy(&self, policy: Policy) -> Result<(), DeviceError> {
         {
-            let _turn = self.0.ladder.turn.lock().await;
-            self.0.area.set_policy(policy).await?;
+            let _turn = self.ladder.turn.lock().await;
+            self.ladder.area.set_policy(policy).await?;
         }
         self.refresh_fencing(true).await
     }
 
     /// Applies the current policy and file. `is_forced` checks and probes the agent even if nothing has changed.
     pub(super) async fn refresh_fencing(&self, is_forced: bool) -> Result<(), DeviceError> {
-        let ladder = &self.0.ladder;
+        let ladder = &self.ladder;
         let _turn = ladder.turn.lock().await;
         self.load(is_forced).await?;
         self.announce();
@@ -116,7 +115,7 @@ impl Member {
     }
 
     async fn load(&self, is_forced: bool) -> Result<(), DeviceError> {
-        let (stored, ladder) = (self.0.area.policy().await?, Arc::clone(&self.0.ladder));
+        let (stored, ladder) = (self.ladder.area.policy().await?, Arc::clone(&self.ladder));
         let load = move || {
             let (options, old) = (&ladder.options, ladder.setup.lock().clone());
             if old.stored.policy != stored.policy {
@@ -136,7 +135,7 @@ impl Member {
     }
 
     fn methods_with(&self, watchdog: Option<&Armed>) -> StallInput {
-        let ladder = &self.0.ladder;
+        let ladder = &self.ladder;
         StallInput::FencingChanged {
             has_agent: ladder.agent().is_some(),
             trusts_silence: ladder.trusts_silence(),
@@ -146,12 +145,12 @@ impl Member {
 
     /// Tells the engine the current methods.
     fn announce(&self) {
-        self.tell_stall(self.methods_with(self.0.ladder.watchdog().as_deref()));
+        self.tell_stall(self.methods_with(self.ladder.watchdog().as_deref()));
     }
 
     /// The chosen watchdog, not armed, if there is one and it works.
     async fn try_watchdog(&self) -> Option<Arc<Armed>> {
-        let (setup, bounds) = (&self.0.ladder.setup, self.bounds());
+        let (setup, bounds) = (&self.ladder.setup, self.bounds());
         let Choice::Chosen(choice) = setup.lock().watchdog_choice.clone() else { return None };
         let tried = tokio::task::spawn_blocking(move || Armed::try_out(choice, bounds)).await.ok()?;
         setup.lock().watchdog_refusal = tried.as_ref().err().map(in_words);
@@ -165,14 +164,8 @@ impl Member {
             armed.pet().map_err(|error| in_words(&error))?;
             let input = member.methods_with(Some(&armed));
             // A node without a lease would neither pet nor disarm it.
-            let is_in_use = member.with(|state| {
-                let has_lease = state.node.membership().has_lease();
-                if has_lease {
-                    *member.0.ladder.watchdog.lock() = Some(Arc::clone(&armed));
-                    state.node.handle_stall(input, now());
-                }
-                has_lease
-            });
+            let is_in_use =
+                member.tell_stall_if_leased(input, || *member.ladder.watchdog.lock() = Some(Arc::clone(&armed)));
             if is_in_use {
                 tracing::info!(timeout_ms = armed.fires_within().as_ms(), "watchdog armed");
                 return Ok(());
@@ -181,7 +174,7 @@ impl Member {
             Err("watchdog: not armed until this node has a lease".to_owned())
         };
         if let Ok(introduced) = tokio::task::spawn_blocking(introduce).await {
-            self.0.ladder.setup.lock().watchdog_refusal = introduced.err();
+            self.ladder.setup.lock().watchdog_refusal = introduced.err();
         }
     }
 
@@ -192,7 +185,7 @@ impl Member {
         while self.announces_watchdog().await {
             tokio::time::sleep(RETRACT_POLL).await;
         }
-        *self.0.ladder.watchdog.lock() = None;
+        *self.ladder.watchdog.lock() = None;
         match tokio::task::spawn_blocking(move || armed.disarm()).await {
             Ok(Err(error)) => {
                 tracing::error!(error = %in_words(&error), "cannot disarm the watchdog; it will reset this host")
@@ -205,10 +198,10 @@ impl Member {
     async fn announces_watchdog(&self) -> bool {
         let Some(node) = self.look(|node| node.membership().member()) else {
             // An evicted node needs it until its writes have drained, which disarms it.
-            return self.0.ladder.watchdog().is_some_and(|armed| armed.is_armed());
+            return self.ladder.watchdog().is_some_and(|armed| armed.is_armed());
         };
-        let Ok(slots) = self.0.area.read(&[Piece::Slot(node.slot)]).await else { return true };
-        let (header, slot) = (self.0.area.header(), slots.concat());
+        let Ok(slots) = self.ladder.area.read(&[Piece::Slot(node.slot)]).await else { return true };
+        let (header, slot) = (self.ladder.area.header(), slots.concat());
         let place = header.layout.slot(node.slot);
         let sector = usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(..len)).unwrap_or_default();
         let beat = Beat::decode(&header.seal, place, sector).map(|beat| (beat.nonce, beat.person.watchdog));
@@ -218,7 +211,7 @@ impl Member {
 
     /// Blocks.
     fn probe_agent_if_due(&self) {
-        let setup = &self.0.ladder.setup;
+        let setup = &self.ladder.setup;
         let (agent, last) = {
             let setup = setup.lock();
             (setup.agent.clone(), setup.agent_probe.clone())

@@ -2,8 +2,18 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, UdpSocket};
+use std::sync::Arc;
 
-use crate::linux::ports;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use transport::identity::NodeId;
+use transport::link::SendError;
+use transport::mesh;
+
+use super::ports;
+use crate::runtime::member;
+use crate::runtime::platform::{Mesh, Network, StreamHandler};
 
 /// How often another port is tried when the one that TCP has got is taken for UDP.
 const TRIES: usize = 20;
@@ -14,20 +24,7 @@ pub(super) struct Sockets {
     listener: TcpListener,
     datagrams: tokio::net::UdpSocket,
     is_v6: bool,
-}
-
-/// How an address stands on the disk: always as IPv6.
-pub(super) fn published(address: IpAddr, port: u16) -> SocketAddrV6 {
-    let ip = match address {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-        IpAddr::V6(ip) => ip,
-    };
-    SocketAddrV6::new(ip, port, 0, 0)
-}
-
-/// The same as an address to connect to.
-pub(super) fn reachable(address: &SocketAddrV6) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
+    runtime: Handle,
 }
 
 impl Sockets {
@@ -69,29 +66,81 @@ impl Sockets {
         let datagrams = UdpSocket::bind(listener.local_addr()?)?;
         datagrams.set_nonblocking(true)?;
         let datagrams = tokio::net::UdpSocket::from_std(datagrams)?;
-        Ok(Self { listener, datagrams, is_v6: address.is_ipv6() })
+        Ok(Self { listener, datagrams, is_v6: address.is_ipv6(), runtime: Handle::current() })
     }
+}
 
-    pub(super) fn port(&self) -> u16 {
+impl Network for Sockets {
+    fn port(&self) -> u16 {
         self.listener.local_addr().map_or(0, |address| address.port())
     }
 
-    /// The listening socket, for one more life.
-    pub(super) fn listener(&self) -> io::Result<tokio::net::TcpListener> {
-        tokio::net::TcpListener::from_std(self.listener.try_clone()?)
-    }
-
-    pub(super) const fn datagrams(&self) -> &tokio::net::UdpSocket {
-        &self.datagrams
-    }
-
-    /// Sends a hint to all addresses of a node. One that cannot be sent is lost, as it may be anywhere else.
-    pub(super) fn send(&self, datagram: &[u8], addresses: &[SocketAddrV6]) {
+    fn send(&self, datagram: &[u8], addresses: &[SocketAddrV6]) {
         for address in addresses {
-            let to = if self.is_v6 { SocketAddr::V6(*address) } else { reachable(address) };
+            let to = if self.is_v6 { SocketAddr::V6(*address) } else { member::address(address) };
             if let Err(error) = self.datagrams.try_send_to(datagram, to) {
                 tracing::trace!(address = %to, %error, "cannot send membership datagram");
             }
         }
+    }
+
+    fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+        Box::pin(self.datagrams.recv_from(buffer))
+    }
+
+    fn listen(&self, config: mesh::Config, handler: Arc<dyn StreamHandler>) -> io::Result<Arc<dyn Mesh>> {
+        let _entered = self.runtime.enter();
+        let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
+        let mesh = mesh::Mesh::on(config, listener, Arc::new(Forward(handler)))?;
+        Ok(Arc::new(TcpMesh { mesh, runtime: self.runtime.clone() }))
+    }
+}
+
+struct Forward(Arc<dyn StreamHandler>);
+
+impl mesh::Handler for Forward {
+    fn message(&self, _: &mesh::Mesh, from: NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
+        self.0.message(from, message)
+    }
+
+    fn event(&self, _: &mesh::Mesh, event: mesh::Event) {
+        self.0.event(event);
+    }
+}
+
+struct TcpMesh {
+    mesh: mesh::Mesh,
+    runtime: Handle,
+}
+
+impl Mesh for TcpMesh {
+    fn node(&self) -> NodeId {
+        self.mesh.node()
+    }
+
+    fn set_peer(&self, node: NodeId, addresses: Vec<SocketAddr>) -> Result<(), mesh::PeerError> {
+        // It starts a task, and the caller may be any thread.
+        let _entered = self.runtime.enter();
+        self.mesh.set_peer(node, addresses)
+    }
+
+    fn remove_peer(&self, slot: u16) {
+        self.mesh.remove_peer(slot);
+    }
+
+    fn send(&self, to: NodeId, message: Bytes) -> Result<(), SendError> {
+        self.mesh.send(to, message)
+    }
+
+    fn room(&self, to: NodeId, bytes: usize) -> BoxFuture<'_, Result<(), SendError>> {
+        Box::pin(self.mesh.room(to, bytes))
+    }
+
+    fn peers(&self) -> Vec<(NodeId, bool)> {
+        self.mesh.peers()
+    }
+
+    fn stop(&self) {
+        self.mesh.stop();
     }
 }

@@ -1,0 +1,215 @@
+//! The fencing methods of this host as the [`Fencer`] of a node.
+#![allow(unsafe_code)] // Registering a descriptor with tokio.
+
+use std::any::Any;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::area::person::Host;
+use cluster::engine::io::{self as membership, Rung};
+use cluster::epoch::Epoch;
+use cluster::fence::Target;
+use cluster::id::{NodeId, Nonce};
+use futures_util::future::BoxFuture;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+use super::{Finding, Ladder, follow, reserve};
+use crate::engine::io::Input;
+use crate::linux::clock::now;
+use crate::linux::under_way::Notes;
+use crate::linux::{boot, supervisors};
+use crate::runtime::member::Member;
+use crate::runtime::platform::{Duty, Fencer};
+
+/// The interval at which the state of a victim is polled.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// The longest cache timeout of release 0.1.0, whose guardian invalidates only pages.
+const OLD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A member together with the fencing methods of this host.
+#[derive(Clone)]
+pub(in crate::linux) struct FencedMember {
+    member: Member,
+    pub(super) ladder: Arc<Ladder>,
+}
+
+impl std::ops::Deref for FencedMember {
+    type Target = Member;
+
+    fn deref(&self) -> &Member {
+        &self.member
+    }
+}
+
+impl FencedMember {
+    /// `None`: the member has another fencer.
+    pub(super) fn of(member: &Member) -> Option<Self> {
+        let fencer: Arc<dyn Any + Send + Sync> = member.fencer();
+        Some(Self { member: member.clone(), ladder: fencer.downcast().ok()? })
+    }
+
+    /// An agent would switch off machines that are just starting: they are given the time to say so. Whether it is still needed.
+    async fn is_due(&self, victim: NodeId) -> bool {
+        while self.others_come_within().is_some() && self.is_unproven(victim) {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        self.is_unproven(victim)
+    }
+
+    fn is_unproven(&self, victim: NodeId) -> bool {
+        self.look(|node| {
+            node.membership()
+                .epoch()
+                .victim(victim.slot)
+                .is_some_and(|found| found.node == victim && found.fenced.is_none())
+        })
+    }
+
+    /// An agent has switched off the machine of a victim. It may come back when nobody wants to switch it off any more.
+    async fn switch_on(self, target: Target) {
+        while self.is_unproven(target.node) {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        let lease = self.look(|node| node.membership().epoch().lease);
+        tokio::time::sleep(Duration::from_millis(lease.as_ms().into())).await;
+        self.ladder.clone().switch_on(target).await;
+    }
+
+    /// Blocks.
+    fn perform(&self, duty: Duty) {
+        let ladder = &self.ladder;
+        match (duty, ladder.watchdog()) {
+            (Duty::PetWatchdog, Some(watchdog)) => {
+                // Right before it: this process may have been stopped since it was asked to.
+                if !self.look(|node| node.membership().may_pet(now())) {
+                    return;
+                }
+                if let Err(error) = watchdog.pet() {
+                    tracing::error!(%error, "cannot arm the watchdog; leaving the cluster");
+                    // The gate has been closed since nothing was on its way.
+                    self.tell(Input::Membership(membership::Input::Leave { clean: false }));
+                }
+            }
+            (Duty::DisarmWatchdog, _) if ladder.drill.is_hanging() => {}
+            (Duty::DisarmWatchdog, Some(watchdog)) => {
+                watchdog.disarm().unwrap_or_else(
+                    |error| tracing::error!(%error, "cannot disarm the watchdog; it will reset this host"),
+                );
+            }
+            (Duty::GiveUpDisk { is_clean }, _) => ladder.reserver.leave(is_clean),
+            (Duty::PetWatchdog | Duty::DisarmWatchdog, None) => {}
+        }
+    }
+}
+
+impl Ladder {
+    /// Starts the tasks that keep the methods of `member` up to date.
+    pub(in crate::linux) fn maintain(self: Arc<Self>, member: &Member) {
+        let member = FencedMember { member: member.clone(), ladder: self };
+        if member.ladder.has_disk() {
+            tokio::spawn(reserve::watch(member.clone()));
+        }
+        tokio::spawn(follow::follow_policy(member));
+    }
+}
+
+impl Fencer for Ladder {
+    fn host(&self) -> Host {
+        self.same_host.own
+    }
+
+    fn trusts_silence(&self) -> bool {
+        Self::trusts_silence(self)
+    }
+
+    fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()> {
+        Box::pin(async move { FencedMember { member, ladder: self }.equip(nonce).await })
+    }
+
+    fn fence(self: Arc<Self>, member: Member, rung: Rung, target: Target) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            let member = FencedMember { member, ladder: Arc::clone(&self) };
+            if rung == Rung::Agent && !member.is_due(target.node).await {
+                return false;
+            }
+            let is_fenced = self.apply(rung, target.clone()).await;
+            match rung {
+                Rung::SameHost if is_fenced => supervisors::wait_for_exit(&target.person.host).await,
+                Rung::Agent if is_fenced => drop(tokio::spawn(member.switch_on(target))),
+                _ => {}
+            }
+            is_fenced
+        })
+    }
+
+    fn has_exited(self: Arc<Self>, process: Host) -> BoxFuture<'static, Option<bool>> {
+        Box::pin(async move {
+            let has_exited =
+                tokio::task::spawn_blocking(move || self.same_host.has_exited(&process)).await.ok()?.ok()?;
+            if has_exited {
+                supervisors::wait_for_exit(&process).await;
+            }
+            Some(has_exited)
+        })
+    }
+
+    fn wait_for_exit(self: Arc<Self>, process: Host) -> BoxFuture<'static, io::Result<bool>> {
+        Box::pin(async move {
+            let in_doubt = exit(self, process).await?;
+            supervisors::wait_for_exit(&process).await;
+            Ok(in_doubt)
+        })
+    }
+
+    fn perform(self: Arc<Self>, member: Member, duty: Duty) -> BoxFuture<'static, ()> {
+        let member = FencedMember { member, ladder: self };
+        Box::pin(async move { drop(tokio::task::spawn_blocking(move || member.perform(duty)).await) })
+    }
+
+    fn is_watchdog_disarmed(&self) -> bool {
+        self.watchdog().is_some_and(|watchdog| !watchdog.is_armed())
+    }
+
+    fn boot_grace(&self) -> Option<Duration> {
+        boot::OTHERS_COME_WITHIN.checked_sub(self.began.elapsed()).filter(|_| boot::is_recent())
+    }
+
+    fn is_hanging(&self) -> bool {
+        self.drill.is_hanging()
+    }
+
+    fn resumed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.drill.resumed())
+    }
+
+    fn on_epoch(&self, epoch: &Epoch) {
+        self.drill.note_epoch(epoch);
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        Self::findings(self)
+    }
+}
+
+/// Waits for the exit; whether something of the process may still land.
+async fn exit(ladder: Arc<Ladder>, host: Host) -> io::Result<bool> {
+    let found = tokio::task::spawn_blocking(move || {
+        // In this order: where the process is found afterwards, the notes were not those of another one with its number.
+        let notes = Notes::of(host.pid);
+        let process = ladder.same_host.open(&host).map_err(io::Error::other)?;
+        Ok::<_, io::Error>(process.map(|process| (process, notes)))
+    });
+    let Some((process, notes)) = found.await.map_err(io::Error::other)?? else { return Ok(true) };
+    // SAFETY: `process` owns its descriptor, and nothing replaces or closes that before the registration ends.
+    let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?;
+    process.readable().await?.retain_ready();
+    tokio::time::sleep(OLD_TIMEOUT).await;
+    // A note also stays set if no guardian has invalidated the kernel's caches. The wait for writes outlasts those.
+    let guarded = tokio::task::spawn_blocking(move || {
+        notes.wait_for_guardian();
+        !notes.are_clear()
+    });
+    guarded.await.map_err(io::Error::other)
+}

@@ -1,0 +1,53 @@
+//! A member with the clock, the sockets and the fencing methods of this host.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::area::person::Host;
+use cluster::fence::same_host::{SameHostFence, host_of};
+
+use super::fence::{Fencing, Ladder, Setup};
+use super::socket::Sockets;
+use super::{clock, random};
+use crate::runtime::member::{Client, Member, Settings};
+use crate::runtime::platform::Platform;
+
+/// How long a killed process may take to exit before its fence counts as failed: longer than a write that a disk still answers.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The platform of the process `host`. `setup` is present for a mount. [`Ladder::maintain`] must follow the start.
+pub(super) fn platform(
+    host: Host,
+    settings: &Settings,
+    fencing: Fencing,
+    setup: Option<Setup>,
+) -> io::Result<(Platform, Arc<Ladder>)> {
+    let network = Arc::new(Sockets::bind(settings.port, settings.is_sole)?);
+    let same_host =
+        SameHostFence { own: host, executable: std::fs::read_link("/proc/self/exe")?, timeout: EXIT_TIMEOUT };
+    let ladder = Arc::new(Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));
+    Ok((Platform { clock: clock::current(), network, fencer: Arc::<Ladder>::clone(&ladder), seed: random() }, ladder))
+}
+
+impl Member {
+    /// Begins to join. `client` gets `Joined`, or the reason for a delay. Call it within a tokio runtime that lasts as
+    /// long as the member.
+    ///
+    /// # Errors
+    /// No socket is available, or this process cannot be identified.
+    pub fn join(settings: Settings, client: Arc<dyn Client>) -> io::Result<Self> {
+        Self::join_fenced(settings, Fencing::default(), client)
+    }
+
+    /// As [`Member::join`], with given fencing options.
+    ///
+    /// # Errors
+    /// As [`Member::join`].
+    pub fn join_fenced(settings: Settings, fencing: Fencing, client: Arc<dyn Client>) -> io::Result<Self> {
+        let (platform, ladder) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
+        let member = Self::start(settings, platform, client);
+        ladder.maintain(&member);
+        Ok(member)
+    }
+}

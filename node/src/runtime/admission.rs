@@ -1,0 +1,92 @@
+//! Waits until a node is a member, or until that has become impossible.
+
+use std::time::Duration;
+
+use super::Sharing;
+use super::lifecycle::{Obstacle, Phase};
+use crate::error::MountError;
+
+/// How long admission may take. It usually takes a second, and a few more after a failure.
+const JOIN_MAX: Duration = Duration::from_secs(30);
+/// The same in leases, if that is longer: after a total failure the first node watches the slots for several.
+const JOIN_LEASES_MAX: u32 = 4;
+
+/// Why a node was not admitted.
+#[derive(Debug)]
+pub enum JoinError {
+    /// Neither a peer nor the disk has replied in time.
+    NoReply,
+    /// Any other reason.
+    Refused(MountError),
+}
+
+impl Sharing {
+    /// Returns when the volume can be mounted.
+    ///
+    /// # Errors
+    /// The node was not admitted, or `stop` became ready. It has left the cluster then.
+    pub async fn admitted(&self, stop: impl Future<Output = ()>) -> Result<(), JoinError> {
+        let result = tokio::select! {
+            biased;
+            () = stop => Err(JoinError::Refused(MountError::Interrupted)),
+            phase = self.outcome() => self.judge(phase),
+        };
+        if result.is_err() {
+            // Peers would have to fence a member that merely disappears.
+            self.depart(true).await;
+        }
+        result
+    }
+
+    fn judge(&self, phase: Option<Phase>) -> Result<(), JoinError> {
+        Err(JoinError::Refused(match phase.ok_or(JoinError::NoReply)? {
+            Phase::Active => return Ok(()),
+            Phase::Blocked(nodes) => MountError::NodesMayLive { nodes: nodes.join(", ") },
+            Phase::Refused(Obstacle::Occupied(nodes)) if self.core.is_sole => {
+                MountError::InUseElsewhere { nodes: nodes.join(", ") }
+            }
+            Phase::Refused(Obstacle::Occupied(nodes)) => MountError::HadAlone { node: nodes.join(", ") },
+            Phase::Refused(Obstacle::OtherVersion(nodes)) => MountError::OtherVersion { nodes: nodes.join(", ") },
+            _ => MountError::NotAdmitted,
+        }))
+    }
+
+    async fn outcome(&self) -> Option<Phase> {
+        let phase = self.reply().await?;
+        // After a power cut the unfenced nodes are about to join, which confirms the end of their old incarnations.
+        let grace = self.member.others_come_within().filter(|_| !self.core.is_sole);
+        let (Phase::Blocked(nodes), Some(grace)) = (&phase, grace) else { return Some(phase) };
+        tracing::warn!(
+            nodes = %nodes.join(", "),
+            timeout_s = grace.as_secs(),
+            "a peer had the volume mounted when this host went down; waiting for it to restart"
+        );
+        self.core.clock.timeout(grace, self.core.until_phase(|phase| !phase.is_joining())).await;
+        self.reply().await
+    }
+
+    /// The first phase other than `Joining`, or `None` after a timeout.
+    async fn reply(&self) -> Option<Phase> {
+        let (mut within, mut was_stalled) = (JOIN_MAX, false);
+        loop {
+            match self.core.clock.timeout(within, self.core.until_phase(|phase| *phase != Phase::Joining)).await {
+                Some(Phase::Joining) => continue,
+                Some(phase) => return Some(phase),
+                // The recovery of failed nodes has no time limit.
+                None if self.core.is_admitted() => continue,
+                None => {}
+            }
+            if self.member.look(|node| node.membership().awaits_stalled_member(self.member.now())) {
+                // That wait is bounded; the join needs its own time afterwards.
+                (within, was_stalled) = (JOIN_MAX, true);
+                continue;
+            }
+            let lease = self.member.look(|node| node.membership().epoch().lease);
+            let limit = Duration::from_millis(lease.as_ms().into()) * JOIN_LEASES_MAX;
+            if within >= limit && !std::mem::take(&mut was_stalled) {
+                return None;
+            }
+            within = limit.max(JOIN_MAX);
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Passes the member's events to the life cycle, the locks and recovery, and carries out the life cycle's actions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::engine::io as membership;
+use cluster::engine::stall::StallInput;
+use cluster::epoch::Epoch;
+use cluster::id::{NodeId, Tick};
+use fs_core::fs::Fs;
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+
+use super::lifecycle::{Action, Cause, Event, Obstacle, Signal};
+use super::locks::writer;
+use super::member::{Client, Member};
+use super::{Core, nodes, recovery};
+use crate::engine::io::{Input, Output};
+
+/// How long the replacement of a stopped node waits for the invalidation of the host's pages.
+const INVALIDATION_MAX: Duration = Duration::from_secs(1);
+
+impl Client for Core {
+    fn services(&self) -> Option<&service::Interlock> {
+        Some(&self.services.interlock)
+    }
+
+    fn hear(&self, member: &Member, event: Output) {
+        if self.services.on_event(&event) {
+            return;
+        }
+        let is_predecessor = |victim| self.lifecycle.borrow().predecessor() == Some(victim);
+        let device = || Arc::clone(&self.device);
+        match event {
+            Output::Membership(event) => self.on_membership(member, event),
+            Output::Locks(event) if self.host.on_lock_event(&event) => {}
+            Output::Locks(event) => self.locks.hear(event),
+            Output::Scan { victim } if is_predecessor(victim) => self.handle(member, Event::RecoversPredecessor),
+            Output::Replay { victim } if is_predecessor(victim) => {}
+            Output::Scan { victim } if self.skips_replay => member.tell(recovery::nothing_scanned(victim)),
+            Output::Replay { victim } if self.skips_replay => member.tell(Input::Replayed { victim }),
+            Output::Scan { victim } => self.clock.spawn(recovery::answer_scan(member.clone(), device(), victim)),
+            Output::Replay { victim } => self.clock.spawn(recovery::answer_replay(member.clone(), device(), victim)),
+            Output::StreamLost { peer } => {
+                let times = member.look(|node| node.membership().epoch().lease.times());
+                let renewed_until = Tick(self.clock.now().after(times.lease).0.saturating_sub(times.gate_guard().0));
+                self.handle(member, Event::StreamLost { peer, renewed_until });
+            }
+            // The member has handled or logged these.
+            Output::ReservationLost | Output::Nonsense { .. } | Output::Send { .. } | Output::Peers(_) => {}
+        }
+    }
+}
+
+impl Core {
+    fn on_membership(&self, member: &Member, event: membership::Output) {
+        let event = match event {
+            membership::Output::Joined { node, epoch } => {
+                self.handle(member, Event::Joined(node));
+                return self.on_epoch(member, &epoch);
+            }
+            membership::Output::EpochChanged { epoch } => return self.on_epoch(member, &epoch),
+            membership::Output::Thawed => return tracing::info!("lease renewed; I/O resumed"),
+            membership::Output::LeaseUntil { until } => Event::LeaseUntil(until),
+            membership::Output::Frozen => Event::LeaseExpired,
+            membership::Output::Expelled { node, reason } => {
+                let may_resume = member.look(|node| node.membership().may_resume()) && self.fs().is_some();
+                Event::Evicted { node, reason, may_resume }
+            }
+            membership::Output::Blocked { nodes } => Event::Unfenced(self.confirm_dead(member, nodes)),
+            membership::Output::Occupied { by } => Event::Refused(Obstacle::Occupied(by)),
+            membership::Output::OtherVersion { of } => Event::Refused(Obstacle::OtherVersion(of)),
+            membership::Output::Left { .. } => Event::Left,
+            _ => return,
+        };
+        self.handle(member, event);
+    }
+
+    /// A shared mount can begin during a recovery, because the victims' locks stay held. Without a live peer it reports
+    /// unfenced victims instead of waiting for their locks. Single-node mode uses no locks.
+    fn on_epoch(&self, member: &Member, epoch: &Epoch) {
+        let Some(node) = self.lifecycle.borrow().node() else { return };
+        self.locks.enter(writer(node), epoch);
+        let is_ready = if self.is_sole {
+            epoch.victims.is_empty()
+        } else {
+            epoch.members.len() > 1 || epoch.victims.iter().all(|victim| victim.fenced.is_some())
+        };
+        if is_ready {
+            self.handle(member, Event::Ready);
+        }
+    }
+
+    /// Passes on the operator's confirmations, and returns the names of the remaining unfenced nodes.
+    fn confirm_dead(&self, member: &Member, unfenced: Vec<(NodeId, String)>) -> Vec<String> {
+        let mut names = Vec::new();
+        for (node, name) in unfenced {
+            if self.dead.iter().any(|dead| nodes::is_called(dead, node, &name)) {
+                let (slot, generation) = (node.slot, node.generation);
+                member.tell(Input::Membership(membership::Input::ConfirmDead { slot, generation }));
+            } else {
+                names.push(format!("{name} ({node})"));
+            }
+        }
+        if !names.is_empty() && !self.phase().is_joining() {
+            tracing::warn!(
+                node = names.join(", "),
+                "a node failed and cannot be fenced; requests for its locks block. Restart the node, or verify that it is \
+                 powered off and run: lunfs evict MOUNTPOINT NODE --confirm-dead"
+            );
+        }
+        names
+    }
+
+    fn fs(&self) -> Option<Arc<Fs>> {
+        self.fs.get()?.upgrade()
+    }
+
+    /// Advances the life cycle.
+    pub(super) fn handle(&self, member: &Member, event: Event) {
+        let mut actions = Vec::new();
+        self.lifecycle.send_modify(|lifecycle| actions = lifecycle.handle(event));
+        actions.into_iter().for_each(|action| self.perform(member, action));
+    }
+
+    fn perform(&self, member: &Member, action: Action) {
+        match action {
+            Action::Attach(node) => {
+                let members = member.look(|node| node.membership().epoch().members.len());
+                tracing::info!(%node, members, "joined the cluster");
+                self.locks.are_of(member);
+                self.host.on_joined(member, &self.gate);
+            }
+            Action::SetWriter(node) => match self.fs() {
+                Some(fs) => fs.set_journal_writer(writer(node)),
+                None => self.handle(member, Event::Failed(Cause::Abandoned)),
+            },
+            Action::OpenGate(until) => self.gate.open_until(until),
+            Action::Suspend { is_evicted } => self.suspend(is_evicted),
+            Action::TakeOver(predecessor) => self.take_over(member.clone(), predecessor),
+            Action::CloseGate => self.gate.end(),
+            Action::Stop(cause) => self.stop(cause),
+            Action::EndLocks => self.end_locks(),
+            Action::AfterDrain(signal) => self.after_drain(member.clone(), signal),
+        }
+    }
+
+    fn suspend(&self, is_evicted: bool) {
+        if is_evicted {
+            tracing::warn!("this node was evicted but not fenced; I/O is suspended while it rejoins with its locks");
+        } else {
+            tracing::warn!(
+                "the lease has expired; I/O is suspended until it is renewed. Unless this machine was paused, check the \
+                 storage path (dmesg)"
+            );
+        }
+        self.invalidate_pages();
+    }
+
+    /// Peers may get this node's glocks, so the host caches no pages until the gate opens or closes for good. Each
+    /// receiver is ready when that is over for one file.
+    fn invalidate_pages(&self) -> Vec<oneshot::Receiver<()>> {
+        let mut files = Vec::new();
+        for mut recall in self.host.invalidate_open_files() {
+            let (gate, (done, file)) = (Arc::clone(&self.gate), oneshot::channel());
+            self.clock.spawn(async move {
+                recall.taken_back().await;
+                gate.in_force().await.ok();
+                drop((recall, done));
+            });
+            files.push(file);
+        }
+        files
+    }
+
+    fn take_over(&self, member: Member, predecessor: NodeId) {
+        let Some(fs) = self.fs() else { return };
+        self.clock.spawn(async move {
+            // On an error the filesystem withdraws, and a peer recovers both incarnations.
+            if fs.record_journal_writer().await.is_ok() {
+                tracing::info!("rejoined the cluster; I/O resumed");
+                member.tell(recovery::nothing_scanned(predecessor));
+                member.tell(Input::Replayed { victim: predecessor });
+            }
+        });
+    }
+
+    fn stop(&self, cause: Cause) {
+        self.lost.send_replace(cause.remounts());
+        self.gate.end();
+        log_stop(cause);
+        self.host.invalidate_all_attributes();
+        self.end_locks();
+        let files = self.invalidate_pages();
+        if cause.remounts() {
+            let (clock, expelled) = (Arc::clone(&self.clock), self.expelled.clone());
+            self.clock.spawn(async move {
+                clock.timeout(INVALIDATION_MAX, join_all(files)).await;
+                expelled.send_replace(true);
+            });
+        }
+    }
+
+    fn end_locks(&self) {
+        self.services.interlock.close();
+        self.locks.end();
+        self.host.end_file_locks();
+    }
+
+    fn after_drain(&self, member: Member, signal: Signal) {
+        let (gate, locks, host) = (Arc::clone(&self.gate), Arc::clone(&self.locks), Arc::clone(&self.host));
+        let lease_end = gate.open_until_last();
+        self.clock.spawn(async move {
+            gate.drained(member.drain_time()).await;
+            match signal {
+                Signal::Rest => member.rest(lease_end),
+                Signal::Resume => member.tell_stall(StallInput::Resume),
+                Signal::Drained => member.tell(Input::Membership(membership::Input::Drained)),
+                Signal::Leave { clean } => {
+                    if clean {
+                        host.release_file_locks();
+                        locks.give_all_back();
+                    }
+                    member.tell(Input::Membership(membership::Input::Leave { clean }));
+                }
+            }
+        });
+    }
+}
+
+fn log_stop(cause: Cause) {
+    let why = match cause {
+        Cause::Evicted(reason) => reason.to_string(),
+        Cause::StreamLost(peer) => format!("messages to or from node {peer} were lost"),
+        Cause::DeviceRemoved => "the device was removed".to_owned(),
+        Cause::Withdrawn { remounts: true } => {
+            return tracing::info!(
+                "node withdrew after a device failure; the volume will be remounted when the device works again"
+            );
+        }
+        Cause::Withdrawn { remounts: false } | Cause::Abandoned => return,
+    };
+    tracing::error!(
+        "this node is no longer a cluster member ({why}); open files fail with EIO. If the volume is not remounted \
+         automatically, unmount it and mount it again"
+    );
+}

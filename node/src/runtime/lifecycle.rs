@@ -1,0 +1,353 @@
+//! The life cycle of a node, as a state machine without I/O.
+//!
+//! ```text
+//!   Joining ◀──▶ Blocked            Resuming
+//!      │            │                 ▲  │
+//!      ├────────────┴──────▶ Active ──┘◀─┘
+//!      ▼                       │
+//!   Refused ─── leave ──────▶ Leaving ──────▶ Left
+//!                                              ▲
+//!   any phase ── failure ───▶ Stopped ─────────┘
+//! ```
+//!
+//! A node that was evicted but not fenced [resumes](cluster::engine::resume) with its locks and open files. Its lease
+//! gate stays closed until an epoch makes the new incarnation the recoverer of the old one. Instead of a replay, the
+//! journal then gets its new writer.
+//!
+//! Invariants
+//! * A node stops at most once, and its lease gate never opens afterwards.
+//! * The membership gets each [`Signal`] only when no write is in flight.
+
+use cluster::engine::io::ExpelReason;
+use cluster::id::{NodeId, Tick};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Phase {
+    #[default]
+    Joining,
+    /// Joining waits for these nodes, which have failed and cannot be fenced.
+    Blocked(Vec<String>),
+    Refused(Obstacle),
+    Active,
+    /// The gate stays closed, although the new incarnation has a lease until this time.
+    Resuming(Tick),
+    Leaving,
+    /// Every operation fails.
+    Stopped,
+    Left {
+        has_failed: bool,
+    },
+}
+
+impl Phase {
+    pub(crate) const fn has_failed(&self) -> bool {
+        matches!(self, Self::Stopped | Self::Left { has_failed: true })
+    }
+
+    pub(super) const fn is_joining(&self) -> bool {
+        matches!(self, Self::Joining | Self::Blocked(_))
+    }
+
+    const fn is_serving(&self) -> bool {
+        matches!(self, Self::Active | Self::Resuming(_))
+    }
+}
+
+/// The names of members that prevent joining.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// They, or this node, want single-node mode.
+    Occupied(Vec<String>),
+    /// They have no protocol in common with this node.
+    OtherVersion(Vec<String>),
+}
+
+/// Why a node stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    Evicted(ExpelReason),
+    StreamLost(dlm::NodeId),
+    DeviceRemoved,
+    Withdrawn {
+        remounts: bool,
+    },
+    /// The mount was interrupted, or the membership has ended unasked.
+    Abandoned,
+}
+
+impl Cause {
+    /// Whether a new node should replace this one.
+    pub(super) const fn remounts(self) -> bool {
+        !matches!(self, Self::Withdrawn { remounts: false } | Self::Abandoned)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Event {
+    /// An epoch has admitted an incarnation.
+    Joined(NodeId),
+    /// The epoch allows a member to mount the volume.
+    Ready,
+    /// The nodes that have failed and cannot be fenced. May be empty.
+    Unfenced(Vec<String>),
+    Refused(Obstacle),
+    LeaseUntil(Tick),
+    LeaseExpired,
+    /// Messages to or from `peer` were lost. A lease that is renewed from now on lasts at least until `renewed_until`.
+    StreamLost {
+        peer: dlm::NodeId,
+        renewed_until: Tick,
+    },
+    Evicted {
+        node: NodeId,
+        reason: ExpelReason,
+        may_resume: bool,
+    },
+    /// This node is the recoverer of its predecessor.
+    RecoversPredecessor,
+    Failed(Cause),
+    Leave {
+        clean: bool,
+    },
+    Left,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Connects the glocks and the host to the first incarnation.
+    Attach(NodeId),
+    /// Names a new incarnation in the log headers.
+    SetWriter(NodeId),
+    OpenGate(Tick),
+    /// Invalidates the host's pages until the gate opens again.
+    Suspend {
+        is_evicted: bool,
+    },
+    /// Records the new writer in the journal, and reports this predecessor as recovered.
+    TakeOver(NodeId),
+    /// Closes the gate for good.
+    CloseGate,
+    /// Closes the gate for good, voids all locks and invalidates the host's caches.
+    Stop(Cause),
+    /// Fails the requests for locks.
+    EndLocks,
+    AfterDrain(Signal),
+}
+
+/// What the membership may assume once no write is in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Signal {
+    /// The watchdog has nothing to guard.
+    Rest,
+    /// The evicted incarnation may have a successor.
+    Resume,
+    /// The evicted incarnation may be recovered.
+    Drained,
+    /// A clean leave releases all locks first.
+    Leave { clean: bool },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lifecycle {
+    phase: Phase,
+    /// The incarnation that holds the glocks.
+    node: Option<NodeId>,
+    /// The evicted incarnation whose journal and locks this node takes over.
+    predecessor: Option<NodeId>,
+    /// See [`Event::StreamLost`].
+    lost_stream: Option<(dlm::NodeId, Tick)>,
+}
+
+impl Lifecycle {
+    pub(super) const fn phase(&self) -> &Phase {
+        &self.phase
+    }
+
+    pub(super) const fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    pub(super) const fn predecessor(&self) -> Option<NodeId> {
+        self.predecessor
+    }
+
+    /// Returns the actions to take, in order.
+    pub(super) fn handle(&mut self, event: Event) -> Vec<Action> {
+        match (event, &self.phase) {
+            (_, Phase::Left { .. }) => Vec::new(),
+            (Event::Joined(node), _) => self.on_joined(node),
+            (Event::Ready, phase) if phase.is_joining() && self.node.is_some() => self.enter(Phase::Active, []),
+            (Event::Unfenced(nodes), phase) if phase.is_joining() => {
+                self.enter(if nodes.is_empty() { Phase::Joining } else { Phase::Blocked(nodes) }, [])
+            }
+            (Event::Refused(obstacle), phase) if phase.is_joining() => self.enter(Phase::Refused(obstacle), []),
+            (Event::LeaseUntil(until), _) => self.on_lease(until),
+            (Event::LeaseExpired, phase) if phase.is_serving() => {
+                vec![Action::Suspend { is_evicted: false }, Action::AfterDrain(Signal::Rest)]
+            }
+            (Event::StreamLost { peer, renewed_until }, phase) if *phase != Phase::Leaving => {
+                self.lost_stream.get_or_insert((peer, renewed_until));
+                Vec::new()
+            }
+            (Event::Evicted { node, reason, may_resume }, _) => self.on_evicted(node, reason, may_resume),
+            (Event::RecoversPredecessor, &Phase::Resuming(until)) => {
+                let take_over = self.predecessor.map(Action::TakeOver);
+                self.enter(Phase::Active, [Action::OpenGate(until)].into_iter().chain(take_over))
+            }
+            (Event::Failed(cause), _) => self.fail(cause),
+            (Event::Leave { clean }, _) => self.on_leave(clean),
+            (Event::Left, phase) if phase.is_serving() => {
+                self.enter(Phase::Left { has_failed: true }, [Action::Stop(Cause::Abandoned)])
+            }
+            (Event::Left, phase) => {
+                self.enter(Phase::Left { has_failed: phase.has_failed() }, [Action::CloseGate, Action::EndLocks])
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn enter(&mut self, phase: Phase, actions: impl IntoIterator<Item = Action>) -> Vec<Action> {
+        self.phase = phase;
+        actions.into_iter().collect()
+    }
+
+    fn on_joined(&mut self, node: NodeId) -> Vec<Action> {
+        let action = match (self.node, &self.phase) {
+            (None, _) => Action::Attach(node),
+            (Some(_), Phase::Resuming(_)) => Action::SetWriter(node),
+            // The filesystem does not belong to this incarnation. A successor has inherited locks that need recovery.
+            (Some(_), _) => return vec![Action::AfterDrain(Signal::Leave { clean: self.predecessor.is_none() })],
+        };
+        self.node = Some(node);
+        vec![action]
+    }
+
+    /// Peers drop the stream of a node that they evict, and the node may notice that first. It therefore stops only if
+    /// its next heartbeat shows that it is still a member. Until then the loss can only delay lock requests.
+    fn on_lease(&mut self, until: Tick) -> Vec<Action> {
+        if let Some((peer, _)) = self.lost_stream.take_if(|(_, renewed_until)| until >= *renewed_until) {
+            return self.fail(Cause::StreamLost(peer));
+        }
+        match self.phase {
+            Phase::Resuming(_) => self.enter(Phase::Resuming(until), []),
+            Phase::Stopped => Vec::new(),
+            _ => vec![Action::OpenGate(until)],
+        }
+    }
+
+    fn on_evicted(&mut self, node: NodeId, reason: ExpelReason, may_resume: bool) -> Vec<Action> {
+        let resumes = may_resume && self.phase.is_serving();
+        (self.predecessor, self.lost_stream) = (resumes.then_some(node), None);
+        if resumes {
+            let suspend = [Action::OpenGate(Tick(0)), Action::Suspend { is_evicted: true }];
+            return self
+                .enter(Phase::Resuming(Tick(0)), suspend.into_iter().chain([Action::AfterDrain(Signal::Resume)]));
+        }
+        // A bootstrapping node can be evicted before it was ever a member. It has lost nothing, and joins again.
+        let stop = self.node.and_then(|_| self.stop(Cause::Evicted(reason)));
+        stop.into_iter().chain([Action::AfterDrain(Signal::Drained)]).collect()
+    }
+
+    fn stop(&mut self, cause: Cause) -> Option<Action> {
+        (std::mem::replace(&mut self.phase, Phase::Stopped) != Phase::Stopped).then_some(Action::Stop(cause))
+    }
+
+    fn fail(&mut self, cause: Cause) -> Vec<Action> {
+        self.stop(cause).map_or_else(Vec::new, |stop| vec![stop, Action::AfterDrain(Signal::Leave { clean: false })])
+    }
+
+    fn on_leave(&mut self, clean: bool) -> Vec<Action> {
+        // A replay that the disk has blocked must not continue after the peers were told that nothing is in flight.
+        let close = (!clean || matches!(self.phase, Phase::Resuming(_))).then_some(Action::CloseGate);
+        let phase = if self.phase == Phase::Stopped { Phase::Stopped } else { Phase::Leaving };
+        self.enter(phase, close.into_iter().chain([Action::AfterDrain(Signal::Leave { clean })]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::id::{Generation, Nonce, SlotNo};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const PEER: dlm::NodeId = dlm::NodeId { slot: 2, generation: 1 };
+
+    fn node(generation: u32) -> NodeId {
+        NodeId { slot: SlotNo(1), generation: Generation(generation), nonce: Nonce(generation.into()) }
+    }
+
+    fn evicted(may_resume: bool) -> Event {
+        Event::Evicted { node: node(1), reason: ExpelReason::Evicted, may_resume }
+    }
+
+    fn active() -> Lifecycle {
+        let mut lifecycle = Lifecycle::default();
+        assert_eq!(lifecycle.handle(Event::Joined(node(1))), [Action::Attach(node(1))]);
+        lifecycle.handle(Event::Ready);
+        assert_eq!(lifecycle.phase, Phase::Active);
+        lifecycle
+    }
+
+    #[test]
+    fn a_resuming_node_opens_its_gate_only_as_the_recoverer_of_its_predecessor() {
+        let mut lifecycle = active();
+        assert_eq!(lifecycle.handle(evicted(true)).last(), Some(&Action::AfterDrain(Signal::Resume)));
+        assert_eq!(lifecycle.handle(Event::LeaseUntil(Tick(9))), []);
+        assert_eq!(lifecycle.handle(Event::Joined(node(2))), [Action::SetWriter(node(2))]);
+        assert_eq!(
+            lifecycle.handle(Event::RecoversPredecessor),
+            [Action::OpenGate(Tick(9)), Action::TakeOver(node(1))]
+        );
+        assert_eq!(lifecycle.handle(Event::RecoversPredecessor), []);
+    }
+
+    #[test]
+    fn a_node_that_stops_while_resuming_does_not_leave_cleanly() {
+        let mut lifecycle = active();
+        lifecycle.handle(evicted(true));
+        lifecycle.handle(Event::Failed(Cause::DeviceRemoved));
+        assert_eq!(lifecycle.handle(Event::Joined(node(2))), [Action::AfterDrain(Signal::Leave { clean: false })]);
+    }
+
+    #[test]
+    fn an_eviction_before_the_first_admission_does_not_stop_the_node() {
+        let mut lifecycle = Lifecycle::default();
+        assert_eq!(lifecycle.handle(evicted(false)), [Action::AfterDrain(Signal::Drained)]);
+        assert_eq!(lifecycle.handle(Event::Joined(node(2))), [Action::Attach(node(2))]);
+    }
+
+    #[test]
+    fn a_lost_stream_stops_the_node_only_if_a_later_heartbeat_finds_it_a_member() {
+        let mut lifecycle = active();
+        lifecycle.handle(Event::StreamLost { peer: PEER, renewed_until: Tick(10) });
+        assert_eq!(lifecycle.handle(Event::LeaseUntil(Tick(9))), [Action::OpenGate(Tick(9))]);
+        assert_eq!(lifecycle.handle(Event::LeaseUntil(Tick(10)))[0], Action::Stop(Cause::StreamLost(PEER)));
+    }
+
+    #[test]
+    fn a_membership_that_ends_unasked_fails_the_operations() {
+        assert_eq!(active().handle(Event::Left), [Action::Stop(Cause::Abandoned)]);
+    }
+
+    fn events() -> Vec<Event> {
+        let failures = [Cause::DeviceRemoved, Cause::Withdrawn { remounts: false }].map(Event::Failed);
+        let mut events = vec![Event::Joined(node(2)), Event::Ready, Event::LeaseUntil(Tick(5)), Event::LeaseExpired];
+        events.extend([evicted(true), evicted(false), Event::RecoversPredecessor, Event::Unfenced(Vec::new())]);
+        events.extend([Event::Leave { clean: true }, Event::Leave { clean: false }, Event::Left]);
+        events.extend(failures.into_iter().chain([Event::StreamLost { peer: PEER, renewed_until: Tick(1) }]));
+        events
+    }
+
+    proptest! {
+        #[test]
+        fn a_node_stops_once_and_never_opens_its_gate_afterwards(
+            events in prop::collection::vec(prop::sample::select(events()), 0..24)
+        ) {
+            let mut lifecycle = Lifecycle::default();
+            let actions: Vec<Action> = events.into_iter().flat_map(|event| lifecycle.handle(event)).collect();
+            let mut later = actions.iter().skip_while(|action| !matches!(action, Action::Stop(_))).skip(1);
+            prop_assert!(!later.any(|action| matches!(action, Action::Stop(_) | Action::OpenGate(_))));
+        }
+    }
+}

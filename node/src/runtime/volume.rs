@@ -1,0 +1,78 @@
+//! The filesystem of a node: mount, demotion, withdrawal and unmount.
+
+use std::sync::Arc;
+
+use fs_core::error::FsError;
+use fs_core::fs::{Fs, MountOptions};
+
+use super::Sharing;
+use super::lifecycle::{Cause, Event};
+
+impl Sharing {
+    /// Mounts the volume and starts to serve demote requests. The caller starts [`Fs::background`]. If the filesystem
+    /// withdraws later, `remounts_after` gets the cause while the disk is still accessible, and the node then stops.
+    ///
+    /// Returns `None` if `stop` becomes ready first. Unless it returns a filesystem, the node has left the cluster.
+    ///
+    /// # Errors
+    /// As [`Fs::mount`].
+    pub async fn mount<F: Future<Output = bool> + Send>(
+        &self,
+        options: MountOptions,
+        stop: impl Future<Output = ()>,
+        remounts_after: impl FnOnce(FsError) -> F + Send + 'static,
+    ) -> Result<Option<Arc<Fs>>, FsError> {
+        let locks = if self.core.is_sole { Arc::new(self.has_alone()) } else { self.locks() };
+        let mut mounting = Fs::mount_with(self.device(), options, self.core.clock.env(), locks);
+        let mounted = tokio::select! {
+            biased;
+            mounted = &mut mounting => mounted.map(Some),
+            () = stop => {
+                // With the gate closed the mount fails soon. A dropped write could overtake the recovery.
+                self.core.handle(&self.member, Event::Failed(Cause::Abandoned));
+                drop(mounting.await);
+                Ok(None)
+            }
+        };
+        match &mounted {
+            Ok(Some(fs)) if fs.is_shared() => self.serve(Arc::clone(fs), remounts_after),
+            Ok(Some(_)) => {}
+            // In the other cases the journal may have been written.
+            failed => self.depart(matches!(failed, Err(FsError::NotMountable(_)))).await,
+        }
+        mounted
+    }
+
+    fn serve<F: Future<Output = bool> + Send>(
+        &self,
+        fs: Arc<Fs>,
+        remounts_after: impl FnOnce(FsError) -> F + Send + 'static,
+    ) {
+        self.core.fs.set(Arc::downgrade(&fs)).ok();
+        self.core.clock.spawn_boxed(Arc::clone(&fs).share());
+        let (member, core) = (self.member.clone(), Arc::clone(&self.core));
+        self.core.clock.spawn(async move {
+            tokio::select! {
+                biased;
+                () = core.until_left() => return,
+                () = fs.until_withdrawn() => {}
+            }
+            let remounts = remounts_after(fs.withdrawn().unwrap_or(FsError::Withdrawn)).await;
+            core.handle(&member, Event::Failed(Cause::Withdrawn { remounts }));
+        });
+    }
+}
+
+/// Writes everything back, closes the journal and releases the glocks. [`Sharing::leave`] must follow, with `clean` set
+/// if this has succeeded.
+///
+/// # Errors
+/// The cause of a withdrawal, or as [`Fs::unmount`].
+pub async fn unmount(fs: &Fs, node: Option<&Sharing>) -> Result<(), FsError> {
+    if let Some(node) = node {
+        // After a forced unmount, processes may still use the host's caches.
+        node.core.host.drain().await;
+    }
+    let unmounted = fs.unmount().await;
+    fs.withdrawn().map_or(unmounted, Err)
+}
