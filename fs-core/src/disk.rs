@@ -12,6 +12,7 @@ use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
 use crate::health::Health;
+use crate::stats::Meter;
 use crate::types::BlockAddr;
 
 /// Largest transfer, in bytes.
@@ -29,6 +30,7 @@ pub struct Disk {
     checksums: AtomicBool,
     /// The highest block version that this node has seen; the next write uses one above it.
     version: AtomicU32,
+    pub(crate) meter: Meter,
 }
 
 impl Disk {
@@ -43,6 +45,7 @@ impl Disk {
             health: Health::default(),
             checksums: AtomicBool::new(false),
             version: AtomicU32::new(0),
+            meter: Meter::default(),
         }
     }
 
@@ -138,7 +141,8 @@ impl Disk {
     pub async fn read(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
         self.health.check()?;
         let buf = IoBuf::zeroed(count * self.block_size.bytes());
-        self.device.read(self.offset(addr), buf).await.map_err(|error| self.fail(error))
+        let read = self.meter.measure(&self.meter.reads, buf.len(), self.device.read(self.offset(addr), buf));
+        read.await.map_err(|error| self.fail(error))
     }
 
     /// Reads the metadata block at `addr` and checks pointer, type and checksum.
@@ -171,7 +175,9 @@ impl Disk {
     /// `Device`, `Withdrawn`.
     pub async fn write(&self, addr: BlockAddr, data: IoBuf, durability: Durability) -> Result<(), FsError> {
         self.health.check()?;
-        self.device.write(self.offset(addr), data, durability).await.map(drop).map_err(|error| self.fail(error))
+        let write =
+            self.meter.measure(&self.meter.writes, data.len(), self.device.write(self.offset(addr), data, durability));
+        write.await.map(drop).map_err(|error| self.fail(error))
     }
 
     /// Makes durable what was written.
@@ -180,7 +186,7 @@ impl Disk {
     /// `Device`, `Withdrawn`.
     pub async fn flush(&self) -> Result<(), FsError> {
         self.health.check()?;
-        self.device.flush().await.map_err(|error| self.fail(error))
+        self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.fail(error))
     }
 
     /// Tells the device that nobody needs the content of `count` blocks from `addr` on.

@@ -11,6 +11,11 @@ pub trait Env: Send + Sync + 'static {
     /// Wall-clock time, for file times and log headers.
     fn now(&self) -> Timestamp;
 
+    /// Time since an arbitrary start, for statistics only. Without it, all durations are reported as zero.
+    fn monotonic(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Ready after `duration`.
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }

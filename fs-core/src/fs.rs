@@ -36,6 +36,7 @@ mod freeze;
 pub mod journals;
 mod quotas;
 mod space;
+mod stats;
 mod sync;
 mod xattrs;
 

@@ -49,6 +49,7 @@ pub mod mount;
 pub mod ops;
 pub mod quota;
 pub mod stage;
+pub mod stats;
 pub mod types;
 pub mod volume;
 pub mod xattr;

@@ -30,6 +30,7 @@ use crate::mount::{Searched, groups};
 use crate::ops::ahead::Walks;
 use crate::ops::shortage::Patience;
 use crate::quota::Quotas;
+use crate::stats::Stats;
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -107,6 +108,21 @@ impl Volume {
     #[must_use]
     pub fn block_size(&self) -> BlockSize {
         self.disk.block_size()
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        Stats {
+            uptime: self.disk.meter.uptime(),
+            io: self.disk.meter.totals(),
+            locks: self.glocks.contention().totals(),
+        }
+    }
+
+    /// Records the directory entry of a referenced inode, so that statistics can give its path.
+    pub(crate) fn note_entry(&self, ino: InodeNo, parent: InodeNo, name: &[u8]) {
+        if self.glocks.is_shared() && !matches!(name, b"." | b"..") {
+            self.refs.note_entry(ino, parent, name);
+        }
     }
 
     /// Blocks that the lock of `ino` covers, which is held.

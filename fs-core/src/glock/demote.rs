@@ -14,6 +14,7 @@ use crate::glock::service::{Demand, Kind, Mode, Name, Question};
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::mount::peers;
 use crate::ops::glimpse;
+use crate::stats::PeerStats;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
@@ -83,6 +84,8 @@ async fn let_go_of(volume: &Volume, ino: InodeNo) {
 async fn answer(volume: &Volume, question: Question) {
     let told = if question.name == Name::node(volume.journal.jid()) {
         Some(peers::report(volume))
+    } else if question.name == Name::journal(volume.journal.jid()) {
+        Some(PeerStats::encode(&volume.stats(), &volume.glocks.contention().top(PeerStats::WAITS_MAX, |_| true)))
     } else {
         glimpse::tell(volume, question.name).await
     };

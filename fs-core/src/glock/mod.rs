@@ -42,6 +42,7 @@ use crate::age::{Age, Ages};
 use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::interrupt;
+use crate::stats::Contention;
 use crate::types::InodeNo;
 use habits::Habits;
 pub use others::Outside;
@@ -99,6 +100,10 @@ impl Glocks {
     ) -> Self {
         self.table.get_mut().retained = BoundedMap::new(count_max);
         Self { is_referenced: Box::new(is_referenced), ..self }
+    }
+
+    pub(crate) fn contention(&self) -> &Contention {
+        &self.demands.contention
     }
 
     /// Returns a retained glock to the idle queue.
@@ -287,7 +292,9 @@ impl Glocks {
         if has_it(&guard) {
             return Ok(Some(guard));
         }
+        let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name()));
         let answer = self.service.acquire(guard.name(), grant, waits).await?;
+        drop(wait);
         if answer == Grant::Refused {
             return Ok(None);
         }
@@ -379,7 +386,7 @@ impl Glocks {
                 spared += 1;
             } else {
                 // What it covers has to be in its place first.
-                self.demands.add(glock.name, Mode::Unlocked);
+                self.demands.add_idle(glock.name);
             }
         }
     }

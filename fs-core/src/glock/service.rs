@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use crate::error::FsError;
 use crate::format::log::Writer;
 use crate::journal::owner::Owner;
+use crate::stats::Contention;
 use crate::types::InodeNo;
 pub use crate::types::lock::{Kind, Name};
 
@@ -181,6 +182,7 @@ pub struct Demands {
     /// The newest inode whose lock the node had to ask for. An older one is of no use any more.
     newest: Mutex<Option<InodeNo>>,
     made: tokio::sync::Notify,
+    pub(super) contention: Contention,
 }
 
 #[derive(Debug, Default)]
@@ -199,7 +201,13 @@ struct Wish {
 impl Demands {
     /// Somebody waits for `name`. The node may keep `keep`.
     pub fn add(&self, name: Name, keep: Mode) {
+        self.contention.demote_requested(name);
         self.wish(name, keep, None);
+    }
+
+    /// This node has no use for `name` any more.
+    pub(super) fn add_idle(&self, name: Name) {
+        self.wish(name, Mode::Unlocked, None);
     }
 
     /// Returns when the node has let go of `name`.

@@ -10,6 +10,9 @@ use parking_lot::Mutex;
 
 use crate::types::InodeNo;
 
+/// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
+const PATH_DEPTH_MAX: usize = 64;
+
 /// References to inodes. An inode without names is freed when the last of them is given back.
 #[derive(Debug, Default)]
 pub struct Refs {
@@ -51,6 +54,8 @@ struct Held {
     is_told: bool,
     /// It was created without a name, and may get its first one.
     is_linkable: bool,
+    /// The directory and the name by which this node last reached it.
+    entry: Option<(InodeNo, Box<[u8]>)>,
 }
 
 impl Refs {
@@ -130,6 +135,36 @@ impl Refs {
     pub(crate) fn subscriber(&self) -> impl Fn(InodeNo) -> bool + Send + Sync + use<> {
         let inner = Arc::clone(&self.inner);
         move |ino| inner.lock().held.get_mut(&ino).map(|held| held.is_told = true).is_some()
+    }
+
+    pub(crate) fn note_entry(&self, ino: InodeNo, parent: InodeNo, name: &[u8]) {
+        self.change(ino, |held| {
+            if held.entry.as_ref().is_none_or(|entry| entry.0 != parent || *entry.1 != *name) {
+                held.entry = Some((parent, name.into()));
+            }
+        });
+    }
+
+    /// A function that builds a path from the recorded entries. `...` stands for unknown ancestors.
+    pub(crate) fn paths(&self, root: InodeNo) -> impl Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync + use<> {
+        let inner = Arc::clone(&self.inner);
+        move |mut ino| {
+            if ino == root {
+                return Some(b"/".to_vec());
+            }
+            let (inner, mut names) = (inner.lock(), Vec::<&[u8]>::new());
+            while ino != root
+                && names.len() < PATH_DEPTH_MAX
+                && let Some((parent, name)) = inner.held.get(&ino).and_then(|held| held.entry.as_ref())
+            {
+                names.push(name);
+                ino = *parent;
+            }
+            names.first()?;
+            names.push(if ino == root { b"" } else { b"..." });
+            names.reverse();
+            Some(names.join(&b'/'))
+        }
     }
 
     /// All to which there are references.
@@ -270,5 +305,23 @@ mod tests {
         refs.put(ino, 1);
         assert_eq!(refs.next_orphan(), Some(ino));
         assert_eq!(refs.next_orphan(), None);
+    }
+
+    #[test]
+    fn paths_follow_renames_and_end_at_unknown_ancestors_and_cycles() {
+        let [root, dir, file] = [1, 2, 3].map(|number| InodeNo::new(number).unwrap());
+        let refs = Refs::default();
+        let path = |ino| refs.paths(root)(ino).map(|path| String::from_utf8(path).unwrap());
+        refs.take(dir);
+        refs.take(file);
+        assert_eq!((path(root).as_deref(), path(file)), (Some("/"), None));
+        refs.note_entry(file, dir, b"f");
+        assert_eq!(path(file).unwrap(), ".../f");
+        for name in ["d", "e"] {
+            refs.note_entry(dir, root, name.as_bytes());
+            assert_eq!(path(file).unwrap(), format!("/{name}/f"));
+        }
+        refs.note_entry(dir, file, b"d");
+        assert_eq!(path(file).unwrap(), format!("...{}", "/d/f".repeat(PATH_DEPTH_MAX / 2)));
     }
 }

@@ -149,6 +149,7 @@ pub async fn create(
     let link = Link { ino, formal: generation, kind: inode.kind };
     add_name(&mut stage, &mut dir, name, link).await?;
     volume.refs.take(ino);
+    volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
     new_guard.iter().for_each(GlockGuard::is_of_new_inode);
     volume.settle(&dir).await.inspect_err(|_| volume.refs.put(ino, 1))?;
@@ -356,6 +357,7 @@ pub async fn link(
     inode.ctime = stage.time();
     inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
     volume.refs.take(ino);
+    volume.note_entry(ino, parent, name);
     stage.commit().await.inspect_err(|_| volume.refs.put(ino, 1))?;
     if is_first_name {
         volume.refs.linked(ino);

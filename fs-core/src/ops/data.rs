@@ -31,6 +31,7 @@ pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Resul
     let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check_regular(&dinode)?;
     let data = content::read(volume, &dinode, offset, len).await?;
+    volume.disk.meter.file_read(data.len());
     drop(guard);
     accessed(volume, &dinode).await?;
     Ok(data)
@@ -53,6 +54,7 @@ pub async fn read_pages(
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     let data = content::read(volume, &dinode, offset, len).await?;
+    volume.disk.meter.file_read(data.len());
     volume.glocks.lend(name, offset..offset.saturating_add(len.into()));
     drop(guard);
     // The time of last access stays: who takes the pages back waits for this answer, so it must not wait for a lock any more.
@@ -202,6 +204,7 @@ pub(crate) async fn write_as(
             Err(error) => return Err(error),
         }
     }
+    volume.disk.meter.file_written(done);
     let size_bytes = if done > 0 { dinode.size.max(start + done as u64) } else { dinode.size };
     drop(guard);
     if let Some(error) = failed {

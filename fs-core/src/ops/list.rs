@@ -55,6 +55,7 @@ pub async fn readdirplus(
         // As in a lookup: the references are taken while the directory is locked, and no inode is locked with it.
         let named: Vec<_> =
             entries.iter().map(|entry| (entry, (!entry.is_special()).then(|| volume.refs.hold(entry.ino)))).collect();
+        entries.iter().for_each(|entry| volume.note_entry(entry.ino, ino, &entry.name));
         let since = volume.glocks.since(Name::inode(ino));
         drop(guard);
         let inodes = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino);

@@ -77,6 +77,7 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     }
     let link = find(volume, &dir, name).await?;
     let (held, since) = (volume.refs.hold(link.ino), volume.glocks.since(Name::inode(parent)));
+    volume.note_entry(link.ino, parent, name);
     let (next, needed) = ahead::after(volume, &dir, name, link.ino).await;
     // Not for long while the directory is locked: on a damaged volume the name may lead back up.
     let early = patiently(&volume.env, TOGETHER_MAX, glimpse::see(volume, link.ino)).await;

@@ -206,6 +206,10 @@ async fn attempt<'a>(
         (RenameMode::Exchange, Some(target)) => exchange(locked, from, source, to, target).await?,
         (_, target) => replace(locked, from, source, to, target, whiteout).await?,
     }
+    volume.note_entry(source.ino, to.dir, to.name);
+    if let (RenameMode::Exchange, Some(target)) = (mode, target) {
+        volume.note_entry(target.ino, from.dir, from.name);
+    }
     Ok(Attempt::Done)
 }
 

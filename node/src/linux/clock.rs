@@ -39,6 +39,10 @@ impl Env for Clock {
         Timestamp { sec: i64::try_from(since.as_secs()).unwrap_or(i64::MAX), nsec: since.subsec_nanos() }
     }
 
+    fn monotonic(&self) -> Duration {
+        Duration::from_micros(now().0)
+    }
+
     fn sleep(&self, duration: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(tokio::time::sleep(duration))
     }

@@ -1,0 +1,51 @@
+//! Statistics of a mounted volume. None of these calls waits for a glock.
+
+use std::time::Duration;
+
+use super::Fs;
+use crate::glock::service::{Mode, Name};
+use crate::interrupt::patiently;
+use crate::stats::{ContendedLock, PeerStats, Stats};
+
+/// How long a peer may take to send its statistics.
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Fs {
+    /// The counters of this node.
+    pub fn stats(&self) -> Stats {
+        self.volume.stats()
+    }
+
+    /// Up to `count` of the glocks that `filter` accepts, the most contended first.
+    pub fn contended_locks(&self, count: usize, filter: impl Fn(Name) -> bool) -> Vec<ContendedLock> {
+        self.volume.glocks.contention().top(count, filter)
+    }
+
+    /// The path below the root by which this node last reached the inode of a glock. It starts with `...` if an
+    /// ancestor is unknown. Only shared mounts record paths.
+    pub fn path_of_lock(&self, name: Name) -> Option<Vec<u8>> {
+        self.volume.glocks.contention().path(name)
+    }
+
+    /// The glock of the statfs file, which has no path.
+    pub const fn statfs_lock(&self) -> Name {
+        Name::inode(self.volume.statfs_file)
+    }
+
+    /// The mode in which this node holds a glock.
+    pub fn lock_mode(&self, name: Name) -> Mode {
+        let held = [Mode::Exclusive, Mode::Shared].into_iter().find(|mode| self.volume.glocks.has(name, *mode));
+        held.unwrap_or(Mode::Unlocked)
+    }
+
+    /// The names of the peers that hold a glock; empty if that cannot be determined promptly.
+    pub async fn lock_holders(&self, name: Name) -> Vec<String> {
+        self.volume.glocks.holder_names(name).await
+    }
+
+    /// The statistics of the peer that uses journal `jid`; `None` if it is too old or does not reply promptly.
+    pub async fn peer_stats(&self, jid: u32) -> Option<PeerStats> {
+        let reply = patiently(&self.volume.env, PEER_TIMEOUT, self.volume.glocks.glimpse(Name::journal(jid))).await;
+        PeerStats::decode(&reply.ok()???)
+    }
+}

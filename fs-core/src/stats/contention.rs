@@ -1,0 +1,274 @@
+//! Ranks glocks by how much nodes contend for them.
+//!
+//! Invariants
+//! * The table has at most [`TRACKED_MAX`] entries. When it is full, the less contended half goes, so a scan of many
+//!   files does not displace a busy one.
+//! * A glock enters the table with a demote request or a slow grant. An uncontended round trip only adds to the totals.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::Stopwatch;
+use crate::env::Env;
+use crate::types::InodeNo;
+use crate::types::lock::{Kind, Name};
+
+const TRACKED_MAX: usize = 1024;
+/// A faster grant is no sign of contention.
+const SLOW_GRANT: Duration = Duration::from_millis(1);
+/// Time constant of the moving averages.
+const WINDOW_SECONDS: f64 = 10.0;
+/// A glock without an event for this long is not reported.
+const REPORTED_FOR: Duration = Duration::from_secs(60);
+/// For the ranking, a demote request counts as this much waiting: it makes a peer wait and may flush the log.
+const DEMOTE_COST_SECONDS: f64 = 0.001;
+
+/// The cluster lock traffic of a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockTotals {
+    /// Blocking requests to the lock manager that have ended.
+    pub requests: u64,
+    /// Their total duration.
+    pub wait: Duration,
+    /// Demote requests from peers.
+    pub demote_requests: u64,
+    /// Requests in flight.
+    pub waiting: u64,
+    /// The age of the oldest of them.
+    pub longest_wait: Duration,
+}
+
+/// One glock, as this node sees it.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct ContendedLock {
+    /// The glock.
+    pub name: Name,
+    /// For an inode: the path below the root by which this node last reached it.
+    pub path: Option<Vec<u8>>,
+    /// The recent share of time in which this node waited for it, from 0 to 1.
+    pub wait_share: f64,
+    /// Recent demote requests per second.
+    pub demote_rate: f64,
+    /// The age of the request in flight.
+    pub waiting: Option<Duration>,
+}
+
+#[derive(Clone, Default)]
+struct Entry {
+    /// The time of the last event, to which the averages refer.
+    updated: Duration,
+    wait_share: f64,
+    demote_rate: f64,
+    /// Kept here, because the host may drop its reference between two uses.
+    path: Option<Vec<u8>>,
+}
+
+/// The weight that a moving average keeps after `elapsed`.
+fn decay(elapsed: Duration) -> f64 {
+    (-elapsed.as_secs_f64() / WINDOW_SECONDS).exp()
+}
+
+impl Entry {
+    /// The averages at `now`, including a wait that has lasted for `waited`.
+    fn at(&self, now: Duration, waited: Duration) -> (f64, f64) {
+        let kept = decay(now.saturating_sub(self.updated));
+        ((self.wait_share * kept + 1.0 - decay(waited)).min(1.0), self.demote_rate * kept)
+    }
+}
+
+fn score((wait_share, demote_rate): (f64, f64)) -> f64 {
+    wait_share + demote_rate * DEMOTE_COST_SECONDS
+}
+
+#[derive(Default)]
+struct State {
+    totals: LockTotals,
+    entries: BTreeMap<Name, Entry>,
+    /// The start of each request in flight. A node has at most one for each glock.
+    waiting: BTreeMap<Name, Duration>,
+}
+
+type PathOf = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct Contention {
+    clock: Stopwatch,
+    path_of: OnceLock<PathOf>,
+    state: Mutex<State>,
+}
+
+impl std::fmt::Debug for Contention {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Contention").finish_non_exhaustive()
+    }
+}
+
+/// A lock request in flight. Dropping it records the wait.
+pub(crate) struct Wait<'a> {
+    contention: &'a Contention,
+    name: Name,
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        let (now, mut state) = (self.contention.clock.now(), self.contention.state.lock());
+        let waited = state.waiting.remove(&self.name).map_or(Duration::ZERO, |start| now.saturating_sub(start));
+        state.totals.requests += 1;
+        state.totals.wait += waited;
+        if waited >= SLOW_GRANT || state.entries.contains_key(&self.name) {
+            self.contention.record(&mut state, self.name, now, waited, 0.0);
+        }
+    }
+}
+
+impl Contention {
+    /// `path_of` runs with the table locked.
+    pub(crate) fn attach(
+        &self,
+        env: &Arc<dyn Env>,
+        path_of: impl Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync + 'static,
+    ) {
+        self.clock.attach(env);
+        self.path_of.get_or_init(|| Box::new(path_of));
+    }
+
+    pub(crate) fn wait(&self, name: Name) -> Wait<'_> {
+        let now = self.clock.now();
+        self.state.lock().waiting.insert(name, now);
+        Wait { contention: self, name }
+    }
+
+    pub(crate) fn demote_requested(&self, name: Name) {
+        let (now, mut state) = (self.clock.now(), self.state.lock());
+        state.totals.demote_requests += 1;
+        self.record(&mut state, name, now, Duration::ZERO, 1.0);
+    }
+
+    fn record(&self, state: &mut State, name: Name, now: Duration, waited: Duration, demote_requests: f64) {
+        let is_tracked = state.entries.contains_key(&name);
+        if !is_tracked && state.entries.len() >= TRACKED_MAX {
+            let mut ranked: Vec<_> =
+                state.entries.iter().map(|(name, entry)| (score(entry.at(now, Duration::ZERO)), *name)).collect();
+            ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
+            ranked.iter().take(TRACKED_MAX / 2).for_each(|(_, name)| _ = state.entries.remove(name));
+        }
+        let entry = state.entries.entry(name).or_default();
+        (entry.wait_share, entry.demote_rate) = entry.at(now, waited);
+        entry.demote_rate += demote_requests / WINDOW_SECONDS;
+        entry.updated = now;
+        // A glock that moves only once is not worth the lookup.
+        if is_tracked && entry.path.is_none() {
+            entry.path = self.path(name);
+        }
+    }
+
+    pub(crate) fn path(&self, name: Name) -> Option<Vec<u8>> {
+        let ino = InodeNo::new(name.number).filter(|_| matches!(name.kind, Kind::Inode | Kind::Iopen))?;
+        self.path_of.get()?(ino)
+    }
+
+    pub(crate) fn totals(&self) -> LockTotals {
+        let (now, state) = (self.clock.now(), self.state.lock());
+        let longest_wait = state.waiting.values().min().map_or(Duration::ZERO, |start| now.saturating_sub(*start));
+        LockTotals { waiting: state.waiting.len() as u64, longest_wait, ..state.totals }
+    }
+
+    /// Up to `count` of the glocks that `filter` accepts, the most contended first.
+    pub(crate) fn top(&self, count: usize, filter: impl Fn(Name) -> bool) -> Vec<ContendedLock> {
+        let (now, state) = (self.clock.now(), self.state.lock());
+        let untracked = Entry::default();
+        let recent = state.entries.iter().filter(|(_, entry)| now.saturating_sub(entry.updated) < REPORTED_FOR);
+        let mut entries: BTreeMap<Name, &Entry> = recent.map(|(name, entry)| (*name, entry)).collect();
+        for (name, _) in state.waiting.iter().filter(|(_, start)| now.saturating_sub(**start) >= SLOW_GRANT) {
+            entries.entry(*name).or_insert_with(|| state.entries.get(name).unwrap_or(&untracked));
+        }
+        let describe = |(name, entry): (Name, &Entry)| {
+            let waiting = state.waiting.get(&name).map(|start| now.saturating_sub(*start));
+            let (wait_share, demote_rate) = entry.at(now, waiting.unwrap_or_default());
+            ContendedLock { name, path: None, wait_share, demote_rate, waiting }
+        };
+        let mut locks: Vec<_> = entries.into_iter().filter(|(name, _)| filter(*name)).map(describe).collect();
+        locks.sort_by(|a, b| score((b.wait_share, b.demote_rate)).total_cmp(&score((a.wait_share, a.demote_rate))));
+        locks.truncate(count);
+        for lock in &mut locks {
+            lock.path = self.path(lock.name).or_else(|| state.entries.get(&lock.name)?.path.clone());
+        }
+        locks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::types::Timestamp;
+
+    #[derive(Default)]
+    struct Host {
+        now: Mutex<Duration>,
+        has_forgotten: AtomicBool,
+    }
+
+    impl Env for Host {
+        fn now(&self) -> Timestamp {
+            Timestamp::default()
+        }
+        fn monotonic(&self) -> Duration {
+            *self.now.lock()
+        }
+        fn sleep(&self, _: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    fn setup() -> (Contention, Arc<Host>) {
+        let (contention, host) = (Contention::default(), Arc::<Host>::default());
+        let names = Arc::clone(&host);
+        let path_of = move |ino| (!names.has_forgotten.load(Ordering::Relaxed)).then(|| format!("/{ino}").into_bytes());
+        contention.attach(&(Arc::clone(&host) as Arc<dyn Env>), path_of);
+        (contention, host)
+    }
+
+    const fn inode(number: u64) -> Name {
+        Name { kind: Kind::Inode, number }
+    }
+
+    #[test]
+    fn a_busy_glock_stays_first_and_keeps_its_path_during_a_scan() {
+        let (contention, host) = setup();
+        for number in 100..20_000 {
+            let wait = contention.wait(inode(if number % 50 == 0 { 7 } else { number }));
+            *host.now.lock() += Duration::from_millis(2);
+            drop(wait);
+            contention.demote_requested(inode(number));
+        }
+        host.has_forgotten.store(true, Ordering::Relaxed);
+        let top = contention.top(3, |_| true);
+        assert_eq!((top.len(), top[0].name, top[0].path.as_deref()), (3, inode(7), Some(b"/7".as_slice())));
+        assert!((0.018..0.022).contains(&top[0].wait_share), "{top:?}");
+        assert!(contention.state.lock().entries.len() <= TRACKED_MAX);
+        *host.now.lock() += REPORTED_FOR;
+        assert_eq!(contention.top(3, |_| true), []);
+    }
+
+    #[test]
+    fn a_request_in_flight_is_reported_and_a_fast_grant_is_only_counted() {
+        let (contention, host) = setup();
+        drop(contention.wait(inode(1)));
+        let wait = contention.wait(inode(2));
+        let waited = Duration::from_secs(100);
+        *host.now.lock() += waited;
+        let top = contention.top(9, |_| true);
+        assert!(matches!(&top[..], [lock] if lock.waiting == Some(waited) && lock.wait_share > 0.99), "{top:?}");
+        assert_eq!((contention.totals().waiting, contention.totals().longest_wait), (1, waited));
+        drop(wait);
+        assert_eq!(contention.totals(), LockTotals { requests: 2, wait: waited, ..LockTotals::default() });
+    }
+}
