@@ -66,6 +66,15 @@ impl Daemon {
         }
     }
 
+    /// The daemon of the mount on `point`, an absolute path without links. It does not access the mount, so it neither
+    /// blocks nor keeps the mount busy.
+    #[must_use]
+    pub fn at(point: &Path) -> Option<Self> {
+        let mounts = crate::system::mountinfo::read().ok()?;
+        let registered = Registered::of(crate::system::mountinfo::at(&mounts, point)?.fs)?;
+        (registered.record.state == State::Serving).then_some(Self { registered })
+    }
+
     /// All that can be seen from here.
     #[must_use]
     pub fn all() -> Vec<Self> {

@@ -31,7 +31,7 @@ impl Daemon {
         self.reply_to(ExtendedCommand::TestFencing { node })
     }
 
-    fn reply_to<T: DeserializeOwned>(&self, command: ExtendedCommand) -> Result<T, ControlError> {
+    pub(super) fn reply_to<T: DeserializeOwned>(&self, command: ExtendedCommand) -> Result<T, ControlError> {
         let foreign = |error: serde_json::Error| ControlError::Foreign {
             device: self.device().to_owned(),
             problem: error.to_string(),

@@ -28,6 +28,7 @@ use serde_json::Value;
 
 use crate::system::settings::Settings;
 
+pub mod activity;
 pub mod client;
 pub mod fence;
 pub mod sync;
@@ -136,6 +137,13 @@ pub enum ExtendedCommand {
     /// The FUSE requests since the mount: an object with a count for each opcode name that has occurred. Messages
     /// without a reply (FORGET) are not counted, nor is anything with `transport=fuser`.
     RequestCounts,
+    /// The counters of the daemon: an [`activity::Activity`].
+    Activity,
+    /// The most contended glocks of the cluster: an [`activity::Contention`].
+    Contention {
+        /// Only the glock of this inode, contended or not.
+        inode: Option<u64>,
+    },
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -169,6 +177,7 @@ impl ExtendedCommand {
     pub(crate) const fn needs_root(&self) -> bool {
         match self {
             Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
+            Self::Activity | Self::Contention { .. } => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
         }

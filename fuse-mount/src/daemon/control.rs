@@ -27,6 +27,7 @@ use crate::control::{
     Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
     Trimmed, VERSION, Volume, Waiting,
 };
+use crate::daemon::activity;
 use crate::daemon::follow::Following;
 use crate::daemon::services::Services;
 use crate::error::NOT_UNDERSTOOD;
@@ -228,6 +229,11 @@ impl Served {
         match command {
             ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
             ExtendedCommand::RequestCounts => reply(self.requests.counts()),
+            ExtendedCommand::Activity => reply(activity::activity(&self.fs, &self.requests)),
+            ExtendedCommand::Contention { inode } => {
+                let nodes = self.nodes()?.report(&self.fs).await;
+                reply(activity::contention(&self.fs, &nodes, inode, is_root.then_some(&self.mounted_on)).await)
+            }
             ExtendedCommand::Failure => {
                 let has_ended = self.nodes.as_ref().is_some_and(Neighbourhood::has_ended);
                 let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));

@@ -155,7 +155,7 @@ fn leave_limits() {
 }
 
 /// Closes what a shell or a lock file left open, so that the daemon does not keep it for ever.
-fn close_inherited() {
+pub(super) fn close_inherited() {
     let Ok(folder) = std::fs::read_dir("/proc/self/fd") else { return };
     let open: Vec<i32> = folder.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok()).collect();
     // The descriptor through which the folder was read is among them, and closed by now.

@@ -34,6 +34,7 @@ use crate::system::options::Options;
 pub use crate::system::registry;
 use crate::system::{leftover, mountinfo, spec, syscall, target};
 
+mod activity;
 mod again;
 mod control;
 mod corruption;
@@ -90,6 +91,14 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 pub fn run_in_front(request: &MountRequest) -> Result<(), MountError> {
     crate::log::start(true);
     run(request, &mut Reporter::nobody())
+}
+
+/// Detaches a process that accompanies a mount from the caller of mount(8). Call it before opening any descriptor.
+pub fn detach_companion() {
+    detach::close_inherited();
+    rustix::process::setsid().ok();
+    std::env::set_current_dir("/").ok();
+    session::leave();
 }
 
 /// The same, as the daemon that [`start`] waits for. To be called before anything else in the process. Returns the exit

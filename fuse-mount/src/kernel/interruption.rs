@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::NodeId;
+use super::latency::Latency;
 use super::patience::is_dying;
 
 /// Requests under way, and whether their process has been interrupted. Shared by all threads of a session.
@@ -16,6 +17,7 @@ use super::patience::is_dying;
 pub struct UnderWay {
     requests: Mutex<HashMap<u64, State>>,
     counts: Mutex<BTreeMap<&'static str, u64>>,
+    latencies: Mutex<BTreeMap<&'static str, Latency>>,
 }
 
 /// A request, as people know it.
@@ -66,7 +68,14 @@ impl UnderWay {
 
     /// It is being answered.
     pub(super) fn end(&self, unique: u64) {
-        self.requests.lock().remove(&unique);
+        let Some(state) = self.requests.lock().remove(&unique) else { return };
+        let latency = state.since.elapsed();
+        self.latencies.lock().entry(state.wish.call).or_default().record(latency);
+    }
+
+    /// The latencies of the answered requests, by opcode name.
+    pub(crate) fn latencies(&self) -> BTreeMap<&'static str, Latency> {
+        self.latencies.lock().clone()
     }
 
     /// The process that waits for the request has been interrupted. False if no such request is known.

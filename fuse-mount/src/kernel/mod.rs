@@ -14,6 +14,7 @@ mod fuser;
 mod groups;
 mod interruption;
 mod ioctl;
+pub(crate) mod latency;
 mod linux;
 mod lock;
 mod native;
