@@ -36,7 +36,7 @@ SIMULATIONS = "check_fsck cluster_models cluster_sim common_world crash damaged 
 # Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
 EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "node"]
 EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes
-    mount_smoke removed_elsewhere repair trim vhdx_qemu""".split()
+    monitoring mount_smoke packages removed_elsewhere repair trim vhdx_qemu""".split()
 FULL = {
     "LUNFS_FULL": 1,
     "LUNFS_CHECKED": 10_000,
@@ -209,8 +209,11 @@ def can_mount():
     return os.geteuid() == 0 and os.access("/dev/fuse", os.R_OK | os.W_OK)
 
 
-def prepare(run, needs_full_packages):
-    run.missing = tools.install_packages(tools.PACKAGES | (tools.FULL_PACKAGES if needs_full_packages else {}))
+def prepare(run, selected):
+    wanted = tools.PACKAGES | (tools.FULL_PACKAGES if run.full and "programs" in selected else {})
+    for name in selected:
+        wanted |= tools.SUITE_PACKAGES.get(name, {})
+    run.missing = tools.install_packages(wanted)
     if run.missing:
         print("not installed, and only root on Debian can install them:", *run.missing)
     if tools.absent(["cargo-nextest"]) and tools.start_crate_installation(["cargo-nextest"], run.tools).wait() != 0:
@@ -232,7 +235,7 @@ def run_selection(run, suites, names):
     if "links" in names:
         run.step("links", ["tests/check-links"])
     if not names or set(names) - {"lint", "links", "doc"}:
-        prepare(run, run.full and any(suite.name == "programs" for suite in named))
+        prepare(run, [suite.name for suite in named] + (EXTENDED_SUITES if "extended" in names else []))
     if not names:
         run.nextest("tests", [suite for suite in unit + mounting if not suite.is_extended()], libraries=True)
     if "extended" in names:

@@ -29,6 +29,17 @@ PACKAGES = {
     "xz": "xz-utils",
     "zstd": "zstd",
 }
+# Large, and needed only by the suite of that name.
+SUITE_PACKAGES = {
+    "monitoring": {"chromium": "chromium", "promtool": "prometheus", "tmux": "tmux"},
+    "packages": {
+        "dpkg-shlibdeps": "dpkg-dev",
+        "lintian": "lintian",
+        "ocf-tester": "resource-agents",
+        "rpmbuild": "rpm",
+        "xmllint": "libxml2-utils",
+    },
+}
 FULL_PACKAGES = {
     "/usr/lib/postgresql/*/bin/initdb": "postgresql",
     "/usr/src/linux-source-*.tar.xz": "linux-source",

@@ -1,8 +1,9 @@
 //! `lunfs events`: the cluster event log.
 
 use std::collections::{HashMap, HashSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
@@ -19,6 +20,8 @@ use crate::output::{Format, Printer, Worded, escape};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Show the cluster event log: joins, leaves, evictions, fencing and recovery
 ///
 /// Each node logs its events on the shared disk, so they can be read after the node has failed and while the volume is
@@ -28,6 +31,9 @@ pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 pub(crate) struct Events {
     /// Mount point or device
     spec: PathBuf,
+    /// Keep printing new events until interrupted; with --json, one object per line for each batch
+    #[arg(short, long)]
+    follow: bool,
     #[command(flatten)]
     format: Format,
 }
@@ -38,33 +44,105 @@ impl Run for Events {
             Place::Mounted(daemon) => daemon.device().to_owned(),
             Place::Device(device) => device,
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (events, beats) = runtime.block_on(async {
-            let opened = debug::device::open(&device)?;
-            let area = cluster_area::find(&opened).await.with_context(|| device.display().to_string())?;
-            anyhow::Ok((area.events().await?, area.beats().await?))
-        })?;
-        // A node's join may have been overwritten; its heartbeat has the name for as long as it is a member.
-        let mut names = names_in(&events);
-        for event in &events {
-            if let Some(beat) = beats.iter().find(|beat| beat.nonce == event.node.nonce) {
-                names.entry(event.node.to_string()).or_insert_with(|| beat.person.name.clone());
+        let mut printed = Printed::default();
+        let entries = printed.take_new(read(&device)?);
+        let mut out = Printer::new(self.format);
+        start_table(&mut out)?;
+        print(&mut out, &entries)?;
+        loop {
+            if !self.follow || self.format.json {
+                out.end()?;
+                let status = std::mem::replace(&mut out, Printer::new(self.format)).finish()?;
+                if !self.follow {
+                    return Ok(status);
+                }
+            }
+            out.flush()?;
+            let entries = printed.wait_for_new(&device)?;
+            if self.format.json {
+                start_table(&mut out)?;
+            }
+            print(&mut out, &entries)?;
+        }
+    }
+}
+
+/// An event as it is shown. Its texts are escaped.
+pub(super) struct Entry {
+    pub(super) time_ms: u64,
+    epoch: u64,
+    id: String,
+    name: Option<String>,
+    pub(super) text: String,
+    /// Equal for the copies that several nodes log of one event.
+    key: (Option<u64>, String),
+}
+
+/// Reads the event log of the volume on `device`, oldest first.
+pub(super) fn read(device: &Path) -> anyhow::Result<Vec<Entry>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (events, beats) = runtime.block_on(async {
+        let opened = debug::device::open(device)?;
+        let area = cluster_area::find(&opened).await.with_context(|| device.display().to_string())?;
+        anyhow::Ok((area.events().await?, area.beats().await?))
+    })?;
+    // A node's join may have been overwritten; its heartbeat has the name for as long as it is a member.
+    let mut names = names_in(&events);
+    for event in &events {
+        if let Some(beat) = beats.iter().find(|beat| beat.nonce == event.node.nonce) {
+            names.entry(event.node.to_string()).or_insert_with(|| beat.person.name.clone());
+        }
+    }
+    let entry = |event: &Event| {
+        let id = event.node.to_string();
+        let name = names.get(&id).map(|name| escape(name.as_bytes()));
+        let text = escape(reword_earlier(event, &names).as_ref().unwrap_or(&event.text).as_bytes());
+        let key =
+            event.as_join().map_or_else(|| (Some(event.epoch), event.text.clone()), |(_, id)| (None, id.to_owned()));
+        Entry { time_ms: event.at_ms, epoch: event.epoch, id, name, text, key }
+    };
+    Ok(distinct(&events).into_iter().map(entry).collect())
+}
+
+fn start_table(out: &mut Printer) -> std::io::Result<()> {
+    let (node, name, what) = (out.name("node", "id"), out.name("name", "logged by"), out.name("what", "event"));
+    out.table("events", &[("time", 24), ("epoch", 5), (name, 12), (node, 6), (what, 8)])
+}
+
+fn print(out: &mut Printer, entries: &[Entry]) -> anyhow::Result<()> {
+    for Entry { time_ms, epoch, id, name, text, .. } in entries {
+        let time =
+            date(Timestamp { sec: i64::try_from(time_ms / 1000)?, nsec: u32::try_from(time_ms % 1000)? * 1_000_000 });
+        out.row(&[&Worded(&time, &time.replace("000000Z", "Z")), epoch, name, id, text])?;
+    }
+    Ok(())
+}
+
+/// How often each event has been printed. A node can log an event late, so a position in the log would miss some.
+#[derive(Default)]
+struct Printed(HashMap<(Option<u64>, String), usize>);
+
+impl Printed {
+    fn take_new(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
+        let mut counts = HashMap::new();
+        entries.retain(|entry| {
+            let count = *counts.entry(entry.key.clone()).and_modify(|count| *count += 1).or_insert(1);
+            let printed = self.0.entry(entry.key.clone()).or_default();
+            let is_new = count > *printed;
+            *printed = count.max(*printed);
+            is_new
+        });
+        entries
+    }
+
+    fn wait_for_new(&mut self, device: &Path) -> anyhow::Result<Vec<Entry>> {
+        loop {
+            std::thread::sleep(FOLLOW_INTERVAL);
+            let entries = self.take_new(read(device)?);
+            if !entries.is_empty() {
+                return Ok(entries);
             }
         }
-        let mut out = Printer::new(self.format);
-        let (node, name, what) = (out.name("node", "id"), out.name("name", "logged by"), out.name("what", "event"));
-        out.table("events", &[("time", 24), ("epoch", 5), (name, 12), (node, 6), (what, 8)])?;
-        for event in distinct(&events) {
-            let (sec, ms) = (event.at_ms / 1000, event.at_ms % 1000);
-            let time = date(Timestamp { sec: i64::try_from(sec)?, nsec: u32::try_from(ms)? * 1_000_000 });
-            let id = event.node.to_string();
-            let name = names.get(&id).map(|name| escape(name.as_bytes()));
-            let text = reword_earlier(event, &names).unwrap_or_else(|| event.text.clone());
-            let in_ms = time.replace("000000Z", "Z");
-            out.row(&[&Worded(&time, &in_ms), &event.epoch, &name, &id, &escape(text.as_bytes())])?;
-        }
-        out.end()?;
-        out.finish()
     }
 }
 

@@ -1,12 +1,17 @@
 //! `lunfs locks`: what a node waits for, and which locks programs have on files.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use anyhow::{Context, bail};
 use clap::Args;
 use fuse_mount::control::client::Daemon;
 use fuse_mount::control::{FileLock, LockCall, Wait, Waiting};
+use fuse_mount::mount::mountinfo::{self, FsId};
+use monitor::top;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
 
+use super::monitor::source;
 use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};
 
@@ -20,11 +25,19 @@ pub(crate) const COMMAND: Command = Command::new::<Locks>("locks");
 /// and those of other nodes for which this node is the lock master. 'held' is the number of glocks that this node
 /// holds.
 ///
-/// To find the path of an inode: find MOUNTPOINT -inum NUMBER
+/// --top and --path show glocks of the whole cluster instead, with their paths: the nodes that hold each, the share of
+/// time that each node has waited for it (averaged over 10 s), and the demote requests per second on this node. Only
+/// root sees paths.
 #[derive(Debug, Args)]
 pub(crate) struct Locks {
-    /// Mount point or device
-    spec: PathBuf,
+    /// Mount point or device [default: the volume of --path, or the only mounted volume]
+    spec: Option<PathBuf>,
+    /// Rank the files and other glocks that nodes contend for
+    #[arg(long)]
+    top: bool,
+    /// Show the glock of this file or directory
+    #[arg(long, value_name = "PATH", conflicts_with = "top")]
+    path: Option<PathBuf>,
     #[command(flatten)]
     format: Format,
 }
@@ -35,7 +48,15 @@ const fn mode(exclusive: bool) -> &'static str {
 
 impl Run for Locks {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let locks = Daemon::of(&self.spec)?.locks()?;
+        if let Some(path) = &self.path {
+            let (daemon, inode) = locate(path, self.spec.as_deref())?;
+            return show_contention(&daemon, Some(inode), self.format);
+        }
+        let daemon = source::daemon_of(self.spec.as_deref())?;
+        if self.top {
+            return show_contention(&daemon, None, self.format);
+        }
+        let locks = daemon.locks()?;
         let mut out = Printer::new(self.format);
         out.table("requests", &[("call", 16), ("inode", 12), ("process", 8), ("waits_ms", 8)])?;
         for Waiting { call, inode, process, waits_ms } in &locks.requests {
@@ -67,4 +88,41 @@ impl Run for Locks {
         }
         out.finish()
     }
+}
+
+/// The daemon and the inode number of `path`. Cached attributes suffice, so this takes no glock from its holder.
+fn locate(path: &Path, spec: Option<&Path>) -> anyhow::Result<(Daemon, u64)> {
+    let shown = || escape(path.as_os_str().as_encoded_bytes());
+    let stat = rustix::fs::statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).with_context(shown)?;
+    let fs = FsId { major: stat.stx_dev_major, minor: stat.stx_dev_minor };
+    let mounts = mountinfo::read()?;
+    let Some(daemon) = mounts.iter().filter(|mount| mount.fs == fs).find_map(|mount| Daemon::at(&mount.point)) else {
+        bail!("{}: not on a mounted lunfs volume", shown());
+    };
+    if let Some(spec) = spec
+        && Daemon::of(spec)?.device() != daemon.device()
+    {
+        bail!("{}: not on the volume {}", shown(), spec.display());
+    }
+    Ok((daemon, stat.stx_ino))
+}
+
+fn show_contention(daemon: &Daemon, inode: Option<u64>, format: Format) -> anyhow::Result<ExitCode> {
+    let locks = source::contention(daemon, inode)?.locks;
+    let mut out = Printer::new(format);
+    if out.is_json() {
+        out.field("locks", serde_json::to_value(&locks)?)?;
+        return out.finish();
+    }
+    let rows: Vec<_> = locks.iter().map(|lock| [top::subject(lock), top::holders(lock), top::waiters(lock)]).collect();
+    let column = |title: &'static str, index: usize| {
+        let widths = rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.chars().count());
+        (title, widths.fold(title.len(), usize::max))
+    };
+    out.table("locks", &[column("path", 0), column("held by", 1), column("waiting", 2), ("demotes/s", 9)])?;
+    for ([subject, holders, waiters], lock) in rows.iter().zip(&locks) {
+        out.row(&[subject, holders, waiters, &format!("{:.1}", lock.demote_rate)])?;
+    }
+    out.end()?;
+    out.finish()
 }

@@ -24,6 +24,7 @@ mod label;
 mod locks;
 mod man;
 mod mkfs;
+mod monitor;
 mod mount;
 mod quota;
 mod release;
@@ -33,6 +34,7 @@ mod status;
 mod sync;
 mod thaw;
 mod time;
+mod top;
 mod trim;
 mod umount;
 mod version;
@@ -52,8 +54,10 @@ pub(crate) const COMMANDS: &[Command] = &[
     fsck::COMMAND,
     status::COMMAND,
     doctor::COMMAND,
+    top::COMMAND,
     locks::COMMAND,
     events::COMMAND,
+    monitor::COMMAND,
     fence::COMMAND,
     evict::COMMAND,
     service::COMMAND,

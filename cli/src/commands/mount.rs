@@ -12,6 +12,7 @@ use fuse_mount::mount::options::Options;
 use fuse_mount::mount::remount::remount;
 use fuse_mount::mount::secret_option;
 
+use super::monitor::companion;
 use super::{Command, Run};
 use crate::output::escape;
 
@@ -134,6 +135,11 @@ Filesystem:
                      EIO (default)
   commit=SECONDS     maximum time before changes are committed (default: 5)
 
+Monitoring:
+  metrics=ADDR:PORT  serve the status page, /metrics and /healthz over HTTP
+  metrics_token=FILE show file names on the status page to remote clients
+                     that present the token in FILE
+
 Daemon:
   cache=SIZE         size of the block cache (default: 256M)
   noidmap            refuse idmapped mounts; needed if the daemon cannot see
@@ -173,6 +179,13 @@ impl Run for Mount {
         if let Err(error) = secret_option::hide(&request.options) {
             return Ok(failed(&error));
         }
+        let _monitor = match companion::start(&request) {
+            Ok(monitor) => monitor,
+            Err(error) => {
+                eprintln!("{NAME}: {error:#}");
+                return Ok(status::FAILED.into());
+            }
+        };
         if request.options.foreground {
             return Ok(daemon::run_in_front(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }

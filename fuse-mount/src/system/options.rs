@@ -1,6 +1,8 @@
 //! The options after `-o`.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use cluster::times::{DeadAfter, Lease};
@@ -31,7 +33,7 @@ pub struct Options {
     pub single: bool,
     /// How other nodes know this one.
     pub identity: Identity,
-    /// The options for leases, fencing and coherence, as they were written.
+    /// The options for leases, fencing, coherence and metrics, as they were written.
     pub terms: Vec<String>,
     /// Reads may go through io_uring.
     pub io_uring: bool,
@@ -120,11 +122,8 @@ const MEANINGLESS_WITH_VALUE: &[&str] = &[
 ];
 
 /// Options that are understood and cannot be honoured yet.
-const NOT_YET: &[(&str, &str)] = &[
-    ("meta", "the metadata filesystem cannot be mounted"),
-    ("iface", "addr=IP selects the address instead"),
-    ("metrics", "metrics are not implemented"),
-];
+const NOT_YET: &[(&str, &str)] =
+    &[("meta", "the metadata filesystem cannot be mounted"), ("iface", "addr=IP selects the address instead")];
 
 /// Contexts of security modules, which the kernel reads itself.
 const SECURITY: &[&str] = &["context", "fscontext", "defcontext", "rootcontext"];
@@ -185,7 +184,7 @@ impl Options {
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
         self.mentioned.extend(settings::of_option(name));
-        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog" | "coherence") {
+        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog" | "coherence" | "metrics" | "metrics_token") {
             self.terms.push(option.to_owned());
         }
         match (name, value) {
@@ -227,6 +226,12 @@ impl Options {
             ("coherence", _) => {
                 return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cached or strict" });
             }
+            ("metrics", value) => _ = metrics_address(option, value.unwrap_or_default())?,
+            ("metrics_token", Some(value)) if value.starts_with('/') => {}
+            ("metrics_token", _) => {
+                let expected = "expected the absolute path of a file that contains the token";
+                return Err(MountError::BadValue { option: "metrics_token".to_owned(), expected });
+            }
             ("remount", None) => self.remount = true,
             // Recorded in `mentioned`.
             ("noidmap" | "services", None) => {}
@@ -242,6 +247,18 @@ impl Options {
             _ => return self.apply_flag_or_refuse(option, name),
         }
         Ok(())
+    }
+
+    /// Where to serve the metrics and the status page.
+    #[must_use]
+    pub fn metrics(&self) -> Option<SocketAddr> {
+        self.terms.iter().rev().find_map(|option| option.strip_prefix("metrics="))?.parse().ok()
+    }
+
+    /// The file with the token that shows file names on the status page.
+    #[must_use]
+    pub fn metrics_token(&self) -> Option<&Path> {
+        self.terms.iter().rev().find_map(|option| option.strip_prefix("metrics_token=")).map(Path::new)
     }
 
     /// Whether this node may run the volume's services.
@@ -331,6 +348,13 @@ fn kernel_flag(option: &str) -> Option<(MountFlags, bool)> {
 
 fn parsed<T: std::str::FromStr>(option: &str, value: &str, expected: &'static str) -> Result<T, MountError> {
     value.parse().map_err(|_| MountError::BadValue { option: option.to_owned(), expected })
+}
+
+fn metrics_address(option: &str, value: &str) -> Result<SocketAddr, MountError> {
+    value.parse().ok().filter(|address: &SocketAddr| address.port() != 0).ok_or_else(|| MountError::BadValue {
+        option: option.to_owned(),
+        expected: "expected an IP address and a port, for example metrics=127.0.0.1:9745 or metrics=[::]:9745",
+    })
 }
 
 fn node_name(option: &str, value: &str) -> Result<String, MountError> {

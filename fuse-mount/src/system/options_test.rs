@@ -129,7 +129,7 @@ fn no_error_takes_a_machine_down() {
 
 #[test]
 fn what_cannot_be_honoured_is_refused_by_name() {
-    for option in ["meta", "metrics=127.0.0.1:1"] {
+    for option in ["meta", "iface=eth0"] {
         match parse(option) {
             Err(MountError::NotYet { option: named, .. }) => assert_eq!(named, option),
             other => panic!("{option}: {other:?}"),
@@ -187,4 +187,14 @@ fn a_quoted_context_keeps_its_commas() {
     let options = parse(r#"context="system_u:object_r:tmp_t:s0:c127,c456",ro"#).unwrap();
     assert_eq!(options.security, [r#"context="system_u:object_r:tmp_t:s0:c127,c456""#]);
     assert!(options.fs.read_only);
+}
+
+#[test]
+fn metrics_need_an_address_and_the_token_a_file() {
+    let options = Options::parse(&["metrics=127.0.0.1:1,metrics=[::]:2,metrics_token=/etc/token"], false).unwrap();
+    assert_eq!((options.metrics(), options.metrics_token()), ("[::]:2".parse().ok(), Some(Path::new("/etc/token"))));
+    for option in ["metrics", "metrics=9745", "metrics=host:1", "metrics=127.0.0.1:0", "metrics_token=secret"] {
+        let error = Options::parse(&[option], false).unwrap_err();
+        assert!(matches!(error, MountError::BadValue { .. }) && !error.to_string().contains("secret"), "{error}");
+    }
 }

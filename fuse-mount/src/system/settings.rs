@@ -30,6 +30,8 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("fscontext", &["fscontext"]),
     ("io_uring", &["io_uring", "no_io_uring"]),
     ("lease", &["lease"]),
+    ("metrics", &["metrics"]),
+    ("metrics_token", &["metrics_token"]),
     ("node", &["node"]),
     ("noidmap", &["noidmap"]),
     ("port", &["port"]),

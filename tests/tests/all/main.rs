@@ -85,6 +85,8 @@ mod linux_calls;
 mod metadata_images;
 #[path = "../mkfs_command.rs"]
 mod mkfs_command;
+#[path = "../monitoring.rs"]
+mod monitoring;
 #[path = "../mount_options.rs"]
 mod mount_options;
 #[path = "../mount_smoke.rs"]

@@ -30,7 +30,7 @@ const fn is_unknown(report: &Report) -> bool {
     report.node.is_none() && !report.unresponsive.is_empty()
 }
 
-pub(super) const fn state(report: &Report) -> &'static str {
+pub(crate) const fn state(report: &Report) -> &'static str {
     match report.phase {
         Phase::Standby | Phase::Failed if !report.service.enabled => "disabled",
         _ if is_unknown(report) => "unknown",
@@ -127,11 +127,11 @@ pub(super) fn show_definitions(out: &mut Printer<impl Write>, reports: &[Report]
     Ok(())
 }
 
-fn node(report: &Report) -> Option<String> {
+pub(crate) fn node(report: &Report) -> Option<String> {
     report.node.as_ref().map(|node| escape(node.as_bytes()))
 }
 
-fn addresses(report: &Report) -> Vec<String> {
+pub(crate) fn addresses(report: &Report) -> Vec<String> {
     report.service.definition.addresses.iter().map(ToString::to_string).collect()
 }
 

@@ -43,6 +43,10 @@ impl DiskStatus {
         Ok(status)
     }
 
+    pub(super) fn health(&self) -> Health {
+        self.problems.first().map_or(Health::Healthy, |problem| problem.health)
+    }
+
     async fn examine(&mut self, device: Arc<dyn BlockDevice>) -> anyhow::Result<()> {
         let volume = Volume::open(Arc::clone(&device)).await?;
         if volume.superblock.is_being_repaired() {

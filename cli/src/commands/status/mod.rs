@@ -2,6 +2,8 @@
 
 mod disk;
 mod services;
+mod view;
+mod watch;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -13,10 +15,12 @@ use fuse_mount::control::fence::FenceReport;
 use fuse_mount::control::{ExtendedCommand, Fencing, NodeState, NodeStatus, Nodes};
 use fuse_mount::mount::mountinfo::Mount;
 use fuse_mount::mount::{leftover, target};
+use monitor::Health;
 use serde_json::Value;
 
 use self::disk::DiskStatus;
 use self::services::Services;
+pub(super) use self::view::of_mount;
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, Show, Worded, escape};
 
@@ -36,62 +40,55 @@ pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
 /// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
 /// or a journal needs repair.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(crate) struct Status {
     /// Mount points or devices [default: all volumes mounted on this host]
     spec: Vec<PathBuf>,
+    /// Exit with status 1 unless there is a volume and every volume is HEALTHY; give up on a hung daemon after 10 s
+    #[arg(long)]
+    check: bool,
+    /// Refresh every second until interrupted; without a terminal, print each report after the previous one
+    #[arg(short, long, conflicts_with = "check")]
+    watch: bool,
     #[command(flatten)]
     format: Format,
 }
 
 impl Run for Status {
     fn run(self) -> anyhow::Result<ExitCode> {
+        match (self.check, self.watch) {
+            (true, _) => watch::check(self),
+            (_, true) => watch::repeat(self),
+            _ => self.report(Printer::new(self.format)).map(|(status, _)| status),
+        }
+    }
+}
+
+impl Status {
+    /// Returns the exit status without `--check`, and the worst health of any volume.
+    fn report(&self, mut out: Printer<impl Write>) -> anyhow::Result<(ExitCode, Option<Health>)> {
         let sources: Vec<Source> = if self.spec.is_empty() {
             let failed = leftover::failing().into_iter().map(Source::Failed);
             Daemon::all().into_iter().map(Source::Daemon).chain(failed).collect()
         } else {
             self.spec.iter().map(|spec| Source::of(spec)).collect::<Result<_, _>>()?
         };
-        let mut out = Printer::new(self.format);
         if sources.is_empty() {
             out.field("volumes", Nothing)?;
-            return out.finish();
+            return Ok((out.finish()?, None));
         }
         if self.format.json {
             out.section("volumes")?;
         }
+        let mut worst = None;
         for source in &sources {
-            let daemon = match source {
-                Source::Daemon(daemon) => daemon,
-                Source::Disk(status) => {
-                    status.show(&mut out)?;
-                    continue;
-                }
-                Source::Failed(mount) => {
-                    show_failed(
-                        &mut out,
-                        &mount.point,
-                        &mount.source,
-                        "the daemon has died, or has exited after an eviction",
-                    )?;
-                    continue;
-                }
-            };
-            if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
-                show_failed(&mut out, daemon.mounted_on(), daemon.device(), &escape(cause.as_bytes()))?;
-                continue;
-            }
-            // This request never waits for another node, and a daemon that fails to reply does not hide the others.
-            let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
-            // An older daemon does not report on fencing.
-            let fencing = daemon.fencing().unwrap_or_default();
-            show(&mut out, daemon.mounted_on(), daemon.device(), &report, &Services::of(daemon), &fencing)?;
+            worst = worst.max(Some(source.show(&mut out)?));
         }
         if self.format.json {
             out.end()?;
         }
         let has_failed = !self.spec.is_empty() && sources.iter().any(|source| matches!(source, Source::Failed(_)));
-        out.finish().map(|status| if has_failed { ExitCode::FAILURE } else { status })
+        out.finish().map(|status| (if has_failed { ExitCode::FAILURE } else { status }, worst))
     }
 }
 
@@ -118,38 +115,37 @@ impl Source {
             Err(_) => Self::Daemon(Daemon::of(spec)?),
         })
     }
+
+    fn show(&self, out: &mut Printer<impl Write>) -> io::Result<Health> {
+        match self {
+            Self::Disk(status) => status.show(out).map(|()| status.health()),
+            Self::Failed(mount) => show_failed(out, &mount.point, &mount.source, NO_DAEMON),
+            Self::Daemon(daemon) => match ask(daemon) {
+                Ok((report, services, fencing)) => {
+                    show(out, daemon.mounted_on(), daemon.device(), &report, &services, &fencing)
+                }
+                Err(cause) => show_failed(out, daemon.mounted_on(), daemon.device(), &cause),
+            },
+        }
+    }
+}
+
+const NO_DAEMON: &str = "the daemon has died, or has exited after an eviction";
+
+/// The error says why every access to the mount fails.
+fn ask(daemon: &Daemon) -> Result<(Report, Services, FenceReport), String> {
+    if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
+        return Err(escape(cause.as_bytes()));
+    }
+    // This request never waits for another node, and a daemon that fails to reply does not hide the others.
+    let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
+    // An older daemon does not report on fencing.
+    let fencing = daemon.fencing().unwrap_or_default();
+    Ok((report, Services::of(daemon), fencing))
 }
 
 /// A daemon's reply: its nodes, `None` if the volume has no cluster area, or the text of an error.
 type Report = Result<Option<Nodes>, String>;
-
-/// The health of a volume as one node sees it, from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Health {
-    Healthy,
-    Degraded,
-    Frozen,
-    Blocked,
-    Suspended,
-    Failed,
-    Corrupt,
-    Unknown,
-}
-
-impl Health {
-    const fn word(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Frozen => "frozen",
-            Self::Blocked => "blocked",
-            Self::Suspended => "suspended",
-            Self::Failed => "failed",
-            Self::Corrupt => "corrupt",
-            Self::Unknown => "unknown",
-        }
-    }
-}
 
 /// Something that is wrong with a volume.
 struct Problem {
@@ -160,24 +156,17 @@ struct Problem {
     detail: String,
 }
 
-fn show(
-    out: &mut Printer<impl Write>,
-    mounted_on: &Path,
-    device: &Path,
-    report: &Report,
-    services: &Services,
-    fencing: &FenceReport,
-) -> io::Result<()> {
-    let place = escape(mounted_on.as_os_str().as_encoded_bytes());
+/// The problems of a mount, and its summary if there are none.
+fn assess(place: &str, report: &Report, services: &Services, fencing: &FenceReport) -> (Vec<Problem>, String) {
     let mut problems = match report {
-        Ok(Some(nodes)) => problems(nodes, &place),
+        Ok(Some(nodes)) => problems(nodes, place),
         Ok(None) => Vec::new(),
         Err(error) => {
             let summary = "the daemon did not report its status".to_owned();
             vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
         }
     };
-    problems.extend(services.problems(&place));
+    problems.extend(services.problems(place));
     problems.extend(fencing.problems.iter().map(|detail| Problem {
         health: Health::Degraded,
         summary: "fencing is incomplete".to_owned(),
@@ -190,6 +179,19 @@ fn show(
         }
         _ => "single-node mode".to_owned(),
     };
+    (problems, healthy)
+}
+
+fn show(
+    out: &mut Printer<impl Write>,
+    mounted_on: &Path,
+    device: &Path,
+    report: &Report,
+    services: &Services,
+    fencing: &FenceReport,
+) -> io::Result<Health> {
+    let place = escape(mounted_on.as_os_str().as_encoded_bytes());
+    let (problems, healthy) = assess(&place, report, services, fencing);
     headline(out, &place, &problems, &healthy)?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
     match report {
@@ -198,30 +200,37 @@ fn show(
         Err(_) => {}
     }
     services.show(out)?;
-    out.end()
+    out.end().map(|()| summarize(&problems, &healthy).0)
 }
 
 /// Does not read the disk, whose loss may have ended the daemon.
-fn show_failed(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, cause: &str) -> io::Result<()> {
+fn show_failed(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, cause: &str) -> io::Result<Health> {
     let [place, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
+    headline(out, &place, &[failure(&place, cause)], "")?;
+    out.field("device", device)?;
+    out.end().map(|()| Health::Failed)
+}
+
+fn failure(place: &str, cause: &str) -> Problem {
     let detail = format!(
         "Every access to {place} fails, because {cause}. The log has details, and shows whether an automatic remount \
          is under way (journalctl -t lunfs). Otherwise unmount the volume and mount it again. For the other nodes, \
          run lunfs status on one of them."
     );
-    let problem = Problem { health: Health::Failed, summary: "the mount is unusable".to_owned(), detail };
-    headline(out, &place, &[problem], "")?;
-    out.field("device", device)?;
-    out.end()
+    Problem { health: Health::Failed, summary: "the mount is unusable".to_owned(), detail }
+}
+
+fn summarize(problems: &[Problem], healthy: &str) -> (Health, String) {
+    match problems {
+        [] => (Health::Healthy, healthy.to_owned()),
+        [only] => (only.health, only.summary.clone()),
+        [worst, rest @ ..] => (worst.health, format!("{} (and {} more)", worst.summary, rest.len())),
+    }
 }
 
 /// Opens the section of a volume with its health and its problems, worst first. Without any, the summary is `healthy`.
 fn headline(out: &mut Printer<impl Write>, place: &str, problems: &[Problem], healthy: &str) -> io::Result<()> {
-    let (health, summary) = match problems {
-        [] => (Health::Healthy, healthy.to_owned()),
-        [only] => (only.health, only.summary.clone()),
-        [worst, rest @ ..] => (worst.health, format!("{} (and {} more)", worst.summary, rest.len())),
-    };
+    let (health, summary) = summarize(problems, healthy);
     out.headed_section(place, &format!("{place}: {}, {summary}", health.word().to_uppercase()))?;
     if out.is_json() {
         out.field("health", health.word())?;

@@ -8,7 +8,7 @@ use service::admin::Report;
 
 use super::{Health, Problem};
 use crate::commands::service::report;
-use crate::output::Printer;
+use crate::output::{Printer, escape};
 
 /// The services of a volume, or the reason why their definitions are unusable.
 #[derive(Default)]
@@ -27,6 +27,21 @@ impl Services {
             }
             Err(_) => Self::default(),
         }
+    }
+
+    /// Removes the output of failed commands, which may contain secrets.
+    pub(super) fn redact(&mut self) {
+        self.reports.iter_mut().flat_map(|report| &mut report.failures).for_each(|failure| failure.detail = None);
+    }
+
+    pub(super) fn view(&self) -> Vec<monitor::Service> {
+        let view = |report: &Report| monitor::Service {
+            name: escape(report.service.definition.name.as_bytes()),
+            state: report::state(report),
+            node: report::node(report),
+            addresses: report::addresses(report),
+        };
+        self.reports.iter().map(view).collect()
     }
 
     pub(super) fn problems(&self, place: &str) -> Vec<Problem> {

@@ -1,0 +1,93 @@
+//! Reads a mount for the `monitor` crate, and escapes every name.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{anyhow, bail};
+use fuse_mount::control::activity::{Activity, Contention};
+use fuse_mount::control::client::Daemon;
+use fuse_mount::mount::{mountinfo, target};
+use monitor::{Event, Source, Space, Status};
+
+use crate::commands::{events, status};
+use crate::output::escape;
+
+const EVENTS_MAX: usize = 100;
+
+/// Each query looks the daemon up again, so a replaced daemon is picked up.
+pub(crate) struct MountSource(pub(crate) PathBuf);
+
+impl MountSource {
+    /// The mount that a user has named. Its daemon may be dead or hung if `spec` is the absolute mount point.
+    pub(crate) fn find(spec: Option<&Path>) -> anyhow::Result<Self> {
+        let mounts = mountinfo::read()?;
+        let mounted = |point: &Path| Some(Self(mountinfo::at(&mounts, point).filter(|it| it.is_ours())?.point.clone()));
+        match spec.and_then(|spec| mounted(spec).or_else(|| mounted(&target::resolve(spec).ok()?))) {
+            Some(source) => Ok(source),
+            None => Ok(Self(daemon_of(spec)?.mounted_on().to_owned())),
+        }
+    }
+}
+
+impl Source for MountSource {
+    fn mount_point(&self) -> String {
+        escape(self.0.as_os_str().as_encoded_bytes())
+    }
+
+    fn status(&self) -> Status {
+        status::of_mount(&self.0)
+    }
+
+    fn space(&self) -> Option<Space> {
+        let volume = Daemon::at(&self.0)?.volume().ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(volume.block_size_bytes.into());
+        Some(Space {
+            label: escape(volume.label.as_bytes()),
+            size_bytes: bytes(volume.blocks_total),
+            free_bytes: bytes(volume.blocks_free),
+            inodes_used: volume.inodes_used,
+        })
+    }
+
+    fn activity(&self) -> Option<Activity> {
+        Daemon::at(&self.0)?.activity().ok()
+    }
+
+    fn contention(&self) -> Option<Contention> {
+        contention(&Daemon::at(&self.0)?, None).ok()
+    }
+
+    fn events(&self) -> Option<Vec<Event>> {
+        let entries = events::read(Daemon::at(&self.0)?.device()).ok()?;
+        let older = entries.len().saturating_sub(EVENTS_MAX);
+        Some(entries.into_iter().skip(older).map(|entry| Event { time_ms: entry.time_ms, text: entry.text }).collect())
+    }
+}
+
+/// The daemon of `spec`, or of the only mounted volume.
+pub(crate) fn daemon_of(spec: Option<&Path>) -> anyhow::Result<Daemon> {
+    if let Some(spec) = spec {
+        return Ok(Daemon::of(spec)?);
+    }
+    let mut daemons = Daemon::all();
+    if daemons.len() > 1 {
+        let points: Vec<_> = daemons.iter().map(|it| escape(it.mounted_on().as_os_str().as_encoded_bytes())).collect();
+        bail!("several volumes are mounted; name one of them: {}", points.join(", "));
+    }
+    daemons.pop().ok_or_else(|| anyhow!("no lunfs volume is mounted on this host"))
+}
+
+/// [`Daemon::contention`], with escaped names.
+pub(crate) fn contention(daemon: &Daemon, inode: Option<u64>) -> anyhow::Result<Contention> {
+    let mut contention = daemon.contention(inode).map_err(|error| match error.is_unknown_command() {
+        true => {
+            anyhow!("the daemon of this mount is too old to report contention; unmount the volume and mount it again")
+        }
+        false => error.into(),
+    })?;
+    for lock in &mut contention.locks {
+        let holders = lock.holders.iter_mut().map(|holder| &mut holder.node);
+        let waiters = lock.waiters.iter_mut().map(|waiter| &mut waiter.node);
+        holders.chain(waiters).chain(&mut lock.path).for_each(|name| *name = escape(name.as_bytes()));
+    }
+    Ok(contention)
+}

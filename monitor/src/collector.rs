@@ -1,0 +1,136 @@
+//! Queries a [`Source`] at a limited rate, and keeps five minutes of history.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use fuse_mount::control::activity::{Activity, ContendedLock, NodeCounters};
+use parking_lot::Mutex;
+
+use crate::probe::Probe;
+use crate::rates::{NodeRates, Sample};
+use crate::snapshot::{Event, Snapshot, Source, Space, Status};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const HISTORY_SAMPLES: usize = 300;
+/// A little less than [`INTERVAL`], so that a client that polls at that rate gets new data each time.
+const MAX_AGE: Duration = Duration::from_millis(800);
+/// The daemon gives up on unresponsive peers well before this.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(6);
+/// For data that needs a glock or the disk, and changes slowly.
+const SLOW_MAX_AGE: Duration = Duration::from_secs(3);
+const SLOW_TIMEOUT: Duration = Duration::from_millis(500);
+/// Rates are not computed over a longer gap between two readings.
+const GAP_MAX: Duration = Duration::from_secs(10);
+
+/// The current state of one mount. All methods block, for at most a few seconds.
+pub struct Collector {
+    mount_point: String,
+    status: Probe<Status>,
+    space: Probe<Option<Space>>,
+    activity: Probe<Option<(Instant, Activity)>>,
+    contention: Probe<Option<(Vec<ContendedLock>, Vec<NodeRates>)>>,
+    events: Probe<Option<Vec<Event>>>,
+    history: Mutex<VecDeque<Sample>>,
+}
+
+impl Collector {
+    /// Starts a thread that samples the counters until the collector is dropped. Everything else is read on demand.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn start(source: impl Source) -> io::Result<Arc<Self>> {
+        let mount_point = source.mount_point();
+        let source = Arc::new(source);
+        let [status, space, activity, contention, events] = [(); 5].map(|()| Arc::clone(&source));
+        let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
+        let collector = Arc::new(Self {
+            mount_point,
+            status: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || status.status()),
+            space: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || space.space()),
+            activity: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || activity.activity().map(|now| (Instant::now(), now))),
+            contention: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || {
+                let (now, mut previous) = (contention.contention()?, previous.lock());
+                let elapsed = previous.0.elapsed();
+                let rates = (elapsed < GAP_MAX).then(|| NodeRates::between(&previous.1, &now.nodes, elapsed));
+                *previous = (Instant::now(), now.nodes);
+                Some((now.locks, rates.unwrap_or_default()))
+            }),
+            events: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
+            history: Mutex::default(),
+        });
+        let weak = Arc::downgrade(&collector);
+        std::thread::Builder::new().name("sampler".to_owned()).spawn(move || {
+            let mut previous = None;
+            while weak.upgrade().map(|collector| collector.sample(&mut previous)).is_some() {
+                std::thread::sleep(INTERVAL);
+            }
+        })?;
+        Ok(collector)
+    }
+
+    fn sample(&self, previous: &mut Option<(Instant, Activity)>) {
+        let Some((now, after)) = self.activity.get().flatten() else { return };
+        if let Some((then, before)) = previous.as_ref().filter(|(then, _)| *then < now && now - *then < GAP_MAX) {
+            let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            let time_ms = u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX);
+            let mut history = self.history.lock();
+            history.extend(Sample::between(before, &after, now - *then, time_ms));
+            if history.len() > HISTORY_SAMPLES {
+                history.pop_front();
+            }
+        }
+        *previous = Some((now, after));
+    }
+
+    pub(crate) fn mount_point(&self) -> &str {
+        &self.mount_point
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.status.get().unwrap_or_else(Status::unresponsive)
+    }
+
+    /// The data behind `/metrics`.
+    pub(crate) fn measurements(&self) -> (Status, Option<Space>, Option<Activity>) {
+        self.space.refresh();
+        self.activity.refresh();
+        (self.status(), self.space.get_or_last().flatten(), self.activity.get().flatten().map(|(_, now)| now))
+    }
+
+    /// The data behind the status page and the terminal view.
+    #[must_use]
+    pub fn snapshot(&self) -> Snapshot {
+        self.space.refresh();
+        self.contention.refresh();
+        self.events.refresh();
+        let status = self.status();
+        let (locks, node_rates) = self.contention.get().flatten().unwrap_or_default();
+        let (space, events) = (self.space.get_or_last().flatten(), self.events.get_or_last().flatten());
+        Snapshot {
+            mount_point: self.mount_point.clone(),
+            status,
+            space,
+            history: self.history.lock().iter().cloned().collect(),
+            node_rates,
+            locks,
+            paths_hidden: false,
+            events: events.unwrap_or_default(),
+        }
+    }
+}
+
+impl Status {
+    /// The status of a mount whose daemon does not reply.
+    #[must_use]
+    pub fn unresponsive() -> Self {
+        let problem = "The daemon does not reply on its control socket: it is stopped, hung or starved of CPU or \
+                       memory. Check its log (journalctl -t lunfs), and run lunfs status on another node.";
+        Self {
+            summary: "the daemon does not respond".to_owned(),
+            problems: vec![problem.to_owned()],
+            ..Self::default()
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Views of a mounted volume: Prometheus metrics, the status page and the terminal view.
+//!
+//! ```text
+//! daemon ◀── control socket ── Source ◀── Collector ◀─┬─ http: /, /metrics, /healthz, /status.json
+//!                                                      └─ top
+//! ```
+//!
+//! Invariants
+//! * This code runs outside the daemon. However many clients there are, the daemon has at most one request of each kind
+//!   in flight from it, and about one per second.
+//! * A daemon that hangs delays no view for more than a few seconds; the view then reports it.
+//! * Names stay text. The [`Source`] escapes control characters, and the page only ever sets `textContent`.
+
+mod collector;
+pub mod http;
+mod metrics;
+mod probe;
+mod rates;
+mod snapshot;
+#[cfg(test)]
+mod test_source;
+pub mod top;
+
+pub use collector::Collector;
+pub use probe::Probe;
+pub use rates::{NodeRates, Sample};
+pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};

@@ -1,0 +1,200 @@
+//! The Prometheus metrics. docs/manual/monitoring.md lists them.
+
+use std::fmt;
+
+use fuse_mount::control::activity::{Activity, DiskIo, LATENCY_BOUNDS_US};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge, Histogram};
+use prometheus_client::registry::Registry;
+
+use crate::snapshot::{Health, Node, Space, Status};
+
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// Renders the metrics in the Prometheus text format.
+pub(crate) fn render(
+    mount_point: &str,
+    (status, space, activity): (Status, Option<Space>, Option<Activity>),
+) -> String {
+    let labels = [("mountpoint".into(), mount_point.to_owned().into())];
+    let mut registry = Registry::with_prefix_and_labels("lunfs", labels.into_iter());
+    registry.register_collector(Box::new(Metrics { status, space, activity }));
+    let mut text = String::new();
+    // Writing to a string cannot fail.
+    prometheus_text::encode(&mut text, &registry).ok();
+    text
+}
+
+#[derive(Debug)]
+struct Metrics {
+    status: Status,
+    space: Option<Space>,
+    activity: Option<Activity>,
+}
+
+struct Writer<'a>(DescriptorEncoder<'a>);
+
+impl Writer<'_> {
+    fn family<'s, const N: usize>(
+        &mut self,
+        (kind, name, help): (MetricType, &str, &str),
+        labels: [&str; N],
+        series: impl IntoIterator<Item = ([&'s str; N], f64)>,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, help, None, kind)?;
+        for (values, value) in series {
+            let labels: Vec<(&str, &str)> = labels.into_iter().zip(values).collect();
+            let mut metric = family.encode_family(&labels)?;
+            match kind {
+                Counter => metric.encode_counter::<NoLabelSet, _, f64>(&value, None)?,
+                _ => metric.encode_gauge(&value)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn single(&mut self, kind: MetricType, name: &str, help: &str, value: f64) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, kind)?;
+        match kind {
+            Counter => metric.encode_counter::<NoLabelSet, _, f64>(&value, None),
+            _ => metric.encode_gauge(&value),
+        }
+    }
+
+    fn status(&mut self, status: &Status) -> fmt::Result {
+        let Status { nodes, fencing, services, .. } = status;
+        self.family(
+            (Gauge, "build_info", "The version of the monitor."),
+            ["version"],
+            [([env!("CARGO_PKG_VERSION")], 1.0)],
+        )?;
+        self.family(
+            (Gauge, "health", "1 for the current health of the mount, as in lunfs status."),
+            ["state"],
+            Health::ALL.map(|health| ([health.word()], (health == status.health).into())),
+        )?;
+        self.single(Gauge, "problems", "Problems that lunfs status lists.", status.problems.len() as f64)?;
+        if let Some(epoch) = status.epoch {
+            self.single(Gauge, "epoch", "The version of the membership.", epoch as f64)?;
+            let count = |state| ([state], nodes.iter().filter(|node| node.state == state).count() as f64);
+            self.family((Gauge, "nodes", "Nodes by state."), ["state"], Node::STATES.map(count))?;
+        }
+        self.family(
+            (Gauge, "node_state", "1 for the current state of each node."),
+            ["node", "id", "state"],
+            nodes.iter().map(|node| ([&*node.name, &node.id, node.state], 1.0)),
+        )?;
+        self.family(
+            (Gauge, "node_reachable", "Whether membership datagrams of the node arrive."),
+            ["node", "id"],
+            nodes.iter().map(|node| ([&*node.name, &node.id], node.reachable.into())),
+        )?;
+        self.family(
+            (Gauge, "node_heartbeat_age_seconds", "The age of the node's last disk heartbeat."),
+            ["node", "id"],
+            nodes.iter().map(|node| ([&*node.name, &node.id], node.heartbeat_age_ms as f64 / 1e3)),
+        )?;
+        self.family(
+            (Gauge, "fencing_available", "Whether this node can use the fencing method."),
+            ["method"],
+            fencing.iter().map(|method| ([&*method.method], method.problem.is_none().into())),
+        )?;
+        self.family(
+            (Gauge, "service_state", "1 for the current state and owner of each service."),
+            ["service", "state", "node"],
+            services.iter().map(|it| ([&*it.name, it.state, it.node.as_deref().unwrap_or_default()], 1.0)),
+        )
+    }
+
+    fn space(&mut self, space: &Space) -> fmt::Result {
+        self.single(Gauge, "size_bytes", "Space for data and metadata.", space.size_bytes as f64)?;
+        self.single(Gauge, "free_bytes", "Free space.", space.free_bytes as f64)?;
+        self.single(Gauge, "inodes_used", "Inodes in use.", space.inodes_used as f64)
+    }
+
+    fn activity(&mut self, now: &Activity) -> fmt::Result {
+        for (kind, name, help, value) in [
+            (Gauge, "uptime_seconds", "Time since the daemon began to serve the mount.", now.uptime_seconds),
+            (Counter, "file_read_bytes", "File data read through the daemon.", now.file_read_bytes as f64),
+            (Counter, "file_written_bytes", "File data written.", now.file_written_bytes as f64),
+            (Counter, "glock_requests", "Blocking glock requests to the lock manager.", now.lock_requests as f64),
+            (Counter, "glock_wait_seconds", "The duration of those that have ended.", now.lock_wait_seconds),
+            (Counter, "glock_demote_requests", "Demote requests from peers.", now.demote_requests as f64),
+            (Gauge, "glock_requests_pending", "Glock requests in flight.", now.locks_pending as f64),
+            (Gauge, "glock_longest_wait_seconds", "The age of the oldest of them.", now.longest_lock_wait_seconds),
+            (Gauge, "requests_pending", "FUSE requests in flight, except SETLKW.", now.requests_pending as f64),
+            (Gauge, "request_longest_wait_seconds", "The age of the oldest of them.", now.longest_request_seconds),
+        ] {
+            self.single(kind, name, help, value)?;
+        }
+        let disk = |of: fn(&DiskIo) -> f64| now.disk.iter().map(move |(kind, io)| ([kind.as_str()], of(io)));
+        self.family((Counter, "disk_requests", "Device requests."), ["operation"], disk(|io| io.requests as f64))?;
+        self.family(
+            (Counter, "disk_bytes", "The size of device requests."),
+            ["operation"],
+            disk(|io| io.bytes as f64),
+        )?;
+        self.family(
+            (Counter, "disk_seconds", "The latency of device requests."),
+            ["operation"],
+            disk(|io| io.seconds),
+        )?;
+
+        let help = "The latency of FUSE requests in the daemon.";
+        let mut family = self.0.encode_descriptor("request_duration_seconds", help, None, Histogram)?;
+        for (operation, latency) in &now.requests {
+            let bounds = LATENCY_BOUNDS_US.iter().map(|bound| f64::from(*bound) / 1e6).chain([f64::MAX]);
+            let buckets: Vec<(f64, u64)> = bounds.zip(latency.buckets.iter().copied()).collect();
+            let labels = [("operation", operation.to_lowercase())];
+            let mut metric = family.encode_family(&labels)?;
+            metric.encode_histogram::<NoLabelSet>(latency.seconds, latency.count(), &buckets, None)?;
+        }
+        Ok(())
+    }
+}
+
+impl Collector for Metrics {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut writer = Writer(encoder);
+        writer.status(&self.status)?;
+        self.space.iter().try_for_each(|space| writer.space(space))?;
+        self.activity.iter().try_for_each(|activity| writer.activity(activity))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::Source;
+    use crate::test_source::TestSource;
+
+    fn text(mount_point: &str) -> String {
+        let source = TestSource::default();
+        render(mount_point, (source.status(), source.space(), source.activity()))
+    }
+
+    #[test]
+    fn label_values_cannot_end_their_label_or_line() {
+        let text = text("/a\"b\\\nc");
+        assert!(text.lines().all(|line| line.starts_with("lunfs_") || line.starts_with("# ")), "{text}");
+        let line = r#"lunfs_node_reachable{mountpoint="/a\"b\\\nc",node="x\"} 1",id="0.1"} 1"#;
+        assert!(text.contains(line), "{text}");
+    }
+
+    #[test]
+    fn the_manual_lists_every_metric_and_rules_and_dashboard_use_no_other() {
+        let text = text("/m");
+        let names: Vec<&str> =
+            text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+        let manual = include_str!("../../docs/manual/monitoring.md");
+        names.iter().for_each(|name| assert!(manual.contains(&format!("`{name}`")), "{name}"));
+        let users =
+            [manual, include_str!("../../packaging/lunfs.rules.yml"), include_str!("../../packaging/dashboard.json")];
+        let words = users.iter().flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
+        for word in words.filter(|word| word.starts_with("lunfs_")) {
+            let family = word.trim_end_matches("_bucket").trim_end_matches("_count").trim_end_matches("_sum");
+            assert!(names.contains(&family), "{word}");
+        }
+    }
+}

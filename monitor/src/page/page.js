@@ -1,0 +1,202 @@
+// Polls status.json and redraws the page. Data enters the document only as text nodes.
+"use strict";
+
+const POLL_MS = 1000;
+const TIMEOUT_MS = 10000;
+const HISTORY_MS = { least: 60e3, most: 300e3 };
+// A longer gap between two samples breaks a graph's line.
+const GAP_MS = 3000;
+const TONES = {
+  healthy: "good", member: "good", running: "good", available: "good",
+  degraded: "warn", frozen: "warn", leaving: "warn", recovering: "warn", evicted: "warn", unreachable: "warn",
+  waiting: "warn", starting: "warn", restarting: "warn", stopping: "warn",
+  disabled: "", unavailable: "",
+};
+
+const byId = (id) => document.getElementById(id);
+const tone = (state) => TONES[state] ?? "bad";
+
+function element(tag, className, ...children) {
+  const node = document.createElement(tag);
+  if (className) node.className = className;
+  node.append(...children);
+  return node;
+}
+
+function svgElement(tag, attributes) {
+  const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+  return node;
+}
+
+// Leaves unchanged content alone, so that a selection and the scroll position survive.
+function fill(id, ...children) {
+  const target = byId(id);
+  const next = target.cloneNode(false);
+  next.append(...children);
+  if (!next.isEqualNode(target)) target.replaceChildren(...next.childNodes);
+}
+
+function bytes(amount) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+  let unit = 0;
+  for (; amount >= 1000 && unit < units.length - 1; unit++) amount /= 1024;
+  return `${amount.toFixed(unit && amount < 100 ? 1 : 0)} ${units[unit]}`;
+}
+
+function duration(seconds) {
+  if (seconds < 1e-3) return `${(seconds * 1e6).toFixed(0)} µs`;
+  return seconds < 1 ? `${(seconds * 1e3).toFixed(seconds < 0.01 ? 1 : 0)} ms` : `${seconds.toFixed(1)} s`;
+}
+
+const byteRate = (amount) => `${bytes(amount)}/s`;
+const rate = (count) => `${count > 0 && count < 10 ? count.toFixed(1) : Math.round(count).toLocaleString("en")}/s`;
+const percent = (share) => `${(share * 100).toFixed(0)}%`;
+const badge = (state) => element("span", `state ${tone(state)}`, state);
+const keep = (text) => element("span", "keep", text);
+const note = (text) => element("p", "note", text);
+
+function table(titles, rows, ifEmpty) {
+  if (!rows.length) return note(ifEmpty);
+  const cell = (content, column) => {
+    const node = element("td", "", content);
+    node.dataset.label = titles[column];
+    return node;
+  };
+  const head = element("thead", "", element("tr", "", ...titles.map((title) => element("th", "", title))));
+  return element("table", "", head, element("tbody", "", ...rows.map((row) => element("tr", "", ...row.map(cell)))));
+}
+
+function showHealth(state, summary, problems) {
+  byId("health").className = tone(state);
+  fill("state", state);
+  fill("summary", summary);
+  fill("problems", ...problems.map((problem) => element("li", "", problem)));
+  document.title = `${state.toUpperCase()} · lunfs ${byId("mount").textContent}`;
+}
+
+function showNodes(nodes, nodeRates) {
+  const rows = nodes.map((node) => {
+    const rates = nodeRates.find(({ id }) => id === node.id);
+    const figures = rates
+      ? [byteRate(rates.read_bytes), byteRate(rates.written_bytes), percent(rates.lock_wait)]
+      : ["–", "–", "–"];
+    return [
+      keep(node.name + (node.local ? " (this node)" : "")),
+      badge(node.state === "member" && !node.reachable ? "unreachable" : node.state),
+      keep(`${(node.heartbeat_age_ms / 1000).toFixed(1)} s ago`),
+      ...figures.map(keep),
+      node.addresses.join(", "),
+    ];
+  });
+  const titles = ["Node", "State", "Heartbeat", "Read", "Write", "Glock wait", "Addresses"];
+  fill("nodes", table(titles, rows, "No membership information."));
+}
+
+// `series` has one or two pairs of a label and a key of the samples.
+function graph(title, history, format, series) {
+  const end = history.at(-1)?.time_ms ?? 0;
+  const span = Math.min(Math.max(end - (history[0]?.time_ms ?? 0), HISTORY_MS.least), HISTORY_MS.most);
+  const samples = history.filter((sample) => sample.time_ms >= end - span);
+  const peak = Math.max(0, ...series.flatMap(([, key]) => samples.map((sample) => sample[key] ?? 0)));
+  const svg = svgElement("svg", { viewBox: "0 0 300 100", preserveAspectRatio: "none", role: "img", "aria-label": title });
+  const legend = element("p", "legend");
+  series.forEach(([label, key], index) => {
+    const color = ["first", "second"][index];
+    let previous = -Infinity;
+    const steps = samples.filter((sample) => sample[key] !== null).map((sample) => {
+      const point = `${300 - (300 * (end - sample.time_ms)) / span},${98 - (96 * sample[key]) / (peak || 1)}`;
+      const step = sample.time_ms - previous > GAP_MS ? `M${point}h0` : `L${point}`;
+      previous = sample.time_ms;
+      return step;
+    });
+    svg.append(svgElement("path", { d: steps.join(""), class: color }));
+    const latest = samples.at(-1)?.[key] ?? null;
+    legend.append(element("span", color, `${label} ${latest === null ? "–" : format(latest)}`));
+  });
+  const axis = [`last ${Math.round(span / 1000)} s`, `peak ${format(peak)}`].map((text) => element("span", "", text));
+  return element("section", "", element("h2", "", title), legend, svg, element("p", "axis", ...axis));
+}
+
+function showGraphs(history) {
+  fill(
+    "graphs",
+    graph("Throughput", history, byteRate, [["read", "read_bytes"], ["write", "written_bytes"]]),
+    graph("Mean latency", history, duration, [["request", "request_seconds"], ["disk", "disk_seconds"]]),
+    graph("Operations", history, rate, [["requests", "requests"], ["flushes", "flushes"]]),
+    graph("Glocks", history, rate, [["requests", "lock_requests"], ["demotes", "demote_requests"]]),
+  );
+}
+
+function showLocks(locks, pathsHidden) {
+  const subject = ({ path, kind, number }) => (path ? path + (kind === "inode" ? "" : ` (${kind})`) : `${kind} ${number}`);
+  const holder = ({ node, mode }) => (mode ? `${node} (${mode})` : node);
+  const waiter = ({ node, share, waiting_ms: ms }) =>
+    `${node} ${percent(share)}${ms >= 100 ? ` (for ${duration(ms / 1000)})` : ""}`;
+  const rows = locks.slice(0, 8).map((lock) => [
+    element("span", "path", subject(lock)),
+    lock.holders.map(holder).join(", ") || "–",
+    lock.waiters.map(waiter).join(", ") || "–",
+    keep(rate(lock.demote_rate)),
+  ]);
+  fill("locks", table(["File", "Held by", "Time spent waiting", "Demotes here"], rows, "No contention."));
+  byId("hidden").hidden = !pathsHidden;
+}
+
+function showSpace(space) {
+  if (!space) return fill("space", note("Not available."));
+  const used = space.size_bytes - space.free_bytes;
+  const meter = Object.assign(element("meter"), { low: 0.8, high: 0.95, optimum: 0, value: used / (space.size_bytes || 1) });
+  const text = `${bytes(used)} of ${bytes(space.size_bytes)} used, ${bytes(space.free_bytes)} free, `;
+  fill("space", meter, element("p", "", `${text}${space.inodes_used.toLocaleString("en")} inodes`));
+}
+
+function showEvents(events) {
+  const format = { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hour12: false };
+  const items = [...events].reverse().map(({ time_ms: time, text }) =>
+    element("li", "", element("time", "", new Date(time).toLocaleString(undefined, format)), element("span", "", text)));
+  fill("events", ...(items.length ? items : [element("li", "note", "No events.")]));
+}
+
+function show(snapshot) {
+  const { status, space } = snapshot;
+  const local = status.nodes.find((node) => node.local);
+  fill("mount", snapshot.mount_point);
+  const origin = [space?.label && `volume ${space.label}`, local && `seen from ${local.name}`, status.epoch && `epoch ${status.epoch}`];
+  fill("origin", origin.filter(Boolean).join(" · "));
+  showHealth(status.health, status.summary, status.problems);
+  showNodes(status.nodes, snapshot.node_rates);
+  showGraphs(snapshot.history);
+  showLocks(snapshot.locks, snapshot.paths_hidden);
+  showSpace(space);
+  const services = status.services.map((it) => [it.name, badge(it.state), it.node ?? "–", it.addresses.join(", ")]);
+  fill("services", table(["Service", "State", "Owner", "Addresses"], services, "No services."));
+  const methods = status.fencing.map((it) => [keep(it.method), badge(it.problem ? "unavailable" : "available"), it.problem ?? ""]);
+  fill("fencing", table(["Method", "State", "Reason"], methods, "No fencing information."));
+  showEvents(snapshot.events);
+}
+
+// The token is in the fragment, which browsers send to no server and no log.
+function headers() {
+  const token = location.hash.match(/^#token=(.+)/)?.[1];
+  return token ? { Authorization: `Bearer ${decodeURIComponent(token)}` } : {};
+}
+
+async function poll() {
+  const main = document.querySelector("main");
+  try {
+    const response = await fetch("status.json", { headers: headers(), signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (!response.ok) throw new Error(`HTTP status ${response.status}`);
+    show(await response.json());
+    main.className = "";
+  } catch (error) {
+    main.className = "stale";
+    showHealth("offline", "this node does not reply", [
+      `The data below is out of date (${error.message}). The volume may be unmounted, or the node may be down. ` +
+        "Open the page of another node.",
+    ]);
+  }
+  setTimeout(poll, POLL_MS);
+}
+
+poll();

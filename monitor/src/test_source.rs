@@ -1,0 +1,65 @@
+//! A source with fixed data, for the tests of the views.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use fuse_mount::control::activity::{Activity, ContendedLock, Contention, Holder, Latency, Waiter};
+
+use crate::snapshot::{Event, Health, Node, Source, Space, Status};
+
+#[derive(Default)]
+pub(crate) struct TestSource {
+    pub(crate) health: Health,
+    pub(crate) status_queries: Arc<AtomicU32>,
+}
+
+impl Source for TestSource {
+    fn mount_point(&self) -> String {
+        "/m".to_owned()
+    }
+
+    fn status(&self) -> Status {
+        self.status_queries.fetch_add(1, Ordering::Relaxed);
+        let node = Node {
+            name: "x\"} 1".to_owned(),
+            id: "0.1".to_owned(),
+            state: "member",
+            local: true,
+            reachable: true,
+            heartbeat_age_ms: 5,
+            addresses: Vec::new(),
+        };
+        Status {
+            health: self.health,
+            summary: "1 node".to_owned(),
+            epoch: Some(1),
+            nodes: vec![node],
+            ..Status::default()
+        }
+    }
+
+    fn space(&self) -> Option<Space> {
+        Some(Space { label: String::new(), size_bytes: 100, free_bytes: 50, inodes_used: 1 })
+    }
+
+    fn activity(&self) -> Option<Activity> {
+        let requests = [("READ".to_owned(), Latency { seconds: 0.5, buckets: vec![1, 2] })].into();
+        Some(Activity { requests, ..Activity::default() })
+    }
+
+    fn contention(&self) -> Option<Contention> {
+        let lock = ContendedLock {
+            kind: "inode".to_owned(),
+            number: 7,
+            path: Some("/secret".to_owned()),
+            demote_rate: 12.0,
+            holders: vec![Holder { node: "a".to_owned(), mode: Some("EX".to_owned()) }],
+            waiters: vec![Waiter { node: "b".to_owned(), share: 0.5, waiting_ms: Some(2500) }],
+        };
+        Some(Contention { locks: vec![lock], nodes: Vec::new() })
+    }
+
+    fn events(&self) -> Option<Vec<Event>> {
+        None
+    }
+}

@@ -1,0 +1,197 @@
+//! Draws the screen of `lunfs top`, and formats its figures.
+
+use fuse_mount::control::activity::ContendedLock;
+use ratatui::Frame;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Constraint, Layout};
+use ratatui::style::{Color, Style, Stylize};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Row, Table, Wrap};
+
+use crate::rates::Sample;
+use crate::snapshot::{Health, Snapshot};
+
+const PROBLEM_LINES_MAX: usize = 4;
+
+/// Draws one frame.
+pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, has_color: bool) {
+    let Snapshot { status, locks, .. } = snapshot;
+    let width = usize::from(frame.area().width).max(1);
+    // Wrapping at words can take one more line.
+    let problem_lines: usize = status.problems.iter().map(|problem| problem.len() / width + 2).sum();
+    let height = |lines: usize| Length(u16::try_from(lines).unwrap_or(u16::MAX));
+    let node_lines = (status.nodes.len() + 2).min(usize::from(frame.area().height) / 3);
+    let rows =
+        [Length(1), height(problem_lines.min(PROBLEM_LINES_MAX)), Length(4), height(node_lines), Fill(1), Length(1)];
+    let [title, problems, local, nodes, contended, help] = Layout::vertical(rows).areas(frame.area());
+
+    let color = match status.health {
+        _ if !has_color => Color::Reset,
+        Health::Healthy => Color::Green,
+        Health::Degraded | Health::Frozen => Color::Yellow,
+        _ => Color::Red,
+    };
+    let health = Span::styled(status.health.word().to_uppercase(), Style::new().fg(color).bold());
+    let free = snapshot.space.as_ref().map(|space| format!("; {} free", bytes(space.free_bytes as f64)));
+    let rest = format!(", {}{}", status.summary, free.unwrap_or_default());
+    frame.render_widget(Line::from(vec![format!("{}: ", snapshot.mount_point).bold(), health, rest.into()]), title);
+    frame.render_widget(Paragraph::new(status.problems.join("\n")).wrap(Wrap { trim: true }), problems);
+    frame.render_widget(Paragraph::new(snapshot.history.last().map(local_activity).unwrap_or_default()), local);
+    frame.render_widget(node_table(snapshot), nodes);
+    frame.render_widget(lock_table(locks, width), contended);
+    frame.render_widget("q: quit   WAITING: share of time, averaged over 10 s".dim(), help);
+}
+
+fn local_activity(now: &Sample) -> String {
+    let mut operations: Vec<_> = now.operations.iter().filter(|(_, rate)| **rate > 0.0).collect();
+    operations.sort_by(|a, b| b.1.total_cmp(a.1));
+    let operations: Vec<_> =
+        operations.iter().map(|(name, rate)| format!("{} {rate:.0}", name.to_lowercase())).collect();
+    let latency = |mean: Option<f64>| mean.map_or_else(|| "-".to_owned(), duration);
+    format!(
+        "\nThis node: {:.0} requests/s, mean {}; disk {}; {:.0} glock requests/s\n{}",
+        now.requests,
+        latency(now.request_seconds),
+        latency(now.disk_seconds),
+        now.lock_requests,
+        operations.join("  ")
+    )
+}
+
+fn table<'a, const N: usize>(
+    columns: [(&'a str, Constraint); N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> Table<'a> {
+    let header = Row::new(columns.map(|(title, _)| title)).reversed();
+    Table::new(rows.map(Row::new), columns.map(|(_, width)| width)).header(header)
+}
+
+fn node_table(snapshot: &Snapshot) -> Table<'_> {
+    let rows = snapshot.status.nodes.iter().map(|node| {
+        let rates = snapshot.node_rates.iter().find(|rates| rates.id == node.id);
+        let [read, written, flushes, wait, demotes] = rates.map_or_else(
+            || ["-"; 5].map(String::from),
+            |rates| {
+                let [flushes, demotes] = [rates.flushes, rates.demote_requests].map(|rate| format!("{rate:.0}"));
+                [bytes(rates.read_bytes), bytes(rates.written_bytes), flushes, percent(rates.lock_wait), demotes]
+            },
+        );
+        let name = format!("{}{}", node.name, if node.local { " *" } else { "" });
+        [name, node.state.to_owned(), read, written, flushes, wait, demotes]
+    });
+    let columns = [
+        ("NODE", Fill(1)),
+        ("STATE", Length(10)),
+        ("READ/s", Length(10)),
+        ("WRITE/s", Length(10)),
+        ("FLUSH/s", Length(8)),
+        ("GLOCK WAIT", Length(10)),
+        ("DEMOTE/s", Length(8)),
+    ];
+    table(columns, rows)
+}
+
+fn lock_table(locks: &[ContendedLock], width: usize) -> Table<'_> {
+    let (holder_width, waiter_width) = (width / 6, width / 3);
+    let path_width = width.saturating_sub(holder_width + waiter_width + 11);
+    let rows = locks.iter().map(|lock| {
+        [tail(&subject(lock), path_width), holders(lock), waiters(lock), format!("{:.1}", lock.demote_rate)]
+    });
+    let length = |width: usize| Length(u16::try_from(width).unwrap_or(u16::MAX));
+    let columns = [
+        ("CONTENDED", Fill(1)),
+        ("HELD BY", length(holder_width)),
+        ("WAITING", length(waiter_width)),
+        ("DEMOTE/s", Length(8)),
+    ];
+    table(columns, rows)
+}
+
+/// Shortens a path from the left, to keep its last component.
+fn tail(text: &str, width: usize) -> String {
+    let excess = text.chars().count().saturating_sub(width);
+    if excess == 0 { text.to_owned() } else { "…".chars().chain(text.chars().skip(excess + 1)).collect() }
+}
+
+/// The path of a glock, or else its kind and number.
+#[must_use]
+pub fn subject(lock: &ContendedLock) -> String {
+    match &lock.path {
+        Some(path) if lock.kind == "inode" => path.clone(),
+        Some(path) => format!("{path} ({})", lock.kind),
+        None => format!("{} {}", lock.kind, lock.number),
+    }
+}
+
+/// The nodes that hold a glock.
+#[must_use]
+pub fn holders(lock: &ContendedLock) -> String {
+    list(lock.holders.iter().map(|holder| match &holder.mode {
+        Some(mode) => format!("{} ({mode})", holder.node),
+        None => holder.node.clone(),
+    }))
+}
+
+/// The nodes that wait for a glock, with the age of a request that has lasted a noticeable time.
+#[must_use]
+pub fn waiters(lock: &ContendedLock) -> String {
+    list(lock.waiters.iter().map(|waiter| {
+        let now = waiter.waiting_ms.filter(|ms| *ms >= 100).map(|ms| format!(" (for {})", duration(ms as f64 / 1e3)));
+        format!("{} {}{}", waiter.node, percent(waiter.share), now.unwrap_or_default())
+    }))
+}
+
+fn list(items: impl Iterator<Item = String>) -> String {
+    let items: Vec<String> = items.collect();
+    if items.is_empty() { "-".to_owned() } else { items.join(", ") }
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.0}%", share * 100.0)
+}
+
+fn duration(seconds: f64) -> String {
+    match seconds {
+        ..1e-3 => format!("{:.0} µs", seconds * 1e6),
+        ..1.0 => format!("{:.1} ms", seconds * 1e3),
+        _ => format!("{seconds:.1} s"),
+    }
+}
+
+fn bytes(mut amount: f64) -> String {
+    for unit in ["B", "KiB", "MiB", "GiB", "TiB"] {
+        if amount < 1000.0 {
+            return format!("{amount:.*} {unit}", usize::from(unit != "B"));
+        }
+        amount /= 1024.0;
+    }
+    format!("{amount:.1} PiB")
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+
+    use super::*;
+    use crate::collector::Collector;
+    use crate::test_source::TestSource;
+
+    #[test]
+    fn any_terminal_size_works_and_a_long_path_keeps_its_end() {
+        let mut snapshot = Collector::start(TestSource::default()).unwrap().snapshot();
+        snapshot.locks[0].path = Some(format!("{}/hot", "/directory".repeat(20)));
+        let screen = |width, height| {
+            let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+            terminal.draw(|frame| draw(frame, &snapshot, false)).unwrap();
+            terminal.backend().to_string()
+        };
+        let text = screen(80, 24);
+        for part in ["/m: UNKNOWN, 1 node; 50 B free", "directory/hot", "a (EX)", "b 50% (for 2.5 s)", "12.0"] {
+            assert!(text.contains(part), "{part} is not in\n{text}");
+        }
+        for (width, height) in [(1, 1), (10, 3), (300, 2), (2, 100)] {
+            assert_eq!(screen(width, height).lines().count(), usize::from(height));
+        }
+    }
+}
