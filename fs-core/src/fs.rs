@@ -38,6 +38,7 @@ mod quotas;
 mod space;
 mod stats;
 mod sync;
+mod takeover;
 mod xattrs;
 
 /// How a volume is mounted.

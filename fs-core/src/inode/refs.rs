@@ -35,6 +35,8 @@ struct Inner {
     again: BTreeSet<InodeNo>,
     /// Nobody here holds on to them any more, and other nodes have to hear of it.
     let_go: VecDeque<InodeNo>,
+    /// The references outlast the unmount.
+    are_kept: bool,
 }
 
 impl Inner {
@@ -238,9 +240,17 @@ impl Refs {
         }
     }
 
+    /// Makes [`Refs::drop_all`] do nothing, because the next mount takes the references over.
+    pub(crate) fn keep(&self) {
+        self.inner.lock().are_kept = true;
+    }
+
     /// Nobody will ask for these inodes any more: those without names become free to be deleted.
     pub fn drop_all(&self) {
         let mut inner = self.inner.lock();
+        if inner.are_kept {
+            return;
+        }
         let mut unlinked: Vec<InodeNo> =
             inner.held.drain().filter(|(_, held)| held.unlinked).map(|(ino, _)| ino).collect();
         unlinked.sort_unstable();

@@ -142,6 +142,7 @@ impl Journal {
         };
         written.await.inspect_err(|error| self.disk.health.withdraw(error))?;
         self.complete(sealed).await;
+        self.written.notify_one();
         unfinished.done();
         Ok(())
     }

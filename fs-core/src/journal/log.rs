@@ -133,6 +133,8 @@ pub struct Journal {
     pub(super) discarding: tokio::sync::Mutex<()>,
     /// Rung when [`Journal::work_ahead`] has something to do.
     pub pressure: tokio::sync::Notify,
+    /// Signalled after a commit, and when the last dirty data of an inode has been written.
+    pub(crate) written: tokio::sync::Notify,
     /// Reports changes to the idle commit.
     pub(crate) activity: Activity,
 }
@@ -200,6 +202,7 @@ impl Journal {
             leaves_orphans: AtomicBool::new(false),
             discarding: tokio::sync::Mutex::new(()),
             pressure: tokio::sync::Notify::new(),
+            written: tokio::sync::Notify::new(),
             activity: Activity::default(),
         }
     }

@@ -16,7 +16,10 @@ pub mod owner;
 mod read_ahead;
 pub mod recover;
 pub mod replay;
+mod unsynced;
 mod writeback;
+
+pub use unsynced::Unsynced;
 
 #[cfg(test)]
 mod test_volume;

@@ -91,6 +91,7 @@ impl Journal {
             {
                 if dirty.is_empty() {
                     state.dirty.remove(ino);
+                    self.written.notify_one();
                 }
                 state.dirty_count -= 1;
                 self.cache.unpin(*addr);

@@ -1,0 +1,45 @@
+//! Operations for a host whose open files outlive this mount, and are taken over by the next one.
+
+use tokio::sync::MutexGuard;
+
+use super::{Fs, OpFuture};
+use crate::journal::Unsynced;
+use crate::ops::handle::{self, Orphan};
+use crate::types::{Attr, InodeNo};
+
+impl Fs {
+    /// Takes a reference to the inode that an earlier mount knew by this number and generation.
+    ///
+    /// # Errors
+    /// `Stale` if that inode is gone; errors of reading.
+    pub fn reopen(&self, ino: InodeNo, generation: u64, orphan: Orphan) -> OpFuture<'_, Attr> {
+        Box::pin(async move { self.checked(handle::reopen(&self.volume, ino, generation, orphan).await).await })
+    }
+
+    /// The changes of an inode that would be lost if this process ended now.
+    #[must_use]
+    pub fn unsynced(&self, ino: InodeNo) -> Unsynced {
+        self.volume.journal.unsynced(ino)
+    }
+
+    /// Ready when changes have been written since the previous call. For one caller.
+    pub async fn until_written(&self) {
+        self.volume.journal.written.notified().await;
+    }
+
+    /// Makes [`Fs::unmount`] leave the unlinked inodes that have references allocated.
+    pub fn keep_orphans(&self) {
+        self.volume.refs.keep();
+    }
+
+    /// Whether an unlinked inode may be in use.
+    #[must_use]
+    pub fn has_orphans_in_use(&self) -> bool {
+        self.volume.refs.has_unlinked()
+    }
+
+    /// This node deallocates no inode from the return until the result is dropped.
+    pub async fn suspend_deallocation(&self) -> MutexGuard<'_, ()> {
+        self.volume.deleting.lock().await
+    }
+}

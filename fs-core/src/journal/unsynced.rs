@@ -1,0 +1,31 @@
+//! Which changes of an inode exist only in memory.
+
+use std::sync::atomic::Ordering;
+
+use super::log::Journal;
+use crate::types::InodeNo;
+
+/// The changes of an inode that the end of the process would lose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Unsynced {
+    /// The last transaction with such a change; 0 if there is none.
+    pub transaction: u64,
+    /// File data has not been written, or the node has withdrawn and cannot tell.
+    pub has_data: bool,
+    /// The last transaction that is committed.
+    pub durable: u64,
+}
+
+impl Journal {
+    pub(crate) fn unsynced(&self, ino: InodeNo) -> Unsynced {
+        let state = self.state.lock();
+        let sealed = state.sealed.as_ref().filter(|(_, inodes)| inodes.contains(&ino)).map(|(number, _)| *number);
+        let running = state.running.inodes.contains(&ino).then_some(state.running.number);
+        Unsynced {
+            transaction: running.or(sealed).unwrap_or(0),
+            has_data: state.dirty.contains_key(&ino) || self.disk.health.cause().is_some(),
+            durable: self.durable.load(Ordering::Acquire),
+        }
+    }
+}
