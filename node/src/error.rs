@@ -325,7 +325,7 @@ pub enum MountError {
         source: io::Error,
     },
     /// Other nodes go on without this one.
-    #[error("{}: this node was evicted from the cluster; mounting again to rejoin", device.display())]
+    #[error("{}: this node was evicted from the cluster; a new daemon rejoins it", device.display())]
     Expelled {
         /// The device.
         device: PathBuf,

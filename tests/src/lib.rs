@@ -10,6 +10,7 @@ pub mod coherence;
 pub mod command;
 pub mod counting;
 pub mod data;
+pub mod detached;
 pub mod ext4;
 pub mod failover;
 pub mod files;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lunfs_tests::command::{bash, run, until};
+use lunfs_tests::detached::Detached;
 use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::ops::every_operation;
@@ -167,6 +168,21 @@ fn assert_recovers(victim: Mount, survivor: &Path, name: &str) {
     });
 }
 
+/// A baseline node observes no grace period, so a restart beside it must not depend on one.
+fn assert_restarts_only_without_locks(volume: &Volume, scratch: &Scratch) {
+    let node = Detached::mount(volume.image(), scratch.path("restarted"), "node=restarted");
+    let file = File::create(node.path("restarted")).unwrap();
+    flock(&file, FlockOperation::LockExclusive).unwrap();
+    let refusal = node.restart().status_is(&[1]).text();
+    assert!(refusal.contains("which old cannot reserve"), "{refusal}");
+    flock(&file, FlockOperation::Unlock).unwrap();
+    node.restart().ok();
+    (&file).write_all(b"text").unwrap();
+    assert_eq!(std::fs::read(scratch.path("old/restarted")).unwrap(), b"text");
+    drop(file);
+    node.umount();
+}
+
 #[test]
 #[ignore = "on demand: tests/run baseline"]
 fn baseline_and_current_code_form_one_cluster() {
@@ -180,7 +196,7 @@ fn baseline_and_current_code_form_one_cluster() {
         let _step = step(&format!("formatted by the {} version", order[0].0));
         let scratch = Scratch::new("mixed-cluster");
         let volume = Volume::existing(scratch.path("volume.img"));
-        bash("\"$1\" mkfs -q -j 2 -J 16M \"$2\" 512M", [order[0].1, volume.image()]).ok();
+        bash("\"$1\" mkfs -q -j 3 -J 16M \"$2\" 512M", [order[0].1, volume.image()]).ok();
         let mount = |(name, program): (&str, &Path)| {
             Mount::foreground_of(program, &volume, &scratch.path(name), &format!("node={name}"))
         };
@@ -196,6 +212,7 @@ fn baseline_and_current_code_form_one_cluster() {
         assert_recovers(second, first.dir(), "second-killed");
         let second = mount(order[1]);
         tree::assert_same("after both recoveries", &tree::read(first.dir()), &tree::read(second.dir()));
+        assert_restarts_only_without_locks(&volume, &scratch);
         first.umount();
         second.umount();
         volume.assert_sound();

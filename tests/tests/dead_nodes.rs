@@ -156,7 +156,7 @@ until [ "$text" = after ]; do
     [ "$text" != before ] || { echo "a stale answer"; exit 1; }
     text=$(cat "$4/far" 2>/dev/null || true)
 done
-! cat "/proc/$user/fd/0" 2>/dev/null || { echo "what was open is of another life"; exit 1; }
+[ "$(cat "/proc/$user/fd/0")" = after ] || { echo "the open file has not survived"; exit 1; }
 kill "$user"
 echo again > "$4/again"
 "$1" umount "$4"

@@ -200,7 +200,7 @@ print(os.statvfs("a").f_bavail)')
 }
 
 #[test]
-fn death_recovery_and_remount_are_logged_at_the_default_level() {
+fn death_recovery_and_takeover_are_logged_at_the_default_level() {
     scenario(
         "death-log",
         r#"
@@ -208,7 +208,7 @@ fn death_recovery_and_remount_are_logged_at_the_default_level() {
         node a "$image"
         fill a/files; lunfs sync a
         crash a
-        for line in "daemon died" "replayed" "remounted automatically"; do eventually grep -q "$line" log; done
+        for line in "daemon died" "replayed" "new daemon has taken over"; do eventually grep -q "$line" log; done
         umount.lunfs a
         "#,
     );

@@ -30,10 +30,15 @@ fn a_node_whose_disk_fails_comes_back_when_it_works() {
     let file = File::options().append(true).open(lost.join("file")).unwrap();
     file.sync_all().unwrap();
     nodes.hosts()[0].disk().set(Io::Fails);
-    until("an error is seen", PATIENCE, || (&file).write_all(b"lost").and(file.sync_all()).is_err());
-    assert!(std::fs::write(lost.join("new"), "text").is_err(), "it answers with errors");
-    nodes.hosts()[0].disk().set(Io::Works);
-    until("it is mounted again", PATIENCE, || std::fs::write(lost.join("new"), "text").is_ok());
+    let status = || run(need::lunfs(), ["status".as_ref(), lost.as_os_str()]).stdout;
+    std::thread::scope(|scope| {
+        let synced = scope.spawn(|| (&file).write_all(b"lost").and_then(|()| file.sync_all()));
+        until("the daemon has exited", PATIENCE, || status().contains("waits for a new daemon"));
+        let writer = scope.spawn(|| std::fs::write(lost.join("new"), "text"));
+        nodes.hosts()[0].disk().set(Io::Works);
+        writer.join().unwrap().unwrap();
+        assert!(synced.join().unwrap().is_err());
+    });
     assert!(file.sync_all().is_err(), "what was open before is not believed");
     drop(file);
     assert_eq!(std::fs::read_to_string(other.join("new")).unwrap(), "text");
@@ -52,13 +57,14 @@ fn a_node_that_is_cut_off_shows_nothing_old_and_comes_back() {
     nodes.hosts().cut(Cut::Node(0));
     // The lock that the lost one has on it is free when the others have agreed to go on without it.
     std::fs::write(other.join("file"), "AFTERWARDS").unwrap();
-    for _ in 0..1000 {
-        let mut seen = [0; 6];
-        assert!(open.read_exact_at(&mut seen, 0).is_err() || seen == *b"AFTERW", "stale: {seen:?}");
-        assert!(std::fs::read(lost.join("file")).map_or(true, |text| text == b"AFTERWARDS"), "stale");
-    }
+    let mut reader = Command::new("cat").stdin(open.try_clone().unwrap()).stdout(Stdio::piped()).spawn().unwrap();
+    let waits_at = format!("/proc/{}/wchan", reader.id());
+    until("it waits, or has read something", PATIENCE, || {
+        std::fs::read(&waits_at).unwrap() == b"request_wait_answer" || reader.try_wait().unwrap().is_some()
+    });
     nodes.hosts().heal(Cut::Node(0));
-    until("it is mounted again", PATIENCE, || std::fs::read(lost.join("file")).is_ok_and(|text| text == b"AFTERWARDS"));
+    assert_eq!(reader.wait_with_output().unwrap().stdout, b"AFTERWARDS");
+    assert_eq!(std::fs::read(lost.join("file")).unwrap(), b"AFTERWARDS");
     drop(open);
     nodes.end();
 }

@@ -28,6 +28,7 @@ mod monitor;
 mod mount;
 mod quota;
 mod release;
+mod restart;
 mod service;
 mod size;
 mod status;
@@ -51,6 +52,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     mkfs::COMMAND,
     mount::COMMAND,
     umount::COMMAND,
+    restart::COMMAND,
     fsck::COMMAND,
     status::COMMAND,
     doctor::COMMAND,

@@ -1,10 +1,12 @@
 //! The state of the kernel's caches that requests and demotions share, and the demotion itself.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fs_core::glock::service::{self, Done};
+use node::linux::clock::now;
 use node::runtime::Gate;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -16,7 +18,7 @@ use super::metadata::{Metadata, TIMEOUT_MAX};
 use super::mutant::Mutant;
 use super::pages::{ALL, Pages, Recall};
 use super::prune::Pruner;
-use crate::kernel::{NodeId, Notifier, TICK_MAX};
+use crate::kernel::{Field, Ledger, NodeId, Notifier, TICK_MAX};
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 
@@ -39,6 +41,9 @@ pub(crate) struct KernelCache {
     pub(super) inodes: KernelInodes,
     pub(crate) pages: Arc<Pages>,
     pub(crate) table: Arc<GuardTable>,
+    pub(super) ledger: OnceLock<Arc<Ledger>>,
+    /// A restart is waiting for the timeouts to expire.
+    pub(super) is_uncached: AtomicBool,
     pruner: Arc<Pruner>,
     /// The number of old locations that are being invalidated, and when the last one began.
     relocations: Arc<watch::Sender<(usize, Option<Instant>)>>,
@@ -57,8 +62,10 @@ impl KernelCache {
             fs: OnceLock::new(),
             metadata: Mutex::new(Metadata::new(Arc::clone(&table), Instant::now())),
             inodes: KernelInodes::default(),
-            pages: Arc::new(Pages::new(Arc::clone(&table))),
+            pages: Arc::new(Pages::default()),
             table,
+            ledger: OnceLock::new(),
+            is_uncached: AtomicBool::new(false),
             pruner: Arc::default(),
             relocations: Arc::default(),
         })
@@ -67,6 +74,7 @@ impl KernelCache {
     /// Called before the first request.
     pub(super) fn connect(&self, notifier: Notifier, root: u64) {
         self.pages.connect(notifier.clone());
+        self.inodes.connect(notifier.clone());
         self.kernel.set((notifier, root)).ok();
     }
 
@@ -87,9 +95,12 @@ impl KernelCache {
     /// The longest timeout that a reply may get now. Four fifths of a lease is how long peers on the same host wait
     /// after a daemon has died without its guardian.
     pub(super) fn timeout_limit(&self) -> Duration {
-        (self.lease.get().map_or(Duration::ZERO, |lease| lease.rest()) * 4 / 5)
-            .min(TIMEOUT_MAX)
-            .saturating_sub(TICK_MAX)
+        let lease = self.lease.get().filter(|_| !self.is_uncached.load(Ordering::SeqCst));
+        let limit = (lease.map_or(Duration::ZERO, |lease| lease.rest()) * 4 / 5).min(TIMEOUT_MAX);
+        if let Some(ledger) = self.ledger.get().filter(|_| !limit.is_zero()) {
+            ledger.raise(Field::CacheExpiry, now().0 + u64::try_from(limit.as_micros()).unwrap_or(0));
+        }
+        limit.saturating_sub(TICK_MAX)
     }
 
     /// A peer wants to deallocate an inode.
@@ -125,7 +136,7 @@ impl KernelCache {
 
     /// The session has ended. Returns when the kernel answers nothing from its caches, so that the locks can go.
     pub(crate) async fn drain(&self) {
-        self.pages.invalidate_open_files().await;
+        drop(self.pages.invalidate_open_files().await);
         while self.is_serving_after_abort() {
             tokio::time::sleep(POLL).await;
         }

@@ -19,11 +19,15 @@ use crate::kernel::requester::{self, Access};
 use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
 
 /// The low bits of a handle say what its release must undo. They are 0 if there is nothing.
-const KIND_BITS: u32 = 3;
-const READER: u64 = 1;
-const WRITER: u64 = 2;
-const MAPPER: u64 = 3;
-const LISTING: u64 = 4;
+pub(super) const KIND_BITS: u32 = 3;
+pub(super) const READER: u64 = 1;
+pub(super) const WRITER: u64 = 2;
+pub(super) const MAPPER: u64 = 3;
+pub(super) const LISTING: u64 = 4;
+
+pub(super) const fn kind_of(handle: u64) -> u64 {
+    handle & ((1 << KIND_BITS) - 1)
+}
 
 /// A change of a file's content that bypasses the page cache. To be dropped just before the reply.
 pub(crate) struct Overwrite<'a> {
@@ -150,7 +154,7 @@ impl Coherence {
     /// RELEASE and RELEASEDIR.
     pub(crate) fn close(&self, node: NodeId, handle: u64) {
         let Some(cache) = self.shared() else { return };
-        match handle & ((1 << KIND_BITS) - 1) {
+        match kind_of(handle) {
             LISTING => cache.metadata.lock().close_listing(node),
             kind @ (READER | WRITER | MAPPER) => {
                 cache.pages.close(node.0, kind != READER, kind == MAPPER);

@@ -1,4 +1,5 @@
-//! The inodes that the guardian must invalidate if the daemon cannot, in memory that outlives the daemon.
+//! The inodes of a `single` mount, which the guardian must invalidate if the daemon cannot. On a shared mount it finds
+//! them in the ledger.
 //!
 //! The table is a memfd of 8-byte entries, so that an update costs one pwrite(2) and wakes no process. It is also one
 //! of the daemon's notes (`member::under_way`): while its first byte is set, a peer on the same host that sees the
@@ -16,8 +17,6 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use crate::kernel::NodeId;
 
 const ENTRY_BYTES: usize = 8;
-/// Marks an entry whose pages must be invalidated too. No inode number has this bit.
-const PAGES: u64 = 1 << 63;
 
 /// The daemon's side of the table.
 #[derive(Debug)]
@@ -54,17 +53,8 @@ impl GuardTable {
         self.file.write_all_at(&[1], 0)
     }
 
-    /// Has the guardian invalidate the attributes of `node`.
-    pub(super) fn guard_attributes(self: &Arc<Self>, node: NodeId) -> io::Result<Guarded> {
-        self.insert(node.0)
-    }
-
     /// Has the guardian invalidate the attributes and pages of `node`.
-    pub(super) fn guard_pages(self: &Arc<Self>, node: NodeId) -> io::Result<Guarded> {
-        self.insert(node.0 | PAGES)
-    }
-
-    fn insert(self: &Arc<Self>, entry: u64) -> io::Result<Guarded> {
+    pub(super) fn guard(self: &Arc<Self>, node: NodeId) -> io::Result<Guarded> {
         let mut allocation = self.allocation.lock();
         let index = allocation.free.pop().unwrap_or_else(|| {
             allocation.highest += 1;
@@ -72,7 +62,7 @@ impl GuardTable {
         });
         drop(allocation);
         let guarded = Guarded { table: Arc::clone(self), index };
-        self.store(index, entry).map(|()| guarded)
+        self.store(index, node.0).map(|()| guarded)
     }
 
     fn store(&self, index: u32, entry: u64) -> io::Result<()> {
@@ -107,19 +97,13 @@ impl InheritedTable {
         File::options().read(true).write(true).open(format!("/proc/self/fd/{descriptor}")).map(Self)
     }
 
-    /// The inodes with cached attributes only, and those with cached pages.
-    ///
     /// # Errors
     /// Those of read(2).
-    pub(crate) fn read(&self) -> io::Result<(Vec<NodeId>, Vec<NodeId>)> {
+    pub(crate) fn read(&self) -> io::Result<Vec<NodeId>> {
         let mut bytes = vec![0; usize::try_from(self.0.metadata()?.len()).map_err(io::Error::other)?];
         self.0.read_exact_at(&mut bytes, 0)?;
         let entries = bytes.as_chunks::<ENTRY_BYTES>().0.iter().skip(1).map(|entry| u64::from_ne_bytes(*entry));
-        let (mut attributes, mut pages) = (Vec::new(), Vec::new());
-        for entry in entries.filter(|entry| *entry != 0) {
-            if entry & PAGES == 0 { &mut attributes } else { &mut pages }.push(NodeId(entry & !PAGES));
-        }
-        Ok((attributes, pages))
+        Ok(entries.filter(|entry| *entry != 0).map(NodeId).collect())
     }
 
     /// Clears the note: the kernel answers nothing from its caches any more.
@@ -139,10 +123,10 @@ mod tests {
         let descriptor = table.for_child().unwrap();
         let inherited = InheritedTable::open(descriptor.as_raw_fd().cast_unsigned()).unwrap();
         table.arm().unwrap();
-        let _directory = table.guard_attributes(NodeId(7)).unwrap();
-        drop(table.guard_pages(NodeId(8)).unwrap());
-        let _file = table.guard_pages(NodeId(9)).unwrap();
-        assert_eq!(inherited.read().unwrap(), (vec![NodeId(7)], vec![NodeId(9)]));
+        let _directory = table.guard(NodeId(7)).unwrap();
+        drop(table.guard(NodeId(8)).unwrap());
+        let _file = table.guard(NodeId(9)).unwrap();
+        assert_eq!(inherited.read().unwrap(), [NodeId(7), NodeId(9)]);
         assert_eq!(table.allocation.lock().highest, 2, "a cleared entry is reused");
     }
 }

@@ -18,6 +18,8 @@ pub(crate) enum Word {
     Well(Tick, Lease, DeadAfter),
     /// The daemon ends by itself; whether it is to be started anew.
     Ends { again: bool },
+    /// The daemon ends for a restart, and has left nothing in the kernel's caches.
+    Restarts,
 }
 
 impl fmt::Display for Word {
@@ -28,6 +30,7 @@ impl fmt::Display for Word {
                 writeln!(f, "well {} {} {}", until.0, lease.as_ms(), dead_after.as_ms())
             }
             Self::Ends { again } => writeln!(f, "ends {}", u8::from(*again)),
+            Self::Restarts => writeln!(f, "restarts"),
         }
     }
 }
@@ -52,6 +55,7 @@ impl FromStr for Word {
                 DeadAfter::from_ms(small(number()?)?).ok_or(NoWord)?,
             ),
             "ends" => Self::Ends { again: number()? != 0 },
+            "restarts" => Self::Restarts,
             _ => return Err(NoWord),
         })
     }
@@ -98,6 +102,7 @@ mod tests {
             Word::Well(Tick(u64::MAX), Lease::DEFAULT, DeadAfter::MAX),
             Word::Ends { again: true },
             Word::Ends { again: false },
+            Word::Restarts,
         ];
         assert!(words.into_iter().all(|word| line.tell(word)));
         drop(line);

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::probe::{Action, Failure, Finding, Probes, Target};
 use super::size::{Effect, SizeState};
-use crate::kernel::{Errno, NodeId, requester};
+use crate::kernel::{Errno, NodeId, Notifier, requester};
 use crate::system::mountinfo::FsId;
 
 /// After a failed probe, writes and invalidations of the file wait for the barrier. The limit on that wait doubles
@@ -127,6 +127,19 @@ const fn owner_of(attr: &Attr) -> Ownership {
 impl KernelInodes {
     pub(crate) fn mounted_as(&self, fs: FsId) {
         self.probes.mounted_as(fs);
+    }
+
+    pub(crate) fn connect(&self, notifier: Notifier) {
+        self.probes.connect(notifier);
+    }
+
+    /// The kernel has this inode from an earlier daemon, with an unknown size and owner.
+    pub(crate) fn inherit(&self, node: NodeId, attr: &Attr) {
+        self.report(node, attr);
+        self.with(node, |inode| {
+            inode.size.doubt();
+            inode.is_owner_exact = false;
+        });
     }
 
     /// Whether the running request belongs to a probe.

@@ -13,11 +13,13 @@
 //! | Attributes, dentries, listings | `metadata`, `barrier`, `locations`, `prune` |
 //! | `i_size` and owner | `inodes`, `size`, `probe` |
 //! | Pages | `pages`, `failed_writes` |
+//! | Inodes from an earlier daemon | `adoption` |
 //! | The guardian's input | `guard_table`, `guarded` |
 //! | Differences between kernels | `kernels` |
 //!
 //! `docs/internals/coherence.md` describes the protocol.
 
+mod adoption;
 mod barrier;
 mod cache;
 mod failed_writes;
@@ -42,6 +44,7 @@ use fs_core::fs::Fs;
 
 use crate::kernel::{NodeId, Notifier};
 use crate::system::mountinfo::FsId;
+pub(crate) use adoption::until_expiry;
 pub(crate) use cache::KernelCache;
 use failed_writes::FailedWrites;
 pub(crate) use guard_table::{GuardTable, InheritedTable};

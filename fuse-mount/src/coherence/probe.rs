@@ -15,7 +15,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
-use crate::kernel::NodeId;
+use crate::kernel::{NodeId, Notifier};
 use crate::system::mountinfo::{self, FsId};
 
 /// Concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
@@ -71,6 +71,7 @@ type Job = Box<dyn FnOnce() + Send>;
 #[derive(Debug)]
 pub(super) struct Probes {
     fs: OnceLock<FsId>,
+    kernel: OnceLock<Notifier>,
     /// Where the mount was last found.
     point: Mutex<PathBuf>,
     idle: Mutex<Vec<Sender<Job>>>,
@@ -83,6 +84,7 @@ impl Default for Probes {
     fn default() -> Self {
         Self {
             fs: OnceLock::new(),
+            kernel: OnceLock::new(),
             point: Mutex::default(),
             idle: Mutex::default(),
             running: Mutex::default(),
@@ -94,6 +96,10 @@ impl Default for Probes {
 impl Probes {
     pub(super) fn mounted_as(&self, fs: FsId) {
         self.fs.set(fs).ok();
+    }
+
+    pub(super) fn connect(&self, notifier: Notifier) {
+        self.kernel.set(notifier).ok();
     }
 
     /// Whether a request of `thread` belongs to a probe.
@@ -110,6 +116,8 @@ impl Probes {
 
     /// Runs one probe. It runs to its end even if the future is dropped.
     pub(super) async fn run(self: &Arc<Self>, target: Target, action: Action) -> Result<Finding, Failure> {
+        let id = self.kernel.get().and_then(|kernel| kernel.id_of(target.node).ok());
+        let target = Target { node: id.map_or(target.node, NodeId), ..target };
         let lost = || Failure::Unreachable(io::Error::other("the probe thread ended"));
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| lost())?;
         let probes = Arc::clone(self);
@@ -234,7 +242,7 @@ fn open_like_requester(fs: FsId, target: Target) -> Option<OwnedFd> {
 
 /// Starts a thread with its own working directory and its own, empty descriptor table.
 ///
-/// If the daemon is killed during a probe, the thread cannot exit until the guardian aborts the connection. It must
+/// If the daemon is killed during a probe, the thread cannot exit until the guardian has replied. It must
 /// not keep the daemon's descriptors open meanwhile: the guardian and the peers detect the death by their closing.
 fn start_thread() -> io::Result<Sender<Job>> {
     let ((jobs, queue), (started, start)) = (channel::<Job>(), channel());

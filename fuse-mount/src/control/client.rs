@@ -14,6 +14,7 @@ use super::{
 };
 pub use crate::error::ControlError;
 use crate::error::MountError;
+use crate::system::mountinfo::FsId;
 use crate::system::registry::{Registered, State};
 use crate::system::{spec, target};
 
@@ -51,7 +52,21 @@ pub struct Daemon {
     registered: Registered,
 }
 
+impl From<Registered> for Daemon {
+    fn from(registered: Registered) -> Self {
+        Self { registered }
+    }
+}
+
 impl Daemon {
+    pub(super) fn fs(&self) -> Option<FsId> {
+        self.registered.fs()
+    }
+
+    pub(super) const fn pid(&self) -> u32 {
+        self.registered.record.pid
+    }
+
     /// The daemon of the volume that `spec` (mount point, device, `UUID=`, `LABEL=`) names.
     ///
     /// # Errors

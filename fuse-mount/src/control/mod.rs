@@ -31,6 +31,7 @@ use crate::system::settings::Settings;
 pub mod activity;
 pub mod client;
 pub mod fence;
+pub mod restart;
 pub mod sync;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
@@ -144,6 +145,16 @@ pub enum ExtendedCommand {
         /// Only the glock of this inode, contended or not.
         inode: Option<u64>,
     },
+    /// Makes the daemon exit, and its guardian start `program` in its place. The reply comes when the daemon has stopped
+    /// serving, unless it exits first. No result.
+    Restart {
+        /// The executable.
+        program: PathBuf,
+        /// The versions of a connection's state that it can take over.
+        ledger_versions: Vec<u64>,
+    },
+    /// How the daemon has taken over the mount: a [`restart::Takeover`], or null if it is the first one.
+    Takeover,
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -177,9 +188,10 @@ impl ExtendedCommand {
     pub(crate) const fn needs_root(&self) -> bool {
         match self {
             Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
-            Self::Activity | Self::Contention { .. } => false,
+            Self::Activity | Self::Contention { .. } | Self::Takeover => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
+            Self::Restart { .. } => true,
         }
     }
 }

@@ -1,11 +1,12 @@
-//! Mounting once more, by itself, what has lost its daemon: it has died, or other nodes have gone on without it.
+//! Starts a daemon in place of one that has died, was evicted or has exited for a restart.
 //!
-//! The guardian of that daemon starts another one: nothing of the old life, no lock, file or page, gets into the new one. Until the
-//! new daemon can serve, the dead mount stays where it is and answers with errors, so that nobody takes the directory below for the volume.
+//! Normally that daemon takes over the connection ([`super::standby`]). Otherwise it makes a new mount; until it can
+//! serve, the dead mount stays and returns errors, which hides the directory below it.
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -26,7 +27,9 @@ const SOON: Duration = Duration::from_secs(60);
 const ATTEMPTS_MAX: u32 = 4;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// The limit after a daemon that has served.
+const CRASH_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// This process replaces another daemon.
 pub(super) fn is_asked_for() -> bool {
@@ -45,38 +48,75 @@ pub(super) fn is_worth_trying() -> bool {
     history().0 < ATTEMPTS_MAX
 }
 
-/// Starts this program with `arguments`, in the folder that their paths begin at, after a daemon that has `lived` so long.
-pub(super) fn start(folder: &Path, arguments: Vec<OsString>, lived: Duration) {
-    let ended_soon = if lived < SOON { history().0.saturating_add(1) } else { 0 };
-    if ended_soon > 1 {
-        std::thread::sleep(pause_after(ended_soon));
+/// Whether the failure of this attempt is logged: the first ones are, and then about one a minute.
+pub(super) fn reports_failure() -> bool {
+    let (_, failed) = history();
+    failed < 3 || failed.is_multiple_of(16)
+}
+
+/// An attempt to start a daemon.
+pub(super) struct Attempt {
+    /// Where the paths of `arguments` begin.
+    folder: PathBuf,
+    arguments: Vec<OsString>,
+    /// See [`history`].
+    ended_soon: u32,
+    failed: u32,
+}
+
+impl Attempt {
+    /// The first attempt after a daemon that has `lived` so long.
+    pub(super) fn after(lived: Duration, folder: &Path, arguments: Vec<OsString>) -> Self {
+        let ended_soon = if lived < SOON { history().0.saturating_add(1) } else { 0 };
+        Self { folder: folder.to_owned(), arguments, ended_soon, failed: 0 }
     }
-    start_process(folder, arguments, (ended_soon, 0));
-}
 
-/// The more there were, the longer.
-fn pause_after(failures: u32) -> Duration {
-    FIRST_PAUSE.saturating_mul(1 << failures.min(10)).min(PAUSE_MAX)
-}
+    /// The back-off before this attempt. Programs wait meanwhile, so a few quick ends in a row cost little.
+    pub(super) fn delay(&self) -> Duration {
+        let pause_after = |failures: u32| FIRST_PAUSE.saturating_mul(1 << failures.min(10)).min(PAUSE_MAX);
+        match (self.failed, self.ended_soon) {
+            (0, 0 | 1) => Duration::ZERO,
+            (0, ended_soon) => pause_after(ended_soon - 2).min(CRASH_PAUSE_MAX),
+            (failed, _) => pause_after(failed - 1),
+        }
+    }
 
-fn start_process(folder: &Path, arguments: Vec<OsString>, (ended_soon, failed): (u32, u32)) {
-    let mut daemon = Command::new("/proc/self/exe");
-    std::os::unix::process::CommandExt::arg0(&mut daemon, std::env::args_os().next().unwrap_or_else(|| "lunfs".into()));
-    // Where it is gone, absolute paths still lead somewhere.
-    let folder = if folder.is_dir() { folder } else { Path::new("/") };
-    daemon.args(arguments).env(AGAIN, format!("{ended_soon} {failed}")).current_dir(folder);
-    if let Err(error) = daemon.stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
-        tracing::error!(%error, "automatic remount failed: cannot start a new daemon; unmount the volume and mount it again");
+    pub(super) const fn failed(&mut self) {
+        self.failed = self.failed.saturating_add(1);
+    }
+
+    /// The command that starts `program`, or else the file of this program, even if that has been replaced.
+    pub(super) fn command(&self, program: Option<&Path>) -> Command {
+        let mut daemon = Command::new(program.unwrap_or(Path::new("/proc/self/exe")));
+        daemon.arg0(std::env::args_os().next().unwrap_or_else(|| "lunfs".into()));
+        // Where it is gone, absolute paths still lead somewhere.
+        let folder = if self.folder.is_dir() { &self.folder } else { Path::new("/") };
+        daemon.args(&self.arguments).env(AGAIN, format!("{} {}", self.ended_soon, self.failed)).current_dir(folder);
+        daemon.stdin(Stdio::null()).stdout(Stdio::null());
+        daemon
+    }
+
+    /// Starts a daemon that replaces the dead mount with a new one.
+    pub(super) fn remount(&self) {
+        std::thread::sleep(self.delay());
+        if let Err(error) = self.command(None).spawn() {
+            tracing::error!(%error, "automatic remount failed: cannot start a new daemon; unmount the volume and mount it again");
+        }
     }
 }
 
-/// The device that holds the volume which was mounted on `target`. It may have another name by now, and another volume its old one.
+/// The volume of the dead mount on `target`.
+pub(super) fn volume_at(target: &Path) -> Option<[u8; 16]> {
+    Record::left_by(leftover::dead_at(target)?.fs)?.volume
+}
+
+/// The device that holds the volume which `was` mounted. It may have another name by now, and another volume its old one.
 ///
 /// # Errors
 /// There is none.
-pub(super) fn device_of(spec: &Path, target: &Path) -> Result<PathBuf, MountError> {
+pub(super) fn device_of(spec: &Path, was: Option<[u8; 16]>) -> Result<PathBuf, MountError> {
     let given = spec::resolve(spec);
-    let Some(was) = leftover::dead_at(target).and_then(|dead| Record::left_by(dead.fs)?.volume) else { return given };
+    let Some(was) = was else { return given };
     // An image file is what its path says.
     if given.as_ref().is_ok_and(|device| device.is_file() || volume_on(device) == Some(was)) {
         return given;
@@ -95,8 +135,7 @@ pub(super) fn volume_on(device: &Path) -> Option<[u8; 16]> {
 /// # Errors
 /// `AnotherVolume`; what reading it reports.
 pub(super) async fn check_volume(device: &dyn BlockDevice, places: &Places) -> Result<(), MountError> {
-    let Places { device: path, target, .. } = places;
-    let was = leftover::dead_at(target).and_then(|dead| Record::left_by(dead.fs)?.volume);
+    let Places { device: path, target, volume: was, .. } = places;
     let superblock = fs_core::mount::read_superblock(device).await.map_err(|error| not_mounted(path, error))?;
     if was.is_some_and(|was| was != superblock.uuid) {
         return Err(MountError::AnotherVolume { device: path.clone(), target: target.clone() });
@@ -115,14 +154,16 @@ pub(super) fn run_or_leave_it(
         tracing::info!(mount_point = %request.target.display(), "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
     }
-    match run(request, reporter) {
+    match run(request, reporter, None) {
         // Somebody has ended it, or unmounted what it was to replace.
         Err(MountError::Interrupted) => Err(MountError::Interrupted),
         Err(error) if reporter.is_reporting() => {
             let (ended_soon, failed) = history();
-            tracing::warn!(mount_point = %request.target.display(), "automatic remount failed, will retry: {}", one_line(&error));
-            std::thread::sleep(pause_after(failed));
-            start_process(folder, std::env::args_os().skip(1).collect(), (ended_soon, failed.saturating_add(1)));
+            if reports_failure() {
+                tracing::warn!(mount_point = %request.target.display(), "automatic remount failed, will retry: {}", one_line(&error));
+            }
+            let (folder, arguments) = (folder.to_owned(), std::env::args_os().skip(1).collect());
+            Attempt { folder, arguments, ended_soon, failed: failed.saturating_add(1) }.remount();
             Ok(())
         }
         ended => ended,

@@ -23,15 +23,17 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::control::restart::Takeover;
 use crate::control::{
     Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
     Trimmed, VERSION, Volume, Waiting,
 };
 use crate::daemon::activity;
 use crate::daemon::follow::Following;
+use crate::daemon::restart::Restart;
 use crate::daemon::services::Services;
 use crate::error::NOT_UNDERSTOOD;
-use crate::kernel::{NodeId, UnderWay, Wish};
+use crate::kernel::{NodeId, Tracker, UnderWay, Wish};
 use crate::system::settings::Settings;
 
 /// Connections of users without privileges that are served at a time.
@@ -64,6 +66,10 @@ pub(crate) struct Served {
     pub(crate) mounted_on: PathBuf,
     /// `None`: the volume has no place where nodes meet.
     pub(crate) nodes: Option<Neighbourhood>,
+    pub(crate) tracker: Option<Arc<Tracker>>,
+    /// `None`: the mount cannot outlive this daemon.
+    pub(crate) restart: Option<Arc<Restart>>,
+    pub(crate) takeover: Option<Takeover>,
 }
 
 /// Who unmounts waits for commands under way, which may wait for a node that is dead.
@@ -234,6 +240,14 @@ impl Served {
                 let nodes = self.nodes()?.report(&self.fs).await;
                 reply(activity::contention(&self.fs, &nodes, inode, is_root.then_some(&self.mounted_on)).await)
             }
+            ExtendedCommand::Takeover => reply(&self.takeover),
+            ExtendedCommand::Restart { program, ledger_versions } => {
+                let cannot =
+                    "only a shared mount without 'foreground' can be restarted; unmount the volume and mount it again";
+                let restart = self.restart.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, cannot.to_owned()))?;
+                let stopped = restart.run(program, &ledger_versions).await;
+                stopped.map(|()| Value::Null).map_err(|message| refusal(Errno::BUSY, message))
+            }
             ExtendedCommand::Failure => {
                 let has_ended = self.nodes.as_ref().is_some_and(Neighbourhood::has_ended);
                 let cause = self.fs.withdrawn().filter(|cause| !matches!(cause, FsError::Withdrawn));
@@ -249,7 +263,12 @@ impl Served {
             }
             ExtendedCommand::Sync => {
                 self.wait_for_writeback(client).await;
-                self.until_unmounting(self.fs.sync()).await.map(|()| Value::Null)
+                self.until_unmounting(self.fs.sync()).await?;
+                if self.tracker.as_ref().is_some_and(|tracker| tracker.take_sync_error()) {
+                    let lost = "the previous daemon has failed, and changes that it had not committed are lost";
+                    return Err(refusal(Errno::IO, lost.to_owned()));
+                }
+                Ok(Value::Null)
             }
         }
     }

@@ -95,7 +95,12 @@ impl Reporter {
     /// # Errors
     /// What the operating system reports.
     pub fn of_daemon() -> io::Result<Self> {
-        close_inherited();
+        Self::of_daemon_keeping(&[])
+    }
+
+    /// The same, leaving some inherited descriptors open.
+    pub(super) fn of_daemon_keeping(kept: &[i32]) -> io::Result<Self> {
+        close_inherited(kept);
         leave_limits();
         let pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let null = File::options().read(true).write(true).open("/dev/null")?;
@@ -155,12 +160,12 @@ fn leave_limits() {
 }
 
 /// Closes what a shell or a lock file left open, so that the daemon does not keep it for ever.
-pub(super) fn close_inherited() {
+pub(super) fn close_inherited(kept: &[i32]) {
     let Ok(folder) = std::fs::read_dir("/proc/self/fd") else { return };
     let open: Vec<i32> = folder.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok()).collect();
     // The descriptor through which the folder was read is among them, and closed by now.
     let is_open = |fd: &i32| std::fs::symlink_metadata(format!("/proc/self/fd/{fd}")).is_ok();
-    for fd in open.into_iter().filter(|fd| *fd > 2 && is_open(fd)) {
+    for fd in open.into_iter().filter(|fd| *fd > 2 && !kept.contains(fd) && is_open(fd)) {
         // SAFETY: the descriptor is open, and this runs before anything else in the process, so no object owns it.
         unsafe { rustix::io::close(fd) };
     }

@@ -2,13 +2,14 @@
 //!
 //! The kernel keeps answering from its caches without a daemon. So the guardian has a descriptor of the daemon's
 //! connection and its table of cached inodes. When the daemon is gone, or is silent at the end of its lease, the
-//! guardian invalidates those inodes before another node may change them. It then restarts a dead daemon, and kills a
-//! hung one first. It does neither to a daemon that runs in the foreground, which an operator may be debugging, or
-//! with `-o single`.
+//! guardian invalidates those inodes before another node may change them. It kills a hung daemon, and holds the
+//! connection for a new one ([`super::standby`]). It does neither for a daemon that runs in the foreground, which an
+//! operator may be debugging, or with `-o single`.
 //!
-//! It does not open the disk, and exits with the daemon.
+//! It does not open the disk, and exits with the daemon, or when a new one has taken over.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
@@ -29,13 +30,16 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::{MountRequest, again};
+use super::MountRequest;
+use super::again::Attempt;
+use super::standby::{Vacancy, is_dead};
 use crate::coherence::guarded::{Line, Word};
 use crate::coherence::{GuardTable, InheritedTable, Mutant};
 use crate::error::status;
-use crate::kernel::{Notifier, state_of};
+use crate::kernel::{Field, Ledger, NodeId, Notifier, listed};
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
+use crate::system::registry::StandbySign;
 
 /// What makes this program a guardian, after the arguments of its daemon.
 pub const GUARD: &str = "--guard";
@@ -43,6 +47,8 @@ pub const GUARD: &str = "--guard";
 const FOLDER: &str = "LUNFS_MOUNT_FOLDER";
 /// The number of its descriptor of the guard table.
 const TABLE: &str = "LUNFS_GUARD_TABLE";
+/// The numbers of its descriptors of the ledger; empty if there is none.
+const LEDGER: &str = "LUNFS_LEDGER";
 
 /// The kernel forgets the pages of a file sooner than that, unless it waits for an answer that nobody gives.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
@@ -56,8 +62,21 @@ pub(super) type Well = Box<dyn Fn() -> Word + Send + Sync>;
 
 /// The guardian, as its daemon sees it.
 pub(super) struct Guardian {
-    link: Arc<Mutex<Link>>,
+    pub(super) signaller: Signaller,
     keeper: JoinHandle<()>,
+}
+
+/// Tells the guardian how the daemon ends.
+#[derive(Clone)]
+pub(super) struct Signaller(Arc<Mutex<Link>>);
+
+impl Signaller {
+    /// Only the first call has an effect. If a new daemon is to follow, the guardian reads the connection from now on.
+    pub(super) fn end(&self, word: Word) {
+        let mut link = self.0.lock();
+        link.ending.get_or_insert(word);
+        link.end_if_dismissed();
+    }
 }
 
 /// The daemon's connection to its guardian.
@@ -82,6 +101,7 @@ impl Link {
 struct Post {
     link: Arc<Mutex<Link>>,
     table: Arc<GuardTable>,
+    ledger: Option<Arc<Ledger>>,
     well: Well,
     kernel: Notifier,
     fs: FsId,
@@ -99,6 +119,8 @@ impl Post {
         line.tell((self.well)());
         let _inherited = super::superblock::pin_namespace_for_child();
         let table = self.table.for_child()?;
+        let ledger = self.ledger.as_deref().map(Ledger::for_child).transpose()?;
+        let numbers: Vec<String> = ledger.iter().flatten().map(|fd| fd.as_raw_fd().to_string()).collect();
         // The file of this program, even if it has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
@@ -106,6 +128,7 @@ impl Post {
             .arg(GUARD)
             .env(FOLDER, &self.folder)
             .env(TABLE, table.as_raw_fd().to_string())
+            .env(LEDGER, numbers.join(" "))
             .stdin(words)
             .stdout(self.kernel.descriptor()?)
             // Who has called mount waits for the end of what is written there.
@@ -129,6 +152,9 @@ impl Post {
                     tokio::time::sleep(Duration::from_micros(lease.times().beat().0)).await;
                 }
                 continue;
+            }
+            if post.link.lock().ending.is_some() {
+                return;
             }
             let (next, old) = (Arc::clone(&post), guardian.take());
             let filled = tokio::task::spawn_blocking(move || {
@@ -158,23 +184,22 @@ impl Guardian {
     /// What the operating system reports.
     pub(super) fn start(
         runtime: &Runtime,
-        (table, well): (Arc<GuardTable>, Well),
+        (table, ledger, well): (Arc<GuardTable>, Option<Arc<Ledger>>, Well),
         (kernel, fs): (Notifier, FsId),
         (folder, is_in_front): (&Path, bool),
     ) -> io::Result<Self> {
         let link = Arc::<Mutex<Link>>::default();
-        let post = Post { link: Arc::clone(&link), table, well, kernel, fs, folder: folder.to_owned(), is_in_front };
+        let post =
+            Post { link: Arc::clone(&link), table, ledger, well, kernel, fs, folder: folder.to_owned(), is_in_front };
         let guardian = post.fill()?;
-        Ok(Self { link, keeper: runtime.spawn(post.keep(guardian)) })
+        Ok(Self { signaller: Signaller(link), keeper: runtime.spawn(post.keep(guardian)) })
     }
 
     /// This process ends by itself.
     pub(super) fn dismiss(self, runtime: &Runtime, again: bool) {
         self.keeper.abort();
         runtime.block_on(self.keeper).ok();
-        let mut link = self.link.lock();
-        link.ending = Some(Word::Ends { again });
-        link.end_if_dismissed();
+        self.signaller.end(Word::Ends { again });
     }
 }
 
@@ -184,23 +209,40 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
     let (started, remounts) = (Instant::now(), !request.options.foreground && !request.options.single);
     crate::log::start(request.options.foreground);
     super::memory::stay();
-    let (ending, daemon) = match Watch::begin(remounts) {
-        Ok(watch) => watch.until_it_ends(),
+    let mut watch = match Watch::begin(remounts) {
+        Ok(watch) => watch,
         Err(error) => {
             tracing::error!(%error, "guardian process failed to initialise; no automatic remount if the daemon dies");
             return status::SYSTEM;
         }
     };
-    if ending == Ending::Died {
-        let next = if remounts { "remounting" } else { "unmount the volume and mount it again" };
-        let (device, mount_point) = (request.spec.display(), request.target.display());
-        tracing::error!(%device, %mount_point, "daemon died; open files on the mount fail and uncommitted changes are lost; {next}");
+    let ending = watch.until_it_ends();
+    // A daemon that has not completed its takeover leaves the connection to the previous guardian.
+    if ending == Ending::Unmounted
+        || watch.ledger.as_ref().is_some_and(|it| it.get(Field::Owner) != u64::from(watch.pid))
+    {
+        watch.table.confirm();
+        return status::OK;
     }
-    if remounts && ending != Ending::Unmounted {
-        daemon.iter().for_each(wait_for_exit);
-        let folder = std::env::var_os(FOLDER).unwrap_or_else(|| "/".into());
+    let (device, mount_point) = (request.spec.display(), request.target.display());
+    if ending == Ending::Died {
+        let next =
+            if remounts { "starting a new one" } else { "open files fail. Unmount the volume and mount it again" };
+        tracing::error!(%device, %mount_point, "daemon died, and uncommitted changes are lost; {next}");
+    }
+    let attempt = || {
+        let (folder, lived) = (std::env::var_os(FOLDER).unwrap_or_else(|| "/".into()), started.elapsed());
         let arguments: Vec<OsString> = std::env::args_os().skip(1).filter(|word| word != GUARD).collect();
-        again::start(Path::new(&folder), arguments, started.elapsed());
+        Attempt::after(if ending == Ending::Restarts { Duration::MAX } else { lived }, Path::new(&folder), arguments)
+    };
+    if let Some(ledger) = watch.ledger.clone().filter(|_| remounts && !watch.kernel.is_over()) {
+        let Err(error) = watch.stand_by(&ledger, &request.target, attempt()) else { return status::OK };
+        tracing::error!(%error, %mount_point, "cannot keep the mount for a new daemon; remounting, so open files and bind mounts fail");
+    }
+    watch.end_connection();
+    if remounts {
+        watch.daemon.iter().for_each(wait_for_exit);
+        attempt().remount();
     }
     status::OK
 }
@@ -217,6 +259,7 @@ enum Ending {
     Unmounted,
     /// The others have gone on without it.
     Expelled,
+    Restarts,
 }
 
 /// What a guardian hears.
@@ -234,7 +277,7 @@ enum Step {
     TakingBack(Receiver<()>),
     /// which it has.
     TakenBack,
-    /// Its mount was ended, or it was killed.
+    /// Its mount was ended.
     Ended,
 }
 
@@ -245,9 +288,10 @@ struct Watch {
     /// `None`: it has exited.
     daemon: Option<OwnedFd>,
     /// Locked until the kernel has no pages any more.
-    notes: Notes,
+    notes: Option<Notes>,
     fs: FsId,
     table: InheritedTable,
+    ledger: Option<Arc<Ledger>>,
     until: Tick,
     lease: Lease,
     dead_after: DeadAfter,
@@ -260,7 +304,7 @@ impl Watch {
     fn begin(remounts: bool) -> io::Result<Self> {
         outlive_signals()?;
         let kernel = io::stdout().as_fd().try_clone_to_owned()?;
-        rustix::stdio::dup2_stdout(std::fs::File::options().write(true).open("/dev/null")?)?;
+        rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
         let (sender, events) = mpsc::channel();
         std::thread::spawn(move || {
             let lines = BufReader::new(io::stdin()).lines().map_while(Result::ok);
@@ -270,6 +314,11 @@ impl Watch {
         let Ok(Event::Word(Word::Of(fs, pid))) = events.recv() else { return Err(io::ErrorKind::InvalidData.into()) };
         let table = std::env::var(TABLE).ok().and_then(|number| number.parse().ok());
         let table = InheritedTable::open(table.ok_or(io::ErrorKind::InvalidInput)?)?;
+        let open = |number| File::options().read(true).write(true).open(format!("/proc/self/fd/{number}"));
+        let ledger = match std::env::var(LEDGER).unwrap_or_default().split_once(' ') {
+            Some((ledger, spill)) => Some(Arc::new(Ledger::open([open(ledger)?, open(spill)?])?)),
+            None => None,
+        };
         let notes = Notes::of(pid);
         notes.guard()?;
         let process = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidData)?;
@@ -278,9 +327,10 @@ impl Watch {
             kernel: Notifier::over(kernel),
             pid,
             daemon: pidfd_open(process, PidfdFlags::empty()).ok(),
-            notes,
+            notes: Some(notes),
             fs,
             table,
+            ledger,
             until: Tick(0),
             lease: Lease::MAX,
             dead_after: DeadAfter::MAX,
@@ -290,37 +340,59 @@ impl Watch {
         })
     }
 
-    /// Returns how the daemon has ended, and its process.
-    fn until_it_ends(mut self) -> (Ending, Option<OwnedFd>) {
+    /// Returns how the daemon has ended.
+    fn until_it_ends(&mut self) -> Ending {
         // It says something at each beat, five times in a lease.
-        let mut wait = self.lease();
-        loop {
-            match self.events.recv_timeout(wait) {
+        let mut wait = Some(self.lease());
+        while let Some(time) = wait {
+            match self.events.recv_timeout(time) {
                 Ok(Event::Word(word)) => {
                     self.hear(word);
                     // Whatever was wrong, it looks after its pages itself.
                     self.step = Step::Nothing;
-                    wait = self.lease() / 2;
+                    wait = (self.ending == Ending::Died).then(|| self.lease() / 2);
                 }
                 Ok(Event::Gone) => break,
                 Err(_) => wait = self.hears_nothing(),
             }
         }
+        self.ending
+    }
+
+    /// Holds the connection until a new daemon has taken it over, or the volume is unmounted.
+    fn stand_by(&mut self, ledger: &Arc<Ledger>, mount_point: &Path, attempt: Attempt) -> io::Result<()> {
+        let is_restart = self.ending == Ending::Restarts;
+        let _sign = StandbySign::put_up(self.fs);
+        let mut vacancy = Vacancy::begin((&self.kernel, ledger), self.pid, is_restart, mount_point)?;
+        if !is_restart {
+            self.invalidate_attributes(listed(ledger).0);
+            if !vacancy.invalidate_pages() {
+                return Err(io::Error::other("the kernel does not drop its cached pages"));
+            }
+        }
+        // Newer kernels accept no notification once the connection has ended.
+        if !self.kernel.is_over() || self.ending != Ending::Died {
+            self.table.confirm();
+        }
+        self.notes = None;
+        self.daemon.iter().for_each(|daemon| vacancy.wait_for_exit(self.pid, daemon));
+        vacancy.fill(attempt)
+    }
+
+    /// Invalidates the kernel's caches, and makes every access fail.
+    fn end_connection(&mut self) {
         // Newer kernels accept no notification once the connection has ended. A daemon that exits by itself has waited
         // for the timeouts in that case.
         let is_connected = self.ending != Ending::Died || !self.kernel.is_over();
-        if self.ending != Ending::Unmounted {
-            let taken_back = self.take_back();
-            while taken_back.recv_timeout(ANSWERED_WITHIN).is_ok() {}
-            // Nobody answers any more, and nobody is to wait for that. Only now, because newer kernels (Linux 7.3, not 6.18) take no notification afterwards.
-            self.abort();
-            taken_back.iter().for_each(drop);
-        }
-        if is_connected {
+        let taken_back = self.take_back();
+        while taken_back.recv_timeout(ANSWERED_WITHIN).is_ok() {}
+        // Nobody answers any more, and nobody is to wait for that. Only now, because newer kernels (Linux 7.3, not 6.18) take no notification afterwards.
+        self.abort();
+        taken_back.iter().for_each(drop);
+        if is_connected && self.ledger.as_ref().is_none_or(|ledger| ledger.is_complete()) {
             self.table.confirm();
         }
-        drop(self.notes);
-        (self.ending, self.daemon)
+        self.notes = None;
     }
 
     fn lease(&self) -> Duration {
@@ -344,34 +416,35 @@ impl Watch {
             Word::Well(until, lease, dead_after) => {
                 (self.until, self.lease, self.dead_after) = (until, lease, dead_after)
             }
+            Word::Restarts => self.ending = Ending::Restarts,
             Word::Ends { again } => self.ending = if again { Ending::Expelled } else { Ending::Unmounted },
         }
     }
 
-    /// The daemon says nothing. Returns after which time to look at it again.
-    fn hears_nothing(&mut self) -> Duration {
+    /// The daemon says nothing. Returns after which time to look at it again. `None`: it has been killed.
+    fn hears_nothing(&mut self) -> Option<Duration> {
         let rest = self.until.since(now());
         match &self.step {
-            Step::Nothing if rest.0 > 0 => return Duration::from_micros(rest.0),
+            // One of its threads waits for a reply, and keeps the pipe open.
+            _ if is_dead(self.pid) => return None,
+            Step::Nothing if rest.0 > 0 => return Some(Duration::from_micros(rest.0)),
             Step::Nothing => {
                 tracing::warn!(fs = %self.fs, pid = self.pid, "daemon is not responding and its lease is over; invalidating the page cache");
                 self.step = Step::TakingBack(self.take_back());
-                return self.invalidation_allowance();
+                return Some(self.invalidation_allowance());
             }
             Step::TakingBack(taken_back) if is_over(taken_back) => {
                 self.step = Step::TakenBack;
                 // A daemon that resumes before its eviction keeps its open files.
-                return self.until_eviction().max(self.lease()).saturating_sub(self.invalidation_allowance());
+                return Some(self.until_eviction().max(self.lease()).saturating_sub(self.invalidation_allowance()));
             }
             // Pages that were changed are written first, which it does not do.
             Step::TakingBack(_) | Step::TakenBack if self.remounts => {
                 tracing::error!(
-                    fs = %self.fs, pid = self.pid, "daemon is still not responding; killing it and remounting"
+                    fs = %self.fs, pid = self.pid, "daemon is still not responding; killing it and starting a new one"
                 );
                 self.daemon.iter().for_each(|daemon| _ = pidfd_send_signal(daemon, Signal::KILL));
-                // One of its threads may be telling the kernel something that waits for an answer of another one: it cannot exit.
-                self.abort();
-                self.step = Step::Ended;
+                return None;
             }
             // Somebody may be looking into it.
             Step::TakingBack(_) => {
@@ -381,40 +454,40 @@ impl Watch {
                 self.abort();
                 self.step = Step::Ended;
             }
-            // It has been killed, and cannot exit as long as somebody is to answer it.
-            Step::TakenBack if self.is_dead() => {
-                self.abort();
-                self.step = Step::Ended;
-            }
             Step::TakenBack | Step::Ended => {}
         }
-        self.lease()
+        Some(self.lease())
     }
 
-    /// Its main thread has ended.
-    fn is_dead(&self) -> bool {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
-        state_of(&stat) == Some('Z')
+    /// The inodes that may have cached attributes, and those among them that may have pages in use.
+    fn cached(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+        let cached = match &self.ledger {
+            Some(ledger) => ledger.map_new_chunks().map(|()| listed(ledger)),
+            None => self.table.read().map(|nodes| (nodes.clone(), nodes)),
+        };
+        cached.unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the table of cached inodes; programs on this mount may see stale data");
+            Default::default()
+        })
     }
 
     /// Invalidates all attributes, and begins to invalidate pages. The result ends when that is done.
     fn take_back(&self) -> Receiver<()> {
-        let (attributes, pages) = self.table.read().unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the table of cached inodes; programs on this mount may see stale data");
-            Default::default()
-        });
-        if !Mutant::GuardianKeepsAttributes.is_enabled() {
-            // The kernel does not know an inode while the reply that names it is being applied.
-            let (mut pending, began) = ([&attributes[..], &pages].concat(), Instant::now());
-            loop {
-                pending.retain(|node| self.kernel.invalidate_attributes(*node).is_err());
-                if pending.is_empty() || began.elapsed() > LAST_REPLY || self.kernel.is_over() {
-                    break;
-                }
-                std::thread::sleep(LAST_REPLY / 20);
-            }
-        }
+        let (attributes, pages) = self.cached();
+        self.invalidate_attributes(attributes);
         self.kernel.forget(pages)
+    }
+
+    fn invalidate_attributes(&self, mut pending: Vec<NodeId>) {
+        let began = Instant::now();
+        while !Mutant::GuardianKeepsAttributes.is_enabled() {
+            // The kernel does not know an inode while the reply that names it is being applied.
+            pending.retain(|node| self.kernel.invalidate_attributes(*node).is_err());
+            if pending.is_empty() || began.elapsed() > LAST_REPLY || self.kernel.is_over() {
+                break;
+            }
+            std::thread::sleep(LAST_REPLY / 20);
+        }
     }
 
     fn abort(&self) {

@@ -32,10 +32,11 @@ use crate::host::KernelHost;
 use crate::kernel::Transport;
 use crate::system::options::Options;
 pub use crate::system::registry;
-use crate::system::{leftover, mountinfo, spec, syscall, target};
+use crate::system::{leftover, mountinfo, syscall, target};
 
 mod activity;
 mod again;
+mod attach;
 mod control;
 mod corruption;
 pub mod detach;
@@ -43,14 +44,18 @@ pub(crate) mod follow;
 pub mod guardian;
 mod memory;
 mod priority;
+mod restart;
 mod serve;
 pub mod services;
 mod session;
+mod standby;
 mod superblock;
+mod takeover;
 mod vhdx;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
+use takeover::Takeover;
 
 /// One mount that was asked for.
 #[derive(Debug, Clone)]
@@ -71,7 +76,7 @@ pub struct MountRequest {
 /// # Errors
 /// Whatever stops the mount.
 pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<(), MountError> {
-    let places = Places::find(request)?;
+    let places = Places::find(request, None)?;
     if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {
         eprintln!("mount.lunfs: warning: {warning}");
     }
@@ -90,12 +95,12 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 /// Whatever stops the mount, and what keeps it from ending clean.
 pub fn run_in_front(request: &MountRequest) -> Result<(), MountError> {
     crate::log::start(true);
-    run(request, &mut Reporter::nobody())
+    run(request, &mut Reporter::nobody(), None)
 }
 
 /// Detaches a process that accompanies a mount from the caller of mount(8). Call it before opening any descriptor.
 pub fn detach_companion() {
-    detach::close_inherited();
+    detach::close_inherited(&[]);
     rustix::process::setsid().ok();
     std::env::set_current_dir("/").ok();
     session::leave();
@@ -105,15 +110,19 @@ pub fn detach_companion() {
 /// status.
 #[must_use]
 pub fn run_as_daemon(request: &MountRequest) -> u8 {
-    let Ok(mut reporter) = Reporter::of_daemon() else { return status::SYSTEM };
+    let inherited = again::is_asked_for().then(takeover::descriptors).flatten();
+    let kept = inherited.as_ref().map_or(&[][..], |descriptors| descriptors);
+    let Ok(mut reporter) = Reporter::of_daemon_keeping(kept) else { return status::SYSTEM };
     crate::log::start(false);
     session::leave();
     let folder = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    let ended = if again::is_asked_for() {
+    let ended = if let Some(descriptors) = inherited {
+        take_over(request, descriptors, &mut reporter)
+    } else if again::is_asked_for() {
         again::run_or_leave_it(request, &folder, &mut reporter)
     } else {
         progress::use_terminal();
-        run(request, &mut reporter)
+        run(request, &mut reporter, None)
     };
     let Err(error) = ended else { return status::OK };
     let line = one_line(&error);
@@ -126,6 +135,24 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     error.status()
 }
 
+/// Serves the connection that a guardian holds. If that fails, the guardian starts another process.
+fn take_over(request: &MountRequest, descriptors: [i32; 3], reporter: &mut Reporter) -> Result<(), MountError> {
+    let takeover = Takeover::receive(descriptors).map_err(MountError::system("taking over the mount"))?;
+    match run(request, reporter, Some(&takeover)) {
+        Err(MountError::Interrupted) => {
+            takeover.stop();
+            Err(MountError::Interrupted)
+        }
+        Err(error) if reporter.is_reporting() => {
+            if again::reports_failure() {
+                tracing::warn!(mount_point = %request.target.display(), "a new daemon cannot take over the mount, will retry: {}", one_line(&error));
+            }
+            Ok(())
+        }
+        ended => ended,
+    }
+}
+
 /// Device and mount point, as absolute paths.
 #[derive(Debug)]
 struct Places {
@@ -133,27 +160,31 @@ struct Places {
     target: PathBuf,
     /// The request lets other nodes on this host mount the device.
     is_shareable: bool,
+    /// The UUID of the volume that an earlier daemon has served.
+    volume: Option<[u8; 16]>,
 }
 
 impl Places {
     /// Checks what can be checked without touching the device.
-    fn find(request: &MountRequest) -> Result<Self, MountError> {
+    fn find(request: &MountRequest, takeover: Option<&Takeover>) -> Result<Self, MountError> {
         if !rustix::process::geteuid().is_root() {
             return Err(MountError::NotRoot);
         }
         check_shared(&request.options)?;
         syscall::open_fuse().map_err(MountError::NoFuse)?;
-        let target = target::resolve(&request.target)?;
-        let device = if again::is_asked_for() {
-            again::device_of(&request.spec, &target)?
-        } else {
-            spec::resolve(&request.spec)?
+        let target = match target::resolve(&request.target) {
+            // The mount may have been moved, or exist only in other namespaces.
+            Err(_) if takeover.is_some() => request.target.clone(),
+            resolved => resolved?,
         };
+        let volume = takeover.map(|takeover| takeover.description.volume);
+        let volume = volume.or_else(|| again::is_asked_for().then(|| again::volume_at(&target)).flatten());
+        let device = again::device_of(&request.spec, volume)?;
         block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
         if again::is_asked_for() {
             // The dead mount goes when the new one can take its place.
-            return Ok(Self { device, target, is_shareable });
+            return Ok(Self { device, target, is_shareable, volume });
         }
         if !request.fake {
             leftover::wait_for_killed(&target)?;
@@ -167,7 +198,7 @@ impl Places {
             leftover::clear_target(&target)?;
             target::check(&target)?;
         }
-        let places = Self { device, target, is_shareable };
+        let places = Self { device, target, is_shareable, volume };
         places.refuse_if_mounted_there()?;
         Ok(places)
     }
@@ -296,14 +327,14 @@ fn mounted_already(record: Record) -> MountError {
     }
 }
 
-fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
+fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeover>) -> Result<(), MountError> {
     memory::keep_large_buffers();
     memory::stay();
     if request.options.runs_services() {
         priority::raise();
     }
     superblock::pin_namespace();
-    let places = Places::find(request)?;
+    let places = Places::find(request, takeover)?;
     if let Some(warning) = vhdx::checkpoint_warning(&places.device, request.options.fs.read_only) {
         tracing::warn!("{warning}");
     }
@@ -388,12 +419,16 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     ));
     let nodes = sharing.as_ref().map(share::Sharing::neighbourhood);
     // Whoever stays in front is started anew by who started it.
-    let expelled = sharing.as_ref().filter(|_| !options.foreground).map(share::Sharing::expelled);
-    let expelled = expelled.or_else(|| outdated.clone());
-    let is_expelled = expelled.clone();
-    stops.expelled = expelled;
+    let replaced = sharing.as_ref().filter(|_| !options.foreground);
+    let is_expelled = replaced.map(share::Sharing::lost).or_else(|| outdated.clone());
+    stops.expelled = replaced.map(share::Sharing::expelled).or_else(|| outdated.clone());
+    let is_superseded = {
+        let (fs, lost, retries) = (Arc::clone(&fs), is_expelled.clone(), again::is_worth_trying());
+        let has_failed = move || retries && fs.withdrawn().is_some_and(|cause| may_pass(&cause));
+        Box::new(move || lost.as_ref().is_some_and(|lost| *lost.borrow() || has_failed()))
+    };
     let guarded = sharing.as_ref().map(|sharing| serve::Guarded {
-        cache: Arc::clone(&host.cache),
+        host: Arc::clone(&host),
         well: Box::new(sharing.well(Word::Well)),
         folder: folder.clone(),
     });
@@ -406,6 +441,8 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
         alone,
         guarded,
         sharing: sharing.as_ref(),
+        takeover,
+        is_superseded,
     };
     let served = serve::serve(volume, &mut claim, &mut stops, &places, options, reporter);
     runtime.block_on(corruption.record(fs.withdrawn().as_ref()));
@@ -419,7 +456,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     runtime.shutdown_background();
     drop(claim);
     // Who mounts the volume again reads which one it was.
-    if let Some(registration) = served.registration.filter(|_| !is_expelled) {
+    if let Some(registration) = served.registration.filter(|_| !is_expelled && !served.is_restart) {
         registration.take_away();
     }
     drop(served.ended);
@@ -427,7 +464,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError
     if outdated.is_some_and(|outdated| *outdated.borrow()) {
         if defers_joining && !options.foreground {
             tracing::warn!(device = %places.device.display(), "another node has mounted the volume; remounting as a cluster member");
-            again::start(&folder, std::env::args_os().skip(1).collect(), Duration::MAX);
+            again::Attempt::after(Duration::MAX, &folder, std::env::args_os().skip(1).collect()).remount();
             return Ok(());
         }
         return Err(MountError::Outdated { device: places.device });

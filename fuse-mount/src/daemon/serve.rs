@@ -17,22 +17,25 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
+use super::Places;
+use super::attach::{Attached, attach, log_start, start_tracking, take_over};
 use super::control::{Served, Socket};
 use super::detach::Reporter;
 use super::follow::{Following, Own, follow};
-use super::guardian::{Guardian, Well};
+use super::guardian::{Guardian, Signaller, Well};
 use super::registry::{Record, Registration, State};
+use super::restart::Restart;
 use super::services::Services;
-use super::superblock::{self, DestroyReply};
-use super::{Places, again};
-use crate::coherence::KernelCache;
+use super::superblock::DestroyReply;
+use super::takeover::Takeover;
+use crate::coherence::guarded::Word;
 use crate::error::{MountError, one_line, status};
-use crate::handlers::Handlers;
-use crate::kernel::{Ended, NodeId, Notifier, Session, TransportOptions};
+use crate::handlers::{Handlers, IsSuperseded};
+use crate::host::KernelHost;
+use crate::kernel::{Ended, NodeId, Notifier, Tracker};
 use crate::system::mountinfo::FsId;
-use crate::system::options::{Options, flags_of};
-use crate::system::syscall::{self, FsType};
-use crate::system::{connection, leftover, settings, utab};
+use crate::system::options::Options;
+use crate::system::{connection, settings, syscall, utab};
 
 /// How long the kernel may take to forget a file: it waits for requests that may wait for the disk.
 const FORGET_MAX: Duration = Duration::from_secs(5);
@@ -50,11 +53,14 @@ pub(super) struct Volume<'a> {
     /// What a guardian needs, where other nodes may go on without this one.
     pub(super) guarded: Option<Guarded>,
     pub(super) sharing: Option<&'a Sharing>,
+    /// The connection of an earlier daemon, which takes the place of `fuse`.
+    pub(super) takeover: Option<&'a Takeover>,
+    pub(super) is_superseded: IsSuperseded,
 }
 
 /// What a guardian has to know.
 pub(super) struct Guarded {
-    pub(super) cache: Arc<KernelCache>,
+    pub(super) host: Arc<KernelHost>,
     pub(super) well: Well,
     /// Where paths of this program's arguments begin.
     pub(super) folder: PathBuf,
@@ -65,6 +71,8 @@ pub(super) struct End {
     pub(super) result: Result<(), MountError>,
     /// Nobody has to recover the journal.
     pub(super) is_clean: bool,
+    /// A new daemon follows.
+    pub(super) is_restart: bool,
     /// To be dismissed.
     pub(super) guardian: Option<Guardian>,
     /// To be taken away when the device is free.
@@ -85,12 +93,44 @@ pub(super) fn serve(
 ) -> End {
     let (runtime, fs, nodes) = (volume.runtime, Arc::clone(&volume.fs), volume.nodes.clone());
     let (guarded, alone) = (volume.guarded.take(), volume.alone.take());
-    let background = runtime.spawn(Arc::clone(&fs).background());
+    let host = guarded.as_ref().map(|guarded| Arc::clone(&guarded.host));
+    let locks = host.as_ref().and_then(|host| host.file_locks.get().cloned()).filter(|_| !options.single);
     let (mut registration, mut socket, mut ended, mut follower, mut guardian) = (None, None, None, None, None);
+    let (mut background, mut tracker, mut restart) = (None, None, None);
     let following = Arc::new(Following::default());
-    let (sharing, services) = (volume.sharing, Arc::clone(&stops.services));
-    let served = attach(volume, claim, places, options, reporter).and_then(|attached| {
+    let (sharing, takeover, services) = (volume.sharing, volume.takeover, Arc::clone(&stops.services));
+    let attached = match takeover.zip(locks.as_deref()) {
+        Some((takeover, locks)) => take_over(volume, takeover, locks, options),
+        None => attach(volume, claim, places, options, reporter),
+    };
+    let served = attached.and_then(|mut attached| {
         guardian = guarded.and_then(|guarded| guard(runtime, &attached, guarded, options));
+        takeover.iter().for_each(|takeover| takeover.commit());
+        tracker.clone_from(&attached.tracker);
+        let inheritance = attached.inheritance.take();
+        if let Some((tracker, locks)) = tracker.as_ref().zip(locks.as_ref()) {
+            start_tracking(runtime, (&fs, tracker, locks), inheritance.as_ref());
+        }
+        background = Some(runtime.spawn(Arc::clone(&fs).background()));
+        let successor = guardian.as_ref().filter(|_| !options.foreground).map(|it| it.signaller.clone());
+        stops.hand_over = tracker.clone().zip(successor);
+        if stops.hand_over.is_some() {
+            // The guardian invalidates the caches, so the daemon need not wait for that.
+            stops.expelled = sharing.map(Sharing::lost);
+        }
+        restart = stops.hand_over.clone().and_then(|(tracker, guardian)| {
+            Some(Arc::new(Restart {
+                fs: Arc::clone(&fs),
+                tracker,
+                kernel: attached.session.notifier()?,
+                cache: Arc::clone(&host.as_ref()?.cache),
+                locks: locks.clone()?,
+                services: Arc::clone(&services),
+                guardian,
+                turn: tokio::sync::Mutex::default(),
+                note: parking_lot::Mutex::default(),
+            }))
+        });
         if let Some(sharing) = sharing {
             let _entered = runtime.enter();
             services.start(sharing, &fs, (attached.fs, &places.target), options);
@@ -106,6 +146,9 @@ pub(super) fn serve(
                 device: places.device.clone(),
                 mounted_on: places.target.clone(),
                 nodes,
+                tracker: tracker.clone(),
+                restart: restart.clone(),
+                takeover: inheritance.as_ref().map(|inheritance| inheritance.report.clone()),
             };
             socket = listen(runtime, registration, served);
         }
@@ -114,7 +157,8 @@ pub(super) fn serve(
             // systemd reads it there. Without it, the network would stop before the volume is unmounted.
             entered.push(utab::NETDEV.to_owned());
         }
-        let entered = registration.as_ref().map(|_| entered.as_slice());
+        let entered = registration.as_ref().filter(|_| takeover.is_none()).map(|_| entered.as_slice());
+        log_start(places, attached.fs, inheritance.as_ref());
         let own = Own { fs: attached.fs, mount_id: attached.mount_id };
         follower = Some(runtime.spawn(follow(Arc::clone(&fs), own, Arc::clone(&following))));
         let session_end = serve_attached(runtime, (&fs, alone), attached, stops, (places, entered), reporter)?;
@@ -125,17 +169,26 @@ pub(super) fn serve(
     claim.keep_exclusive();
     // Its name is free before that of the record.
     drop(socket);
+    // The mount stays, and its guardian looks after the kernel's caches.
+    let is_handed_over = tracker.as_ref().map_or(takeover.is_some(), |tracker| tracker.is_closed());
     if let Some(registration) = &mut registration {
         registration.set_state(State::Stopping).ok();
-        utab::leave(&places.device, &places.target);
+        if !is_handed_over {
+            utab::leave(&places.device, &places.target);
+        }
     }
     runtime.block_on(std::mem::take(&mut stops.services).end());
     following.end();
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
         tracing::error!("internal error: the mount table watcher panicked; please report this bug");
     }
-    let stopped = stop(runtime, &fs, sharing, places);
-    if runtime.block_on(background).is_err() {
+    if is_handed_over {
+        fs.keep_orphans();
+    }
+    let stopped = stop(runtime, &fs, sharing.filter(|_| !is_handed_over), places);
+    let restart = restart.filter(|restart| restart.is_committed());
+    restart.iter().filter(|_| stopped.is_ok()).for_each(|restart| restart.leave_note());
+    if background.is_some_and(|background| runtime.block_on(background).is_err()) {
         tracing::error!("internal error: the background task panicked; please report this bug");
     }
     if let Some(registration) = &mut registration {
@@ -146,77 +199,36 @@ pub(super) fn serve(
         };
         registration.set_state(state).ok();
     }
-    End { is_clean: stopped.is_ok(), result: served.and(stopped), guardian, registration, ended }
-}
-
-/// A volume that is attached to its mount point.
-struct Attached {
-    session: Session<Handlers>,
-    fs: FsId,
-    mount_id: u32,
-    kind: FsType,
-}
-
-fn attach(
-    volume: Volume<'_>,
-    claim: &mut Claim,
-    places: &Places,
-    options: &Options,
-    reporter: &Reporter,
-) -> Result<Attached, MountError> {
-    if !reporter.is_awaited() {
-        return Err(MountError::Interrupted);
+    End {
+        is_clean: stopped.is_ok(),
+        is_restart: restart.is_some(),
+        result: served.and(stopped),
+        guardian,
+        registration,
+        ended,
     }
-    let target = &places.target;
-    let Volume { runtime, fs: filesystem, handlers, fuse, .. } = volume;
-    let mut options = options.clone();
-    // If it is not there, somebody has unmounted it.
-    let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
-    let dead = again::is_asked_for().then(dead).transpose()?;
-    if let Some(dead) = &dead {
-        // It may have been remounted since it was mounted first.
-        options.flags = flags_of(dead);
-    }
-    let kind = superblock::create(&fuse, claim, &filesystem, places, &options)?;
-    if let Some(dead) = dead {
-        syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
-        Record::forget(dead.fs);
-    }
-    let opened = syscall::mounted_at(target).and_then(|mount| {
-        handlers.mounted_as(mount.fs);
-        let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
-        if !rustix::fs::stat(&places.device).is_ok_and(|device| device.st_rdev == number) {
-            // The superblock is on an anchor.
-            handlers.hide_blocks();
-        }
-        let options = TransportOptions {
-            transport: options.transport,
-            acl: options.fs.acl,
-            shared: !options.single,
-            ..TransportOptions::default()
-        };
-        let session = Session::open(fuse, handlers, runtime.handle().clone(), options)?;
-        syscall::set_readahead(mount.fs, options.write_max_bytes);
-        Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind })
-    });
-    opened.map_err(|source| {
-        syscall::unmount(target, UnmountFlags::DETACH).ok();
-        MountError::System { doing: "connecting to the kernel", source }
-    })
 }
 
 /// Without a guardian everything works until the daemon dies.
 fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Options) -> Option<Guardian> {
-    let Guarded { cache, well, folder } = guarded;
+    let Guarded { host, well, folder } = guarded;
+    let ledger = attached.tracker.as_ref().map(|tracker| Arc::clone(tracker.ledger()));
     let kernel = attached.session.notifier()?;
     if let Err(error) = connection::make_visible(attached.fs) {
         // It would keep the connection of a dead daemon alive, and could not end it.
         tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; no automatic remount if the daemon dies. Mount fusectl there and mount the volume again");
         return None;
     }
-    Guardian::start(runtime, (Arc::clone(&cache.table), well), (kernel, attached.fs), (&folder, options.foreground))
-        .inspect_err(|error| tracing::error!(%error, "cannot start the guardian process; no automatic remount if the daemon dies"))
-        .ok()
+    Guardian::start(
+        runtime,
+        (Arc::clone(&host.cache.table), ledger, well),
+        (kernel, attached.fs),
+        (&folder, options.foreground),
+    )
+    .inspect_err(
+        |error| tracing::error!(%error, "cannot start the guardian process; no automatic remount if the daemon dies"),
+    )
+    .ok()
 }
 
 /// Without registration everything works but that umount(8) waits.
@@ -257,19 +269,15 @@ fn serve_attached(
         // That runs a program, which is looked for in the folders of PATH: this may be one of them by now.
         utab::enter(kind, &places.device, &places.target, options);
     }
-    let (device, mount_point) = (places.device.display(), places.target.display());
-    if again::is_asked_for() {
-        tracing::warn!(%device, %mount_point, %fs, "remounted automatically; programs must reopen their files");
-    } else {
-        tracing::info!(%device, %mount_point, %fs, "mounted");
-    }
     runtime.block_on(async {
         if !reporter.report(status::OK, "") {
             tracing::warn!("mount command was interrupted; unmounting");
             tokio::spawn(unmount(fs, true));
         }
         let result = wait(session_end, stops, volume, (fs, kernel.zip(alone))).await;
-        tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
+        if stops.hand_over.as_ref().is_none_or(|(tracker, _)| !tracker.is_closed()) {
+            tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
+        }
         result.map_err(MountError::system("serving the kernel's requests"))
     })
 }
@@ -305,6 +313,12 @@ async fn wait(
                             services.drain().await;
                             unmount(fs, answers).await;
                         }));
+                    }
+                    Stop::Expelled if let Some((tracker, guardian)) = stops.hand_over.clone() => {
+                        tokio::task::spawn_blocking(move || {
+                            tracker.close();
+                            guardian.end(Word::Ends { again: true });
+                        });
                     }
                     // The mount stays, dead, until the next daemon takes its place.
                     Stop::Expelled => {
@@ -387,6 +401,8 @@ pub(super) enum Stop {
 pub(super) struct Stops {
     /// Becomes true when others go on without this node.
     pub(super) expelled: Option<watch::Receiver<bool>>,
+    /// Where the connection can be left to the guardian.
+    hand_over: Option<(Arc<Tracker>, Signaller)>,
     /// They are stopped before a signal unmounts the volume.
     services: Arc<Services>,
     terminate: Signal,
@@ -400,6 +416,7 @@ impl Stops {
         let listen = || {
             Ok(Self {
                 expelled: None,
+                hand_over: None,
                 services: Arc::default(),
                 terminate: signal(SignalKind::terminate())?,
                 interrupt: signal(SignalKind::interrupt())?,

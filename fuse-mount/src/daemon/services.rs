@@ -141,7 +141,7 @@ impl Services {
     }
 
     /// Accepts services again, unless the mount point is gone.
-    fn resume(&self) {
+    pub(super) fn resume(&self) {
         if let Some(Started { running: Some((manager, _)), fs, mount, .. }) = self.started.get()
             && mountinfo::read().is_ok_and(|mounts| mountinfo::at(&mounts, mount).is_some_and(|found| found.fs == *fs))
         {

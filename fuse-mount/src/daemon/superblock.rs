@@ -60,11 +60,16 @@ pub(super) fn create(
         syscall::mount(fuse, source(kind), target, options)
             .map_err(|source| MountError::Refused { target: target.clone(), source })?;
     }
-    if !options.fs.read_only && (!wants_syncfs || kind == FsType::Fuse) {
+    if needs_idle_commit(kind, options) {
         fs.enable_idle_commit();
         report_missing_sync(places, problem);
     }
     Ok(kind)
+}
+
+/// Whether sync(2) does not reach the daemon of a mount that has changes.
+pub(super) fn needs_idle_commit(kind: FsType, options: &Options) -> bool {
+    !options.fs.read_only && !(kind == FsType::FuseBlk && features::supports_syncfs())
 }
 
 fn report_missing_sync(places: &Places, problem: Option<std::io::Error>) {

@@ -24,7 +24,10 @@ mod quotas;
 mod service;
 mod space;
 mod statfs;
+mod takeover;
 mod xattrs;
+
+pub(crate) use takeover::IsSuperseded;
 
 /// All handlers of one mounted volume.
 pub struct Handlers {

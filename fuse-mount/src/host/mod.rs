@@ -1,6 +1,7 @@
 //! The kernel's caches and file locks, as the node reaches them.
 
 mod file_locks;
+mod grace;
 mod lock_releases;
 
 use std::ops::Range;
@@ -13,7 +14,8 @@ use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache};
 use crate::error::MountError;
-pub(crate) use file_locks::FileLocks;
+pub(crate) use file_locks::{FileLocks, HeldLock};
+pub(crate) use grace::Protection;
 
 /// The kernel's side of one mount.
 pub(crate) struct KernelHost {

@@ -22,12 +22,14 @@ mod patience;
 pub(crate) mod requester;
 mod service;
 mod session;
+pub(crate) mod takeover;
 
 pub use interruption::{Interruption, UnderWay, Wish};
 pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
 pub(crate) use linux::state_of;
 pub use lock::{Lock, LockKind};
-pub use native::{FUSE_MINOR_OLDEST, Notifier, Pages, supports_shared_mappings};
+pub(crate) use native::{Blockers, Field, Ledger, READER_NAME, Standby, Tracker, listed};
+pub use native::{FUSE_MINOR_OLDEST, LEDGER_VERSION, Notifier, Pages, supports_shared_mappings};
 pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};
@@ -76,6 +78,8 @@ impl Errno {
     pub const DEADLK: Self = Self(35);
     /// ENOLCK
     pub const NOLCK: Self = Self(37);
+    /// The mount has no daemon.
+    pub(crate) const NOTCONN: Self = Self(107);
 }
 
 impl From<FsError> for Errno {

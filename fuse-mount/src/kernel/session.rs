@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use super::drive::Driver;
 use super::fuser::FuserSession;
 use super::interruption::UnderWay;
-use super::native::{NativeSession, Notifier, Waiting};
+use super::native::{NativeSession, Notifier, Tracker, Waiting};
 use super::service::Service;
 use super::{Transport, TransportOptions};
 
@@ -39,10 +39,21 @@ impl<S: Service> Session<S> {
     /// # Errors
     /// What reading from or writing to the kernel reports.
     pub fn open(fuse: OwnedFd, service: Arc<S>, runtime: Handle, options: TransportOptions) -> io::Result<Self> {
+        Self::open_tracked(fuse, service, runtime, options, None)
+    }
+
+    /// The same for a connection with a ledger, which may be one that an earlier daemon has opened.
+    pub(crate) fn open_tracked(
+        fuse: OwnedFd,
+        service: Arc<S>,
+        runtime: Handle,
+        options: TransportOptions,
+        tracker: Option<Arc<Tracker>>,
+    ) -> io::Result<Self> {
         let driver = Driver::new(runtime);
         let inner = match options.transport {
             Transport::Native => {
-                Inner::Native(NativeSession::open(fuse, Arc::clone(&service), driver.clone(), options)?)
+                Inner::Native(NativeSession::open(fuse, Arc::clone(&service), driver.clone(), options, tracker)?)
             }
             Transport::Fuser => Inner::Fuser(FuserSession::open(fuse, Arc::clone(&service), driver.clone(), options)?),
         };

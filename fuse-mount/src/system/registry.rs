@@ -85,6 +85,39 @@ fn file_of(folder: &Path, fs: FsId) -> PathBuf {
     folder.join(format!("{fs}.json"))
 }
 
+/// The sign that a guardian holds the connection of a mount for the next daemon. It counts while it is locked.
+#[derive(Debug)]
+pub(crate) struct StandbySign {
+    _file: File,
+    path: PathBuf,
+}
+
+impl StandbySign {
+    /// `None`: no folder can be written to.
+    pub(crate) fn put_up(fs: FsId) -> Option<Self> {
+        folders().iter().find_map(|folder| {
+            let path = file_of(folder, fs).with_extension("standby");
+            std::fs::remove_file(&path).ok();
+            let file = File::create_new(&path).ok()?;
+            ofd::wait_for(&file, Lock::Exclusive).ok().map(|()| Self { _file: file, path })
+        })
+    }
+}
+
+impl Drop for StandbySign {
+    fn drop(&mut self) {
+        std::fs::remove_file(&self.path).ok();
+    }
+}
+
+/// Whether programs that use `fs` wait for a new daemon.
+#[must_use]
+pub fn awaits_daemon(fs: FsId) -> bool {
+    let mut signs =
+        folders().into_iter().filter_map(|folder| File::open(file_of(&folder, fs).with_extension("standby")).ok());
+    signs.any(|sign| ofd::is_locked(&sign).is_ok_and(|is_locked| is_locked))
+}
+
 /// The file of this daemon.
 #[derive(Debug)]
 pub struct Registration {
@@ -207,6 +240,12 @@ impl Registered {
         let files = folders().into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
         let records = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|kind| kind == "json"));
         records.filter_map(|path| Self::open(&path)).collect()
+    }
+
+    /// The filesystem that the daemon serves.
+    pub(crate) fn fs(&self) -> Option<FsId> {
+        let (major, minor) = self.path.file_stem()?.to_str()?.split_once(':')?;
+        Some(FsId { major: major.parse().ok()?, minor: minor.parse().ok()? })
     }
 
     /// Where the daemon can be talked to.

@@ -235,13 +235,13 @@ fn log_stop(cause: Cause) {
         Cause::DeviceRemoved => "the device was removed".to_owned(),
         Cause::Withdrawn { remounts: true } => {
             return tracing::info!(
-                "node withdrew after a device failure; the volume will be remounted when the device works again"
+                "node withdrew after a device failure; a new daemon will take over when the device works again"
             );
         }
         Cause::Withdrawn { remounts: false } | Cause::Abandoned => return,
     };
     tracing::error!(
-        "this node is no longer a cluster member ({why}); open files fail with EIO. If the volume is not remounted \
-         automatically, unmount it and mount it again"
+        "this node is no longer a cluster member ({why}), and its uncommitted changes and file locks are lost. If no \
+         new daemon takes over, unmount the volume and mount it again"
     );
 }

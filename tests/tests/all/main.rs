@@ -121,6 +121,8 @@ mod shared_load;
 mod shared_programs;
 #[path = "../stalls.rs"]
 mod stalls;
+#[path = "../takeover.rs"]
+mod takeover;
 #[path = "../throttled_disk.rs"]
 mod throttled_disk;
 #[path = "../transports.rs"]

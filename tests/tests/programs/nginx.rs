@@ -2,15 +2,21 @@
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use lunfs_tests::command::until;
 use lunfs_tests::data;
+use lunfs_tests::detached::{daemon_at, wait_for_successor};
 use lunfs_tests::files::write_data;
+use lunfs_tests::mount::process_state;
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::need;
+use lunfs_tests::nodes::Cut;
 use lunfs_tests::rng::{Rng, mix, seed};
+use lunfs_tests::scratch::kill;
 use lunfs_tests::watchdog::Watchdog;
 
 use super::place::Place;
@@ -61,6 +67,26 @@ fn version_of(body: &[u8]) -> u64 {
     version
 }
 
+/// Starts nginx as the argument of `wrapper`, with its own files in `scratch`. Returns it and its socket.
+fn start(scratch: &Path, root: &Path, mut wrapper: Command) -> (Process, PathBuf) {
+    let (socket, config) = (scratch.join("socket"), scratch.join("nginx.conf"));
+    let text = format!(
+        "daemon off; master_process off; user root; pid {0}/pid; error_log stderr;\n\
+         events {{ worker_connections 256; }}\n\
+         http {{ access_log off; sendfile on; client_body_temp_path {0}; proxy_temp_path {0}; fastcgi_temp_path {0};\n\
+         uwsgi_temp_path {0}; scgi_temp_path {0};\n\
+         server {{ listen unix:{1}; root {2}; }} }}\n",
+        scratch.display(),
+        socket.display(),
+        root.display()
+    );
+    std::fs::write(&config, text).unwrap();
+    wrapper.args(["/usr/sbin/nginx", "-c"]).arg(&config).arg("-e").arg("stderr");
+    let server = Process::start(wrapper);
+    until("nginx answers", Duration::from_secs(60), || get(&socket, "/file0").is_ok());
+    (server, socket)
+}
+
 #[test]
 #[ignore = "only with --full"]
 fn nginx_serves_whole_files_while_they_change() {
@@ -70,22 +96,7 @@ fn nginx_serves_whole_files_while_they_change() {
     let root = place.path("www");
     std::fs::create_dir(&root).unwrap();
     (0..FILES).for_each(|file| write_version(&root, file, 1));
-    let (socket, config) = (place.scratch.path("socket"), place.scratch.path("nginx.conf"));
-    let text = format!(
-        "daemon off; master_process off; user root; pid {0}/pid; error_log stderr;\n\
-         events {{ worker_connections 256; }}\n\
-         http {{ access_log off; sendfile on; client_body_temp_path {0}; proxy_temp_path {0}; fastcgi_temp_path {0};\n\
-         uwsgi_temp_path {0}; scgi_temp_path {0};\n\
-         server {{ listen unix:{1}; root {2}; }} }}\n",
-        place.scratch.dir().display(),
-        socket.display(),
-        root.display()
-    );
-    std::fs::write(&config, text).unwrap();
-    let mut command = Command::new("/usr/sbin/nginx");
-    command.arg("-c").arg(&config).arg("-e").arg("stderr");
-    let server = Process::start(command);
-    until("nginx answers", Duration::from_secs(60), || get(&socket, "/file0").is_ok());
+    let (server, socket) = start(place.scratch.dir(), &root, Command::new("env"));
 
     let seed = seed();
     println!("repeat with LUNFS_SEED={seed}");
@@ -126,4 +137,62 @@ fn nginx_serves_whole_files_while_they_change() {
     server.kill();
     println!("{answers} answers");
     place.umount(mount);
+}
+
+#[test]
+#[ignore = "only with --full"]
+fn nginx_on_a_bind_mount_outlives_daemon_kills_and_evictions() {
+    let _watchdog = Watchdog::minutes("nginx_on_a_bind_mount_outlives_daemon_kills_and_evictions", 30);
+    need::tools(&["nginx"]);
+    let Some(nodes) = Mounts::apart("nginx-takeover", 3) else { return };
+    let (node, published, bound) = (nodes.dir(0), nodes.dir(1).join("www"), nodes.path("bound"));
+    [&published, &bound].into_iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
+    write_version(&published, 0, 1);
+    let mut container = Command::new("unshare");
+    container.args(["-m", "sh", "-c", r#"mount --bind "$0/www" "$1" && shift && exec "$@""#]).args([&node, &bound]);
+    let (server, socket) = start(&nodes.path(""), &bound, container);
+    let served = || {
+        let (status, body) = get(&socket, "/file0").unwrap();
+        assert!(status.contains("200"), "{status}");
+        version_of(&body)
+    };
+    let (is_done, answers) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        let client = scope.spawn(|| {
+            while !is_done.load(Ordering::Acquire) {
+                served();
+                answers.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        let rounds = scope.spawn(|| {
+            for version in 2..27 {
+                let (old, began, is_eviction) = (daemon_at(&node), std::time::Instant::now(), version % 5 == 0);
+                if is_eviction {
+                    nodes.hosts().cut(Cut::Node(0))
+                } else {
+                    kill(old)
+                }
+                // The previous version keeps a name, because an open file that is deleted meanwhile is stale.
+                std::fs::hard_link(published.join("file0"), published.join(format!("before{version}"))).unwrap();
+                write_version(&published, 0, version);
+                until("the daemon is gone", Duration::from_secs(120), || {
+                    matches!(process_state(old), None | Some('Z'))
+                });
+                nodes.hosts().heal_all();
+                assert_eq!(served(), version);
+                println!(
+                    "{}: serves again after {:.1?}",
+                    if is_eviction { "eviction" } else { "kill" },
+                    began.elapsed()
+                );
+                wait_for_successor(&node, old);
+            }
+        });
+        let ended = rounds.join();
+        is_done.store(true, Ordering::Release);
+        ended.and(client.join()).unwrap();
+    });
+    println!("{} answers, none failed", answers.into_inner());
+    server.kill();
+    nodes.end();
 }

@@ -5,9 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use lunfs_tests::command::{Outcome, finish, until};
-use lunfs_tests::mount::process_state;
+use lunfs_tests::detached::Detached;
+use lunfs_tests::mount::{Mount, process_state};
+use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
-use lunfs_tests::scratch::kill;
+use lunfs_tests::scratch::{Scratch, kill};
+use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::{Watchdog, step};
 
 use super::place::Place;
@@ -179,4 +182,58 @@ fn postgresql_keeps_every_commit() {
     server.run("pg_checksums", &["--check", "-D", server.data()]);
     place.umount(mount);
     println!("{rounds} kills, {} commits acknowledged, none lost", known.iter().sum::<u64>());
+}
+
+#[test]
+#[ignore = "only with --full"]
+fn pgbench_runs_through_restarts() {
+    let _watchdog = Watchdog::minutes("pgbench_runs_through_restarts", 30);
+    need::root_and_fuse();
+    need::tools(&["setpriv", "chown"]);
+    let scratch = Scratch::new("pgbench-restart");
+    let volume = Volume::make(scratch.path("volume.img"), "2G", &["-j", "2"]);
+    std::fs::set_permissions(scratch.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let peer = Mount::foreground(&volume, &scratch.path("peer"), "node=peer");
+    let node = Detached::mount(volume.image(), scratch.path("node"), "node=database");
+    let server = Server { programs: programs(), data: node.path("data"), run: scratch.path("run") };
+    [&server.run, &server.data].into_iter().for_each(|dir| folder_for_postgres(dir));
+    server.run("initdb", &["-D", server.data(), "-k", "--auth=trust"]);
+    let settings = format!("listen_addresses = ''\nunix_socket_directories = '{}'\n", server.run.display());
+    std::fs::write(server.data.join("postgresql.auto.conf"), settings).unwrap();
+    let running = server.start();
+    server.run("pgbench", &["-q", "-i", "-s", "5", "postgres"]);
+    let prefix = server.run.join("latency");
+    let args = ["-n", "-c", "4", "-j", "2", "-T", "60", "-l", "--log-prefix", prefix.to_str().unwrap(), "postgres"];
+    let mut bench = Process::start(server.command("pgbench", &args));
+    let committed = || server.ask("SELECT count(*) FROM pgbench_history").parse::<u64>().unwrap();
+    let mut pauses = Vec::new();
+    for _ in 0..10 {
+        let before = committed();
+        bench.wait_until("transactions are committed", || committed() > before + 100);
+        let report: serde_json::Value = serde_json::from_str(&node.restart().ok().stdout).unwrap();
+        pauses.push(report["pause_ms"].as_u64().unwrap());
+    }
+    let before = committed();
+    bench.wait_until("it outlasts the restarts", || committed() > before);
+    let summary = bench.wait();
+    assert!(summary.contains("number of failed transactions: 0 "), "{summary}");
+    // "client transaction microseconds …" for each transaction.
+    let logs = std::fs::read_dir(&server.run)
+        .unwrap()
+        .flatten()
+        .filter(|it| it.file_name().to_string_lossy().starts_with("latency"));
+    let logs: String = logs.map(|log| std::fs::read_to_string(log.path()).unwrap()).collect();
+    let latencies: Vec<u64> = logs.lines().map(|line| line.split(' ').nth(2).unwrap().parse().unwrap()).collect();
+    assert_eq!(latencies.len() as u64, committed(), "{summary}");
+    println!(
+        "{} transactions, the slowest {} ms; pauses in ms: {pauses:?}",
+        latencies.len(),
+        latencies.iter().max().unwrap() / 1000
+    );
+    server.run("pg_ctl", &["-D", server.data(), "-m", "fast", "-W", "stop"]);
+    running.wait();
+    server.run("pg_checksums", &["--check", "-D", server.data()]);
+    node.umount();
+    peer.umount();
+    volume.assert_clean();
 }

@@ -119,18 +119,16 @@ impl Source {
     fn show(&self, out: &mut Printer<impl Write>) -> io::Result<Health> {
         match self {
             Self::Disk(status) => status.show(out).map(|()| status.health()),
-            Self::Failed(mount) => show_failed(out, &mount.point, &mount.source, NO_DAEMON),
+            Self::Failed(mount) => show_failed(out, &mount.point, &mount.source, |place| no_daemon(place, mount)),
             Self::Daemon(daemon) => match ask(daemon) {
                 Ok((report, services, fencing)) => {
                     show(out, daemon.mounted_on(), daemon.device(), &report, &services, &fencing)
                 }
-                Err(cause) => show_failed(out, daemon.mounted_on(), daemon.device(), &cause),
+                Err(cause) => show_failed(out, daemon.mounted_on(), daemon.device(), |place| failure(place, &cause)),
             },
         }
     }
 }
-
-const NO_DAEMON: &str = "the daemon has died, or has exited after an eviction";
 
 /// The error says why every access to the mount fails.
 fn ask(daemon: &Daemon) -> Result<(Report, Services, FenceReport), String> {
@@ -204,20 +202,37 @@ fn show(
 }
 
 /// Does not read the disk, whose loss may have ended the daemon.
-fn show_failed(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, cause: &str) -> io::Result<Health> {
+fn show_failed(
+    out: &mut Printer<impl Write>,
+    mounted_on: &Path,
+    device: &Path,
+    problem: impl FnOnce(&str) -> Problem,
+) -> io::Result<Health> {
     let [place, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
-    headline(out, &place, &[failure(&place, cause)], "")?;
+    headline(out, &place, &[problem(&place)], "")?;
     out.field("device", device)?;
     out.end().map(|()| Health::Failed)
 }
 
 fn failure(place: &str, cause: &str) -> Problem {
     let detail = format!(
-        "Every access to {place} fails, because {cause}. The log has details, and shows whether an automatic remount \
-         is under way (journalctl -t lunfs). Otherwise unmount the volume and mount it again. For the other nodes, \
+        "Every access to {place} fails, because {cause}. The log has details, and shows whether a new daemon is \
+         about to take over (journalctl -t lunfs). Otherwise unmount the volume and mount it again. For the other nodes, \
          run lunfs status on one of them."
     );
     Problem { health: Health::Failed, summary: "the mount is unusable".to_owned(), detail }
+}
+
+fn no_daemon(place: &str, mount: &Mount) -> Problem {
+    if !fuse_mount::daemon::registry::awaits_daemon(mount.fs) {
+        return failure(place, "the daemon has died, or has exited after an eviction");
+    }
+    let detail = format!(
+        "The daemon has died, was evicted or is restarting, and programs that use {place} wait until a new one has \
+         joined the cluster. The log says what delays that (journalctl -t lunfs). To make the programs fail instead, \
+         run: umount -f {place}"
+    );
+    Problem { health: Health::Failed, summary: "the mount waits for a new daemon".to_owned(), detail }
 }
 
 fn summarize(problems: &[Problem], healthy: &str) -> (Health, String) {

@@ -7,7 +7,7 @@ use fuse_mount::control::{Fencing, NodeStatus};
 use fuse_mount::mount::mountinfo;
 use monitor::{FenceMethod, Health, Node, Status};
 
-use super::{NO_DAEMON, Problem, ask, assess, failure, summarize, word};
+use super::{Problem, ask, assess, failure, no_daemon, summarize, word};
 use crate::output::escape;
 
 /// The status of the mount on `point`. This does not access the mount, and blocks only if its daemon hangs.
@@ -32,8 +32,8 @@ pub(crate) fn of_mount(point: &Path) -> Status {
 
 fn without_daemon(point: &Path, place: &str) -> Problem {
     let mounts = mountinfo::read().unwrap_or_default();
-    if mountinfo::at(&mounts, point).is_some_and(|mount| mount.is_ours()) {
-        return failure(place, NO_DAEMON);
+    if let Some(mount) = mountinfo::at(&mounts, point).filter(|mount| mount.is_ours()) {
+        return no_daemon(place, mount);
     }
     let detail = format!("No lunfs volume is mounted on {place}. A mount in progress logs to journalctl -t lunfs.");
     Problem { health: Health::Failed, summary: "the volume is not mounted".to_owned(), detail }

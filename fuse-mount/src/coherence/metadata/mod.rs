@@ -139,7 +139,7 @@ impl Metadata {
     /// Has the guardian invalidate everything of `node` for as long as the kernel knows it.
     pub(super) fn guard_while_known(&mut self, node: NodeId) {
         if let Some(inode) = self.inodes.get_mut(&node).filter(|inode| inode.guarded.is_none()) {
-            inode.guarded = self.table.guard_pages(node).ok();
+            inode.guarded = self.table.guard(node).ok();
         }
     }
 
@@ -186,10 +186,6 @@ impl Metadata {
         // let a concurrent stat(2) see the previous ones. A directory is needed for every path through it.
         if !inode.is_held_since(ticket) || !is_directory && inode.is_contended(now) {
             return Duration::ZERO;
-        }
-        if inode.guarded.is_none() {
-            let Ok(guarded) = self.table.guard_attributes(node) else { return Duration::ZERO };
-            inode.guarded = Some(guarded);
         }
         inode.expiry = inode.expiry.max(Some(now + limit));
         self.last_expiry = self.last_expiry.max(now + limit);
@@ -420,6 +416,15 @@ impl Metadata {
             }
         }
         unchecked
+    }
+
+    /// The kernel may have a listing from an earlier daemon, and `users` descriptions that read it.
+    pub(super) fn inherit_listing(&mut self, node: NodeId, users: usize) {
+        let directory = self.directories.entry(node).or_default();
+        (directory.listing, directory.listing_users) = (Listing::Outdated, u32::try_from(users).unwrap_or(u32::MAX));
+        if users > 0 {
+            directory.check = Check::Unchecked;
+        }
     }
 
     /// OPENDIR.

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use tokio::sync::oneshot;
 
-use super::super::guard_table::Guarded;
 use super::Reading;
 
 /// A file with more separate ranges is tracked as one range.
@@ -101,7 +100,6 @@ pub(super) struct File {
     pub(super) refills: Refills,
     /// The pages of a write-through that is being executed. No READ of them is admitted.
     pub(super) writing: Option<Range<u64>>,
-    pub(super) guarded: Option<Guarded>,
 }
 
 impl File {

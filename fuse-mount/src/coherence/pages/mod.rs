@@ -27,7 +27,6 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use super::guard_table::GuardTable;
 use super::inodes::unless_killed;
 use crate::kernel::{Errno, NodeId, Notifier, requester};
 use file::{File, Parked, overlap};
@@ -50,11 +49,10 @@ fn pages_of(range: &Range<u64>) -> Range<u64> {
 }
 
 /// The cached pages of all files, by inode number.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Pages {
     notifier: OnceLock<Notifier>,
     files: Mutex<HashMap<u64, File>>,
-    table: Arc<GuardTable>,
     /// No writable page is cached. Accessed while `files` is locked.
     is_frozen: AtomicBool,
     /// Signalled when a READ or an invalidation ends.
@@ -98,16 +96,6 @@ impl Drop for Invalidator<'_> {
 }
 
 impl Pages {
-    pub(super) fn new(table: Arc<GuardTable>) -> Self {
-        Self {
-            notifier: OnceLock::new(),
-            files: Mutex::default(),
-            table,
-            is_frozen: AtomicBool::new(false),
-            changed: Notify::new(),
-        }
-    }
-
     pub(super) fn connect(&self, notifier: Notifier) {
         self.notifier.set(notifier).ok();
     }
@@ -117,12 +105,6 @@ impl Pages {
         let file = files.entry(number).or_default();
         let result = work(file);
         file.is_writable &= file.has_pages();
-        // Only an open or mapped file is read without a request, and a mapping keeps its file open.
-        if file.opens == 0 {
-            file.guarded = None;
-        } else if file.guarded.is_none() && file.has_pages() {
-            file.guarded = self.table.guard_pages(NodeId(number)).ok();
-        }
         if file.is_idle() {
             files.remove(&number);
         }
@@ -301,9 +283,10 @@ impl Pages {
         numbers.into_iter().map(|number| self.recall(number, ALL, false)).collect()
     }
 
-    pub(super) async fn invalidate_open_files(self: &Arc<Self>) {
+    pub(super) async fn invalidate_open_files(self: &Arc<Self>) -> Vec<Recall> {
         let recalls = self.recall_open_files();
         join_all(recalls.iter().map(Recall::invalidate_after_reads)).await;
+        recalls
     }
 
     /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the

@@ -9,7 +9,7 @@ use super::*;
 const PAGE: u64 = 1 << 16;
 
 fn pages() -> Arc<Pages> {
-    Arc::new(Pages::new(Arc::new(GuardTable::new("test").unwrap())))
+    Arc::default()
 }
 
 /// Notifications succeed at once, and can be read from the result.

@@ -8,7 +8,7 @@ use zerocopy::{Immutable, IntoBytes};
 
 use super::super::interruption::{UnderWay, Wish};
 use super::super::lock::{Lock, LockKind};
-use super::super::{Attributes, Entry, Errno, Opened, StatfsAnswer, linux};
+use super::super::{Attributes, Entry, Errno, NodeId, Opened, StatfsAnswer, linux};
 use super::abi::RECORD_ALIGN_BYTES;
 use super::abi::answers::{
     Attr, AttrOut, BmapOut, CopyFileRangeOut, Dirent, Direntplus, EntryOut, GetxattrOut, IoctlOut, LkOut, LseekOut,
@@ -17,6 +17,7 @@ use super::abi::answers::{
 use super::abi::flags::open;
 use super::abi::requests::FileLock;
 use super::channel::Channel;
+use super::tracker::Tracked;
 
 const NSEC_MAX: u32 = 999_999_999;
 
@@ -27,12 +28,39 @@ pub(super) struct Reply {
     requests: Arc<UnderWay>,
     unique: u64,
     answered: bool,
+    tracked: Option<Tracked>,
 }
 
 impl Reply {
     pub(super) fn new(channel: &Arc<Channel>, requests: &Arc<UnderWay>, unique: u64, wish: Wish) -> Self {
         requests.begin(unique, wish);
-        Self { channel: Arc::clone(channel), requests: Arc::clone(requests), unique, answered: false }
+        Self { channel: Arc::clone(channel), requests: Arc::clone(requests), unique, answered: false, tracked: None }
+    }
+
+    /// The same for a request that is in a ledger.
+    pub(super) fn tracking(mut self, tracked: Option<Tracked>) -> Self {
+        self.tracked = tracked;
+        self
+    }
+
+    /// Returns when the request may be executed. `None`: it has failed.
+    pub(super) async fn admitted(mut self) -> Option<Self> {
+        if let Some(tracked) = &mut self.tracked
+            && let Err(errno) = tracked.admit().await
+        {
+            self.error(errno);
+            return None;
+        }
+        Some(self)
+    }
+
+    /// Passes a reference to the kernel.
+    pub(super) fn bind(&self, entry: &Entry) -> Entry {
+        self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry))
+    }
+
+    fn open(&self, created: Option<NodeId>, handle: u64) -> u64 {
+        self.tracked.as_ref().map_or(handle, |tracked| tracked.open(created, handle))
     }
 
     pub(super) fn error(mut self, errno: Errno) {
@@ -64,7 +92,8 @@ impl Reply {
     }
 
     pub(super) fn entry(self, entry: &Entry) {
-        self.value(&entry_out(entry));
+        let entry = self.bind(entry);
+        self.value(&entry_out(&entry));
     }
 
     /// There is no such name, and the kernel may believe it for a while.
@@ -99,7 +128,7 @@ impl Reply {
     }
 
     pub(super) fn attributes(self, attributes: &Attributes) {
-        let valid = attributes.valid;
+        let valid = self.tracked.as_ref().map_or(attributes.valid, |tracked| tracked.limit(attributes.valid));
         self.value(&AttrOut {
             attr_valid: valid.as_secs(),
             attr_valid_nsec: valid.subsec_nanos(),
@@ -109,17 +138,21 @@ impl Reply {
     }
 
     pub(super) fn opened(self, opened: Opened) {
-        self.value(&open_out(opened));
+        let handle = self.open(None, opened.handle);
+        self.value(&open_out(Opened { handle, ..opened }));
     }
 
     /// With a handle, the kernel caches the directory's listing.
     pub(super) fn opened_directory(self, handle: Option<u64>) {
         let open_flags = handle.map_or(0, |_| open::CACHE_DIR | open::KEEP_CACHE);
-        self.value(&OpenOut { fh: handle.unwrap_or(0), open_flags, backing_id: 0 });
+        let fh = self.open(None, handle.unwrap_or(0));
+        self.value(&OpenOut { fh, open_flags, backing_id: 0 });
     }
 
     pub(super) fn created(mut self, entry: &Entry, opened: Opened) {
-        self.send(0, &[entry_out(entry).as_bytes(), open_out(opened).as_bytes()]);
+        let entry = self.bind(entry);
+        let opened = Opened { handle: self.open(Some(entry.node), opened.handle), ..opened };
+        self.send(0, &[entry_out(&entry).as_bytes(), open_out(opened).as_bytes()]);
     }
 
     pub(super) fn written(self, size: u32) {
@@ -184,6 +217,13 @@ impl Reply {
         self.answered = true;
         // Before the answer: the number may be used again as soon as the kernel has it.
         self.requests.end(self.unique);
+        match self.tracked.take() {
+            Some(tracked) => tracked.reply(-error, |errno| self.write(-errno, parts)),
+            None => self.write(error, parts),
+        }
+    }
+
+    fn write(&self, error: i32, parts: &[&[u8]]) {
         let Err(failed) = self.channel.send(self.unique, error, parts) else { return };
         match failed.raw_os_error().map(rustix::io::Errno::from_raw_os_error) {
             // Nobody waits any more, or the filesystem is not mounted any more.
@@ -272,6 +312,12 @@ impl Listing {
     pub(super) fn add_with_attributes(&mut self, name: &DirEntry, entry: &Entry) -> bool {
         let record = Direntplus { entry: entry_out(entry), dirent: dirent(name) };
         self.add_record(record.as_bytes(), &name.name)
+    }
+
+    /// Whether [`Listing::add_with_attributes`] would succeed.
+    pub(super) const fn has_room_for(&self, name: &DirEntry) -> bool {
+        (self.bytes.len() + size_of::<Direntplus>() + name.name.len()).next_multiple_of(RECORD_ALIGN_BYTES)
+            <= self.len_max
     }
 
     /// How many names with attributes fit at most.

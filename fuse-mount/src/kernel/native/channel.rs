@@ -5,6 +5,7 @@
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -33,6 +34,16 @@ pub(in super::super) struct Channel {
     fuse: OwnedFd,
 }
 
+/// The result of one read.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Received {
+    /// A request of this many bytes.
+    Request(usize),
+    Nothing,
+    /// The filesystem is not mounted any more.
+    End,
+}
+
 impl Channel {
     pub(in super::super) fn new(fuse: OwnedFd) -> Self {
         Self { fuse }
@@ -53,14 +64,26 @@ impl Channel {
     /// What the operating system reports; EPERM if nothing was ever mounted through this descriptor.
     pub(super) fn receive(&self, buffer: &mut Buffer) -> io::Result<Option<usize>> {
         loop {
-            match buffer.read_from(&self.fuse) {
-                Ok(len) => return Ok(Some(len)),
-                // The other one if the connection is aborted in the moment in which a request is taken from it.
-                Err(Errno::NODEV | Errno::CONNABORTED) => return Ok(None),
-                // The last two: somebody else took it, or its process gave up, in the same moment.
-                Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => {}
-                Err(error) => return Err(error.into()),
+            match self.receive_into(buffer, &[])? {
+                Received::Request(len) => return Ok(Some(len)),
+                Received::End => return Ok(None),
+                Received::Nothing => {}
             }
+        }
+    }
+
+    /// Reads once. Unless `slot` is empty, the kernel writes the start of the request there, and `buffer` gets a copy.
+    ///
+    /// # Errors
+    /// As [`Channel::receive`].
+    pub(super) fn receive_into(&self, buffer: &mut Buffer, slot: &[AtomicU64]) -> io::Result<Received> {
+        match buffer.read_from(&self.fuse, slot) {
+            Ok(len) => Ok(Received::Request(len)),
+            // The other one if the connection is aborted in the moment in which a request is taken from it.
+            Err(Errno::NODEV | Errno::CONNABORTED) => Ok(Received::End),
+            // The last two: somebody else took it, or its process gave up, in the same moment.
+            Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => Ok(Received::Nothing),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -110,21 +133,43 @@ impl Buffer {
         Self { head: [0; HEAD_BYTES], head_len: 0, rest: Vec::new(), rest_bytes, joined: Vec::new() }
     }
 
-    fn read_from(&mut self, fuse: &OwnedFd) -> Result<usize, Errno> {
+    /// A buffer that holds `request`.
+    pub(super) fn of(request: &[u8]) -> Self {
+        let (start, rest) = request.split_at(request.len().min(HEAD_BYTES));
+        let mut head = [0; HEAD_BYTES];
+        head.iter_mut().zip(start).for_each(|(to, from)| *to = *from);
+        Self { head, head_len: start.len(), rest: rest.to_vec(), rest_bytes: rest.len(), joined: Vec::new() }
+    }
+
+    /// All bytes of the request.
+    pub(super) fn whole(&self) -> Vec<u8> {
+        [self.head(), &self.rest].concat()
+    }
+
+    fn read_from(&mut self, fuse: &OwnedFd, slot: &[AtomicU64]) -> Result<usize, Errno> {
         self.rest.clear();
         self.rest.reserve_exact(self.rest_bytes);
-        let parts = [
-            libc::iovec { iov_base: self.head.as_mut_ptr().cast(), iov_len: HEAD_BYTES },
-            libc::iovec { iov_base: self.rest.as_mut_ptr().cast(), iov_len: self.rest_bytes },
-        ];
-        // SAFETY: both parts are memory of this buffer that nobody else refers to, as long as they say: `rest` has room
-        // for `rest_bytes`. The kernel only writes to them.
+        let start = match size_of_val(slot) {
+            0 => libc::iovec { iov_base: self.head.as_mut_ptr().cast(), iov_len: HEAD_BYTES },
+            iov_len => libc::iovec { iov_base: slot.as_ptr().cast_mut().cast(), iov_len },
+        };
+        // The bytes of `rest` that come from the slot.
+        let copied = start.iov_len.checked_sub(HEAD_BYTES).filter(|len| *len <= self.rest_bytes).ok_or(Errno::INVAL)?;
+        let after = self.rest.as_mut_ptr().wrapping_add(copied);
+        let parts = [start, libc::iovec { iov_base: after.cast(), iov_len: self.rest_bytes - copied }];
+        // SAFETY: both parts are atomics or memory of this buffer that nobody else refers to, as long as they say: `rest`
+        // has room for `rest_bytes`. The kernel only writes to them.
         let read = unsafe { libc::readv(fuse.as_raw_fd(), parts.as_ptr(), 2) };
         let len = usize::try_from(read)
             .map_err(|_| Errno::from_raw_os_error(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)))?;
         self.head_len = len.min(HEAD_BYTES);
         let rest_len = (len - self.head_len).min(self.rest_bytes);
-        // SAFETY: the parts are filled in order, so the kernel has written this many bytes to the second one.
+        let mut words = slot.iter().take(len.div_ceil(8)).map(|word| word.load(Ordering::Relaxed).to_ne_bytes());
+        self.head.as_chunks_mut().0.iter_mut().zip(&mut words).for_each(|(to, word)| *to = word);
+        for (to, word) in self.rest.spare_capacity_mut().as_chunks_mut::<8>().0.iter_mut().zip(words) {
+            to.write_copy_of_slice(&word);
+        }
+        // SAFETY: the parts are filled in order, so this many bytes were copied from the slot or written by the kernel.
         unsafe { self.rest.set_len(rest_len) };
         Ok(len)
     }
@@ -193,6 +238,19 @@ mod tests {
     }
 
     #[test]
+    fn a_request_that_passes_through_a_slot_arrives_whole() {
+        use std::io::Write;
+        let (mut buffer, slot) = (Buffer::new(8192), [const { AtomicU64::new(0) }; 62]);
+        for len in [40, 81, 495, 496, 497, 5000, 43, 80 + 8192] {
+            let (reader, mut writer) = io::pipe().unwrap();
+            writer.write_all(&message(len)).unwrap();
+            Channel::new(reader.into()).receive_into(&mut buffer, &slot).unwrap();
+            assert_eq!(Buffer::of(&buffer.whole()).whole(), message(len));
+            assert_eq!(slot[1].load(Ordering::Relaxed).to_ne_bytes(), message(len)[8..16]);
+        }
+    }
+
+    #[test]
     fn data_is_handed_over_in_its_own_buffer_if_it_is_large() {
         let mut buffer = Buffer::new(1 << 20);
         for len in [0, 10, HAND_OVER_FROM_BYTES, 10, 65_000] {
@@ -240,7 +298,7 @@ mod tests {
         answer[..6].copy_from_slice(&[7, 31, 0, flags, 0, 4096]);
         channel.send(unique, 0, &[answer.as_bytes()]).unwrap();
         connection::abort(fs).unwrap();
-        assert_eq!(buffer.read_from(&channel.fuse).unwrap_err(), Errno::CONNABORTED);
+        assert_eq!(buffer.read_from(&channel.fuse, &[]).unwrap_err(), Errno::CONNABORTED);
         let ended = channel.receive(&mut buffer);
 
         syscall::unmount(&target, UnmountFlags::DETACH).unwrap();

@@ -29,6 +29,21 @@ pub(super) struct Forms {
     pub(super) protocol: Protocol,
 }
 
+impl Forms {
+    /// The representation in a ledger.
+    pub(super) fn to_word(self) -> u64 {
+        let Protocol { minor, maps_direct_opens, orders_writeback } = self.protocol;
+        let flags = [self.setxattr_ext, maps_direct_opens, orders_writeback];
+        flags.into_iter().zip(32..).fold(minor.into(), |word, (is_set, bit)| word | u64::from(is_set) << bit)
+    }
+
+    pub(super) fn from_word(word: u64) -> Self {
+        let [setxattr_ext, maps_direct_opens, orders_writeback] = [32, 33, 34].map(|bit| word >> bit & 1 != 0);
+        let minor = u32::try_from(word & u64::from(u32::MAX)).unwrap_or(0);
+        Self { setxattr_ext, protocol: Protocol { minor, maps_direct_opens, orders_writeback } }
+    }
+}
+
 /// The header cannot be right, so nothing more that arrives can be understood.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("FUSE request length mismatch: read {arrived} bytes, but the header says {said}")]

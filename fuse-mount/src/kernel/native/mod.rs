@@ -7,6 +7,7 @@
 //!
 //! Laws
 //! * Each thread reads through a descriptor of its own, and an answer leaves through the one that its request came in by.
+//!   A connection with a [ledger] has only one: closing a descriptor for the last time would fail its requests.
 //! * Every request is answered once. What is dropped without an answer has failed with EIO.
 //! * An operation is never dropped before its end, whatever becomes of the process that waits for it.
 //! * DESTROY is answered by whoever owns the session, when everything is on disk: umount(2) waits for it on `fuseblk`.
@@ -14,6 +15,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
 
 use super::TransportOptions;
@@ -27,20 +29,33 @@ mod channel;
 mod decode;
 mod init;
 mod late_writes;
+mod ledger;
 mod notify;
 mod readers;
 mod request;
 mod serve;
+mod standby;
+mod stoppable;
+mod tracker;
 
 pub(super) use channel::Channel;
 pub use init::supports_shared_mappings;
+pub use ledger::VERSION as LEDGER_VERSION;
+pub(crate) use ledger::{Field, Ledger};
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
+pub(crate) use standby::{Blockers, Standby};
+pub(crate) use tracker::{Tracker, listed};
 
 use answer::Reply;
-use channel::Buffer;
+use channel::{Buffer, Received};
+use decode::Forms;
 use readers::Readers;
 use serve::{Next, Shared};
+use stoppable::Stoppable;
+
+/// The start of the name of each thread that reads requests.
+pub(crate) const READER_NAME: &str = "lunfs-fuse-";
 
 /// The oldest minor version of FUSE 7 that a mount accepts.
 pub const FUSE_MINOR_OLDEST: u32 = abi::MINOR_OLDEST;
@@ -55,7 +70,7 @@ pub(super) struct NativeSession<S> {
 /// How a thread that reads requests ended.
 #[derive(Debug)]
 enum End {
-    /// The filesystem is not mounted any more.
+    /// The filesystem is not mounted any more, or the connection belongs to the next process.
     Unmounted,
     /// It is about to be, and the kernel waits for this answer.
     Destroy(Reply),
@@ -74,15 +89,25 @@ impl Drop for Waiting {
 }
 
 impl<S: Service> NativeSession<S> {
-    /// Agrees with the kernel on what both can do.
+    /// Agrees with the kernel on what both can do, unless the ledger has the result of an earlier daemon.
     ///
     /// # Errors
     /// What reading from or writing to the kernel reports, EPERM if nothing is mounted through `fuse`; `Unsupported` if
     /// the kernel is too old.
-    pub(super) fn open(fuse: OwnedFd, service: Arc<S>, driver: Driver, options: TransportOptions) -> io::Result<Self> {
+    pub(super) fn open(
+        fuse: OwnedFd,
+        service: Arc<S>,
+        driver: Driver,
+        options: TransportOptions,
+        tracker: Option<Arc<Tracker>>,
+    ) -> io::Result<Self> {
         let first = Arc::new(Channel::new(fuse));
         let mut buffer = Buffer::new(options.write_max_bytes);
-        let forms = init::agree(&first, &mut buffer, &options, init::optional(&*service))?;
+        let forms = match tracker.as_ref().map_or(0, |tracker| tracker.ledger.get(Field::Forms)) {
+            0 => init::agree(&first, &mut buffer, &options, init::optional(&*service))?,
+            word => Forms::from_word(word),
+        };
+        tracker.iter().for_each(|tracker| tracker.ledger.set(Field::Forms, forms.to_word()));
         let shared = Shared {
             service,
             driver,
@@ -90,6 +115,7 @@ impl<S: Service> NativeSession<S> {
             retrievals: Arc::default(),
             late: (options.shared && forms.protocol.minor < init::MINOR_WAITS_FOR_PAGES).then(Arc::default),
             readers: (options.shared && Readers::can_be_known()).then(Arc::default),
+            tracker,
             channels: vec![first],
             forms,
             data_max_bytes: options.write_max_bytes,
@@ -106,6 +132,7 @@ impl<S: Service> NativeSession<S> {
     pub(super) fn notifier(&self) -> Option<Notifier> {
         let first = self.shared.channels.first()?;
         let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
+        let notifier = notifier.with_aliases(self.shared.tracker.as_ref());
         Some(notifier.with_order(self.shared.forms.protocol, self.shared.readers.clone(), self.shared.late.clone()))
     }
 
@@ -118,11 +145,20 @@ impl<S: Service> NativeSession<S> {
         shared.open_channels(options.threads);
         let shared = Arc::new(shared);
         let (ended, ends) = mpsc::channel();
-        for number in 0..shared.channels.len() {
+        if let Some(tracker) = &shared.tracker {
+            let session = Arc::downgrade(&shared);
+            tracker.replay.set(Box::new(move || drop(session.upgrade().map(|session| session.replay())))).ok();
+            if let Next::Destroy(reply) = shared.replay() {
+                return Ok(Waiting(Some(reply)));
+            }
+        }
+        let untracked = Stoppable::default();
+        let threads = shared.tracker.as_ref().map_or(&untracked, |tracker| &tracker.readers);
+        for number in 0..options.threads.max(1) {
             let (shared, ended) = (Arc::clone(&shared), ended.clone());
-            std::thread::Builder::new().name(format!("lunfs-fuse-{number}")).spawn(move || {
+            threads.spawn(format!("{READER_NAME}{number}"), move |is_stopping| {
                 // Nobody listens any more if another thread ended the session.
-                ended.send(read_requests(&shared, number, options.write_max_bytes)).ok();
+                ended.send(read_requests(&shared, number, is_stopping)).ok();
             })?;
         }
         drop(ended);
@@ -136,7 +172,7 @@ impl<S> Shared<S> {
     /// A channel for each thread. Not before the session runs: when a daemon is killed, the kernel closes its youngest files
     /// first, and the mount fails from the first of these on. Whoever sees that shall find the daemon's file still locked.
     fn open_channels(&mut self, count: usize) {
-        let Some(first) = self.channels.first().cloned() else { return };
+        let Some(first) = self.channels.first().cloned().filter(|_| self.tracker.is_none()) else { return };
         for _ in 1..count {
             self.channels.push(match first.of_same_connection() {
                 Ok(channel) => Arc::new(channel),
@@ -160,17 +196,30 @@ fn first_end(ends: &Receiver<io::Result<End>>) -> io::Result<Waiting> {
     Ok(Waiting(None))
 }
 
-fn read_requests<S: Service>(shared: &Shared<S>, number: usize, write_max_bytes: u32) -> io::Result<End> {
-    let Some(channel) = shared.channels.get(number) else { return Ok(End::Unmounted) };
-    let mut buffer = Buffer::new(write_max_bytes);
+fn read_requests<S: Service>(shared: &Shared<S>, number: usize, is_stopping: &AtomicBool) -> io::Result<End> {
+    let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else { return Ok(End::Unmounted) };
+    let (mut buffer, tracker) = (Buffer::new(shared.data_max_bytes), shared.tracker.as_deref());
     let reading = shared.readers.as_deref().map(Readers::reader);
-    loop {
+    let mut unused = None;
+    while !is_stopping.load(Ordering::SeqCst) {
+        let slot = unused.take().or_else(|| tracker.map(|tracker| tracker.ledger.slot()));
         reading.iter().for_each(|reading| reading.is_ready());
-        let Some(len) = channel.receive(&mut buffer)? else { return Ok(End::Unmounted) };
-        let next = shared.serve(channel, &mut buffer, len);
+        let len = match channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()))? {
+            Received::Request(len) => len,
+            Received::End => break,
+            Received::Nothing => {
+                unused = slot;
+                continue;
+            }
+        };
+        if tracker.zip(slot).is_some_and(|(tracker, slot)| tracker.defers(slot, &buffer)) {
+            continue;
+        }
+        let next = shared.serve(channel, &mut buffer, len, slot);
         match next.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))? {
             Next::Continue => {}
             Next::Destroy(reply) => return Ok(End::Destroy(reply)),
         }
     }
+    Ok(End::Unmounted)
 }

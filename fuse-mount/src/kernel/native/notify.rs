@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -23,6 +23,7 @@ use super::abi::flags::{inval_entry, notify};
 use super::channel::Channel;
 use super::late_writes::LateWrites;
 use super::readers::Readers;
+use super::tracker::Tracker;
 
 /// Notifications have no number of their own.
 const NO_REQUEST: u64 = 0;
@@ -43,6 +44,8 @@ pub struct Pages {
 #[derive(Debug, Default)]
 pub(in super::super) struct Retrievals {
     last: AtomicU64,
+    /// Notifications of any kind that are being sent.
+    sending: AtomicU64,
     waiting: Mutex<HashMap<u64, Sender<Pages>>>,
 }
 
@@ -69,12 +72,29 @@ pub struct Notifier {
     readers: Option<Arc<Readers>>,
     late: Option<Arc<LateWrites>>,
     protocol: Protocol,
+    tracker: Weak<Tracker>,
 }
 
 #[allow(clippy::missing_errors_doc)] // All pass on what the kernel says; where that has a meaning, it is told.
 impl Notifier {
     pub(in super::super) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
-        Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default() }
+        Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default(), tracker: Weak::new() }
+    }
+
+    /// The same, translating the service's node IDs into the kernel's.
+    pub(super) fn with_aliases(self, tracker: Option<&Arc<Tracker>>) -> Self {
+        Self { tracker: tracker.map(Arc::downgrade).unwrap_or_default(), ..self }
+    }
+
+    /// The kernel's ID of `node`. ENOENT if it knows another file by that number.
+    pub(crate) fn id_of(&self, node: NodeId) -> io::Result<u64> {
+        let id = self.tracker.upgrade().map_or(Some(node), |tracker| tracker.id_of(node));
+        Ok(id.ok_or(rustix::io::Errno::NOENT)?.0)
+    }
+
+    /// Whether a thread is sending a notification. The process cannot exit while one waits for a request.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.retrievals.sending.load(Ordering::SeqCst) > 0
     }
 
     /// The same, able to wait for queued requests, and for the `late` writes of a kernel that has those.
@@ -110,7 +130,10 @@ impl Notifier {
     }
 
     fn send(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
-        self.channel.send(NO_REQUEST, kind, parts)
+        self.retrievals.sending.fetch_add(1, Ordering::SeqCst);
+        let sent = self.channel.send(NO_REQUEST, kind, parts);
+        self.retrievals.sending.fetch_sub(1, Ordering::SeqCst);
+        sent
     }
 
     /// Forgets attributes, and pages of a range; a length of 0 reaches to the end. Pages that were changed through mmap are
@@ -120,7 +143,7 @@ impl Notifier {
     pub fn invalidate_pages(&self, node: NodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         let number = |value| i64::try_from(value).map_err(|_| io::ErrorKind::InvalidInput);
         let (off, len) = (number(offset_bytes)?, number(len_bytes)?);
-        self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: node.0, off, len }.as_bytes()])
+        self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
     }
 
     /// Returns when nothing is on its way any more of a range of a file that the kernel has forgotten.
@@ -163,7 +186,7 @@ impl Notifier {
 
     /// Forgets attributes only. Waits for nothing. ENOENT as above.
     pub fn invalidate_attributes(&self, node: NodeId) -> io::Result<()> {
-        self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: node.0, off: -1, len: 0 }.as_bytes()])
+        self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off: -1, len: 0 }.as_bytes()])
     }
 
     /// Drops a name, and detaches what is mounted below. Waits for requests in flight in that directory.
@@ -179,36 +202,33 @@ impl Notifier {
     }
 
     fn entry(&self, parent: NodeId, name: &[u8], flags: u32) -> io::Result<()> {
-        let message = NotifyInvalEntryOut { parent: parent.0, namelen: len(name)?, flags };
+        let message = NotifyInvalEntryOut { parent: self.id_of(parent)?, namelen: len(name)?, flags };
         self.send(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
     }
 
     /// Says that a name has been removed, so that who watches the directory is told. ENOENT as above; EBUSY if something is
     /// mounted there, ENOTEMPTY if the kernel knows names below.
     pub fn delete(&self, parent: NodeId, child: NodeId, name: &[u8]) -> io::Result<()> {
-        let message = NotifyDeleteOut { parent: parent.0, child: child.0, namelen: len(name)?, padding: 0 };
+        let message =
+            NotifyDeleteOut { parent: self.id_of(parent)?, child: self.id_of(child)?, namelen: len(name)?, padding: 0 };
         self.send(notify::DELETE, &[&joined(message.as_bytes(), name)])
     }
 
     /// Puts data into the page cache. Data past the end is seen once the file is that long: the kernel asks for its size.
     pub fn store(&self, node: NodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
-        let message = NotifyStoreOut { nodeid: node.0, offset: offset_bytes, size: len(data)?, padding: 0 };
+        let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: offset_bytes, size: len(data)?, padding: 0 };
         self.send(notify::STORE, &[message.as_bytes(), data])
     }
 
     /// Asks for what is in the page cache. The pages arrive later, or the session ends. Only the native transport can
     /// receive them.
     pub fn retrieve(&self, node: NodeId, offset_bytes: u64, len_bytes: u32) -> io::Result<Receiver<Pages>> {
+        let nodeid = self.id_of(node)?;
         let unique = self.retrievals.last.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         let (sender, receiver) = channel();
         self.retrievals.waiting.lock().insert(unique, sender);
-        let message = NotifyRetrieveOut {
-            notify_unique: unique,
-            nodeid: node.0,
-            offset: offset_bytes,
-            size: len_bytes,
-            padding: 0,
-        };
+        let message =
+            NotifyRetrieveOut { notify_unique: unique, nodeid, offset: offset_bytes, size: len_bytes, padding: 0 };
         let sent = self.send(notify::RETRIEVE, &[message.as_bytes()]);
         if sent.is_err() {
             self.retrievals.waiting.lock().remove(&unique);
@@ -235,7 +255,7 @@ impl Notifier {
     pub fn prune(&self, nodes: &[NodeId]) -> io::Result<()> {
         let count = u32::try_from(nodes.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         let message = NotifyPruneOut { count, padding: 0, spare: 0 };
-        let numbers: Vec<u64> = nodes.iter().map(|node| node.0).collect();
+        let numbers: Vec<u64> = nodes.iter().map(|node| self.id_of(*node).unwrap_or(0)).collect();
         self.send(notify::PRUNE, &[message.as_bytes(), numbers.as_bytes()])
     }
 }

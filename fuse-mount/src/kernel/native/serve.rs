@@ -19,9 +19,11 @@ use super::answer::{Listing, Reply};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms, Refused, Unusable};
 use super::late_writes::LateWrites;
+use super::ledger::{Slot, state};
 use super::notify::{Pages, Retrievals};
 use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request};
+use super::tracker::{Tracked, Tracker};
 
 /// What all threads of a session share.
 #[derive(Debug)]
@@ -34,6 +36,8 @@ pub(super) struct Shared<S> {
     pub(super) late: Option<Arc<LateWrites>>,
     /// On a shared mount.
     pub(super) readers: Option<Arc<Readers>>,
+    /// Where the connection can outlive this process.
+    pub(super) tracker: Option<Arc<Tracker>>,
     pub(super) channels: Vec<Arc<Channel>>,
     pub(super) forms: Forms,
     /// Longest answer with data, in bytes: the kernel does not ask for more than it was told it can get.
@@ -49,27 +53,57 @@ pub(super) enum Next {
 }
 
 impl<S: Service> Shared<S> {
-    /// Serves what has arrived in `buffer`.
+    /// Executes the requests that were deferred, by this process or by earlier ones.
+    pub(super) fn replay(&self) -> Next {
+        let Some((tracker, channel)) = self.tracker.as_ref().zip(self.channels.first()) else { return Next::Continue };
+        let mut next = Next::Continue;
+        for (slot, bytes) in tracker.take_deferred() {
+            let (unique, is_interrupted) = (slot.unique(), slot.has(state::INTERRUPTED));
+            match self.serve(channel, &mut Buffer::of(&bytes), bytes.len(), Some(slot)) {
+                Ok(Next::Continue) => {}
+                Ok(destroy) => next = destroy,
+                Err(_) => {
+                    channel.send(unique, -Errno::IO.0, &[]).ok();
+                    tracker.finish(slot);
+                }
+            }
+            if is_interrupted {
+                self.requests.interrupt(unique);
+            }
+        }
+        next
+    }
+
+    /// Serves what has arrived in `buffer`. `slot` is its record in the ledger.
     ///
     /// # Errors
     /// [`Unusable`]
-    pub(super) fn serve(&self, channel: &Arc<Channel>, buffer: &mut Buffer, len: usize) -> Result<Next, Unusable> {
+    pub(super) fn serve(
+        &self,
+        channel: &Arc<Channel>,
+        buffer: &mut Buffer,
+        len: usize,
+        slot: Option<Slot>,
+    ) -> Result<Next, Unusable> {
         let mut header = decode::header(buffer.head(), len)?;
-        let decoded = if header.opcode == Opcode::WRITE {
+        let mut decoded = if header.opcode == Opcode::WRITE {
             let data_len = buffer.data_len();
             decode::request(&header, buffer.body_of_write(), data_len, self.forms)
         } else {
             decode::request(&header, buffer.body(), 0, self.forms)
         };
+        let tracker = self.tracker.as_ref().zip(slot);
         if header.opcode.is_unanswered() || header.opcode == Opcode::INTERRUPT {
             self.note(&header, decoded);
+            tracker.into_iter().for_each(|(tracker, slot)| tracker.finish(slot));
             return Ok(Next::Continue);
         }
         if let Ok(request) = &decoded {
             header.caller = self.caller(&header, request);
         }
+        let tracked = tracker.map(|(tracker, slot)| Tracked::begin(tracker, slot, &mut header, decoded.as_mut().ok()));
         let wish = Wish { call: header.opcode.name(), node: header.node, pid: header.pid };
-        let reply = Reply::new(channel, &self.requests, header.unique, wish);
+        let reply = Reply::new(channel, &self.requests, header.unique, wish).tracking(tracked);
         match decoded {
             Ok(Request::Destroy) => return Ok(Next::Destroy(reply)),
             Ok(Request::Write(write)) => self.write(&header, write, buffer.take_data(), reply),
@@ -115,7 +149,8 @@ impl<S: Service> Shared<S> {
         match decoded {
             Ok(Request::Forget(forgotten)) => {
                 for (node, count) in forgotten {
-                    self.service.forget(node, count);
+                    let own = self.tracker.as_ref().map_or(Some((node, count)), |tracker| tracker.forget(node, count));
+                    own.into_iter().for_each(|(node, count)| self.service.forget(node, count));
                 }
             }
             Ok(Request::Interrupt { of }) => self.interrupt(of),
@@ -130,7 +165,8 @@ impl<S: Service> Shared<S> {
     /// Then it wants to hear EAGAIN, on the channel that has the request, and sends it again. Which channel that is,
     /// nobody knows; on all others, and if the request has been answered, it hears nothing from it.
     fn interrupt(&self, of: u64) {
-        if !self.requests.interrupt(of) {
+        let is_deferred = self.tracker.as_ref().is_some_and(|tracker| tracker.ledger.interrupt(of));
+        if !self.requests.interrupt(of) && !is_deferred {
             for channel in &self.channels {
                 channel.send(of | UNIQUE_INTERRUPT, -Errno::AGAIN.0, &[]).ok();
             }
@@ -145,6 +181,7 @@ impl<S: Service> Shared<S> {
         let late = self.late.as_ref().filter(|_| flags.from_cache).map(|late| late.begin(node, range));
         let intent = Intent { is_write_through: !set(write::CACHE | write::LOCKOWNER), ..Intent::default() };
         self.drive(header, intent, async move {
+            let Some(reply) = reply.admitted().await else { return };
             let written = service.write(node, request.offset_bytes, data, flags, process).await;
             reply.result(written, Reply::written);
             drop(late);
@@ -162,6 +199,7 @@ impl<S: Service> Shared<S> {
             _ => Intent::default(),
         };
         self.drive(&header.clone(), intent, async move {
+            let Some(reply) = reply.admitted().await else { return };
             match request {
                 Request::Readdir(_) | Request::Readdirplus(_) => {
                     list(&*service, &header, &request, data_max_bytes, reply).await
@@ -196,7 +234,9 @@ async fn list<S: Service>(service: &S, header: &Header, request: &Request, len_m
         Request::Readdirplus(request) => {
             let mut listing = listing(request);
             let count_max = listing.count_max();
-            let mut add = |name: &_, entry: &_| listing.add_with_attributes(name, entry);
+            let mut add = |name: &_, entry: &_| {
+                listing.has_room_for(name) && listing.add_with_attributes(name, &reply.bind(entry))
+            };
             let listed = service.readdirplus(header.node, request.after, count_max, &mut add).await;
             reply.result(listed, |reply, ()| reply.bytes(listing.bytes()));
         }

@@ -3,6 +3,8 @@
 //! An open file description has one lock of flock(2). Ranges are kept by the master of the file's resource; a node that has any holds a
 //! lock on that resource which excludes nobody.
 
+mod transfer;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +22,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as Turn, OnceCell, oneshot};
 
+use super::grace::Grace;
 use super::lock_releases::{self, Releases};
 use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId, Notifier};
+pub(crate) use transfer::HeldLock;
 
 /// Resources of flock(2) and of fcntl(2), after those of the filesystem; the numbers are those of the format's lock types.
 const FLOCK: Class = Class(6);
@@ -42,6 +46,7 @@ pub(crate) struct FileLocks {
     releases: Releases,
     /// The lock through which other nodes reach [`Releases`].
     beacon: OnceCell<LockId>,
+    pub(crate) grace: Grace,
 }
 
 #[derive(Default)]
@@ -74,8 +79,8 @@ impl File {
 struct Owners {
     /// By open file description.
     flocks: HashMap<u64, Arc<Flock>>,
-    /// The last request of each of them, for `lunfs locks`.
-    flock_requests: BTreeMap<u64, Lock>,
+    /// The handle and the last request of each of them.
+    flock_requests: BTreeMap<u64, (u64, Lock)>,
     /// Who has ranges, each with the open file descriptions by which it has asked.
     ranges: HashMap<u64, BTreeSet<u64>>,
 }
@@ -92,10 +97,26 @@ fn refused(reason: Refusal) -> Errno {
     }
 }
 
+/// Ready on any signal for a request that waits, and otherwise on a fatal one.
+async fn interrupted(wait: Option<&Interruption>) {
+    match wait {
+        Some(interruption) => interruption.wait().await,
+        None => interrupt::came().await,
+    }
+}
+
 impl FileLocks {
     pub(super) fn new(member: Member, gate: Arc<Gate>) -> Self {
-        let releases = Releases::new(member.clone());
-        Self { member, gate, last_wish: Mutex::new(0), table: Mutex::default(), releases, beacon: OnceCell::new() }
+        let (releases, grace) = (Releases::new(member.clone()), Grace::new(member.clone()));
+        Self {
+            member,
+            gate,
+            last_wish: Mutex::new(0),
+            table: Mutex::default(),
+            releases,
+            beacon: OnceCell::new(),
+            grace,
+        }
     }
 
     /// Sets the kernel notifier.
@@ -112,6 +133,7 @@ impl FileLocks {
                 true
             }
             Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.hear(news),
+            _ if self.grace.on_event(news) => true,
             _ => {
                 self.handle_reply(news);
                 false
@@ -151,6 +173,7 @@ impl FileLocks {
 
     /// This node has lost all locks: who waits for one gets an error.
     pub(super) fn end(&self) {
+        self.grace.close();
         let ended = std::mem::take(&mut *self.table.lock());
         drop(ended);
     }
@@ -161,7 +184,7 @@ impl FileLocks {
         let mut found = Vec::new();
         for (inode, file) in files {
             let owners = file.owners.lock();
-            for (owner, request) in &owners.flock_requests {
+            for (owner, (_, request)) in &owners.flock_requests {
                 let Some(flock) = owners.flocks.get(owner) else { continue };
                 // Who has it asks for something now.
                 let held = flock.try_lock().map(|held| *held);
@@ -218,7 +241,7 @@ impl FileLocks {
             self.lock_once(&self.beacon, lock_releases::beacon(me), Mode::Exclusive, wait.as_ref()).await?;
         }
         if lock.flock {
-            self.flock(file, &entry, lock, wait.clone()).await?;
+            self.flock(file, &entry, handle, lock, wait.clone()).await?;
         } else {
             self.range(file, &entry, handle, lock, wait.clone()).await?;
         }
@@ -228,16 +251,10 @@ impl FileLocks {
     /// What was found counts as long as this node has a lease: others may have been given its locks else. Who is interrupted keeps what he has got
     /// until he closes the file. Who did not want to wait is interrupted only by what ends him.
     async fn in_force(&self, wait: Option<Interruption>) -> Result<(), Errno> {
-        let interrupted = async {
-            match wait {
-                Some(interruption) => interruption.wait().await,
-                None => interrupt::came().await,
-            }
-        };
         tokio::select! {
             biased;
             in_force = self.gate.in_force() => in_force.map_err(|_| Errno::IO),
-            () = interrupted => Err(Errno::INTR),
+            () = interrupted(wait.as_ref()) => Err(Errno::INTR),
         }
     }
 
@@ -281,8 +298,15 @@ impl FileLocks {
         self.member.look(|me| me.locks().is_some_and(|locks| locks.me() == node))
     }
 
-    async fn flock(&self, file: NodeId, entry: &File, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
-        entry.owners.lock().flock_requests.insert(lock.owner, lock);
+    async fn flock(
+        &self,
+        file: NodeId,
+        entry: &File,
+        handle: u64,
+        lock: Lock,
+        wait: Option<Interruption>,
+    ) -> Result<(), Errno> {
+        entry.owners.lock().flock_requests.insert(lock.owner, (handle, lock));
         let owner = Arc::clone(entry.owners.lock().flocks.entry(lock.owner).or_default());
         let mode = match lock.kind {
             LockKind::Shared => Some(Mode::ProtectedRead),
@@ -306,12 +330,13 @@ impl FileLocks {
             self.unlock(lock);
         }
         if let Some(mode) = mode {
-            let mut lock = self.request(name, mode, wait.clone()).await;
+            let request = || self.outside_grace(wait.as_ref(), || self.request(name, mode, wait.clone(), true));
+            let mut lock = request().await;
             if lock == Err(Errno::AGAIN) {
                 let holders = self.releases.holders(name).await;
                 let others = join_all(holders.into_iter().map(|holder| self.releases.ask(holder)));
                 tokio::join!(self.releases.finish(vec![file]), others);
-                lock = self.request(name, mode, wait).await;
+                lock = request().await;
             }
             let lock = lock?;
             *held = Some((lock, mode));
@@ -322,7 +347,7 @@ impl FileLocks {
     }
 
     async fn flock_heard(&self, name: ResourceName) {
-        if let Ok(Ok(heard)) = tokio::time::timeout(HEARD_MAX, self.request(name, Mode::Null, None)).await {
+        if let Ok(Ok(heard)) = tokio::time::timeout(HEARD_MAX, self.request(name, Mode::Null, None, false)).await {
             // The master has answered, so it knows of what came before, and refuses nobody for it.
             self.unlock(heard);
         }
@@ -345,7 +370,7 @@ impl FileLocks {
         mode: Mode,
         wait: Option<&Interruption>,
     ) -> Result<(), Errno> {
-        let asked = lock.get_or_try_init(|| self.request(name, mode, wait.cloned()));
+        let asked = lock.get_or_try_init(|| self.request(name, mode, wait.cloned(), false));
         let Some(interruption) = wait else { return asked.await.map(|_| ()) };
         tokio::select! {
             biased;
@@ -354,8 +379,34 @@ impl FileLocks {
         }
     }
 
-    /// A new lock. Without `wait`, only if it can be had at once.
-    async fn request(&self, name: ResourceName, mode: Mode, wait: Option<Interruption>) -> Result<LockId, Errno> {
+    /// Makes a request while no peer is restarting, and repeats it if a restart has cancelled it.
+    async fn outside_grace<T, F>(&self, wait: Option<&Interruption>, request: impl Fn() -> F) -> Result<T, Errno>
+    where
+        F: Future<Output = Result<T, Errno>>,
+    {
+        loop {
+            let _pass = tokio::select! {
+                biased;
+                pass = self.grace.pass() => pass,
+                () = interrupted(wait) => return Err(Errno::INTR),
+            };
+            let periods = self.grace.periods();
+            match request().await {
+                Err(Errno::INTR) if self.grace.has_intervened(periods) && !wait.is_some_and(Interruption::has_come) => {
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// A new lock. Without `wait`, only if it can be had at once. `has_pass`: a grace period cancels the wait.
+    async fn request(
+        &self,
+        name: ResourceName,
+        mode: Mode,
+        wait: Option<Interruption>,
+        has_pass: bool,
+    ) -> Result<LockId, Errno> {
         let (sender, answer) = oneshot::channel();
         let mut id = None;
         let manner = Manner { try_only: wait.is_none(), alternate: None };
@@ -365,7 +416,7 @@ impl FileLocks {
             Input::Request { lock, name, mode, manner }
         });
         let (Ok(()), Some(lock)) = (asked, id) else { return Err(Errno::IO) };
-        self.answered(answer, wait, Input::Cancel { lock }).await?.map_err(refused)?;
+        self.answered(answer, (wait, has_pass), Input::Cancel { lock }).await?.map_err(refused)?;
         Ok(lock)
     }
 
@@ -373,13 +424,14 @@ impl FileLocks {
     async fn answered<T>(
         &self,
         mut answer: oneshot::Receiver<T>,
-        wait: Option<Interruption>,
+        (wait, has_pass): (Option<Interruption>, bool),
         cancel: Input,
     ) -> Result<T, Errno> {
         if let Some(interruption) = wait {
             tokio::select! {
                 answered = &mut answer => return answered.map_err(|_| Errno::IO),
                 () = interruption.wait() => {}
+                () = self.grace.revoked(), if has_pass => {}
             }
             self.member.lock(cancel).ok();
         }
@@ -430,9 +482,25 @@ impl FileLocks {
         manner: RangeManner,
         wait: Option<Interruption>,
     ) -> Result<RangeAnswer, Errno> {
+        self.anchor(&entry.anchor, resource(RANGES, file), wait.as_ref()).await?;
+        let ask = || async {
+            match self.ask_master(file, lock, manner, wait.clone()).await? {
+                RangeAnswer::Refused(Refusal::Cancelled) => Err(Errno::INTR),
+                answer => Ok(answer),
+            }
+        };
+        self.outside_grace(wait.as_ref(), ask).await
+    }
+
+    async fn ask_master(
+        &self,
+        file: NodeId,
+        lock: Lock,
+        manner: RangeManner,
+        wait: Option<Interruption>,
+    ) -> Result<RangeAnswer, Errno> {
         let name = resource(RANGES, file);
         let range = ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
-        self.anchor(&entry.anchor, name, wait.as_ref()).await?;
         let (sender, answer) = oneshot::channel();
         let wish = {
             let mut last = self.last_wish.lock();
@@ -448,14 +516,17 @@ impl FileLocks {
             }
             wish
         };
-        self.answered(answer, wait, Input::Range(RangeInput::Cancel { wish })).await
+        self.answered(answer, (wait, true), Input::Range(RangeInput::Cancel { wish })).await
     }
 
     /// Waits until the master knows what was given up before: it answers in order, and until then it refuses others for it. One that does not
     /// answer refuses nobody.
     async fn heard(&self, file: NodeId, entry: &File, owner: u64) {
         let last = Lock { owner, start: u64::MAX, end: u64::MAX, kind: LockKind::Shared, pid: 0, flock: false };
-        let answer = self.ask(file, entry, last, RangeManner::Test, None);
+        let answer = async {
+            self.anchor(&entry.anchor, resource(RANGES, file), None).await?;
+            self.ask_master(file, last, RangeManner::Test, None).await
+        };
         tokio::time::timeout(HEARD_MAX, answer).await.ok();
     }
 
@@ -475,6 +546,7 @@ impl FileLocks {
 
     /// The volume is unmounted: nobody has a lock any more. The kernel does not wait until the last descriptors are closed here as well.
     pub(super) fn give_all_back(&self) {
+        self.grace.close();
         self.beacon.get().into_iter().for_each(|beacon| self.unlock(*beacon));
         let files = std::mem::take(&mut self.table.lock().files);
         for file in files.into_values() {

@@ -1,0 +1,52 @@
+//! `lunfs restart`: replaces the daemon of a mount without unmounting.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow};
+use clap::Args;
+
+use super::{Command, Run};
+use crate::output::{Format, Printer};
+
+/// The table's entry.
+pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
+
+/// Replace the daemon of a mount with this program, without unmounting
+///
+/// Programs that use the mount wait for about a second. They keep their open files, mappings and file locks, and see no
+/// error. Services of `lunfs service` move to another node first. To upgrade a cluster, install the new release and run
+/// this on one node after the other.
+///
+/// Exit status: 0 if the new daemon serves and nothing was lost, 1 otherwise, 2 for a usage error. If the restart is
+/// refused, the old daemon goes on.
+#[derive(Debug, Args)]
+pub(crate) struct Restart {
+    /// Mount point or device
+    spec: PathBuf,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl Run for Restart {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let spec = self.spec.display();
+        let done =
+            fuse_mount::control::restart::restart(&self.spec).with_context(|| format!("cannot restart {spec}"))?;
+        let mut out = Printer::new(self.format);
+        out.field("restarted", spec.to_string())?;
+        out.field("version", done.version)?;
+        out.field("pid", done.pid)?;
+        out.field_if("pause_ms", done.pause_ms)?;
+        out.field("open_files", done.open_files as u64)?;
+        out.field("file_locks", done.file_locks as u64)?;
+        let loss = match done.lost_file_locks {
+            _ if !done.is_restart => Some("the old daemon has failed during the restart"),
+            0 => None,
+            _ => Some("file locks were lost, because another node joined or the restart took too long"),
+        };
+        out.complete(loss.map_or(Ok(ExitCode::SUCCESS), |loss| {
+            Err(anyhow!("{loss}; {} open files fail with EIO until they are reopened", done.revoked_files))
+        }))
+    }
+}

@@ -1,0 +1,158 @@
+//! Connects a mounted volume to the kernel: by a new mount, or by taking over that of an earlier daemon.
+
+use std::io;
+use std::sync::Arc;
+
+use block::claim::Claim;
+use cluster::id::Tick;
+use fs_core::fs::Fs;
+use futures_util::future::OptionFuture;
+use rustix::mount::UnmountFlags;
+use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
+
+use super::detach::Reporter;
+use super::registry::Record;
+use super::serve::Volume;
+use super::takeover::{Description, Inheritance, Takeover};
+use super::{Places, again, superblock};
+use crate::error::MountError;
+use crate::handlers::Handlers;
+use crate::host::FileLocks;
+use crate::kernel::{Ledger, Session, Tracker, TransportOptions};
+use crate::system::leftover;
+use crate::system::mountinfo::FsId;
+use crate::system::options::{Options, flags_of};
+use crate::system::syscall::{self, FsType};
+
+/// A volume that is attached to its mount point.
+pub(super) struct Attached {
+    pub(super) session: Session<Handlers>,
+    pub(super) fs: FsId,
+    pub(super) mount_id: u32,
+    pub(super) kind: FsType,
+    /// On a shared mount.
+    pub(super) tracker: Option<Arc<Tracker>>,
+    pub(super) inheritance: Option<Inheritance>,
+}
+
+fn transport_options(options: &Options) -> TransportOptions {
+    let (transport, acl, shared) = (options.transport, options.fs.acl, !options.single);
+    TransportOptions { transport, acl, shared, ..TransportOptions::default() }
+}
+
+/// Continues the connection of an earlier daemon.
+pub(super) fn take_over(
+    volume: Volume<'_>,
+    takeover: &Takeover,
+    locks: &FileLocks,
+    options: &Options,
+) -> Result<Attached, MountError> {
+    let (Volume { runtime, fs: filesystem, handlers, is_superseded, .. }, found) = (volume, takeover.description);
+    let (fs, kind) = (found.fs(), if found.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse });
+    if superblock::needs_idle_commit(kind, options) {
+        filesystem.enable_idle_commit();
+    }
+    handlers.mounted_as(fs);
+    let attached =
+        takeover.claim(runtime, (&handlers, locks), is_superseded).and_then(|(fuse, tracker, inheritance)| {
+            let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(options));
+            let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
+            Ok(Attached { session, fs, mount_id: found.mount_id, kind, tracker, inheritance })
+        });
+    attached.map_err(MountError::system("taking over the mount"))
+}
+
+/// Makes a new mount.
+pub(super) fn attach(
+    volume: Volume<'_>,
+    claim: &mut Claim,
+    places: &Places,
+    options: &Options,
+    reporter: &Reporter,
+) -> Result<Attached, MountError> {
+    if !reporter.is_awaited() {
+        return Err(MountError::Interrupted);
+    }
+    let target = &places.target;
+    let Volume { runtime, fs: filesystem, handlers, fuse, is_superseded, .. } = volume;
+    let mut options = options.clone();
+    // If it is not there, somebody has unmounted it.
+    let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
+    let dead = again::is_asked_for().then(dead).transpose()?;
+    if let Some(dead) = &dead {
+        // It may have been remounted since it was mounted first.
+        options.flags = flags_of(dead);
+    }
+    let kind = superblock::create(&fuse, claim, &filesystem, places, &options)?;
+    if let Some(dead) = dead {
+        syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
+        Record::forget(dead.fs);
+    }
+    let opened = syscall::mounted_at(target).and_then(|mount| {
+        handlers.mounted_as(mount.fs);
+        let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
+        if !rustix::fs::stat(&places.device).is_ok_and(|device| device.st_rdev == number) {
+            // The superblock is on an anchor.
+            handlers.hide_blocks();
+        }
+        let track = || {
+            let (ledger, fs, is_fuseblk) =
+                (Arc::new(Ledger::create()?), (mount.fs.major, mount.fs.minor), kind == FsType::FuseBlk);
+            ledger.describe(&serde_json::to_vec(&Description {
+                fs,
+                mount_id: mount.id,
+                is_fuseblk,
+                volume: filesystem.uuid(),
+            })?)?;
+            let service = handlers.successor(&ledger, is_superseded, Tick(0));
+            io::Result::Ok(Arc::new(Tracker::new(ledger, service)))
+        };
+        let (tracker, options) = ((!options.single).then(track).transpose()?, transport_options(&options));
+        let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
+        syscall::set_readahead(mount.fs, options.write_max_bytes);
+        Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, tracker, inheritance: None })
+    });
+    opened.map_err(|source| {
+        syscall::unmount(target, UnmountFlags::DETACH).ok();
+        MountError::System { doing: "connecting to the kernel", source }
+    })
+}
+
+/// Starts the tasks of a connection that has a ledger. On return, the background work cannot deallocate an inherited file.
+pub(super) fn start_tracking(
+    runtime: &Runtime,
+    (fs, tracker, locks): (&Arc<Fs>, &Arc<Tracker>, &Arc<FileLocks>),
+    inheritance: Option<&Inheritance>,
+) {
+    let (protected, is_protected) = oneshot::channel();
+    let parts = (Arc::clone(fs), Arc::clone(tracker), Arc::clone(locks));
+    let (fs, tracker, locks) = parts.clone();
+    let inherited = inheritance.map(|inheritance| inheritance.complete(parts, protected));
+    let is_inherited = inherited.is_some();
+    runtime.spawn(async move { tracker.follow_commits().await });
+    runtime.spawn(async move {
+        OptionFuture::from(inherited).await;
+        locks.grace.observe(&fs).await;
+    });
+    if is_inherited {
+        runtime.block_on(is_protected).ok();
+    }
+}
+
+pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inheritance>) {
+    let (device, mount_point) = (places.device.display(), places.target.display());
+    match inheritance.map(|inheritance| &inheritance.report) {
+        Some(report) if report.is_restart && report.lost_file_locks == 0 => {
+            tracing::info!(%device, %mount_point, pause_ms = report.pause_ms, "daemon restarted");
+        }
+        Some(report) => tracing::warn!(
+            %device, %mount_point, open_files = report.open_files, revoked_files = report.revoked_files,
+            "a new daemon has taken over the mount; revoked files may have lost writes or locks, and fail with EIO until reopened"
+        ),
+        None if again::is_asked_for() => {
+            tracing::warn!(%device, %mount_point, %fs, "remounted automatically; programs must reopen their files");
+        }
+        None => tracing::info!(%device, %mount_point, %fs, "mounted"),
+    }
+}

@@ -1,0 +1,178 @@
+//! `lunfs restart` in the old daemon: brings the connection to rest, so that no program sees an error.
+//!
+//! Every step before [`Tracker::close`] is undone if the restart is refused. Afterwards the daemon unmounts the volume,
+//! leaves a [`Note`] and exits, and its guardian starts the new one.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fs_core::fs::Fs;
+use node::linux::clock::now;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::guardian::Signaller;
+use super::services::Services;
+use crate::coherence::guarded::Word;
+use crate::coherence::{KernelCache, until_expiry};
+use crate::host::{FileLocks, HeldLock, Protection};
+use crate::kernel::{LEDGER_VERSION, Ledger, Notifier, Tracker};
+
+/// A running request may depend on a deferred one, so a pause that does not come to rest ends, and is tried again.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+const TRY_FOR: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(1);
+
+/// What a daemon that has exited for a restart tells the guardian and the next daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Note {
+    /// The executable of the next daemon.
+    pub(super) program: PathBuf,
+    /// When requests began to wait, on the clock of leases.
+    pub(super) paused_at: u64,
+    pub(super) protection: Option<Protection>,
+    pub(super) locks: Vec<HeldLock>,
+}
+
+impl Note {
+    pub(super) fn of(ledger: &Ledger) -> Option<Self> {
+        serde_json::from_slice(&ledger.note()?).ok()
+    }
+}
+
+/// The parts of a daemon that a restart involves.
+pub(crate) struct Restart {
+    pub(super) fs: Arc<Fs>,
+    pub(super) tracker: Arc<Tracker>,
+    pub(super) kernel: Notifier,
+    pub(super) cache: Arc<KernelCache>,
+    pub(super) locks: Arc<FileLocks>,
+    pub(super) services: Arc<Services>,
+    pub(super) guardian: Signaller,
+    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Set when the restart can no longer be refused.
+    pub(super) note: Mutex<Option<Note>>,
+}
+
+impl Restart {
+    /// Returns when the daemon has stopped serving. `program` supports ledgers of `ledger_versions`.
+    ///
+    /// # Errors
+    /// Why the daemon goes on.
+    pub(crate) async fn run(&self, program: PathBuf, ledger_versions: &[u64]) -> Result<(), String> {
+        if !ledger_versions.contains(&LEDGER_VERSION) {
+            return Err(
+                "this program cannot take over from the running daemon; unmount the volume and mount it again".into()
+            );
+        }
+        let _turn =
+            self.turn.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;
+        self.check()?;
+        tracing::info!(program = %program.display(), "restarting the daemon");
+        self.cache.set_uncached(true);
+        let stopped = self.stop(program).await;
+        if let Err(cause) = &stopped {
+            tracing::warn!("restart refused: {cause}");
+            self.cache.set_uncached(false);
+            self.services.resume();
+        }
+        stopped
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if self.fs.is_frozen() {
+            Err("the volume is frozen; run 'lunfs thaw' first".into())
+        } else if self.fs.withdrawn().is_some() || !self.tracker.ledger().is_complete() {
+            Err("the mount has failed; see 'lunfs status'".into())
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn stop(&self, program: PathBuf) -> Result<(), String> {
+        // Programs go on during these waits.
+        tokio::time::sleep(until_expiry(self.tracker.ledger())).await;
+        if !self.services.drain().await {
+            return Err("a service has not stopped; see 'lunfs service list'".into());
+        }
+        let announcement = self.locks.grace.begin().await.map_err(|cause| format!("{cause}; try again later"))?;
+        match self.pause(&announcement.protection).await {
+            Ok(paused_at) => {
+                let protection = announcement.protection.as_ref().ok().copied();
+                announcement.keep();
+                *self.note.lock() = Some(Note { program, paused_at, protection, locks: Vec::new() });
+                let (tracker, guardian) = (Arc::clone(&self.tracker), self.guardian.clone());
+                let close = move || {
+                    tracker.close();
+                    guardian.end(Word::Restarts);
+                };
+                tokio::task::spawn_blocking(close).await.map_err(|error| error.to_string())
+            }
+            Err(cause) => {
+                drop(announcement);
+                self.tracker.resume();
+                self.locks.grace.end().await;
+                Err(cause)
+            }
+        }
+    }
+
+    /// Defers new requests, and returns when no request runs and the kernel has no page of an open file.
+    async fn pause(&self, protection: &Result<Protection, Vec<String>>) -> Result<u64, String> {
+        let (began, mut limit) = (Instant::now(), FIRST_PAUSE);
+        loop {
+            let paused_at = now().0;
+            self.tracker.pause();
+            let rest = async {
+                self.until_idle().await;
+                let recalls = self.cache.recall_pages().await;
+                self.until_idle().await;
+                recalls
+            };
+            if let Ok(recalls) = timeout(limit, rest).await {
+                self.check()?;
+                if let Err(absent) = protection
+                    && (!self.locks.held().is_empty() || self.fs.has_orphans_in_use())
+                {
+                    return Err(format!(
+                        "programs hold file locks or deleted files, which {} cannot reserve during a restart; upgrade \
+                         lunfs there first, or stop those programs",
+                        absent.join(", ")
+                    ));
+                }
+                // No page may be cached again.
+                std::mem::forget(recalls);
+                return Ok(paused_at);
+            }
+            if began.elapsed() > TRY_FOR {
+                return Err("requests in progress have not completed; see 'lunfs locks' and try again later".into());
+            }
+            self.tracker.resume();
+            limit = (limit * 2).min(PAUSE_MAX);
+            tokio::time::sleep(FIRST_PAUSE).await;
+        }
+    }
+
+    async fn until_idle(&self) {
+        while !self.tracker.is_idle() || self.kernel.is_busy() {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Whether the daemon is exiting for a restart.
+    pub(super) fn is_committed(&self) -> bool {
+        self.note.lock().is_some()
+    }
+
+    /// The volume is closed, and no request runs.
+    pub(super) fn leave_note(&self) {
+        let Some(note) = self.note.lock().take() else { return };
+        let note = serde_json::to_vec(&Note { locks: self.locks.held(), ..note });
+        if let Err(error) = note.map_err(Into::into).and_then(|note| self.tracker.ledger().leave_note(&note)) {
+            tracing::error!(%error, "cannot pass the file locks to the new daemon; their descriptors will fail with EIO");
+        }
+    }
+}

@@ -1,0 +1,393 @@
+//! The *ledger*: the state of a FUSE connection, in shared memory that outlives the daemon.
+//!
+//! It lists the inodes and open files that the kernel holds, and the requests that it waits for. With these, another
+//! process can continue the connection.
+//!
+//! Invariants:
+//! * One process at a time changes the ledger, and may be killed at any instruction. So a record's key is written last
+//!   and cleared first.
+//! * A record is written before the reply that it describes. A crash in between leaks a reference, and never loses one.
+//! * The layout is an interface between releases, because `lunfs restart` passes the ledger to a newer daemon. A change
+//!   needs a new [`VERSION`].
+//!
+//! The file is a sequence of chunks. The first is the header; each of the others holds records of one [`Table`].
+
+#![allow(unsafe_code)] // mmap(2)
+
+mod requests;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
+use rustix::mm::{MapFlags, ProtFlags};
+
+pub(super) use requests::{Slot, state};
+
+/// The version of the layout.
+pub const VERSION: u64 = 1;
+
+const CHUNK_BYTES: usize = 256 << 10;
+const CHUNK_WORDS: usize = CHUNK_BYTES / 8;
+/// Where the header has the description of the mount, and the limit of its length.
+const DESCRIPTION_AT: u64 = 4096;
+const DESCRIPTION_MAX_BYTES: usize = 64 << 10;
+
+/// The words of the header.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Field {
+    Version,
+    /// The PID of the daemon that serves the connection.
+    Owner,
+    /// The number of daemons before that one.
+    Incarnation,
+    /// Nonzero: a record could not be stored, so the connection cannot be continued.
+    IsIncomplete,
+    /// When the last dentry or attribute timeout expires, on the clock of leases.
+    CacheExpiry,
+    /// Nonzero: changes were lost, and no SYNCFS has reported that yet.
+    OwesSyncError,
+    /// What INIT has negotiated.
+    Forms,
+    /// The position and length of the restart note in the spill file; 0 unless the daemon has exited for a restart.
+    NoteAt,
+    NoteBytes,
+    DescriptionBytes,
+}
+
+/// The kinds of records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Table {
+    Inodes,
+    Handles,
+    Requests,
+}
+
+impl Table {
+    const ALL: [Self; 3] = [Self::Inodes, Self::Handles, Self::Requests];
+
+    const fn words(self) -> usize {
+        match self {
+            Self::Inodes | Self::Handles => 4,
+            Self::Requests => requests::SLOT_WORDS,
+        }
+    }
+
+    /// The word that is nonzero in a record that is in use.
+    const fn key(self) -> usize {
+        match self {
+            Self::Inodes | Self::Handles => 0,
+            Self::Requests => requests::UNIQUE,
+        }
+    }
+
+    /// The first word of the table's chunks.
+    const fn tag(self) -> u64 {
+        self as u64 + 1
+    }
+}
+
+/// Words in shared memory. Mappings last as long as the process.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Record(&'static [AtomicU64]);
+
+impl Record {
+    pub(super) fn get(self, word: usize) -> u64 {
+        self.0.get(word).map_or(0, |word| word.load(Ordering::Acquire))
+    }
+
+    pub(super) fn set(self, word: usize, value: u64) {
+        if let Some(word) = self.0.get(word) {
+            word.store(value, Ordering::Release);
+        }
+    }
+
+    /// Sets or clears `bits` of a word.
+    pub(super) fn mark(self, word: usize, bits: u64, is_set: bool) {
+        match self.0.get(word) {
+            Some(word) if is_set => word.fetch_or(bits, Ordering::AcqRel),
+            Some(word) => word.fetch_and(!bits, Ordering::AcqRel),
+            None => 0,
+        };
+    }
+
+    /// The records of a chunk. The place of the first one holds the tag.
+    fn split(self, table: Table) -> impl DoubleEndedIterator<Item = Self> {
+        self.0.chunks_exact(table.words()).skip(1).map(Self)
+    }
+}
+
+/// One process's view of a ledger.
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    file: File,
+    /// Requests that do not fit into a slot, and the restart note.
+    spill: File,
+    header: Record,
+    pools: Mutex<Pools>,
+}
+
+#[derive(Debug, Default)]
+struct Pools {
+    /// All but the header.
+    chunks: Vec<Record>,
+    free: [Vec<Record>; 3],
+    spilled_bytes: u64,
+}
+
+impl Ledger {
+    /// An empty ledger, owned by this process.
+    ///
+    /// # Errors
+    /// Those of memfd_create(2) and mmap(2).
+    pub(crate) fn create() -> io::Result<Self> {
+        let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
+        let (file, spill) = (create("lunfs-ledger")?, create("lunfs-spill")?);
+        let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
+        ledger.set(Field::Version, VERSION);
+        ledger.set(Field::Owner, std::process::id().into());
+        Ok(ledger)
+    }
+
+    /// Maps the ledger of another process. Call [`Ledger::reload`] before using its records.
+    ///
+    /// # Errors
+    /// Those of mmap(2); `Unsupported` for another version.
+    pub(crate) fn open([file, spill]: [File; 2]) -> io::Result<Self> {
+        let ledger = Self { header: map_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
+        match ledger.get(Field::Version) {
+            VERSION => Ok(ledger),
+            other => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                format!("the connection's state has version {other}, and this program supports {VERSION}"),
+            )),
+        }
+    }
+
+    /// Makes all records readable.
+    ///
+    /// # Errors
+    /// Those of mmap(2).
+    pub(crate) fn map_new_chunks(&self) -> io::Result<()> {
+        let mut pools = self.pools.lock();
+        let count = usize::try_from(self.file.metadata()?.len()).map_err(io::Error::other)? / CHUNK_BYTES;
+        for index in pools.chunks.len() + 1..count {
+            pools.chunks.push(map_chunk(&self.file, index)?);
+        }
+        Ok(())
+    }
+
+    /// Takes over from the previous process. No thread may hold a record whose key is not written yet.
+    ///
+    /// # Errors
+    /// Those of mmap(2).
+    pub(crate) fn reload(&self) -> io::Result<()> {
+        self.map_new_chunks()?;
+        let mut pools = self.pools.lock();
+        pools.free = Table::ALL.map(|table| {
+            let mut free: Vec<Record> = pools.records(table).filter(|record| record.get(table.key()) == 0).collect();
+            free.reverse();
+            free
+        });
+        pools.spilled_bytes = self.spill.metadata()?.len();
+        Ok(())
+    }
+
+    /// Descriptors for [`Ledger::open`] that the next child process inherits.
+    ///
+    /// # Errors
+    /// Those of open(2).
+    pub(crate) fn for_child(&self) -> io::Result<[OwnedFd; 2]> {
+        let reopen =
+            |file: &File| rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), OFlags::RDWR, Mode::empty());
+        Ok([reopen(&self.file)?, reopen(&self.spill)?])
+    }
+
+    pub(crate) fn get(&self, field: Field) -> u64 {
+        self.header.get(field as usize)
+    }
+
+    pub(crate) fn set(&self, field: Field, value: u64) {
+        self.header.set(field as usize, value);
+    }
+
+    /// Whether every record is in shared memory, so that another process can continue the connection.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.get(Field::IsIncomplete) == 0
+    }
+
+    /// Raises a field to at least `value`.
+    pub(crate) fn raise(&self, field: Field, value: u64) {
+        if let Some(word) = self.header.0.get(field as usize) {
+            word.fetch_max(value, Ordering::AcqRel);
+        }
+    }
+
+    /// Stores what every later daemon needs to know about the mount.
+    ///
+    /// # Errors
+    /// Those of write(2); `InvalidInput` for more than 64 KiB.
+    pub(crate) fn describe(&self, description: &[u8]) -> io::Result<()> {
+        if description.len() > DESCRIPTION_MAX_BYTES {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        self.file.write_all_at(description, DESCRIPTION_AT)?;
+        self.set(Field::DescriptionBytes, description.len() as u64);
+        Ok(())
+    }
+
+    /// # Errors
+    /// Those of read(2).
+    pub(crate) fn description(&self) -> io::Result<Vec<u8>> {
+        read(&self.file, DESCRIPTION_AT, self.get(Field::DescriptionBytes))
+    }
+
+    /// Leaves a note for the next daemon. It also states that every change is on the disk.
+    ///
+    /// # Errors
+    /// Those of write(2).
+    pub(crate) fn leave_note(&self, note: &[u8]) -> io::Result<()> {
+        self.set(Field::NoteAt, self.spill(note)?);
+        self.set(Field::NoteBytes, note.len() as u64);
+        Ok(())
+    }
+
+    /// The note of the previous daemon, if it has exited for a restart.
+    pub(crate) fn note(&self) -> Option<Vec<u8>> {
+        read(&self.spill, self.get(Field::NoteAt), self.get(Field::NoteBytes)).ok().filter(|note| !note.is_empty())
+    }
+
+    /// Appends to the spill file, and returns the position.
+    fn spill(&self, bytes: &[u8]) -> io::Result<u64> {
+        let mut pools = self.pools.lock();
+        let at = pools.spilled_bytes;
+        self.spill.write_all_at(bytes, at)?;
+        pools.spilled_bytes += bytes.len() as u64;
+        Ok(at)
+    }
+
+    /// Empties the spill file, once no request is deferred.
+    pub(super) fn clear_spill(&self) {
+        self.set(Field::NoteBytes, 0);
+        let mut pools = self.pools.lock();
+        if self.spill.set_len(0).is_ok() {
+            pools.spilled_bytes = 0;
+        }
+    }
+
+    /// A record whose key is 0. If memory is short, the record is private and the ledger incomplete.
+    pub(super) fn allocate(&self, table: Table) -> Record {
+        let mut pools = self.pools.lock();
+        loop {
+            if let Some(record) = pools.free[table as usize].pop() {
+                return record;
+            }
+            let chunk = append_chunk(&self.file, pools.chunks.len() + 1).inspect(|chunk| pools.chunks.push(*chunk));
+            let chunk = chunk.unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot record the state of the mount; if the daemon exits, open files will fail");
+                self.set(Field::IsIncomplete, 1);
+                Record(Vec::leak((0..CHUNK_WORDS).map(|_| AtomicU64::new(0)).collect()))
+            });
+            chunk.set(0, table.tag());
+            pools.free[table as usize].extend(chunk.split(table).rev());
+        }
+    }
+
+    pub(super) fn free(&self, table: Table, record: Record) {
+        record.set(table.key(), 0);
+        self.pools.lock().free[table as usize].push(record);
+    }
+
+    /// The records that are in use.
+    pub(super) fn records(&self, table: Table) -> Vec<Record> {
+        self.pools.lock().records(table).filter(|record| record.get(table.key()) != 0).collect()
+    }
+}
+
+impl Pools {
+    fn records(&self, table: Table) -> impl Iterator<Item = Record> {
+        self.chunks.iter().filter(move |chunk| chunk.get(0) == table.tag()).flat_map(move |chunk| chunk.split(table))
+    }
+}
+
+/// Reads `len` bytes, and allocates no more than the file has.
+fn read(file: &File, at: u64, len: u64) -> io::Result<Vec<u8>> {
+    if at.saturating_add(len) > file.metadata()?.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, at).map(|()| bytes)
+}
+
+fn append_chunk(file: &File, index: usize) -> io::Result<Record> {
+    let end = ((index + 1) * CHUNK_BYTES) as u64;
+    // Exceeding the limit would raise SIGXFSZ.
+    if rustix::process::getrlimit(rustix::process::Resource::Fsize).current.is_some_and(|limit| limit < end) {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    file.set_len(end)?;
+    map_chunk(file, index)
+}
+
+fn map_chunk(file: &File, index: usize) -> io::Result<Record> {
+    let offset = (index * CHUNK_BYTES) as u64;
+    if file.metadata()?.len() < offset + CHUNK_BYTES as u64 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    // SAFETY: a new, page-aligned mapping of a file that never shrinks. It is never unmapped, and its words are accessed
+    // only atomically or by the kernel.
+    unsafe {
+        let start = rustix::mm::mmap(std::ptr::null_mut(), CHUNK_BYTES, protection, MapFlags::SHARED, file, offset)?;
+        Ok(Record(std::slice::from_raw_parts(start.cast(), CHUNK_WORDS)))
+    }
+}
+
+#[cfg(test)]
+impl Ledger {
+    /// The view of the next process.
+    pub(super) fn inherited(&self) -> Self {
+        let next = Self::open(self.for_child().unwrap().map(File::from)).unwrap();
+        next.reload().unwrap();
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_process_finds_the_records_in_use_and_reuses_the_others() {
+        let first = Ledger::create().unwrap();
+        let records: Vec<Record> = (1..=20_000).map(|_| first.allocate(Table::Inodes)).collect();
+        records.iter().zip(1..).for_each(|(record, key)| record.set(0, key));
+        records.iter().step_by(2).for_each(|record| first.free(Table::Inodes, *record));
+        first.allocate(Table::Handles).set(0, 7);
+        first.describe(b"mount").unwrap();
+
+        let next = first.inherited();
+        let keys = |table| next.records(table).iter().map(|record| record.get(0)).collect::<Vec<_>>();
+        assert_eq!(keys(Table::Inodes), (2..=20_000).step_by(2).collect::<Vec<_>>());
+        assert_eq!(keys(Table::Handles), [7]);
+        assert_eq!((next.description().unwrap(), next.note()), (b"mount".to_vec(), None));
+        let size = next.file.metadata().unwrap().len();
+        assert!((0..10_000).all(|_| next.allocate(Table::Inodes).get(0) == 0));
+        assert_eq!(next.file.metadata().unwrap().len(), size);
+    }
+
+    #[test]
+    fn another_version_or_a_short_file_is_refused() {
+        let ledger = Ledger::create().unwrap();
+        ledger.set(Field::Version, VERSION + 1);
+        let opened = Ledger::open(ledger.for_child().unwrap().map(File::from));
+        assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::Unsupported);
+        assert!(Ledger::open([tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()]).is_err());
+        ledger.set(Field::NoteBytes, u64::MAX);
+        assert_eq!(ledger.note(), None);
+    }
+}

@@ -1,0 +1,334 @@
+//! Holds a connection while it has no daemon.
+//!
+//! Requests are deferred to the next daemon, and their processes wait. A standby replies only where waiting would keep
+//! a process from being killed, the kernel from dropping its caches, or an operator from unmounting.
+
+use std::collections::HashSet;
+use std::io;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::super::patience::{is_exiting, is_killed};
+use super::super::{Errno, NodeId};
+use super::abi::opcode::Opcode;
+use super::channel::{Buffer, Channel, Received};
+use super::ledger::{Ledger, Slot, state};
+use super::notify::Notifier;
+use super::stoppable::Stoppable;
+use super::tracker::{has_unsynced, listed};
+
+/// Larger than any request.
+const BUFFER_BYTES: u32 = 1 << 20;
+/// How often interrupted processes are checked for a fatal signal.
+const POLL: Duration = Duration::from_millis(50);
+/// An invalidation that makes no progress for this long is waiting for a deferred request.
+const STUCK_AFTER: Duration = Duration::from_millis(200);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
+const INVALIDATORS: usize = 8;
+const END: u64 = i64::MAX.unsigned_abs();
+/// During a restart, mount(8) and umount(8) wait for this long like other programs.
+const RESTART_MAX: Duration = Duration::from_secs(5);
+
+/// The holder of a connection.
+#[derive(Debug)]
+pub(crate) struct Standby {
+    shared: Arc<Shared>,
+    threads: Stoppable,
+}
+
+#[derive(Debug)]
+struct Shared {
+    channel: Arc<Channel>,
+    ledger: Arc<Ledger>,
+    /// The requests that the kernel waits for.
+    waiting: Mutex<Vec<Slot>>,
+    /// The next daemon restores the file locks, so it has to learn of each close(2).
+    is_restart: bool,
+    /// The kernel may still have pages of the previous daemon.
+    has_old_pages: AtomicBool,
+    is_over: AtomicBool,
+    /// Requests of mount(8) and umount(8), and when they stop waiting.
+    administrative: Mutex<Vec<Slot>>,
+    patient_until: Instant,
+}
+
+/// Which deferred requests to fail, because a thread waits for a kernel lock that one of them may hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blockers {
+    /// Those that hold pages. The kernel repeats a failed readahead.
+    Pages,
+    All,
+}
+
+impl Blockers {
+    /// For a thread that has been blocked for `time`.
+    pub(crate) fn after(time: Duration) -> Option<Self> {
+        (time >= STUCK_AFTER).then_some(if time < STUCK_AFTER * 2 { Self::Pages } else { Self::All })
+    }
+}
+
+impl Standby {
+    /// Takes over a connection that no other process reads. `is_restart`: the daemon writes all its changes, and its file
+    /// locks will be restored. `has_old_pages`: [`Standby::invalidate_pages`] follows.
+    ///
+    /// # Errors
+    /// Those of mapping the ledger and of starting threads.
+    pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
+        ledger.reload()?;
+        let shared = Arc::new(Shared {
+            channel: Arc::new(Channel::new(fuse)),
+            ledger,
+            waiting: Mutex::default(),
+            is_restart,
+            has_old_pages: AtomicBool::new(has_old_pages),
+            is_over: AtomicBool::new(false),
+            administrative: Mutex::default(),
+            patient_until: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
+        });
+        for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::ANSWERED | state::FAILED)) {
+            match slot.opcode() {
+                // Repeating a FORGET could drop a reference that the kernel still has.
+                opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
+                _ if slot.is_repeatable() => shared.hold(slot),
+                _ => shared.fail(slot, Errno::IO),
+            }
+        }
+        let (threads, reader, poller) = (Stoppable::default(), Arc::clone(&shared), Arc::clone(&shared));
+        threads.spawn("lunfs-standby".to_owned(), move |is_stopping| reader.read(is_stopping))?;
+        let polling = threads.spawn("lunfs-signals".to_owned(), move |is_stopping| {
+            while !is_stopping.load(Ordering::SeqCst) {
+                poller.release_killed();
+                // Unlike `std::thread::sleep`, this returns when the thread is stopped.
+                rustix::event::poll(&mut [], POLL.try_into().ok().as_ref()).ok();
+            }
+        });
+        let standby = Self { shared, threads };
+        polling.map(|()| standby)
+    }
+
+    /// Whether the volume has been unmounted, or its connection aborted.
+    pub(crate) fn is_over(&self) -> bool {
+        self.shared.is_over.load(Ordering::SeqCst)
+    }
+
+    /// The number of requests that wait for the next daemon.
+    pub(crate) fn waiting(&self) -> usize {
+        self.shared.waiting.lock().len()
+    }
+
+    /// Fails deferred requests with EIO.
+    pub(crate) fn fail(&self, blockers: Blockers) {
+        self.fail_if(blockers, |_| true);
+    }
+
+    fn fail_if(&self, blockers: Blockers, is_suspect: impl Fn(Slot) -> bool) {
+        let blocks = |slot: &mut Slot| (blockers == Blockers::All || slot.locks_pages()) && is_suspect(*slot);
+        let failed: Vec<Slot> = self.shared.waiting.lock().extract_if(.., blocks).collect();
+        failed.into_iter().for_each(|slot| self.shared.fail(slot, Errno::IO));
+    }
+
+    /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
+    pub(crate) fn invalidate_pages(&self) -> bool {
+        let (mut remaining, mut progressed) = (listed(&self.shared.ledger).1, Instant::now());
+        while !remaining.is_empty() {
+            let (done, finished) = mpsc::channel();
+            let queue = Arc::new(Mutex::new(remaining.clone()));
+            for _ in 0..remaining.len().min(INVALIDATORS) {
+                let (shared, queue, done) = (Arc::clone(&self.shared), Arc::clone(&queue), done.clone());
+                let invalidate = move || {
+                    while let Some(node) = pop(&queue) {
+                        shared.invalidate_unlocked_pages(node);
+                        done.send(node).ok();
+                    }
+                };
+                std::thread::Builder::new().spawn(invalidate).ok();
+            }
+            drop(done);
+            let mut invalidated = HashSet::new();
+            // A thread that meets the page of a new READ stays blocked. The next round goes around that page.
+            let is_blocked = loop {
+                match finished.recv_timeout(POLL) {
+                    Ok(node) => (_, progressed) = (invalidated.insert(node), Instant::now()),
+                    Err(error) => break error == RecvTimeoutError::Timeout,
+                }
+            };
+            queue.lock().clear();
+            remaining.retain(|node| !invalidated.contains(node));
+            if progressed.elapsed() > GIVE_UP_AFTER {
+                return false;
+            }
+            // A deferred truncation holds back writeback.
+            if let Some(blockers) = Blockers::after(progressed.elapsed()).filter(|_| is_blocked) {
+                self.fail_if(blockers, |slot| remaining.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR);
+            }
+        }
+        self.shared.has_old_pages.store(false, Ordering::SeqCst);
+        true
+    }
+}
+
+/// Releases the lock before the caller uses the value.
+fn pop(queue: &Mutex<Vec<NodeId>>) -> Option<NodeId> {
+    queue.lock().pop()
+}
+
+impl Drop for Standby {
+    /// Afterwards another process may read the connection.
+    fn drop(&mut self) {
+        self.threads.stop();
+    }
+}
+
+impl Shared {
+    fn read(&self, is_stopping: &AtomicBool) {
+        let mut buffer = Buffer::new(BUFFER_BYTES);
+        while !is_stopping.load(Ordering::SeqCst) {
+            let slot = self.ledger.slot();
+            match self.channel.receive_into(&mut buffer, slot.memory()) {
+                Ok(Received::Request(_)) if self.ledger.defer(slot, || buffer.whole()).is_ok() => self.hold(slot),
+                Ok(Received::Request(_)) => self.fail(slot, Errno::IO),
+                Ok(Received::Nothing) => self.ledger.finish(slot),
+                Ok(Received::End) | Err(_) => return self.is_over.store(true, Ordering::SeqCst),
+            }
+        }
+    }
+
+    fn hold(&self, slot: Slot) {
+        // /proc/PID/exe may block while the process closes files in exec(2).
+        let is_inspected = slot.opcode() != Opcode::FLUSH && !slot.locks_pages();
+        match slot.opcode() {
+            Opcode::FORGET | Opcode::BATCH_FORGET => {}
+            Opcode::NOTIFY_REPLY => self.ledger.finish(slot),
+            Opcode::INTERRUPT => {
+                self.ledger.interrupt(slot.argument(0));
+                self.ledger.finish(slot);
+            }
+            Opcode::DESTROY => {
+                self.is_over.store(true, Ordering::SeqCst);
+                self.answer_early(slot);
+            }
+            Opcode::RELEASE | Opcode::RELEASEDIR => self.answer_early(slot),
+            // There is no lock to release, and every exec(2) or exit(2) with a descriptor of the mount would wait.
+            Opcode::FLUSH if !self.is_restart => self.answer(slot, 0),
+            // There is nothing left to write, and sync(2) would wait on the whole host.
+            Opcode::SYNCFS if !self.is_restart => {
+                self.answer(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
+            }
+            // The page was cached under a glock that is lost.
+            Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO),
+            // Its last page may or may not be locked, so an invalidation can neither skip nor await it.
+            Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
+                self.fail(slot, Errno::IO);
+            }
+            _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN),
+            _ if is_inspected && is_mount_command(slot.pid()) => self.administrative.lock().push(slot),
+            _ => self.waiting.lock().push(slot),
+        }
+    }
+
+    fn send(&self, slot: Slot, errno: i32) {
+        // An error: the previous daemon has replied already.
+        self.channel.send(slot.unique(), -errno, &[]).ok();
+    }
+
+    fn answer(&self, slot: Slot, errno: i32) {
+        self.send(slot, errno);
+        self.ledger.finish(slot);
+    }
+
+    fn has_lost_changes(&self) -> bool {
+        has_unsynced(&self.ledger) || self.ledger.requests().iter().any(|slot| slot.has(state::FAILED))
+    }
+
+    /// Replies with success, and leaves the execution to the next daemon.
+    fn answer_early(&self, slot: Slot) {
+        self.send(slot, 0);
+        slot.mark(state::ANSWERED, true);
+    }
+
+    fn fail(&self, slot: Slot, errno: Errno) {
+        self.send(slot, errno.0);
+        // This also revokes the description, so that the kernel cannot truncate the file after a failed direct write.
+        if slot.opcode() == Opcode::WRITE { slot.mark(state::FAILED, true) } else { self.ledger.finish(slot) }
+    }
+
+    /// Once a request has been read, the kernel waits for its reply even if the process is killed.
+    fn release_killed(&self) {
+        let is_released = |slot: &mut Slot| match slot.opcode() {
+            Opcode::FLUSH => is_exiting(slot.pid()),
+            // The thread of another PID namespace cannot be inspected.
+            _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
+        };
+        if Instant::now() >= self.patient_until {
+            std::mem::take(&mut *self.administrative.lock())
+                .into_iter()
+                .for_each(|slot| self.fail(slot, Errno::NOTCONN));
+        }
+        let released: Vec<Slot> = self.waiting.lock().extract_if(.., is_released).collect();
+        for slot in released {
+            if slot.opcode() == Opcode::FLUSH {
+                self.answer_early(slot);
+            } else {
+                self.fail(slot, Errno::INTR);
+            }
+        }
+    }
+
+    /// The pages of a deferred READ are locked and empty, and an invalidation would wait for them.
+    fn invalidate_unlocked_pages(&self, node: NodeId) {
+        let range = |slot: &Slot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
+        let waiting = self.waiting.lock();
+        let locked = waiting.iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect();
+        drop(waiting);
+        let kernel = Notifier::new(Arc::clone(&self.channel), Arc::default());
+        for gap in gaps(locked) {
+            // An error: the kernel has evicted the inode.
+            kernel.invalidate_pages(node, gap.start, gap.end - gap.start).ok();
+        }
+    }
+}
+
+/// The whole pages of a file outside `ranges`, which start at page boundaries.
+fn gaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    let page_bytes = rustix::param::page_size() as u64;
+    ranges.sort_unstable_by_key(|range| range.start);
+    let (mut gaps, mut start) = (Vec::new(), 0);
+    for range in ranges.into_iter().chain(std::iter::once(END..END)) {
+        gaps.extend(Some(start..range.start.min(END)).filter(|gap| !gap.is_empty()));
+        start = start.max(range.end.min(END).next_multiple_of(page_bytes));
+    }
+    gaps
+}
+
+/// Whether the thread belongs to mount(8) or umount(8), which recognize a mount without a daemon by ENOTCONN.
+fn is_mount_command(thread: u32) -> bool {
+    std::fs::read(format!("/proc/{thread}/comm")).is_ok_and(|name| matches!(&name[..], b"mount\n" | b"umount\n"))
+}
+
+/// The same for this program, which includes the next daemon.
+fn is_lunfs(thread: u32) -> bool {
+    let program = |process: &str| {
+        let path = std::fs::read_link(format!("/proc/{process}/exe")).ok()?;
+        Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
+    };
+    program(&thread.to_string()).is_some_and(|name| name == "lunfs" || Some(name) == program("self"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_leave_out_every_page_of_a_read() {
+        let page = rustix::param::page_size() as u64;
+        assert_eq!(gaps(Vec::new()), std::slice::from_ref(&(0..END)));
+        let reads = vec![8 * page..9 * page - 1, 0..page, 2 * page..6 * page, 3 * page..4 * page];
+        assert_eq!(gaps(reads), [page..2 * page, 6 * page..8 * page, 9 * page..END]);
+    }
+}

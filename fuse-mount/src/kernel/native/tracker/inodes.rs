@@ -1,0 +1,423 @@
+//! The inodes and open files that the kernel holds. A state machine whose only output is the ledger.
+//!
+//! An inode that an earlier daemon gave to the kernel is *inherited*. Its file may be gone, and its block may hold
+//! another file by now. That file then gets an *alias*, a node ID with a tag above the inode number, so that a request
+//! for the old one can never reach it.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use super::super::super::takeover::{Inherited, Unsynced};
+use super::super::super::{Errno, Lock, LockKind, NodeId};
+use super::super::ledger::{Field, Ledger, Record, Table};
+
+/// The bits of a node ID that hold the inode number. No disk has more blocks.
+const NUMBER_BITS: u32 = 55;
+
+/// The words of records.
+const ID: usize = 0;
+const FLAGS: usize = 1;
+const GENERATION: usize = 2;
+const LOOKUPS: usize = 3;
+const NODE: usize = 2;
+
+/// Flags of an inode: it may have changes that are not on the disk,
+const UNSYNCED: u64 = 1;
+/// among them its creation. A crash would let another file get the same number and generation.
+const NEW: u64 = 2;
+/// It was created by TMPFILE, and has never had a name.
+const LINKABLE: u64 = 4;
+/// Its file is gone.
+const STALE: u64 = 8;
+/// Flag of an inode or a handle: changes were lost, and the next fsync reports that.
+const OWES_ERROR: u64 = 16;
+/// Flags of a handle: it is open for writing,
+const WRITABLE: u64 = 1;
+/// may hold a file lock,
+const LOCKED: u64 = 2;
+/// or may have lost writes or a lock, so that every use fails.
+const REVOKED: u64 = 4;
+
+/// The node ID by which the service knows the inode.
+pub(super) const fn untagged(id: NodeId) -> NodeId {
+    NodeId(id.0 & ((1 << NUMBER_BITS) - 1))
+}
+
+/// Serialises the attempts to adopt one inherited inode.
+pub(super) type Adoption = Arc<tokio::sync::Mutex<()>>;
+
+#[derive(Debug)]
+struct Inode {
+    record: Record,
+    /// The kernel's references that the service does not know of.
+    inherited: u64,
+    is_adopted: bool,
+    adoption: Option<Adoption>,
+    /// Changes in progress.
+    changing: u32,
+    /// The transaction that creates it.
+    created_in: u64,
+    handles: Vec<u64>,
+    revoked: usize,
+}
+
+impl Inode {
+    fn new(record: Record) -> Self {
+        let (adoption, handles) = (None, Vec::new());
+        Self { record, inherited: 0, is_adopted: true, adoption, changing: 0, created_in: 0, handles, revoked: 0 }
+    }
+
+    fn has(&self, flags: u64) -> bool {
+        self.record.get(FLAGS) & flags != 0
+    }
+}
+
+#[derive(Debug)]
+struct Handle {
+    record: Record,
+    /// For each owner, a range that contains its locks.
+    locks: Vec<Lock>,
+}
+
+impl Handle {
+    fn has(&self, flags: u64) -> bool {
+        self.record.get(FLAGS) & flags != 0
+    }
+
+    fn node(&self) -> NodeId {
+        NodeId(self.record.get(NODE))
+    }
+}
+
+/// The node IDs in a ledger: those of all inodes, and those with an open file.
+pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
+    let open: HashSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
+    let all = ledger.records(Table::Inodes).into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| NodeId(it.get(ID)));
+    (all.collect(), open.into_iter().map(NodeId).collect())
+}
+
+/// Whether a ledger records changes that may not be on the disk, or a loss that no SYNCFS has reported.
+pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
+    ledger.get(Field::OwesSyncError) != 0
+        || ledger.records(Table::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
+}
+
+#[derive(Debug)]
+pub(super) struct Inodes {
+    ledger: Arc<Ledger>,
+    inodes: HashMap<NodeId, Inode>,
+    handles: HashMap<u64, Handle>,
+    /// The node ID of each existing file that has an alias.
+    aliases: HashMap<NodeId, NodeId>,
+    unsynced: HashSet<NodeId>,
+}
+
+impl Inodes {
+    /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
+    pub(super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
+        let (inodes, handles, aliases, unsynced) = Default::default();
+        let mut all = Self { ledger, inodes, handles, aliases, unsynced };
+        for record in all.ledger.records(Table::Inodes) {
+            let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
+            if inherited == 0 && (is_synced || record.get(FLAGS) & UNSYNCED == 0) {
+                all.ledger.free(Table::Inodes, record);
+                continue;
+            }
+            if !is_synced && record.get(FLAGS) & NEW != 0 {
+                record.mark(FLAGS, STALE, true);
+            }
+            if id != untagged(id) && record.get(FLAGS) & STALE == 0 {
+                all.aliases.insert(untagged(id), id);
+            }
+            all.inodes.insert(id, Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) });
+        }
+        for record in all.ledger.records(Table::Handles) {
+            all.insert_handle(Handle { record, locks: Vec::new() });
+        }
+        for id in all.inodes.iter().filter(|(_, inode)| inode.has(UNSYNCED)).map(|(id, _)| *id).collect::<Vec<_>>() {
+            if !is_synced {
+                all.lose_changes(id);
+            }
+            all.mark(id, UNSYNCED | NEW, false);
+        }
+        if !all.inodes.contains_key(&NodeId::ROOT) {
+            all.bind(NodeId::ROOT, 0, None);
+        }
+        all
+    }
+
+    fn mark(&self, id: NodeId, flags: u64, is_set: bool) {
+        if let Some(inode) = self.inodes.get(&id) {
+            inode.record.mark(FLAGS, flags, is_set);
+        }
+    }
+
+    /// Changes of an inode may have been lost.
+    pub(super) fn lose_changes(&mut self, id: NodeId) {
+        self.ledger.set(Field::OwesSyncError, 1);
+        self.mark(id, OWES_ERROR, true);
+        self.revoke(id, WRITABLE);
+        for handle in self.handles_of(id) {
+            handle.record.mark(FLAGS, OWES_ERROR, true);
+        }
+    }
+
+    /// Ends all file locks of the previous daemon except `restored`. A process may write through another description
+    /// than the one that it has locked.
+    pub(super) fn settle_locks(&mut self, restored: Option<&[(u64, Lock)]>) {
+        let locked = self.handles.values().filter(|handle| handle.has(LOCKED));
+        for (id, record) in locked.map(|handle| (handle.node(), handle.record)).collect::<Vec<_>>() {
+            if restored.is_none() {
+                self.revoke(id, WRITABLE | LOCKED);
+            }
+            record.mark(FLAGS, LOCKED, false);
+        }
+        restored.into_iter().flatten().for_each(|(handle, lock)| self.lock(*handle, *lock));
+    }
+
+    /// Revokes the inode's handles that have one of `flags`.
+    fn revoke(&mut self, id: NodeId, flags: u64) {
+        let affected = self.handles_of(id).filter(|handle| handle.has(flags) && !handle.has(REVOKED));
+        let count = affected.map(|handle| handle.record.mark(FLAGS, REVOKED, true)).count();
+        self.inodes.entry(id).and_modify(|inode| inode.revoked += count);
+    }
+
+    fn handles_of(&self, id: NodeId) -> impl Iterator<Item = &Handle> {
+        self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles).filter_map(|handle| self.handles.get(handle))
+    }
+
+    /// The number of open files, and of those that are revoked.
+    pub(super) fn count_handles(&self) -> (usize, usize) {
+        (self.handles.len(), self.handles.values().filter(|handle| handle.has(REVOKED)).count())
+    }
+
+    /// The inodes that are open.
+    pub(super) fn open_inodes(&self) -> Vec<NodeId> {
+        self.inodes.iter().filter(|(_, inode)| !inode.handles.is_empty()).map(|(id, _)| *id).collect()
+    }
+
+    /// The node ID by which the kernel knows, or would know, the existing file `node`. `None`: it knows another file
+    /// by that number.
+    pub(super) fn id_of(&self, node: NodeId) -> Option<NodeId> {
+        self.aliases.get(&node).copied().or_else(|| (!self.is_stale(node)).then_some(node))
+    }
+
+    /// Counts a reply that names the file `node`, and returns its node ID. A new inode gets `wanted` if that is free.
+    pub(super) fn bind(&mut self, node: NodeId, generation: u64, wanted: Option<NodeId>) -> NodeId {
+        let known = self.aliases.get(&node).copied().unwrap_or(node);
+        if let Some(inode) = self.inodes.get(&known).filter(|inode| !inode.has(STALE)) {
+            if inode.record.get(GENERATION) == generation {
+                inode.record.set(LOOKUPS, inode.record.get(LOOKUPS).saturating_add(1));
+                return known;
+            }
+            self.mark_stale(known);
+        }
+        self.remove_if_forgotten(known);
+        let tagged = (0..=u64::MAX >> NUMBER_BITS).map(|tag| NodeId(node.0 | tag << NUMBER_BITS));
+        // If all are taken, the kernel notices the new generation and fails the old inode.
+        let id = wanted.into_iter().chain(tagged).find(|id| !self.inodes.contains_key(id)).unwrap_or(node);
+        let record = self.ledger.allocate(Table::Inodes);
+        [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
+            .into_iter()
+            .for_each(|(w, v)| record.set(w, v));
+        if let Some(old) = self.inodes.insert(id, Inode::new(record)) {
+            self.ledger.free(Table::Inodes, old.record);
+        }
+        if id != node {
+            self.aliases.insert(node, id);
+        }
+        id
+    }
+
+    fn mark_stale(&mut self, id: NodeId) {
+        self.mark(id, STALE, true);
+        self.remove_alias(id);
+    }
+
+    fn remove_alias(&mut self, id: NodeId) {
+        if self.aliases.get(&untagged(id)) == Some(&id) {
+            self.aliases.remove(&untagged(id));
+        }
+    }
+
+    pub(super) fn is_stale(&self, id: NodeId) -> bool {
+        self.inodes.get(&id).is_some_and(|inode| inode.has(STALE))
+    }
+
+    /// FORGET. Returns the number of references that belong to the service.
+    pub(super) fn forget(&mut self, id: NodeId, count: u64) -> u64 {
+        let Some(inode) = self.inodes.get_mut(&id).filter(|_| id != NodeId::ROOT) else { return 0 };
+        let (inherited, lookups) = (inode.inherited.min(count), inode.record.get(LOOKUPS).saturating_sub(count));
+        inode.inherited -= inherited;
+        inode.record.set(LOOKUPS, lookups);
+        // The record stays until the changes are on the disk, so that a later fsync can report their loss.
+        if !inode.has(UNSYNCED) {
+            self.remove_if_forgotten(id);
+        }
+        count - inherited
+    }
+
+    fn remove_if_forgotten(&mut self, id: NodeId) {
+        let is_forgotten = self.inodes.get(&id).is_some_and(|inode| inode.record.get(LOOKUPS) == 0);
+        if let Some(inode) = is_forgotten.then(|| self.inodes.remove(&id)).flatten() {
+            self.ledger.free(Table::Inodes, inode.record);
+            self.unsynced.remove(&id);
+            self.remove_alias(id);
+        }
+    }
+
+    /// Checks that a request may use the inode. Returns the lock for its adoption if that is still to be done.
+    pub(super) fn check_inode(&mut self, id: NodeId) -> Result<Option<Adoption>, Errno> {
+        match self.inodes.get_mut(&id) {
+            Some(inode) if inode.has(STALE) => Err(Errno::STALE),
+            Some(inode) if !inode.is_adopted => Ok(Some(Arc::clone(inode.adoption.get_or_insert_default()))),
+            _ => Ok(None),
+        }
+    }
+
+    /// What the service needs to adopt the inode. `None`: it has.
+    pub(super) fn inherited(&self, id: NodeId) -> Option<Inherited> {
+        let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
+        let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
+        Some(Inherited { node: untagged(id), generation, handles: inode.handles.clone(), is_linkable })
+    }
+
+    /// The service has taken one reference, or found that the file is gone. Returns whether that reference is surplus.
+    pub(super) fn adopted(&mut self, id: NodeId, exists: bool) -> bool {
+        if !exists {
+            self.mark_stale(id);
+            return false;
+        }
+        let Some(inode) = self.inodes.get_mut(&id) else { return true };
+        let is_surplus = inode.inherited == 0;
+        (inode.is_adopted, inode.adoption, inode.inherited) = (true, None, inode.inherited.saturating_sub(1));
+        is_surplus
+    }
+
+    /// Whether the kernel must ask before each cached read of the inode, so that a revoked handle fails.
+    pub(super) fn has_revoked(&self, id: NodeId) -> bool {
+        self.inodes.get(&id).is_some_and(|inode| inode.revoked > 0)
+    }
+
+    pub(super) fn is_revoked(&self, handle: u64) -> bool {
+        self.handles.get(&handle).is_some_and(|handle| handle.has(REVOKED))
+    }
+
+    /// Whether an fsync has to report lost changes. As with `errseq_t`, each description that was open at the time
+    /// does so once, and a later one only if none has.
+    pub(super) fn take_error(&mut self, id: NodeId, handle: u64) -> bool {
+        let handles = self.handles.get(&handle).map(|handle| handle.record);
+        let owing = handles.into_iter().chain(self.inodes.get(&id).map(|inode| inode.record));
+        let owing = owing.filter(|record| record.get(FLAGS) & OWES_ERROR != 0);
+        owing.map(|record| record.mark(FLAGS, OWES_ERROR, false)).count() > 0
+    }
+
+    /// A request begins to change the inode. Returns whether all inodes were synced until now.
+    pub(super) fn begin_change(&mut self, id: NodeId) -> bool {
+        let Some(inode) = self.inodes.get_mut(&id) else { return false };
+        inode.changing += 1;
+        if inode.has(UNSYNCED) {
+            return false;
+        }
+        inode.record.mark(FLAGS, UNSYNCED, true);
+        self.unsynced.insert(id) && self.unsynced.len() == 1
+    }
+
+    pub(super) fn end_change(&mut self, id: NodeId) {
+        self.inodes.entry(id).and_modify(|inode| inode.changing = inode.changing.saturating_sub(1));
+    }
+
+    /// The inode is created by `transaction`; 0 if that is durable already.
+    pub(super) fn created(&mut self, id: NodeId, transaction: u64, is_linkable: bool) {
+        self.mark(id, LINKABLE, is_linkable);
+        if let Some(inode) = self.inodes.get_mut(&id).filter(|_| transaction != 0) {
+            inode.created_in = transaction;
+            inode.record.mark(FLAGS, UNSYNCED | NEW, true);
+            self.unsynced.insert(id);
+        }
+    }
+
+    pub(super) fn linked(&self, id: NodeId) {
+        self.mark(id, LINKABLE, false);
+    }
+
+    /// The inodes that may have changes which are not on the disk.
+    pub(super) fn unsynced(&self) -> Vec<NodeId> {
+        self.unsynced.iter().copied().collect()
+    }
+
+    /// Records what `ask` says about an inode's changes.
+    pub(super) fn review(&mut self, id: NodeId, ask: impl FnOnce(NodeId) -> Unsynced) {
+        let Some(inode) = self.inodes.get(&id).filter(|inode| inode.has(UNSYNCED)) else { return };
+        let found = ask(untagged(id));
+        if found.durable >= inode.created_in {
+            inode.record.mark(FLAGS, NEW, false);
+        }
+        if inode.changing == 0 && found.transaction == 0 && !found.has_data {
+            inode.record.mark(FLAGS, UNSYNCED | NEW, false);
+            self.unsynced.remove(&id);
+            self.remove_if_forgotten(id);
+        }
+    }
+
+    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool) {
+        let (record, flags) = (self.ledger.allocate(Table::Handles), if is_writable { WRITABLE } else { 0 });
+        [(FLAGS, flags), (NODE, id.0), (ID, handle)].into_iter().for_each(|(word, value)| record.set(word, value));
+        self.insert_handle(Handle { record, locks: Vec::new() });
+    }
+
+    fn insert_handle(&mut self, handle: Handle) {
+        let number = handle.record.get(ID);
+        if let Some(inode) = self.inodes.get_mut(&handle.node()) {
+            inode.handles.push(number);
+            inode.revoked += usize::from(handle.has(REVOKED));
+        }
+        self.handles.insert(number, handle);
+    }
+
+    /// RELEASE. Returns whether the handle was open.
+    pub(super) fn release(&mut self, number: u64) -> bool {
+        let Some(handle) = self.handles.remove(&number) else { return false };
+        if let Some(inode) = self.inodes.get_mut(&handle.node()) {
+            // Recent handles are closed first.
+            if let Some(index) = inode.handles.iter().rposition(|other| *other == number) {
+                inode.handles.swap_remove(index);
+            }
+            inode.revoked = inode.revoked.saturating_sub(usize::from(handle.has(REVOKED)));
+        }
+        self.ledger.free(Table::Handles, handle.record);
+        true
+    }
+
+    /// A SETLK has succeeded.
+    pub(super) fn lock(&mut self, number: u64, lock: Lock) {
+        let Some(handle) = self.handles.get_mut(&number) else { return };
+        if lock.kind == LockKind::Unlock {
+            let id = handle.node();
+            return self.unlock(id, lock);
+        }
+        match handle.locks.iter_mut().find(|held| (held.owner, held.flock) == (lock.owner, lock.flock)) {
+            Some(held) => (held.start, held.end) = (held.start.min(lock.start), held.end.max(lock.end)),
+            None => handle.locks.push(lock),
+        }
+        handle.record.mark(FLAGS, LOCKED, true);
+    }
+
+    /// An owner has no lock of the inode in the range of `unlock` any more.
+    pub(super) fn unlock(&mut self, id: NodeId, unlock: Lock) {
+        let is_released = |held: &Lock| {
+            (held.owner, held.flock) == (unlock.owner, unlock.flock)
+                && (held.flock || unlock.start <= held.start && held.end <= unlock.end)
+        };
+        for number in self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles) {
+            if let Some(handle) = self.handles.get_mut(number).filter(|handle| !handle.locks.is_empty()) {
+                handle.locks.retain(|held| !is_released(held));
+                handle.record.mark(FLAGS, LOCKED, !handle.locks.is_empty());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "inodes_test.rs"]
+mod tests;

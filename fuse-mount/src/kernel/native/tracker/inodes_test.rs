@@ -1,0 +1,109 @@
+use super::*;
+
+const FILE: NodeId = NodeId(100);
+const SYNCED: Unsynced = Unsynced { transaction: 0, has_data: false, durable: 9 };
+const LOCK: Lock = Lock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
+const READER: u64 = 8;
+const WRITER: u64 = 16;
+
+/// A table with one file, which is open for reading and for writing.
+fn with_open_file() -> Inodes {
+    let mut inodes = Inodes::load(Arc::new(Ledger::create().unwrap()), true);
+    assert_eq!(inodes.bind(FILE, 1, None), FILE);
+    inodes.open(FILE, READER, false);
+    inodes.open(FILE, WRITER, true);
+    inodes
+}
+
+fn crash(inodes: &Inodes) -> Inodes {
+    let mut next = Inodes::load(Arc::new(inodes.ledger.inherited()), false);
+    next.settle_locks(None);
+    next
+}
+
+fn change(inodes: &mut Inodes) {
+    inodes.begin_change(FILE);
+    inodes.end_change(FILE);
+}
+
+#[test]
+fn synced_changes_revoke_nothing() {
+    let mut inodes = with_open_file();
+    change(&mut inodes);
+    inodes.review(FILE, |_| SYNCED);
+    let mut next = crash(&inodes);
+    assert_eq!(next.count_handles(), (2, 0));
+    assert!(!next.take_error(FILE, WRITER));
+}
+
+#[test]
+fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
+    let mut inodes = with_open_file();
+    inodes.begin_change(FILE);
+    inodes.review(FILE, |_| SYNCED);
+    let mut next = crash(&crash(&inodes));
+    assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.has_revoked(FILE));
+    assert!(next.take_error(FILE, READER) && !next.take_error(FILE, READER));
+    assert!(next.release(WRITER) && !next.has_revoked(FILE));
+}
+
+#[test]
+fn the_loss_is_reported_after_the_kernel_has_evicted_the_inode() {
+    let mut inodes = with_open_file();
+    change(&mut inodes);
+    assert!(inodes.release(READER) && inodes.release(WRITER));
+    assert_eq!(inodes.forget(FILE, 1), 1);
+    let mut next = crash(&inodes);
+    assert_eq!(next.bind(FILE, 1, None), FILE);
+    assert!(next.take_error(FILE, 24) && !next.take_error(FILE, 24));
+}
+
+#[test]
+fn only_a_lock_that_is_still_held_revokes_handles() {
+    let mut inodes = with_open_file();
+    inodes.lock(READER, LOCK);
+    inodes.lock(WRITER, Lock { kind: LockKind::Unlock, start: 0, ..LOCK });
+    let mut next = crash(&inodes);
+    assert_eq!(next.count_handles(), (2, 0));
+    next.lock(READER, LOCK);
+    next.lock(READER, Lock { kind: LockKind::Unlock, end: 18, ..LOCK });
+
+    let mut restarted = Inodes::load(Arc::new(next.ledger.inherited()), true);
+    restarted.settle_locks(Some(&[(READER, LOCK)]));
+    assert_eq!(restarted.count_handles(), (2, 0));
+    assert_eq!(crash(&restarted).count_handles(), (2, 2));
+}
+
+#[test]
+fn a_file_in_the_block_of_an_inherited_inode_gets_an_alias() {
+    let mut next = crash(&with_open_file());
+    let alias = next.bind(FILE, 2, None);
+    assert!(alias != FILE && untagged(alias) == FILE && next.id_of(FILE) == Some(alias));
+    assert_eq!(next.check_inode(FILE).unwrap_err(), Errno::STALE);
+    assert!(next.check_inode(alias).unwrap().is_none());
+    assert_eq!(crash(&next).bind(FILE, 2, None), alias);
+    assert_eq!((next.forget(alias, 1), next.id_of(FILE)), (1, None));
+    assert_eq!((next.forget(FILE, 1), next.id_of(FILE)), (0, Some(FILE)));
+}
+
+#[test]
+fn an_uncommitted_creation_is_stale_even_if_the_generation_recurs() {
+    for (durable, is_stale) in [(4, true), (5, false)] {
+        let mut inodes = with_open_file();
+        inodes.created(FILE, 5, false);
+        inodes.review(FILE, |_| Unsynced { transaction: 6, has_data: true, durable });
+        assert_eq!(crash(&inodes).bind(FILE, 1, None) != FILE, is_stale);
+    }
+}
+
+#[test]
+fn the_service_gets_back_exactly_the_references_that_it_has_taken() {
+    let mut inodes = with_open_file();
+    inodes.bind(FILE, 1, None);
+    let mut next = crash(&inodes);
+    next.bind(FILE, 1, None);
+    assert_eq!(next.inherited(FILE).unwrap().handles, [READER, WRITER]);
+    assert!(!next.adopted(FILE, true) && next.inherited(FILE).is_none());
+    assert_eq!((next.forget(FILE, 1), next.forget(FILE, 2)), (0, 2));
+    assert_eq!(listed(&next.ledger).0, [NodeId::ROOT]);
+}

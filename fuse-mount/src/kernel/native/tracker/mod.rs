@@ -1,0 +1,297 @@
+//! Keeps the [ledger](super::ledger) up to date with each request, and continues from an inherited one.
+
+mod inodes;
+mod request;
+mod usage;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use super::super::takeover::Successor;
+use super::super::{Errno, Lock, NodeId};
+use super::abi::opcode::Opcode;
+use super::channel::Buffer;
+use super::ledger::{Field, Ledger, Slot, state};
+use super::stoppable::Stoppable;
+pub(super) use inodes::has_unsynced;
+pub(crate) use inodes::listed;
+use inodes::{Adoption, Inodes, untagged};
+pub(super) use request::Tracked;
+
+/// The handles of one daemon differ from those of all others in the bits from this one on.
+const INCARNATION_SHIFT: u32 = 43;
+/// Marks the handles that the tracker assigns to directories. The service uses their three low bits.
+const DIRECTORY: u64 = 1 << 63;
+/// Inodes whose changes have ended are reviewed at least this often.
+const REVIEW_EVERY: Duration = Duration::from_secs(1);
+const REVIEWED_AT_ONCE: usize = 256;
+const ADOPTED_AT_ONCE: usize = 64;
+
+/// What happens to new requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Intake {
+    Serving,
+    /// Requests are deferred, except those that an invalidation or a running request may wait for.
+    Paused,
+    /// The connection belongs to the next process. All requests are deferred, and no reply is sent.
+    Closed,
+}
+
+/// The daemon's side of a ledger.
+pub(crate) struct Tracker {
+    pub(super) ledger: Arc<Ledger>,
+    service: Arc<dyn Successor>,
+    inodes: Mutex<Inodes>,
+    /// Read-locked while a request changes the ledger or replies.
+    intake: RwLock<Intake>,
+    /// The running requests that a pause waits for.
+    running: AtomicUsize,
+    directories: AtomicU64,
+    /// Signalled when an inode becomes unsynced.
+    changed: Notify,
+    pub(super) readers: Stoppable,
+    /// Executes the deferred requests.
+    pub(super) replay: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Whether some file may have an alias or share its number with a stale inode.
+    has_aliases: AtomicBool,
+}
+
+impl std::fmt::Debug for Tracker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tracker").finish_non_exhaustive()
+    }
+}
+
+impl Tracker {
+    /// The tracker of a new connection.
+    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn Successor>) -> Self {
+        Self::load(ledger, service, true)
+    }
+
+    /// Continues a connection that no other process reads. `is_synced`: the previous daemon has written all changes.
+    /// [`Tracker::settle_locks`] must follow.
+    pub(crate) fn inherit(ledger: Arc<Ledger>, service: Arc<dyn Successor>, is_synced: bool) -> Self {
+        let tracker = Self::load(ledger, service, is_synced);
+        tracker.has_aliases.store(true, Ordering::Relaxed);
+        for slot in tracker.ledger.requests() {
+            if slot.has(state::FAILED) {
+                tracker.inodes.lock().lose_changes(slot.node());
+                tracker.ledger.finish(slot);
+            } else {
+                slot.mark(state::DEFERRED, true);
+            }
+        }
+        tracker
+    }
+
+    fn load(ledger: Arc<Ledger>, service: Arc<dyn Successor>, is_synced: bool) -> Self {
+        Self {
+            inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
+            directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
+            ledger,
+            service,
+            intake: RwLock::new(Intake::Serving),
+            running: AtomicUsize::new(0),
+            changed: Notify::new(),
+            readers: Stoppable::default(),
+            replay: OnceLock::new(),
+            has_aliases: AtomicBool::new(false),
+        }
+    }
+
+    /// The service's handles must be greater than this, by less than 2^43.
+    pub(crate) fn first_handle(ledger: &Ledger) -> u64 {
+        (ledger.get(Field::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
+    }
+
+    pub(crate) const fn ledger(&self) -> &Arc<Ledger> {
+        &self.ledger
+    }
+
+    /// Whether changes were lost since the previous call.
+    pub(crate) fn take_sync_error(&self) -> bool {
+        let is_owed = self.ledger.get(Field::OwesSyncError) != 0;
+        self.ledger.set(Field::OwesSyncError, 0);
+        is_owed
+    }
+
+    /// Revokes the descriptions that have lost a file lock. `restored`: all locks were kept, and these are their handles.
+    pub(crate) fn settle_locks(&self, restored: Option<&[(u64, Lock)]>) {
+        self.inodes.lock().settle_locks(restored);
+    }
+
+    /// The number of open descriptions, and of those that are revoked.
+    pub(crate) fn count_handles(&self) -> (usize, usize) {
+        self.inodes.lock().count_handles()
+    }
+
+    /// Adopts all open files, which protects them from deallocation. Other inodes are adopted on first use.
+    pub(crate) async fn adopt_open_files(&self) {
+        let open = self.inodes.lock().open_inodes();
+        let adopt = async |id| {
+            let adoption = self.inodes.lock().check_inode(id);
+            if let Ok(Some(adoption)) = adoption {
+                self.adopt(id, adoption).await.ok();
+            }
+        };
+        futures_util::stream::iter(open).for_each_concurrent(ADOPTED_AT_ONCE, |id| adopt(id)).await;
+    }
+
+    async fn adopt(&self, id: NodeId, adoption: Adoption) -> Result<(), Errno> {
+        let _turn = tokio::select! {
+            biased;
+            turn = adoption.lock() => turn,
+            () = fs_core::interrupt::came() => return Err(Errno::INTR),
+        };
+        let inherited = {
+            let mut inodes = self.inodes.lock();
+            inodes.check_inode(id)?;
+            inodes.inherited(id)
+        };
+        let Some(inherited) = inherited else { return Ok(()) };
+        let adopted = self.service.adopt(inherited).await;
+        if matches!(adopted, Ok(()) | Err(Errno::STALE))
+            && self.update(|inodes| inodes.adopted(id, adopted.is_ok())) == Some(true)
+        {
+            self.service.release(untagged(id));
+        }
+        adopted
+    }
+
+    /// Changes the tables, unless the ledger belongs to the next process.
+    fn update<T>(&self, change: impl FnOnce(&mut Inodes) -> T) -> Option<T> {
+        let intake = self.intake.read_recursive();
+        (*intake != Intake::Closed).then(|| change(&mut self.inodes.lock()))
+    }
+
+    /// The kernel's node ID of the file that the service knows as `node`. `None`: the kernel does not know it.
+    pub(crate) fn id_of(&self, node: NodeId) -> Option<NodeId> {
+        if self.has_aliases.load(Ordering::Relaxed) { self.inodes.lock().id_of(node) } else { Some(node) }
+    }
+
+    /// FORGET. Returns what to pass on to the service.
+    pub(super) fn forget(&self, id: NodeId, count: u64) -> Option<(NodeId, u64)> {
+        self.update(|inodes| (untagged(id), inodes.forget(id, count))).filter(|(_, count)| *count > 0)
+    }
+
+    /// Follows the journal, so that a crash revokes only descriptions that may have lost changes. Never returns.
+    pub(crate) async fn follow_commits(&self) {
+        loop {
+            if !self.review_all() {
+                self.changed.notified().await;
+            }
+            tokio::time::timeout(REVIEW_EVERY, self.service.progress()).await.ok();
+        }
+    }
+
+    /// Returns whether an inode was unsynced.
+    fn review_all(&self) -> bool {
+        let unsynced = self.inodes.lock().unsynced();
+        unsynced.chunks(REVIEWED_AT_ONCE).for_each(|ids| self.review(ids));
+        !unsynced.is_empty()
+    }
+
+    fn review(&self, ids: &[NodeId]) {
+        // A failed change leaves no trace in the journal.
+        if self.service.is_superseded() {
+            return;
+        }
+        self.update(|inodes| ids.iter().for_each(|id| inodes.review(*id, |node| self.service.unsynced(node))));
+    }
+
+    /// Defers a request that has just been read, if the daemon is not to execute it now. Returns whether it did.
+    pub(super) fn defers(&self, slot: Slot, buffer: &Buffer) -> bool {
+        let intake = self.intake.read_recursive();
+        let is_needed = || match slot.opcode() {
+            Opcode::FORGET | Opcode::BATCH_FORGET | Opcode::DESTROY => true,
+            Opcode::READ if slot.locks_pages() => true,
+            _ => slot.is_writeback() || std::path::Path::new(&format!("/proc/self/task/{}", slot.pid())).exists(),
+        };
+        let defers = match *intake {
+            _ if matches!(slot.opcode(), Opcode::INTERRUPT | Opcode::NOTIFY_REPLY) => false,
+            Intake::Serving => self.service.is_superseded() && !slot.is_writeback(),
+            Intake::Paused => !is_needed(),
+            Intake::Closed => true,
+        };
+        if defers && self.ledger.defer(slot, || buffer.whole()).is_ok() {
+            return true;
+        }
+        self.count(slot);
+        false
+    }
+
+    /// Whether a pause waits for the request. The next daemon can repeat the others.
+    fn is_awaited(slot: Slot) -> bool {
+        let opcode = slot.opcode();
+        let is_reading_pages = opcode == Opcode::READ && slot.locks_pages();
+        !(opcode.is_unanswered() || matches!(opcode, Opcode::SETLKW | Opcode::INTERRUPT) || is_reading_pages)
+    }
+
+    fn count(&self, slot: Slot) {
+        if Self::is_awaited(slot) {
+            self.running.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// The request needs nothing more.
+    pub(super) fn finish(&self, slot: Slot) {
+        let is_awaited = Self::is_awaited(slot);
+        self.ledger.finish(slot);
+        if is_awaited {
+            self.running.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Takes the deferred requests out of the ledger's custody, with their bytes.
+    pub(super) fn take_deferred(&self) -> Vec<(Slot, Vec<u8>)> {
+        let deferred = self.ledger.requests().into_iter().filter(|slot| slot.has(state::DEFERRED));
+        let take = |slot: Slot| {
+            // Without its bytes the request fails as malformed.
+            let bytes = self.ledger.load(slot).unwrap_or_default();
+            self.count(slot);
+            slot.start();
+            (slot, bytes)
+        };
+        let taken = deferred.map(take).collect();
+        self.ledger.clear_spill();
+        taken
+    }
+
+    /// Defers new requests until [`Tracker::resume`] or [`Tracker::close`].
+    pub(crate) fn pause(&self) {
+        let mut intake = self.intake.write();
+        if *intake == Intake::Serving {
+            *intake = Intake::Paused;
+        }
+    }
+
+    /// Whether no request is running, except waits for a file lock and READs for the page cache.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.running.load(Ordering::SeqCst) == 0
+    }
+
+    /// Executes the requests that were deferred during a pause.
+    pub(crate) fn resume(&self) {
+        let mut intake = self.intake.write();
+        if *intake == Intake::Paused {
+            *intake = Intake::Serving;
+            drop(intake);
+            self.replay.get().iter().for_each(|replay| replay());
+        }
+    }
+
+    /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
+    pub(crate) fn close(&self) {
+        *self.intake.write() = Intake::Closed;
+        self.readers.stop();
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        *self.intake.read_recursive() == Intake::Closed
+    }
+}

@@ -1,0 +1,103 @@
+//! What a request uses and changes.
+
+use super::super::super::NodeId;
+use super::super::abi::flags::write;
+use super::super::abi::opcode::Opcode;
+use super::super::abi::requests::WriteIn;
+use super::super::ledger::{Slot, state};
+use super::super::request::{Header, Request};
+use super::inodes::untagged;
+
+/// The bit of an ioctl number that says that the argument is an input.
+const IOCTL_WRITES: u32 = rustix::ioctl::opcode::write::<()>(0, 0);
+
+/// The inodes and descriptions of a request.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    pub(super) nodes: [Option<NodeId>; 2],
+    pub(super) changes: [Option<NodeId>; 2],
+    pub(super) handles: [Option<u64>; 2],
+}
+
+impl Usage {
+    /// Also replaces the request's node IDs with those of the service.
+    pub(super) fn extract(header: &mut Header, request: &mut Request) -> Self {
+        let (other, handles) = match request {
+            Request::Link { source: other, .. } | Request::Rename { new_parent: other, .. } => (Some(other), [None; 2]),
+            Request::CopyFileRange(copy) => {
+                (Some(&mut copy.target), [copy.source_handle, copy.target_handle].map(Some))
+            }
+            Request::Getattr { handle } => (None, [*handle, None]),
+            Request::Setattr(setattr) => (None, [setattr.handle, None]),
+            // Writeback names any writable description, whichever has dirtied the page.
+            Request::Write(request) => {
+                (None, [(request.write_flags & write::CACHE == 0).then_some(request.handle), None])
+            }
+            Request::Read { handle, .. }
+            | Request::Fsync { handle, .. }
+            | Request::Getlk { handle, .. }
+            | Request::Setlk { handle, .. }
+            | Request::Ioctl { handle, .. }
+            | Request::Fallocate { handle, .. }
+            | Request::Lseek { handle, .. } => (None, [Some(*handle), None]),
+            _ => (None, [None; 2]),
+        };
+        let strip = |id: &mut NodeId| std::mem::replace(id, untagged(*id));
+        let nodes = [Some(strip(&mut header.node)), other.map(strip)];
+        let changes = match request {
+            Request::CopyFileRange(_) => [nodes[1], None],
+            Request::Ioctl { command, .. } if *command & IOCTL_WRITES != 0 => nodes,
+            Request::Ioctl { .. } | Request::Tmpfile { .. } => [None; 2],
+            _ if is_change(header.opcode) => nodes,
+            _ => [None; 2],
+        };
+        Self { nodes, changes, handles }
+    }
+}
+
+const fn is_change(opcode: Opcode) -> bool {
+    use Opcode as O;
+    matches!(
+        opcode,
+        O::SETATTR
+            | O::SYMLINK
+            | O::MKNOD
+            | O::MKDIR
+            | O::UNLINK
+            | O::RMDIR
+            | O::RENAME
+            | O::RENAME2
+            | O::LINK
+            | O::WRITE
+            | O::SETXATTR
+            | O::REMOVEXATTR
+            | O::CREATE
+            | O::IOCTL
+            | O::FALLOCATE
+            | O::COPY_FILE_RANGE
+            | O::COPY_FILE_RANGE_64
+    )
+}
+
+impl Slot {
+    /// Whether the next daemon may execute the request. A change that has been started may have taken effect.
+    pub(in super::super) fn is_repeatable(self) -> bool {
+        self.has(state::DEFERRED) || self.is_complete() && !is_change(self.opcode())
+    }
+
+    /// The flags of a WRITE or READ, whose arguments have the same layout.
+    pub(in super::super) fn io(self) -> WriteIn {
+        zerocopy::transmute!([0, 1, 2, 3, 4].map(|index| self.argument(index)))
+    }
+
+    /// Whether this is the writeback of a mapping.
+    pub(in super::super) fn is_writeback(self) -> bool {
+        self.opcode() == Opcode::WRITE && self.io().write_flags & write::CACHE != 0
+    }
+
+    /// Whether this READ or WRITE goes through the page cache, and so may hold pages locked.
+    pub(in super::super) fn locks_pages(self) -> bool {
+        matches!(self.opcode(), Opcode::READ | Opcode::WRITE)
+            && self.io().write_flags & (write::CACHE | write::LOCKOWNER) == 0
+    }
+}

@@ -1,0 +1,44 @@
+//! What a service provides so that its connection can outlive the daemon.
+
+use futures_util::future::BoxFuture;
+
+use super::{Errno, NodeId};
+
+/// An inode that an earlier daemon gave to the kernel.
+#[derive(Debug)]
+pub(crate) struct Inherited {
+    pub(crate) node: NodeId,
+    pub(crate) generation: u64,
+    /// Its open descriptions.
+    pub(crate) handles: Vec<u64>,
+    /// It was created by TMPFILE, and has never had a name.
+    pub(crate) is_linkable: bool,
+}
+
+/// The changes of an inode that a crash would lose.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Unsynced {
+    /// The last transaction with such a change; 0 if there is none.
+    pub(crate) transaction: u64,
+    pub(crate) has_data: bool,
+    /// The last transaction that is on the disk.
+    pub(crate) durable: u64,
+}
+
+/// The filesystem behind a connection that has a ledger.
+pub(crate) trait Successor: Send + Sync {
+    /// Verifies an inherited inode, takes one reference to it and registers its descriptions. Called before the first
+    /// request that uses the inode. Fails with ESTALE if the file is gone.
+    fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>>;
+
+    /// Drops the reference that [`Successor::adopt`] has taken.
+    fn release(&self, node: NodeId);
+
+    fn unsynced(&self, node: NodeId) -> Unsynced;
+
+    /// Ready when changes have reached the disk since the previous call.
+    fn progress(&self) -> BoxFuture<'_, ()>;
+
+    /// Whether this daemon fails all operations from now on, and another one will replace it.
+    fn is_superseded(&self) -> bool;
+}
