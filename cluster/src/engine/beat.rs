@@ -1,7 +1,7 @@
 //! The beat: write what this node is, then read what everybody is. First the write, then the read: of two nodes that do so,
 //! one at least sees the other.
 
-use super::io::{ExpelReason, IoFailed, Output, Piece, Token};
+use super::io::{ExpelReason, IoFailed, Message, Output, Piece, Token};
 use super::{Engine, Hold, Phase};
 use crate::area::beat::{Beat, State};
 use crate::area::claim::{Claim, DRAINED_COUNT_MAX};
@@ -296,7 +296,11 @@ impl Engine {
                 self.phase = Phase::Founding { node: *node, hold: Hold::Settling { until } };
                 self.beat.postpone(until);
             }
-            (Ok(()), Phase::Claiming { .. } | Phase::Founding { .. }) => self.read_all(now),
+            (Ok(()), Phase::Claiming { .. }) => {
+                self.tell_members(Message::Look);
+                self.read_all(now);
+            }
+            (Ok(()), Phase::Founding { .. }) => self.read_all(now),
             (Ok(()), Phase::Registering | Phase::Expelled { .. } | Phase::Gone) => {}
         }
     }

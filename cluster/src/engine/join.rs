@@ -41,6 +41,7 @@ impl Engine {
             && let Some(sector) = usize::try_from(choice).ok().and_then(|choice| free.get(choice))
         {
             self.phase = Phase::Claiming { sector: Some(*sector) };
+            self.keepalive_at = now;
             self.beat.hurry(now);
         }
     }

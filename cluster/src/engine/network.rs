@@ -22,7 +22,12 @@ impl Engine {
             }
             Message::Ping => self.out.push_back(Output::Send { to: from, message: Message::Pong }),
             Message::Pong => {
-                self.answered.insert(from, now);
+                let is_first = self.answered.insert(from, now).is_none();
+                // The members admit a node as soon as its join request says that it reaches them all.
+                let reaches_all = || self.epoch.members.iter().all(|member| self.answers(member.nonce, now));
+                if is_first && matches!(self.phase, Phase::Claiming { .. }) && reaches_all() {
+                    self.beat.hurry(now);
+                }
             }
             Message::Look => self.beat.hurry(now),
         }
@@ -67,7 +72,7 @@ impl Engine {
         }
     }
 
-    fn tell_members(&mut self, message: Message) {
+    pub(super) fn tell_members(&mut self, message: Message) {
         for node in &self.epoch.members {
             if node.nonce != self.nonce {
                 self.out.push_back(Output::Send { to: node.nonce, message });
