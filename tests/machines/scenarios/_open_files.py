@@ -27,6 +27,9 @@ class OpenFiles:
         ended = time.monotonic()
         wait_until("the writer resumes", lambda: self._rounds()[-1] > before[-1] + 2, 120)
         self._lab.note(f"the writer has resumed after {time.monotonic() - ended:.1f} s")
+        self.check_no_errors(name)
+
+    def check_no_errors(self, name: str) -> None:
         self._wait_for_progress()
         errors = {line for job in self._jobs for line in job.output().split("\n")[:-1] if line != "ok"}
         self._lab.require(not errors, f"{name}: no error on an open file {sorted(errors) or ''}")
