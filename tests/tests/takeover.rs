@@ -292,6 +292,25 @@ fn callers_wait_for_the_next_daemon_and_can_be_killed() {
 }
 
 #[test]
+fn killing_a_waiting_writer_leaves_the_file_open_for_others() {
+    let pair = Pair::new("takeover-killed-writer");
+    let log = File::options().append(true).open(pair.file("log", "")).unwrap();
+    let script = "import os; print(flush=True); input(); os.write(2, b'killed')";
+    let mut writer = started(Command::new("python3").args(["-c", script]).stderr(log.try_clone().unwrap()));
+    // The kernel learns here that the file has no capabilities, and then sends only the WRITE.
+    (&log).write_all(b"first ").and_then(|()| log.sync_all()).unwrap();
+    pair.without_daemon(|| {
+        writer.stdin.take().unwrap().write_all(b"\n").unwrap();
+        until("it waits", PATIENCE, || waits_for_the_mount(&writer));
+        writer.kill().and_then(|()| writer.wait()).unwrap();
+    });
+    (&log).write_all(b"second").and_then(|()| log.sync_all()).unwrap();
+    assert_eq!(fs::read(pair.peer.path("log")).unwrap(), b"first second");
+    drop(log);
+    pair.end();
+}
+
+#[test]
 fn a_forced_unmount_ends_the_wait() {
     let pair = Pair::new("takeover-umount");
     let path = pair.file("file", "text");

@@ -40,10 +40,12 @@ impl Run for Restart {
         out.field_if("pause_ms", done.pause_ms)?;
         out.field("open_files", done.open_files as u64)?;
         out.field("file_locks", done.file_locks as u64)?;
-        let loss = match done.lost_file_locks {
-            _ if !done.is_restart => Some("the old daemon has failed during the restart"),
-            0 => None,
-            _ => Some("file locks were lost, because another node joined or the restart took too long"),
+        let loss = match done.is_intact {
+            true => None,
+            false if !done.is_restart => Some("the old daemon has failed during the restart"),
+            false => {
+                Some("another node has joined or the restart took too long, so file locks and deleted files are lost")
+            }
         };
         out.complete(loss.map_or(Ok(ExitCode::SUCCESS), |loss| {
             Err(anyhow!("{loss}; {} open files fail with EIO until they are reopened", done.revoked_files))

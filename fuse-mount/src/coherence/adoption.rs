@@ -32,6 +32,15 @@ impl Coherence {
         self.cache.as_ref().map(|cache| cache.ledger.set(Arc::clone(ledger)));
     }
 
+    /// Invalidates the pages that the kernel may have from an earlier daemon, unless this one has opened the file.
+    pub(super) async fn drop_inherited_pages(&self, node: NodeId) {
+        let is_inherited = |cache: &KernelCache| cache.ledger.get().is_some_and(|it| it.get(Field::Incarnation) > 0);
+        let may_have_pages = self.shared().is_some_and(|cache| is_inherited(cache) && !cache.pages.is_open(node.0));
+        if let Some(kernel) = self.kernel.get().filter(|_| may_have_pages).cloned() {
+            tokio::task::spawn_blocking(move || kernel.invalidate_pages(node, 0, 0)).await.ok();
+        }
+    }
+
     /// Verifies an inherited inode, takes one reference to it, and assumes the worst about the kernel's copy.
     pub(crate) async fn adopt(&self, ino: InodeNo, inherited: Inherited, orphan: Orphan) -> Result<(), Errno> {
         let (Some(cache), node) = (self.shared(), inherited.node) else { return Err(Errno::STALE) };
@@ -45,11 +54,9 @@ impl Coherence {
         if attr.kind == FileKind::Directory {
             cache.metadata.lock().inherit_listing(node, kinds().filter(|kind| *kind == LISTING).count());
             self.invalidate_attributes(node);
-        } else if inherited.handles.is_empty()
-            && let Some(kernel) = self.kernel.get().cloned()
-        {
+        } else if !inherited.is_open {
             // The guardian or the previous daemon has invalidated the open files.
-            tokio::task::spawn_blocking(move || kernel.invalidate_pages(node, 0, 0)).await.ok();
+            self.drop_inherited_pages(node).await;
         }
         for kind in kinds().filter(|kind| matches!(*kind, READER | WRITER | MAPPER)) {
             cache.inodes.opened(node);

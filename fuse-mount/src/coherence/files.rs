@@ -66,6 +66,8 @@ impl Coherence {
             cache.inodes.report(node, found);
         }
         self.await_tail(node).await?;
+        // The request does not name this inode, so it may not have been adopted.
+        self.drop_inherited_pages(node).await;
         self.open_without_barrier(found.ino, flags, caller).await
     }
 

@@ -34,8 +34,8 @@ pub struct Takeover {
     pub revoked_files: usize,
     /// File locks that were kept.
     pub file_locks: usize,
-    /// File locks that a restart could not keep.
-    pub lost_file_locks: usize,
+    /// It was a restart, and has kept all file locks and deleted open files.
+    pub is_intact: bool,
 }
 
 /// Why a restart has failed.
@@ -58,7 +58,7 @@ pub enum RestartError {
     #[error("no new daemon has taken over yet, and programs wait for one; see 'journalctl -t lunfs'")]
     Pending,
     /// The guardian has fallen back to its own executable.
-    #[error("{} has failed to take over, so the previous release serves again; see 'journalctl -t lunfs'", .0.display())]
+    #[error("{} has failed to take over, so the previous release serves again, and file locks may be lost; see 'journalctl -t lunfs'", .0.display())]
     FellBack(PathBuf),
 }
 

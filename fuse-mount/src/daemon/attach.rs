@@ -143,7 +143,7 @@ pub(super) fn start_tracking(
 pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inheritance>) {
     let (device, mount_point) = (places.device.display(), places.target.display());
     match inheritance.map(|inheritance| &inheritance.report) {
-        Some(report) if report.is_restart && report.lost_file_locks == 0 => {
+        Some(report) if report.is_intact => {
             tracing::info!(%device, %mount_point, pause_ms = report.pause_ms, "daemon restarted");
         }
         Some(report) => tracing::warn!(

@@ -52,6 +52,7 @@ mod standby;
 mod superblock;
 mod takeover;
 mod vhdx;
+mod ward;
 
 use detach::Reporter;
 use registry::{Record, Registered, State};
@@ -449,7 +450,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
     drop((fs, corruption));
     let is_expelled = is_expelled.is_some_and(|expelled| *expelled.borrow());
     if let Some(guardian) = served.guardian {
-        guardian.dismiss(&runtime, is_expelled);
+        guardian.dismiss(&runtime, if served.is_restart { Word::Restarts } else { Word::Ends { again: is_expelled } });
     }
     leave(&runtime, sharing, served.is_clean);
     // The claim goes when the device is idle, then the sign of it, and then whoever waits for the end hears of it.

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::guardian::Signaller;
 use super::services::Services;
+use super::ward::Signaller;
 use crate::coherence::guarded::Word;
 use crate::coherence::{KernelCache, until_expiry};
 use crate::host::{FileLocks, HeldLock, Protection};
@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const TRY_FOR: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(1);
 
-/// What a daemon that has exited for a restart tells the guardian and the next daemon.
+/// What a daemon that has exited for a restart tells the guardian and the next daemon. Part of the ledger's version.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Note {
     /// The executable of the next daemon.
@@ -35,6 +35,8 @@ pub(super) struct Note {
     pub(super) paused_at: u64,
     pub(super) protection: Option<Protection>,
     pub(super) locks: Vec<HeldLock>,
+    /// Deleted files may be open.
+    pub(super) has_orphans: bool,
 }
 
 impl Note {
@@ -103,7 +105,8 @@ impl Restart {
             Ok(paused_at) => {
                 let protection = announcement.protection.as_ref().ok().copied();
                 announcement.keep();
-                *self.note.lock() = Some(Note { program, paused_at, protection, locks: Vec::new() });
+                *self.note.lock() =
+                    Some(Note { program, paused_at, protection, locks: Vec::new(), has_orphans: false });
                 let (tracker, guardian) = (Arc::clone(&self.tracker), self.guardian.clone());
                 let close = move || {
                     tracker.close();
@@ -170,9 +173,28 @@ impl Restart {
     /// The volume is closed, and no request runs.
     pub(super) fn leave_note(&self) {
         let Some(note) = self.note.lock().take() else { return };
-        let note = serde_json::to_vec(&Note { locks: self.locks.held(), ..note });
+        let note =
+            serde_json::to_vec(&Note { locks: self.locks.held(), has_orphans: self.fs.has_orphans_in_use(), ..note });
         if let Err(error) = note.map_err(Into::into).and_then(|note| self.tracker.ledger().leave_note(&note)) {
             tracing::error!(%error, "cannot pass the file locks to the new daemon; their descriptors will fail with EIO");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::takeover::Description;
+    use super::*;
+
+    #[test]
+    fn the_json_of_ledger_version_1_is_unchanged() {
+        let lock = r#"{"node":9,"handle":8,"owner":7,"start":0,"end":6,"exclusive":true,"pid":5,"flock":false}"#;
+        let start = r#"{"program":"/bin/lunfs","paused_at":1,"protection":{"admissions":2,"until":3}"#;
+        let note = format!(r#"{start},"locks":[{lock}],"has_orphans":false}}"#);
+        let description = r#"{"fs":[7,1],"mount_id":4,"is_fuseblk":true,"volume":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,1]}"#;
+        assert_eq!(LEDGER_VERSION, 1);
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<Note>(&note).unwrap()).unwrap(), note);
+        let parsed: Description = serde_json::from_str(description).unwrap();
+        assert_eq!(serde_json::to_string(&parsed).unwrap(), description);
     }
 }

@@ -22,12 +22,12 @@ use super::attach::{Attached, attach, log_start, start_tracking, take_over};
 use super::control::{Served, Socket};
 use super::detach::Reporter;
 use super::follow::{Following, Own, follow};
-use super::guardian::{Guardian, Signaller, Well};
 use super::registry::{Record, Registration, State};
 use super::restart::Restart;
 use super::services::Services;
 use super::superblock::DestroyReply;
 use super::takeover::Takeover;
+use super::ward::{Guardian, Signaller, Well};
 use crate::coherence::guarded::Word;
 use crate::error::{MountError, one_line, status};
 use crate::handlers::{Handlers, IsSuperseded};
@@ -216,7 +216,7 @@ fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Opt
     let kernel = attached.session.notifier()?;
     if let Err(error) = connection::make_visible(attached.fs) {
         // It would keep the connection of a dead daemon alive, and could not end it.
-        tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; no automatic remount if the daemon dies. Mount fusectl there and mount the volume again");
+        tracing::error!(%error, "cannot start the guardian process: /sys/fs/fuse/connections is unavailable; the mount will not outlive its daemon. Mount fusectl there and mount the volume again");
         return None;
     }
     Guardian::start(
@@ -226,7 +226,7 @@ fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Opt
         (&folder, options.foreground),
     )
     .inspect_err(
-        |error| tracing::error!(%error, "cannot start the guardian process; no automatic remount if the daemon dies"),
+        |error| tracing::error!(%error, "cannot start the guardian process; the mount will not outlive its daemon"),
     )
     .ok()
 }

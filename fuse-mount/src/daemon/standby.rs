@@ -22,6 +22,7 @@ use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal};
 
 use super::again::Attempt;
+use super::guardian::Ending;
 use super::restart::Note;
 use crate::kernel::{Blockers, Field, Ledger, Notifier, READER_NAME, Standby, state_of};
 
@@ -31,7 +32,7 @@ pub(super) const GO: u8 = b'g';
 pub(super) const STOPPED: u8 = b's';
 
 const POLL: Duration = Duration::from_millis(20);
-/// A killed thread leaves read(2) at once, unless it does not get to run.
+/// A killed thread leaves read(2) or write(2) at once, unless it does not get to run.
 const READERS_EXIT_MAX: Duration = Duration::from_secs(1);
 const REMIND_EVERY: Duration = Duration::from_secs(30);
 /// The system calls in which a daemon waits for a kernel lock of its own mount.
@@ -78,16 +79,19 @@ impl<'a> Vacancy<'a> {
     pub(super) fn begin(
         (kernel, ledger): (&Notifier, &Arc<Ledger>),
         pid: u32,
-        is_restart: bool,
+        ending: Ending,
         mount_point: &'a Path,
     ) -> io::Result<Self> {
+        let (is_restart, is_killed) = (ending == Ending::Restarts, ending == Ending::Died);
         if !ledger.is_complete() {
             return Err(io::Error::other("the daemon was short of memory"));
         }
         let began = Instant::now();
-        while began.elapsed() < READERS_EXIT_MAX
-            && threads(pid).any(|it| text(it.join("comm")).starts_with(READER_NAME))
-        {
+        let may_use_connection = |thread: PathBuf| {
+            text(thread.join("comm")).starts_with(READER_NAME)
+                || is_killed && state_of(&text(thread.join("stat"))) == Some('R')
+        };
+        while began.elapsed() < READERS_EXIT_MAX && threads(pid).any(may_use_connection) {
             std::thread::sleep(POLL / 20);
         }
         let standby = Standby::start(kernel.descriptor()?, Arc::clone(ledger), is_restart, !is_restart)?;

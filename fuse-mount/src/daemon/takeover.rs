@@ -27,7 +27,7 @@ use crate::host::FileLocks;
 use crate::kernel::{Field, Ledger, Tracker};
 use crate::system::mountinfo::FsId;
 
-/// What the first daemon of a mount records for all later ones.
+/// What the first daemon of a mount records for all later ones. Part of the ledger's version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Description {
     pub(super) fs: (u32, u32),
@@ -120,7 +120,7 @@ impl Takeover {
             open_files,
             revoked_files,
             file_locks: restored.as_ref().map_or(0, Vec::len),
-            lost_file_locks: if restored.is_some() { 0 } else { held.len() },
+            is_intact: note.as_ref().is_some_and(|note| restored.is_some() || held.is_empty() && !note.has_orphans),
         };
         Ok((self.fuse.try_clone()?, tracker, Inheritance { orphans_until, report }))
     }

@@ -9,8 +9,10 @@ use super::{Errno, NodeId};
 pub(crate) struct Inherited {
     pub(crate) node: NodeId,
     pub(crate) generation: u64,
-    /// Its open descriptions.
+    /// The descriptions that earlier daemons have opened.
     pub(crate) handles: Vec<u64>,
+    /// It has those, or one that a CREATE of this daemon has opened.
+    pub(crate) is_open: bool,
     /// It was created by TMPFILE, and has never had a name.
     pub(crate) is_linkable: bool,
 }

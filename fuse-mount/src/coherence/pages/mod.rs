@@ -197,6 +197,10 @@ impl Pages {
         self.holds(number, |file| file.has_cached(range))
     }
 
+    pub(super) fn is_open(&self, number: u64) -> bool {
+        self.holds(number, |file| file.opens > 0)
+    }
+
     pub(super) fn has_writers(&self, number: u64) -> bool {
         self.holds(number, |file| file.writers > 0)
     }

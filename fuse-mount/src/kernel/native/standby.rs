@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::super::patience::{is_exiting, is_killed};
 use super::super::{Errno, NodeId};
+use super::abi::UNIQUE_INTERRUPT;
 use super::abi::opcode::Opcode;
 use super::channel::{Buffer, Channel, Received};
 use super::ledger::{Ledger, Slot, state};
@@ -93,8 +94,11 @@ impl Standby {
         });
         for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::ANSWERED | state::FAILED)) {
             match slot.opcode() {
+                Opcode::INTERRUPT => shared.hold(slot),
                 // Repeating a FORGET could drop a reference that the kernel still has.
                 opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
+                // The daemon was killed during its reply.
+                opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
                 _ if slot.is_repeatable() => shared.hold(slot),
                 _ => shared.fail(slot, Errno::IO),
             }
@@ -201,7 +205,7 @@ impl Shared {
 
     fn hold(&self, slot: Slot) {
         // /proc/PID/exe may block while the process closes files in exec(2).
-        let is_inspected = slot.opcode() != Opcode::FLUSH && !slot.locks_pages();
+        let is_inspected = !matches!(slot.opcode(), Opcode::FLUSH | Opcode::WRITE) && !slot.locks_pages();
         match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET => {}
             Opcode::NOTIFY_REPLY => self.ledger.finish(slot),
@@ -237,13 +241,20 @@ impl Shared {
         self.channel.send(slot.unique(), -errno, &[]).ok();
     }
 
+    /// Whether the kernel waits for a reply. It ignores a successful reply to an interrupt, if it knows the request.
+    fn is_pending(&self, slot: Slot) -> bool {
+        let sent = self.channel.send(slot.unique() | UNIQUE_INTERRUPT, 0, &[]);
+        !sent.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
     fn answer(&self, slot: Slot, errno: i32) {
         self.send(slot, errno);
         self.ledger.finish(slot);
     }
 
     fn has_lost_changes(&self) -> bool {
-        has_unsynced(&self.ledger) || self.ledger.requests().iter().any(|slot| slot.has(state::FAILED))
+        has_unsynced(&self.ledger)
+            || self.ledger.requests().iter().any(|slot| slot.has(state::FAILED) && slot.is_writeback())
     }
 
     /// Replies with success, and leaves the execution to the next daemon.
@@ -254,8 +265,13 @@ impl Shared {
 
     fn fail(&self, slot: Slot, errno: Errno) {
         self.send(slot, errno.0);
-        // This also revokes the description, so that the kernel cannot truncate the file after a failed direct write.
-        if slot.opcode() == Opcode::WRITE { slot.mark(state::FAILED, true) } else { self.ledger.finish(slot) }
+        // After a failed direct write the kernel truncates the file, which revoking the description prevents.
+        let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;
+        if slot.opcode() == Opcode::WRITE && (is_direct || slot.is_writeback()) {
+            slot.mark(state::FAILED, true)
+        } else {
+            self.ledger.finish(slot)
+        }
     }
 
     /// Once a request has been read, the kernel waits for its reply even if the process is killed.

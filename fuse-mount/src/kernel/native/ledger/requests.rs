@@ -26,7 +26,7 @@ pub(in super::super) mod state {
     pub(in super::super::super) const DEFERRED: u64 = 1;
     /// The kernel has its reply. The next daemon still has to execute the request.
     pub(in super::super::super) const ANSWERED: u64 = 2;
-    /// The kernel got an error for a change. The next daemon has to record the loss.
+    /// The kernel got an error for a writeback or a direct write. The next daemon has to revoke descriptions.
     pub(in super::super::super) const FAILED: u64 = 4;
     /// The requester has received a signal.
     pub(in super::super::super) const INTERRUPTED: u64 = 8;

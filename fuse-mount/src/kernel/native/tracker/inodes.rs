@@ -119,7 +119,7 @@ impl Inodes {
         let mut all = Self { ledger, inodes, handles, aliases, unsynced };
         for record in all.ledger.records(Table::Inodes) {
             let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
-            if inherited == 0 && (is_synced || record.get(FLAGS) & UNSYNCED == 0) {
+            if inherited == 0 && record.get(FLAGS) & if is_synced { OWES_ERROR } else { OWES_ERROR | UNSYNCED } == 0 {
                 all.ledger.free(Table::Inodes, record);
                 continue;
             }
@@ -177,9 +177,15 @@ impl Inodes {
 
     /// Revokes the inode's handles that have one of `flags`.
     fn revoke(&mut self, id: NodeId, flags: u64) {
-        let affected = self.handles_of(id).filter(|handle| handle.has(flags) && !handle.has(REVOKED));
-        let count = affected.map(|handle| handle.record.mark(FLAGS, REVOKED, true)).count();
-        self.inodes.entry(id).and_modify(|inode| inode.revoked += count);
+        let affected = self.handles_of(id).filter(|handle| handle.has(flags)).map(|handle| handle.record.get(ID));
+        affected.collect::<Vec<_>>().into_iter().for_each(|number| self.revoke_handle(number));
+    }
+
+    pub(super) fn revoke_handle(&mut self, number: u64) {
+        if let Some(handle) = self.handles.get(&number).filter(|handle| !handle.has(REVOKED)) {
+            handle.record.mark(FLAGS, REVOKED, true);
+            self.inodes.entry(handle.node()).and_modify(|inode| inode.revoked += 1);
+        }
     }
 
     fn handles_of(&self, id: NodeId) -> impl Iterator<Item = &Handle> {
@@ -250,8 +256,8 @@ impl Inodes {
         let (inherited, lookups) = (inode.inherited.min(count), inode.record.get(LOOKUPS).saturating_sub(count));
         inode.inherited -= inherited;
         inode.record.set(LOOKUPS, lookups);
-        // The record stays until the changes are on the disk, so that a later fsync can report their loss.
-        if !inode.has(UNSYNCED) {
+        // The record stays until the changes are on the disk, or an fsync has reported their loss.
+        if !inode.has(UNSYNCED | OWES_ERROR) {
             self.remove_if_forgotten(id);
         }
         count - inherited
@@ -276,10 +282,11 @@ impl Inodes {
     }
 
     /// What the service needs to adopt the inode. `None`: it has.
-    pub(super) fn inherited(&self, id: NodeId) -> Option<Inherited> {
+    pub(super) fn inherited(&self, id: NodeId, is_inherited: impl Fn(u64) -> bool) -> Option<Inherited> {
         let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
         let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
-        Some(Inherited { node: untagged(id), generation, handles: inode.handles.clone(), is_linkable })
+        let handles = inode.handles.iter().copied().filter(|handle| is_inherited(*handle)).collect();
+        Some(Inherited { node: untagged(id), generation, handles, is_open: !inode.handles.is_empty(), is_linkable })
     }
 
     /// The service has taken one reference, or found that the file is gone. Returns whether that reference is surplus.
@@ -355,8 +362,11 @@ impl Inodes {
         }
         if inode.changing == 0 && found.transaction == 0 && !found.has_data {
             inode.record.mark(FLAGS, UNSYNCED | NEW, false);
+            let owes_error = inode.has(OWES_ERROR);
             self.unsynced.remove(&id);
-            self.remove_if_forgotten(id);
+            if !owes_error {
+                self.remove_if_forgotten(id);
+            }
         }
     }
 

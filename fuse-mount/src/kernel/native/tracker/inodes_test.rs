@@ -54,6 +54,9 @@ fn the_loss_is_reported_after_the_kernel_has_evicted_the_inode() {
     assert!(inodes.release(READER) && inodes.release(WRITER));
     assert_eq!(inodes.forget(FILE, 1), 1);
     let mut next = crash(&inodes);
+    next.bind(FILE, 1, None);
+    next.forget(FILE, 1);
+    let mut next = crash(&next);
     assert_eq!(next.bind(FILE, 1, None), FILE);
     assert!(next.take_error(FILE, 24) && !next.take_error(FILE, 24));
 }
@@ -102,8 +105,8 @@ fn the_service_gets_back_exactly_the_references_that_it_has_taken() {
     inodes.bind(FILE, 1, None);
     let mut next = crash(&inodes);
     next.bind(FILE, 1, None);
-    assert_eq!(next.inherited(FILE).unwrap().handles, [READER, WRITER]);
-    assert!(!next.adopted(FILE, true) && next.inherited(FILE).is_none());
+    assert_eq!(next.inherited(FILE, |handle| handle == READER).unwrap().handles, [READER]);
+    assert!(!next.adopted(FILE, true) && next.inherited(FILE, |_| true).is_none());
     assert_eq!((next.forget(FILE, 1), next.forget(FILE, 2)), (0, 2));
     assert_eq!(listed(&next.ledger).0, [NodeId::ROOT]);
 }

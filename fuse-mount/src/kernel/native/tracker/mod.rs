@@ -80,7 +80,13 @@ impl Tracker {
         tracker.has_aliases.store(true, Ordering::Relaxed);
         for slot in tracker.ledger.requests() {
             if slot.has(state::FAILED) {
-                tracker.inodes.lock().lose_changes(slot.node());
+                let mut inodes = tracker.inodes.lock();
+                if slot.is_writeback() {
+                    inodes.lose_changes(slot.node())
+                } else {
+                    inodes.revoke_handle(slot.io().fh)
+                }
+                drop(inodes);
                 tracker.ledger.finish(slot);
             } else {
                 slot.mark(state::DEFERRED, true);
@@ -151,7 +157,7 @@ impl Tracker {
         let inherited = {
             let mut inodes = self.inodes.lock();
             inodes.check_inode(id)?;
-            inodes.inherited(id)
+            inodes.inherited(id, |handle| handle & !DIRECTORY < Self::first_handle(&self.ledger))
         };
         let Some(inherited) = inherited else { return Ok(()) };
         let adopted = self.service.adopt(inherited).await;

@@ -119,7 +119,7 @@ impl Tracked {
                 let adopted = self.tracker.adopt(id, adoption).await;
                 if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
                     // The kernel may truncate the file after a failed direct write, and the service does not expect that.
-                    self.tracker.update(|inodes| inodes.lose_changes(id));
+                    self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.revoke_handle(handle)));
                 }
                 adopted?;
             }
