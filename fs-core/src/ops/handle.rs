@@ -60,7 +60,8 @@ async fn find(volume: &Volume, ino: InodeNo, generation: Option<u64>, orphan: Or
 }
 
 /// # Errors
-/// `Stale` unless the bitmap says that the block is an inode with a name, or an orphan that counts; errors of reading the bitmap.
+/// `Stale` unless the bitmap says that the block is an inode with a name, or an orphan that counts; errors of reading
+/// the bitmap.
 async fn check_in_use(volume: &Volume, ino: InodeNo, orphan: Orphan) -> Result<(), FsError> {
     groups::look(volume).await?;
     // A number outside the groups says nothing about the volume: it is the user who is wrong.

@@ -145,8 +145,8 @@ pub enum ExtendedCommand {
         /// Only the glock of this inode, contended or not.
         inode: Option<u64>,
     },
-    /// Makes the daemon exit, and its guardian start `program` in its place. The reply comes when the daemon has stopped
-    /// serving, unless it exits first. No result.
+    /// Makes the daemon exit, and its guardian start `program` in its place. The reply comes when the daemon has
+    /// stopped serving, unless it exits first. No result.
     Restart {
         /// The executable.
         program: PathBuf,

@@ -110,7 +110,8 @@ pub(super) fn volume_at(target: &Path) -> Option<[u8; 16]> {
     Record::left_by(leftover::dead_at(target)?.fs)?.volume
 }
 
-/// The device that holds the volume which `was` mounted. It may have another name by now, and another volume its old one.
+/// The device that holds the volume which `was` mounted. It may have another name by now, and another volume its old
+/// one.
 ///
 /// # Errors
 /// There is none.

@@ -119,7 +119,8 @@ pub(super) fn attach(
     })
 }
 
-/// Starts the tasks of a connection that has a ledger. On return, the background work cannot deallocate an inherited file.
+/// Starts the tasks of a connection that has a ledger. On return, the background work cannot deallocate an inherited
+/// file.
 pub(super) fn start_tracking(
     runtime: &Runtime,
     (fs, tracker, locks): (&Arc<Fs>, &Arc<Tracker>, &Arc<FileLocks>),

@@ -42,13 +42,14 @@ pub(crate) fn is_killed(pid: u32) -> bool {
     capabilities::status(pid).is_some_and(|status| ends(&status))
 }
 
-/// Whether the thread is being killed, has released its memory in exit(2), or cannot be seen. `/proc/PID/stat` would tell
-/// more, but blocks while the process closes files in exec(2).
+/// Whether the thread is being killed, has released its memory in exit(2), or cannot be seen. `/proc/PID/stat` would
+/// tell more, but blocks while the process closes files in exec(2).
 pub(super) fn is_exiting(pid: u32) -> bool {
     capabilities::status(pid).is_none_or(|status| ends(&status) || !status.contains("\nVmSize:"))
 }
 
-/// Whether a fatal signal is pending, from the text of `/proc/PID/status`: masks of signals, the first one in the lowest bit.
+/// Whether a fatal signal is pending, from the text of `/proc/PID/status`: masks of signals, the first one in the
+/// lowest bit.
 fn ends(status: &str) -> bool {
     let mask = |name: &str| {
         let text = status.lines().find_map(|line| line.strip_prefix(name));

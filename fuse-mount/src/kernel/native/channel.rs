@@ -157,8 +157,8 @@ impl Buffer {
         let copied = start.iov_len.checked_sub(HEAD_BYTES).filter(|len| *len <= self.rest_bytes).ok_or(Errno::INVAL)?;
         let after = self.rest.as_mut_ptr().wrapping_add(copied);
         let parts = [start, libc::iovec { iov_base: after.cast(), iov_len: self.rest_bytes - copied }];
-        // SAFETY: both parts are atomics or memory of this buffer that nobody else refers to, as long as they say: `rest`
-        // has room for `rest_bytes`. The kernel only writes to them.
+        // SAFETY: both parts are atomics or memory of this buffer that nobody else refers to, as long as they say:
+        // `rest` has room for `rest_bytes`. The kernel only writes to them.
         let read = unsafe { libc::readv(fuse.as_raw_fd(), parts.as_ptr(), 2) };
         let len = usize::try_from(read)
             .map_err(|_| Errno::from_raw_os_error(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)))?;

@@ -75,8 +75,8 @@ impl Blockers {
 }
 
 impl Standby {
-    /// Takes over a connection that no other process reads. `is_restart`: the daemon writes all its changes, and its file
-    /// locks will be restored. `has_old_pages`: [`Standby::invalidate_pages`] follows.
+    /// Takes over a connection that no other process reads. `is_restart`: the daemon writes all its changes, and its
+    /// file locks will be restored. `has_old_pages`: [`Standby::invalidate_pages`] follows.
     ///
     /// # Errors
     /// Those of mapping the ledger and of starting threads.

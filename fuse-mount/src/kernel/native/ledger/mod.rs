@@ -339,8 +339,8 @@ fn map_chunk(file: &File, index: usize) -> io::Result<Record> {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let protection = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: a new, page-aligned mapping of a file that never shrinks. It is never unmapped, and its words are accessed
-    // only atomically or by the kernel.
+    // SAFETY: a new, page-aligned mapping of a file that never shrinks. It is never unmapped, and its words are
+    // accessed only atomically or by the kernel.
     unsafe {
         let start = rustix::mm::mmap(std::ptr::null_mut(), CHUNK_BYTES, protection, MapFlags::SHARED, file, offset)?;
         Ok(Record(std::slice::from_raw_parts(start.cast(), CHUNK_WORDS)))

@@ -126,7 +126,8 @@ impl Tracker {
         is_owed
     }
 
-    /// Revokes the descriptions that have lost a file lock. `restored`: all locks were kept, and these are their handles.
+    /// Revokes the descriptions that have lost a file lock. `restored`: all locks were kept, and these are their
+    /// handles.
     pub(crate) fn settle_locks(&self, restored: Option<&[(u64, Lock)]>) {
         self.inodes.lock().settle_locks(restored);
     }

@@ -118,7 +118,8 @@ impl Tracked {
             for (id, adoption) in std::mem::replace(&mut self.admission, Ok(Vec::new()))? {
                 let adopted = self.tracker.adopt(id, adoption).await;
                 if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
-                    // The kernel may truncate the file after a failed direct write, and the service does not expect that.
+                    // The kernel may truncate the file after a failed direct write, and the service does not expect
+                    // that.
                     self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.revoke_handle(handle)));
                 }
                 adopted?;
