@@ -311,6 +311,23 @@ fn killing_a_waiting_writer_leaves_the_file_open_for_others() {
 }
 
 #[test]
+fn commands_explain_the_missing_daemon_and_umount_reports_lost_changes() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("takeover-commands");
+    fs::write(pair.node.path("file"), "unsynced").unwrap();
+    fs::rename(pair.volume.image(), pair.scratch.path("hidden.img")).unwrap();
+    pair.node.kill();
+    assert!(!pair.peer.path("file").exists());
+    let lunfs = |command: &str| run(need::lunfs(), [command.as_ref(), pair.node.dir().as_os_str()]);
+    for command in ["df", "locks", "restart"] {
+        let text = lunfs(command).status_is(&[1]).text();
+        assert!(text.contains("waits for a new daemon"), "{command}: {text}");
+    }
+    assert!(lunfs("umount").status_is(&[32]).text().contains("some changes could not be written"));
+    pair.peer.umount();
+}
+
+#[test]
 fn a_forced_unmount_ends_the_wait() {
     let pair = Pair::new("takeover-umount");
     let path = pair.file("file", "text");

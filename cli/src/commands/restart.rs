@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow};
 use clap::Args;
 
 use super::{Command, Run};
-use crate::output::{Format, Printer};
+use crate::output::{Format, Printer, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
@@ -19,10 +19,10 @@ pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
 /// this on one node after the other.
 ///
 /// Exit status: 0 if the new daemon serves and nothing was lost, 1 otherwise, 2 for a usage error. If the restart is
-/// refused, the old daemon goes on.
+/// refused, the old daemon goes on. Interrupting the command does not cancel the restart.
 #[derive(Debug, Args)]
 pub(crate) struct Restart {
-    /// Mount point or device
+    /// Mount point, or the device of one
     spec: PathBuf,
     #[command(flatten)]
     format: Format,
@@ -30,11 +30,10 @@ pub(crate) struct Restart {
 
 impl Run for Restart {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let spec = self.spec.display();
-        let done =
-            fuse_mount::control::restart::restart(&self.spec).with_context(|| format!("cannot restart {spec}"))?;
+        let (mounted_on, done) =
+            fuse_mount::control::restart::restart(&self.spec).context("cannot restart the daemon")?;
         let mut out = Printer::new(self.format);
-        out.field("restarted", spec.to_string())?;
+        out.field("restarted", escape(mounted_on.as_os_str().as_encoded_bytes()))?;
         out.field("version", done.version)?;
         out.field("pid", done.pid)?;
         out.field_if("pause_ms", done.pause_ms)?;

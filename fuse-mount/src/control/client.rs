@@ -15,7 +15,7 @@ use super::{
 pub use crate::error::ControlError;
 use crate::error::MountError;
 use crate::system::mountinfo::FsId;
-use crate::system::registry::{Registered, State};
+use crate::system::registry::{Registered, State, awaits_daemon};
 use crate::system::{spec, target};
 
 /// What a name that a user typed stands for.
@@ -74,6 +74,10 @@ impl Daemon {
     pub fn of(spec: &Path) -> Result<Self, ControlError> {
         match Place::find(spec) {
             Ok(Place::Mounted(daemon)) => Ok(daemon),
+            Ok(Place::Device(_)) if target::find_mount(spec).is_ok_and(|mount| awaits_daemon(mount.fs)) => {
+                let message = "the mount waits for a new daemon; try again, or see 'lunfs status'".to_owned();
+                Err(ControlError::Refused { errno: Errno::AGAIN.raw_os_error(), message })
+            }
             Ok(Place::Device(_)) | Err(MountError::NotMounted { .. }) => {
                 Err(ControlError::NotMounted { spec: spec.to_owned() })
             }

@@ -62,11 +62,11 @@ pub enum RestartError {
     FellBack(PathBuf),
 }
 
-/// Replaces the daemon of `spec` with this program, and waits until the new one serves.
+/// Replaces the daemon of `spec` with this program, and waits until the new one serves. Also returns the mount point.
 ///
 /// # Errors
 /// [`RestartError`]
-pub fn restart(spec: &Path) -> Result<Takeover, RestartError> {
+pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
     let (old, program) = (Daemon::of(spec)?, std::env::current_exe().map_err(RestartError::Program)?);
     let request = ExtendedCommand::Restart { program: program.clone(), ledger_versions: vec![LEDGER_VERSION] };
     let _reporting = progress::report(|| Some("for the daemon to restart; see 'journalctl -t lunfs'".to_owned()));
@@ -84,7 +84,11 @@ pub fn restart(spec: &Path) -> Result<Takeover, RestartError> {
         let new = fs.and_then(Registered::of).filter(|new| new.record.pid != old.pid()).map(Daemon::from);
         if let Some(takeover) = new.and_then(|new| new.takeover().ok().flatten()) {
             let is_other = std::fs::read_link(format!("/proc/{}/exe", takeover.pid)).is_ok_and(|it| it != program);
-            return if is_other { Err(RestartError::FellBack(program)) } else { Ok(takeover) };
+            return if is_other {
+                Err(RestartError::FellBack(program))
+            } else {
+                Ok((old.mounted_on().to_owned(), takeover))
+            };
         }
         std::thread::sleep(POLL);
     }

@@ -29,7 +29,7 @@ pub enum SyncError {
     #[error("the daemon of {} is of an older lunfs release; mount the volume again, or use 'sync FILE...'", .0.display())]
     OldDaemon(PathBuf),
     /// The kernel could not write back its dirty pages.
-    #[error("cannot write back the page cache of {}", .0.display())]
+    #[error("changes to {} are lost: writeback has failed, or a daemon has died since the previous sync", .0.display())]
     Writeback(PathBuf, #[source] io::Error),
     /// The daemon could not commit.
     #[error(transparent)]

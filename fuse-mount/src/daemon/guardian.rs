@@ -209,13 +209,16 @@ impl Watch {
     /// Holds the connection until a new daemon has taken it over, or the volume is unmounted.
     fn stand_by(&mut self, ledger: &Arc<Ledger>, mount_point: &Path, attempt: Attempt) -> io::Result<()> {
         let is_restart = self.ending == Ending::Restarts;
-        let _sign = StandbySign::put_up(self.fs);
+        let sign = StandbySign::put_up(self.fs);
         let mut vacancy = Vacancy::begin((&self.kernel, ledger), self.pid, self.ending, mount_point)?;
         if !is_restart {
+            let note_loss = || sign.iter().filter(|_| vacancy.has_lost_changes()).for_each(StandbySign::note_loss);
+            note_loss();
             self.invalidate_attributes(listed(ledger).0);
             if !vacancy.invalidate_pages() {
                 return Err(io::Error::other("the kernel does not drop its cached pages"));
             }
+            note_loss();
         }
         // Newer kernels accept no notification once the connection has ended.
         if !self.kernel.is_over() || self.ending != Ending::Died {

@@ -103,6 +103,10 @@ impl<'a> Vacancy<'a> {
         self.standby.invalidate_pages()
     }
 
+    pub(super) fn has_lost_changes(&self) -> bool {
+        self.standby.has_lost_changes()
+    }
+
     /// Waits for the exit of the old daemon, which the next one needs in order to fence it.
     pub(super) fn wait_for_exit(&mut self, pid: u32, daemon: &OwnedFd) {
         let is_locking = |thread: PathBuf| {

@@ -9,7 +9,7 @@ use super::drain;
 use crate::control::client::Daemon;
 use crate::error::MountError;
 use crate::system::mountinfo::{self, FsId};
-use crate::system::registry::{Registered, State};
+use crate::system::registry::{Registered, StandbySign, State};
 use crate::system::{connection, syscall, target};
 
 /// How to unmount.
@@ -53,7 +53,7 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
         return Err(MountError::Frozen { path: mount.point, by: volume.frozen_by });
     }
     // Before the unmount: afterwards the daemon may be gone, and its file with it.
-    let daemon = Registered::of(mount.fs);
+    let (daemon, has_lost) = (Registered::of(mount.fs), StandbySign::shows_loss(mount.fs));
     let is_urgent = options.lazy || options.force;
     let is_drained = daemon.as_ref().is_some_and(|daemon| drain::drain(&daemon.record, &mount.point, is_urgent));
     let mut flags = UnmountFlags::empty();
@@ -77,6 +77,10 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     }
     if let Some(daemon) = daemon {
         finish(daemon)?;
+    }
+    if has_lost {
+        let problem = "the daemon had died or was evicted before it committed them".to_owned();
+        return Err(MountError::NotClean { device: mount.source, problem });
     }
     Ok(Unmounted::Ended)
 }

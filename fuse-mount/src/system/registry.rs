@@ -88,7 +88,7 @@ fn file_of(folder: &Path, fs: FsId) -> PathBuf {
 /// The sign that a guardian holds the connection of a mount for the next daemon. It counts while it is locked.
 #[derive(Debug)]
 pub(crate) struct StandbySign {
-    _file: File,
+    file: File,
     path: PathBuf,
 }
 
@@ -99,8 +99,24 @@ impl StandbySign {
             let path = file_of(folder, fs).with_extension("standby");
             std::fs::remove_file(&path).ok();
             let file = File::create_new(&path).ok()?;
-            ofd::wait_for(&file, Lock::Exclusive).ok().map(|()| Self { _file: file, path })
+            ofd::wait_for(&file, Lock::Exclusive).ok().map(|()| Self { file, path })
         })
+    }
+
+    /// Records that the previous daemon had changes which may not be on the disk.
+    pub(crate) fn note_loss(&self) {
+        (&self.file).write_all(b"lost").ok();
+    }
+
+    fn find(fs: FsId) -> Option<File> {
+        let mut signs =
+            folders().into_iter().filter_map(|it| File::open(file_of(&it, fs).with_extension("standby")).ok());
+        signs.find(|sign| ofd::is_locked(sign).is_ok_and(|is_locked| is_locked))
+    }
+
+    /// Whether `fs` has no daemon, and the previous one may have lost changes.
+    pub(crate) fn shows_loss(fs: FsId) -> bool {
+        Self::find(fs).is_some_and(|sign| sign.metadata().is_ok_and(|metadata| metadata.len() > 0))
     }
 }
 
@@ -113,9 +129,7 @@ impl Drop for StandbySign {
 /// Whether programs that use `fs` wait for a new daemon.
 #[must_use]
 pub fn awaits_daemon(fs: FsId) -> bool {
-    let mut signs =
-        folders().into_iter().filter_map(|folder| File::open(file_of(&folder, fs).with_extension("standby")).ok());
-    signs.any(|sign| ofd::is_locked(&sign).is_ok_and(|is_locked| is_locked))
+    StandbySign::find(fs).is_some()
 }
 
 /// The file of this daemon.

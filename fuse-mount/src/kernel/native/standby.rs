@@ -121,6 +121,11 @@ impl Standby {
         self.shared.is_over.load(Ordering::SeqCst)
     }
 
+    /// Whether changes of the previous daemon may not be on the disk.
+    pub(crate) fn has_lost_changes(&self) -> bool {
+        self.shared.has_lost_changes()
+    }
+
     /// The number of requests that wait for the next daemon.
     pub(crate) fn waiting(&self) -> usize {
         self.shared.waiting.lock().len()
