@@ -171,7 +171,7 @@ fn a_deleted_file_is_stale_and_never_the_file_in_its_block() {
     let new = File::open(pair.node.path("new")).unwrap();
     assert_eq!((read(&new).unwrap().as_str(), new.metadata().unwrap().ino()), ("new", number));
     assert_eq!(errno(read(&old)), ESTALE);
-    assert_eq!(errno(old.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0))), ESTALE);
+    assert_eq!(errno(old.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600))), ESTALE);
     // Notifications reach the new inode.
     fs::write(pair.peer.path("new"), "changed").unwrap();
     assert_eq!(read(&new).unwrap(), "changed");
@@ -434,7 +434,7 @@ fn writers_see_no_error_during_restarts() {
     let (log, counter) =
         (File::options().append(true).open(pair.file("log", "")).unwrap(), pair.file("counter", [0; 8]));
     let work = |call: u64| {
-        let dir = if call % 4 == 0 { pair.peer.dir() } else { pair.node.dir() };
+        let dir = if call.is_multiple_of(4) { pair.peer.dir() } else { pair.node.dir() };
         let (first, second) = (dir.join(format!("new{call}")), dir.join(format!("old{call}")));
         fs::write(&first, vec![1; 100_000]).and_then(|()| fs::rename(&first, &second)).unwrap();
         assert_eq!(fs::read(&second).unwrap().len(), 100_000);

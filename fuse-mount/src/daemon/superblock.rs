@@ -69,7 +69,7 @@ pub(super) fn create(
 
 /// Whether sync(2) does not reach the daemon of a mount that has changes.
 pub(super) fn needs_idle_commit(kind: FsType, options: &Options) -> bool {
-    !options.fs.read_only && !(kind == FsType::FuseBlk && features::supports_syncfs())
+    !options.fs.read_only && (kind == FsType::Fuse || !features::supports_syncfs())
 }
 
 fn report_missing_sync(places: &Places, problem: Option<std::io::Error>) {

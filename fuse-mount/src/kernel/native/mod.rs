@@ -73,12 +73,12 @@ enum End {
     /// The filesystem is not mounted any more, or the connection belongs to the next process.
     Unmounted,
     /// It is about to be, and the kernel waits for this answer.
-    Destroy(Reply),
+    Destroy(Box<Reply>),
 }
 
 /// The kernel waits for the end of the filesystem: it lets go when this is dropped.
 #[derive(Debug)]
-pub(super) struct Waiting(Option<Reply>);
+pub(super) struct Waiting(Option<Box<Reply>>);
 
 impl Drop for Waiting {
     fn drop(&mut self) {

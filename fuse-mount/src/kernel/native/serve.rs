@@ -49,7 +49,7 @@ pub(super) struct Shared<S> {
 pub(super) enum Next {
     Continue,
     /// The kernel waits for this answer before it lets go of the filesystem.
-    Destroy(Reply),
+    Destroy(Box<Reply>),
 }
 
 impl<S: Service> Shared<S> {
@@ -105,7 +105,7 @@ impl<S: Service> Shared<S> {
         let wish = Wish { call: header.opcode.name(), node: header.node, pid: header.pid };
         let reply = Reply::new(channel, &self.requests, header.unique, wish).tracking(tracked);
         match decoded {
-            Ok(Request::Destroy) => return Ok(Next::Destroy(reply)),
+            Ok(Request::Destroy) => return Ok(Next::Destroy(Box::new(reply))),
             Ok(Request::Write(write)) => self.write(&header, write, buffer.take_data(), reply),
             Ok(request) => self.answer(header, request, reply),
             Err(refused) => {

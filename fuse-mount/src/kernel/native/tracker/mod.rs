@@ -140,13 +140,13 @@ impl Tracker {
     /// Adopts all open files, which protects them from deallocation. Other inodes are adopted on first use.
     pub(crate) async fn adopt_open_files(&self) {
         let open = self.inodes.lock().open_inodes();
-        let adopt = async |id| {
+        let adopt = |id| async move {
             let adoption = self.inodes.lock().check_inode(id);
             if let Ok(Some(adoption)) = adoption {
                 self.adopt(id, adoption).await.ok();
             }
         };
-        futures_util::stream::iter(open).for_each_concurrent(ADOPTED_AT_ONCE, |id| adopt(id)).await;
+        futures_util::stream::iter(open).for_each_concurrent(ADOPTED_AT_ONCE, adopt).await;
     }
 
     async fn adopt(&self, id: NodeId, adoption: Adoption) -> Result<(), Errno> {
