@@ -97,6 +97,8 @@ mod nodes_apart;
 mod notifications;
 #[path = "../open_files.rs"]
 mod open_files;
+#[path = "../packages.rs"]
+mod packages;
 #[path = "../pjdfstest.rs"]
 mod pjdfstest;
 #[path = "../posix_model.rs"]
