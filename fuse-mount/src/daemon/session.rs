@@ -1,5 +1,4 @@
-//! Leaving the login session in which somebody has typed the mount: systemd ends all its processes when he logs out, and at a shutdown
-//! together with the services that use the volume.
+//! Leaves the login session or the service that ran the mount command. systemd ends all their processes when they stop.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -15,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Has systemd move this process to the system's services, into a group of its own that nothing ends but the end of its processes. Where that
 /// fails everything works as long as the session lasts.
 pub(super) fn leave() {
-    if !is_in_session() || !Path::new(SYSTEMD).exists() {
+    if !must_leave() || !Path::new(SYSTEMD).exists() {
         return;
     }
     let pid = std::process::id().to_string();
@@ -28,7 +27,7 @@ pub(super) fn leave() {
     let asked = ask.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     let started = Instant::now();
     while asked.as_ref().is_ok_and(std::process::ExitStatus::success) && started.elapsed() < PATIENCE {
-        if !is_in_session() {
+        if !must_leave() {
             return;
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -36,10 +35,37 @@ pub(super) fn leave() {
     let busctl = asked.map_or_else(|error| error.to_string(), |status| status.to_string());
     tracing::warn!(
         busctl,
-        "cannot move the daemon out of the login session; logging out may stop it. Mount from fstab or with systemd-mount"
+        "cannot move the daemon out of the login session or service that mounted the volume, so it may stop with that. Mount from fstab or with systemd-mount"
     );
 }
 
-fn is_in_session() -> bool {
-    std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| groups.contains(USERS))
+fn must_leave() -> bool {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    is_stopped_with_caller(&groups, namespace("self") == namespace("1"))
+}
+
+/// A mount unit's control group lasts as long as its mount. A mount in a service's private namespace must end with the
+/// service, because nothing could unmount it later.
+fn is_stopped_with_caller(groups: &str, is_in_host_namespace: bool) -> bool {
+    let mut units = groups.lines().flat_map(|line| line.split('/'));
+    groups.contains(USERS) || is_in_host_namespace && units.any(|unit| unit.ends_with(".service"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sessions_and_services_are_left_but_not_mount_units() {
+        for (group, is_in_host_namespace, leaves) in [
+            ("/user.slice/user-0.slice/session-1.scope", false, true),
+            ("/system.slice/deploy.service", true, true),
+            ("/system.slice/deploy.service", false, false),
+            ("/system.slice/mydata.mount", true, false),
+            ("/system.slice/lunfs-7.scope", true, false),
+        ] {
+            assert_eq!(is_stopped_with_caller(&format!("0::{group}\n"), is_in_host_namespace), leaves, "{group}");
+        }
+    }
 }
