@@ -23,7 +23,7 @@ use super::host::Host;
 use super::platform::Clock;
 use super::questions::Questions;
 use crate::engine::bridge;
-use crate::runtime::member::Member;
+use crate::runtime::member::{Member, WeakMember};
 
 /// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.
 const SAY_AFTER: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
 
 /// The locks of this node.
 pub(crate) struct Locks {
-    member: OnceLock<Member>,
+    member: OnceLock<WeakMember>,
     demands: OnceLock<Arc<Demands>>,
     table: Mutex<Table>,
     questions: Questions,
@@ -78,7 +78,7 @@ impl Locks {
 
     /// Whose locks they are.
     pub(super) fn are_of(&self, member: &Member) {
-        self.member.set(member.clone()).ok();
+        self.member.set(member.downgrade()).ok();
     }
 
     /// There is a new epoch; `me` is in it.
@@ -125,17 +125,17 @@ impl Locks {
 
     /// The other nodes that have a lock.
     pub(super) async fn holders(&self, name: Name) -> Vec<dlm::NodeId> {
-        match self.member.get() {
-            Some(member) => self.questions.holders(member, name).await,
-            None => Vec::new(),
+        match self.member() {
+            Ok(member) => self.questions.holders(&member, name).await,
+            Err(_) => Vec::new(),
         }
     }
 
     /// The same, by their names.
     pub(crate) async fn names_of_holders(&self, name: Name) -> Vec<String> {
-        match self.member.get() {
-            Some(member) => self.questions.names_of_holders(member, name).await,
-            None => Vec::new(),
+        match self.member() {
+            Ok(member) => self.questions.names_of_holders(&member, name).await,
+            Err(_) => Vec::new(),
         }
     }
 
@@ -162,7 +162,7 @@ impl Locks {
             dlm::Output::Holders { glimpse, holders } => self.questions.named(glimpse, holders),
             dlm::Output::Show { asker, glimpse, lock } => {
                 let name = self.table.lock().names.get(&lock).copied();
-                let Some(member) = self.member.get().cloned() else { return };
+                let Ok(member) = self.member() else { return };
                 let tell = move |value| {
                     if let Err(error) = member.lock(dlm::Input::Show { asker, glimpse, value }) {
                         tracing::debug!(%error, "cannot reply to a glimpse");
@@ -195,8 +195,8 @@ impl Locks {
         table.held.remove(&name)
     }
 
-    fn member(&self) -> Result<&Member, FsError> {
-        self.member.get().ok_or(FsError::Withdrawn)
+    fn member(&self) -> Result<Member, FsError> {
+        self.member.get().and_then(WeakMember::upgrade).ok_or(FsError::Withdrawn)
     }
 
     /// A lock that the node has not.
@@ -272,7 +272,7 @@ impl Locks {
     }
 
     fn tell(&self, input: dlm::Input) {
-        if let Some(Err(error)) = self.member.get().map(|member| member.lock(input)) {
+        if let Ok(Err(error)) = self.member().map(|member| member.lock(input)) {
             tracing::debug!(%error, "cannot release a lock");
         }
     }
@@ -309,7 +309,7 @@ impl LockService for Locks {
     }
 
     fn glimpse(&self, name: Name) -> Told<'_> {
-        Box::pin(async move { self.questions.value(self.member.get()?, name).await })
+        Box::pin(async move { self.questions.value(&self.member().ok()?, name).await })
     }
 
     fn holder_names(&self, name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
@@ -362,7 +362,7 @@ impl LockService for Locks {
 
     fn room(&self) -> Done<'_> {
         Box::pin(async {
-            if let Some(member) = self.member.get() {
+            if let Ok(member) = self.member() {
                 member.room().await;
             }
         })

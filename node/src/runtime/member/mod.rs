@@ -21,7 +21,7 @@ mod stall;
 mod streams;
 
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,6 +73,17 @@ pub trait Client: Send + Sync + 'static {
 /// A node of a cluster; a handle that can be cloned. It stays a member until it has left, also without a handle.
 #[derive(Clone)]
 pub struct Member(Arc<Shared>);
+
+/// A handle for the parts of a member's client, which the member owns.
+pub struct WeakMember(Weak<Shared>);
+
+impl WeakMember {
+    /// `None` once the node has left and its last handle is gone.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<Member> {
+        self.0.upgrade().map(Member)
+    }
+}
 
 struct Shared {
     area: Area,
@@ -188,6 +199,12 @@ impl Member {
         let receiver = member.clock().spawn_abortable(hints::receive(member.clone()));
         member.clock().spawn(keep_time(member.clone(), receiver));
         member
+    }
+
+    /// A handle that does not keep the member in memory.
+    #[must_use]
+    pub fn downgrade(&self) -> WeakMember {
+        WeakMember(Arc::downgrade(&self.0))
     }
 
     pub(crate) fn clock(&self) -> &dyn Clock {

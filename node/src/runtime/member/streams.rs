@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddrV6;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use transport::mesh;
 use transport::secure::{Credentials, PreSharedKey};
 
 use super::backlog::{self, Backlog};
-use super::{Member, Shared, State, address};
+use super::{Member, State, WeakMember, address};
 use crate::engine::io::{Input, Output};
 use crate::runtime::platform::{Mesh, StreamHandler};
 
@@ -159,7 +159,7 @@ impl Member {
             Credentials { key: PreSharedKey(seal.key), volume: VolumeId(seal.cluster), node: transport_node(name) };
         let mut config = mesh::Config::new(credentials, self.now().0);
         (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
-        self.0.network.listen(config, Arc::new(Inbox { member: Arc::downgrade(&self.0), node: transport_node(name) }))
+        self.0.network.listen(config, Arc::new(Inbox { member: self.downgrade(), node: transport_node(name) }))
     }
 }
 
@@ -169,13 +169,13 @@ pub(super) fn transport_node(node: dlm::NodeId) -> transport::identity::NodeId {
 
 /// Receives the streams of the incarnation `node`.
 struct Inbox {
-    member: Weak<Shared>,
+    member: WeakMember,
     node: transport::identity::NodeId,
 }
 
 impl Inbox {
     fn note(&self, peer: transport::identity::NodeId, is_up: bool) {
-        if let (Some(member), Ok(generation)) = (self.member.upgrade().map(Member), u32::try_from(peer.generation)) {
+        if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation)) {
             let peer = dlm::NodeId { slot: peer.slot, generation };
             member.with(|state| {
                 if state.streams.is_current(self.node) {
@@ -188,7 +188,7 @@ impl Inbox {
 
 impl StreamHandler for Inbox {
     fn message(&self, from: transport::identity::NodeId, message: &Bytes) -> Result<(), mesh::Nonsense> {
-        let Some(member) = self.member.upgrade().map(Member) else { return Ok(()) };
+        let Some(member) = self.member.upgrade() else { return Ok(()) };
         let Ok(generation) = u32::try_from(from.generation) else {
             return Err(mesh::Nonsense { why: "invalid generation number".to_owned() });
         };
@@ -215,7 +215,7 @@ impl StreamHandler for Inbox {
             }
             mesh::Event::Ended { peer, unacknowledged } => {
                 tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");
-                if let Some(member) = self.member.upgrade().map(Member) {
+                if let Some(member) = self.member.upgrade() {
                     member.with(|state| state.stream_ended(self.node, peer));
                 }
             }
