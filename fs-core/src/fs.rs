@@ -636,7 +636,7 @@ impl Fs {
     pub fn fsync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
         Box::pin(async move {
             let lock = Name::inode(ino);
-            if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) {
+            if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mistake!(FsyncWithoutGlock) {
                 // Another node that has changed it makes that durable before it lets others look.
                 drop(self.volume.glocks.lock(lock, Mode::Shared).await?);
             }

@@ -4,6 +4,8 @@
 
 use std::cell::Cell;
 
+use block::device::BlockDevice;
+
 use super::error::FsError;
 use super::format::log::{self, DESCRIPTOR_BYTES, DescriptorKind};
 use super::journal::extents::{Extent, JournalMap};
@@ -11,7 +13,6 @@ use super::journal::head::Head;
 use super::journal::owner::Owner;
 use super::journal::replay::{Image, Record, Replay};
 use super::types::BlockAddr;
-use block::device::BlockDevice;
 
 test_kit::mistakes! {
     per thread;
@@ -99,6 +100,34 @@ test_kit::mistakes! {
     UnjournaledTooEarly,
     /// Files with the flag for synchronous changes have none.
     SynchronousFlagIgnored,
+    /// An inode's glock is demoted while its data is dirty.
+    DemoteKeepsData,
+    /// An inode's glock is demoted while its metadata is only in the log.
+    DemoteKeepsLog,
+    /// A demotion checkpoints the log and leaves the tail, so a replay can overwrite a peer's changes.
+    DemoteKeepsTail,
+    /// A demotion does not invalidate the host's cache.
+    DemoteWithoutInvalidation,
+    /// A demotion does not check whether the host has cached pages again.
+    InvalidationNotRechecked,
+    /// The glock of an open inode is released without taking its iopen glock.
+    DemoteWithoutIopen,
+    /// The iopen glock of an open inode is released on request.
+    IopenReleasedInUse,
+    /// A resource group is demoted while its bitmaps are only in the log.
+    RgrpDemotedDirty,
+    /// A resource group stays loaded after its demotion.
+    RgrpStaysLoaded,
+    /// fsync does not make peers write their changes.
+    FsyncWithoutGlock,
+}
+
+impl Mistake {
+    /// Whether it matters only among several nodes, so that the cluster simulation must find it. These come last.
+    #[must_use]
+    pub const fn needs_peers(self) -> bool {
+        self as usize >= Self::DemoteKeepsData as usize
+    }
 }
 
 thread_local! {

@@ -1,7 +1,7 @@
 //! What a user may ask for, and the limits.
 
-use fs_core::attr::Timestamp;
-use fs_core::format::block_size::BlockSize;
+pub use fs_core::attr::Timestamp;
+pub use fs_core::format::block_size::BlockSize;
 pub use fs_core::geometry::{RGRP_BYTES_MAX, RGRP_BYTES_MIN, rgrp_bytes_default};
 use uuid::Uuid;
 

@@ -1,12 +1,12 @@
 //! One node of a lunfs cluster.
 
-/// A test build was told to make this mistake: see `mistakes.rs`. Any other build makes none.
+// The unit tests belong to the package `node` alone.
+#![cfg(not(all(test, mistakes)))]
+
+// Only the package in tests/mutants can enable a mutant: see `mistakes.rs`.
 #[cfg(mistakes)]
-macro_rules! mistake {
-    ($name:ident) => {
-        $crate::mistakes::is_made($crate::mistakes::Mistake::$name)
-    };
-}
+#[macro_use(mistake)]
+extern crate test_kit;
 #[cfg(not(mistakes))]
 macro_rules! mistake {
     ($name:ident) => {

@@ -1,50 +1,34 @@
-//! Deliberate mistakes, one at a time, to prove that the common world finds each of them. Only the package
-//! `node-with-mistakes`, which is these sources and nothing else, contains this module; everywhere else `mistake!` is
-//! `false`.
+//! Mutants that show that the cluster simulation can fail. Only the package `node-with-mistakes` contains this module;
+//! everywhere else `mistake!` is `false`.
 
-use std::cell::Cell;
-
-macro_rules! mistakes {
-    ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A mistake in what membership, locks and recovery tell each other.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Mistake {
-            $($(#[doc = $doc])+ $name,)+
-        }
-
-        impl Mistake {
-            /// All of them.
-            pub const ALL: &[Self] = &[$(Self::$name,)+];
-        }
-    };
-}
-
-mistakes! {
-    /// The locks take a victim for fenced as soon as an epoch names it.
+test_kit::mistakes! {
+    per thread;
+    /// The lock manager treats a victim as fenced as soon as an epoch names it.
     FencedWithoutProof,
-    /// What a journal names is forgotten.
+    /// The glocks that a journal names are not blocked.
     ScanForgotten,
-    /// A journal names its locks otherwise than those who take them.
+    /// The glocks that a journal names are blocked under other names.
     NamedOtherwise,
-    /// A journal counts as replayed when it has been read.
+    /// Peers are told that a journal is replayed when it has only been scanned.
     ReplayedTooEarly,
-    /// The members hear that a victim is recovered when its journal has been read.
+    /// The membership is told that a victim is recovered when its journal has only been scanned.
     RecoveredTooEarly,
-    /// The locks do not hear who is about to leave.
+    /// The lock manager is not told which nodes are leaving.
     LeaverNotNamed,
-    /// Who leaves goes as soon as an epoch names it, whatever only it knows.
+    /// A leaving node goes before it has transferred its lock state.
     HandedOverTooEarly,
-}
-
-thread_local! {
-    static MADE: Cell<Option<Mistake>> = const { Cell::new(None) };
-}
-
-/// From now on, this thread makes this mistake, or none.
-pub fn make(mistake: Option<Mistake>) {
-    MADE.set(mistake);
-}
-
-pub(crate) fn is_made(mistake: Mistake) -> bool {
-    MADE.get() == Some(mistake)
+    /// A dirty journal is reported as replayed without a replay.
+    ReplaySkipped,
+    /// A failed node's journal, mount and per-node glocks are granted before the replay.
+    JournalLocksNotBlocked,
+    /// A resumed node keeps writing log headers in the name of its predecessor.
+    ResumeKeepsWriter,
+    /// A stopped node leaves the host's attributes cached.
+    AttributesSurviveStop,
+    /// The lease gate stays open after the lease has expired.
+    GateIgnoresExpiry,
+    /// A glock that was acquired again counts as converted, so its cached blocks stay valid.
+    AcquiredAsConverted,
+    /// The host keeps its read-only cache of an inode whose glock is released.
+    HostKeepsSharedCache,
 }

@@ -32,9 +32,10 @@ from results import FAILED, MERGED_PROGRAMS, PASSED, SKIPPED, Result, print_summ
 GROUPS = ["unit", "doc", "extended", "simulations", "mutants", "baseline", "lint", "links"]
 SUITES_PACKAGE = "lunfs-tests"
 MUTANT_SUFFIX = "-with-mistakes"
-SIMULATIONS = "check_fsck cluster_models cluster_sim common_world crash damaged lock_simulation reference_model".split()
+SIMULATIONS = """check_fsck cluster_models cluster_sim crash damaged lock_simulation node_simulation
+    reference_model""".split()
 # Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
-EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "node"]
+EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "lunfs-sim", "node"]
 EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes
     monitoring mount_smoke packages removed_elsewhere repair trim vhdx_qemu""".split()
 FULL = {
@@ -46,9 +47,9 @@ FULL = {
     "LUNFS_DEVICE_ERRORS": 200,
     "LUNFS_LOCK_SEEDS": 100_000,
     "LUNFS_MODEL_SEQUENCES": 100_000,
-    "LUNFS_NODE_SEEDS": 20_000,
     "LUNFS_REPAIRED": 2_000,
     "LUNFS_SHORT_IMAGES": 100_000,
+    "LUNFS_SIM_SECONDS": 1200,
 }
 
 

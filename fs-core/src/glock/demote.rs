@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use crate::asked;
 use crate::error::FsError;
 use crate::glock::GlockGuard;
-use crate::glock::service::{Demand, Kind, Mode, Name, Question};
+use crate::glock::service::{Demand, Kind, Mode, Name, NothingOutside, Question};
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::mount::peers;
 use crate::ops::glimpse;
@@ -106,12 +106,13 @@ async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsErro
     if matches!(name.kind, Kind::Inode | Kind::Rgrp) {
         volume.glocks.linger(name, || volume.env.sleep(PAUSE)).await;
     }
-    let mut recall = volume.glocks.recall(name, keep);
+    let mut recall =
+        if mistake!(DemoteWithoutInvalidation) { Box::new(NothingOutside) } else { volume.glocks.recall(name, keep) };
     let lock = loop {
         // While operations still run: the kernel may have to wait for one of them.
         recall.taken_back().await;
         let lock = volume.glocks.reserve(name).await?;
-        if recall.is_complete() {
+        if recall.is_complete() || mistake!(InvalidationNotRechecked) {
             break lock;
         }
     };
@@ -127,20 +128,25 @@ async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
             volume.journal.hand_over_inode(ino).await?;
             // From here on others may take its last name away: those who use it here have to be known.
-            if keep == Mode::Unlocked && volume.refs.tell(ino) {
+            if keep == Mode::Unlocked && volume.refs.tell(ino) && !mistake!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
             lock.give_back(keep);
         }
         Kind::Rgrp => {
             let header = BlockAddr(name.number);
-            volume.journal.hand_over(Owner::new(OwnerKind::RGRP, header)).await?;
-            volume.rgrps.forget(header)?;
+            if !mistake!(RgrpDemotedDirty) {
+                volume.journal.hand_over(Owner::new(OwnerKind::RGRP, header)).await?;
+            }
+            if !mistake!(RgrpStaysLoaded) {
+                volume.rgrps.forget(header)?;
+            }
             lock.give_back(Mode::Unlocked);
         }
         // Else it is given back when nobody here uses the inode any more.
         Kind::Iopen => {
-            if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.are_there(ino)) {
+            if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.are_there(ino)) || mistake!(IopenReleasedInUse)
+            {
                 lock.give_back(Mode::Unlocked);
             }
         }

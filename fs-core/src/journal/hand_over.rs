@@ -35,8 +35,12 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn hand_over_inode(&self, ino: InodeNo) -> Result<(), FsError> {
-        self.write_data(Some(ino)).await?;
-        self.hand_over(Owner::new(OwnerKind::INODE, ino.addr())).await?;
+        if !mistake!(DemoteKeepsData) {
+            self.write_data(Some(ino)).await?;
+        }
+        if !mistake!(DemoteKeepsLog) {
+            self.hand_over(Owner::new(OwnerKind::INODE, ino.addr())).await?;
+        }
         self.flush_data().await
     }
 
@@ -48,6 +52,11 @@ impl Journal {
     pub async fn hand_over(&self, owner: Owner) -> Result<(), FsError> {
         self.disk.health.check()?;
         let last = self.state.lock().touched.get(&owner).copied().unwrap_or(0);
+        if mistake!(DemoteKeepsTail) {
+            self.make_room(false).await?;
+            self.checkpoint_all().await?;
+            return self.disk.flush().await;
+        }
         while self.retired.load(Ordering::Acquire) < last {
             let _turn = self.handing_over.lock().await;
             if self.retired.load(Ordering::Acquire) < last {

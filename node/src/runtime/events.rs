@@ -131,10 +131,14 @@ impl Core {
                 self.locks.are_of(member);
                 self.host.on_joined(member, &self.gate);
             }
+            Action::SetWriter(_) if mistake!(ResumeKeepsWriter) => {}
             Action::SetWriter(node) => match self.fs() {
                 Some(fs) => fs.set_journal_writer(writer(node)),
                 None => self.handle(member, Event::Failed(Cause::Abandoned)),
             },
+            Action::OpenGate(until) if until > Tick(0) && mistake!(GateIgnoresExpiry) => {
+                self.gate.open_until(Tick(u64::MAX))
+            }
             Action::OpenGate(until) => self.gate.open_until(until),
             Action::Suspend { is_evicted } => self.suspend(is_evicted),
             Action::TakeOver(predecessor) => self.take_over(member.clone(), predecessor),
@@ -189,7 +193,9 @@ impl Core {
         self.lost.send_replace(cause.remounts());
         self.gate.end();
         log_stop(cause);
-        self.host.invalidate_all_attributes();
+        if !mistake!(AttributesSurviveStop) {
+            self.host.invalidate_all_attributes();
+        }
         self.end_locks();
         let files = self.invalidate_pages();
         if cause.remounts() {

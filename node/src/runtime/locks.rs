@@ -304,7 +304,8 @@ impl LockService for Locks {
                     Err(_) => return Ok(Grant::Refused),
                 }
             }
-            Ok(if self.request(name, mode, manner).await?.is_ok() { Grant::Anew } else { Grant::Refused })
+            let anew = if mistake!(AcquiredAsConverted) { Grant::Still } else { Grant::Anew };
+            Ok(if self.request(name, mode, manner).await?.is_ok() { anew } else { Grant::Refused })
         })
     }
 
@@ -340,7 +341,7 @@ impl LockService for Locks {
         if name.kind != Kind::Inode {
             return Box::new(NothingOutside);
         }
-        self.host.demote(name.number, keep == Mode::Shared)
+        self.host.demote(name.number, keep == Mode::Shared || mistake!(HostKeepsSharedCache))
     }
 
     fn freeze(&self) -> Done<'_> {

@@ -52,7 +52,9 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
     let journals = Journals::find(device).await?;
     let Some(dead) = journals.inspect(writer(victim)).await? else { return Ok(Subjects::Some(BTreeSet::new())) };
     let mut subjects = bridge::subjects(dead.owners());
-    if let Subjects::Some(subjects) = &mut subjects {
+    if let Subjects::Some(subjects) = &mut subjects
+        && !mistake!(JournalLocksNotBlocked)
+    {
         subjects.insert(Subject { class: Class(Kind::Journal as u8), number: u64::from(dead.jid()) });
         // Who mounts reads system files past their locks, and who freezes the volume has the locks of all its nodes.
         for name in [Name::MOUNT, Name::node(dead.jid())] {
@@ -69,6 +71,9 @@ async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -
         tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
         return Ok(None);
     };
+    if mistake!(ReplaySkipped) {
+        return Ok(None);
+    }
     // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.
     let replayed = patiently(member, victim, || journals.replay(&dead, member.clock().env().now())).await?;
     let (journal, blocks) = (dead.jid(), replayed.blocks);

@@ -22,13 +22,14 @@ mod machine;
 use std::io::Write;
 
 use fs_core::mistakes::{self, Mistake};
+use parking_lot::Mutex;
+use posix_model::flags::Flags;
+use posix_model::generate::Favourite;
+
 use machine::judge::Judges;
 use machine::plan::{Focus, Limits};
 use machine::search::{Search, explain, search};
 use machine::setting;
-use parking_lot::Mutex;
-use posix_model::flags::Flags;
-use posix_model::generate::Favourite;
 
 /// One test at a time: each uses all processors, and one of them silences panics.
 static TURN: Mutex<()> = Mutex::new(());
@@ -102,7 +103,7 @@ fn every_mistake_is_found() {
     // Mistakes trip assertions on their way.
     std::panic::set_hook(Box::new(|_| ()));
     let (mut tried, mut missed) = (0, Vec::new());
-    for (number, mistake) in Mistake::ALL.iter().enumerate() {
+    for (number, mistake) in Mistake::ALL.iter().enumerate().filter(|(_, mistake)| !mistake.needs_peers()) {
         let name = format!("{mistake:?}");
         if only.as_ref().is_some_and(|only| *only != name) {
             continue;

@@ -1,0 +1,130 @@
+//! What the daemon of a mount does with its node, without FUSE.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use block::device::BlockDevice;
+use cluster::area::Area;
+use cluster::times::{DeadAfter, Lease};
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::MountOptions;
+use node::runtime::member::Settings;
+use node::runtime::platform::Platform;
+use node::runtime::{Sharing, Terms, unmount};
+
+use super::cache::Cache;
+use super::disk::Path;
+use super::executor::{MS, SECOND};
+use super::fencer::Methods;
+use super::network::{Interface, address_of};
+use super::process::Process;
+use super::workload::Mount;
+use super::world::World;
+
+/// Starts a daemon whenever the machine is up and has none.
+pub(super) async fn supervise(world: Arc<World>, machine: usize) {
+    loop {
+        world.sleep_between(0, if world.chance(70) { 300 * MS } else { 4 * SECOND }).await;
+        world.until(50 * MS, || world.machines.lock()[machine].booted_at <= world.now()).await;
+        if world.is_ending.load(Ordering::Relaxed) {
+            return;
+        }
+        let process = Process::start(&world, machine);
+        Arc::clone(&process.clock).spawn(async move {
+            if let Err(error) = run(&process).await {
+                tracing::info!("the daemon exits: {error}");
+                process.world.expect_fault(format_args!("process {} failed: {error}", process.pid));
+            }
+            process.kill();
+        });
+        world.until(50 * MS, || world.process(machine).is_none()).await;
+    }
+}
+
+/// Faults excuse only device errors and the loss of the membership.
+pub(super) fn judge(process: &Process, error: &FsError) -> String {
+    let text = one_line(error);
+    match error {
+        FsError::Withdrawn | FsError::Device(_) => process.world.expect_fault(&text),
+        _ => process.world.fail(format!("process {} got an error that no fault explains: {text}", process.pid)),
+    }
+    text
+}
+
+async fn run(process: &Arc<Process>) -> Result<(), String> {
+    let (world, cache) = (&process.world, Arc::new(Cache::new(Arc::clone(process))));
+    *process.cache.lock() = Arc::downgrade(&cache);
+    process.begin("joining");
+    let node = join(process, &cache).await?;
+
+    process.begin("mounting");
+    let options = MountOptions {
+        commit_interval: Duration::from_micros(world.plan.commit_interval),
+        cache_bytes: world.plan.cache_bytes,
+        discard: world.plan.discards,
+        ..MountOptions::default()
+    };
+    let owner = Arc::clone(process);
+    let remounts_after = async move |cause: FsError| {
+        judge(&owner, &cause);
+        true
+    };
+    let mounted = node.mount(options, std::future::pending(), remounts_after).await;
+    if let Err(FsError::NotMountable(reason)) = mounted {
+        // A known fault: a mount gives up on its journal's glocks while a recovery or a stalled peer blocks them.
+        world.count("refused mounts");
+        return Err(reason);
+    }
+    let fs = mounted.map_err(|error| judge(process, &error))?.ok_or("the mount was interrupted")?;
+    world.count("mounts");
+    process.clock.spawn_boxed(Arc::clone(&fs).background());
+
+    process.begin("serving");
+    let mut expelled = node.expelled();
+    let stop = async {
+        tokio::select! {
+            biased;
+            _ = expelled.wait_for(|expelled| *expelled) => world.count("evictions and withdrawals"),
+            () = process.unmount.notified() => {}
+        }
+        process.begin("waiting for its requests");
+    };
+    Mount::serve(Arc::clone(process), Arc::clone(&fs), cache, stop).await;
+
+    process.begin("unmounting");
+    let unmounted = unmount(&fs, Some(&node)).await.map_err(|error| judge(process, &error));
+    if unmounted.is_ok() {
+        world.history.note_clean_unmount(process.pid);
+    }
+    drop(fs);
+    process.begin("leaving");
+    node.leave(unmounted.is_ok()).await;
+    unmounted
+}
+
+async fn join(process: &Arc<Process>, cache: &Arc<Cache>) -> Result<Sharing, String> {
+    let device: Arc<dyn BlockDevice> = Arc::new(Path(Arc::clone(process)));
+    let settings = Settings {
+        area: Area::open(Arc::clone(&device), &[]).await.map_err(|error| error.to_string())?,
+        name: format!("m{}", process.machine),
+        port: 0,
+        addresses: vec![address_of(process.machine)],
+        is_sole: false,
+    };
+    let platform = Platform {
+        clock: Arc::clone(&process.clock),
+        network: Arc::new(Interface(Arc::clone(process))),
+        fencer: Arc::new(Methods(Arc::clone(process))),
+        seed: process.world.between(0, u64::MAX - 1),
+    };
+    let node = Sharing::start(
+        device,
+        settings,
+        platform,
+        Terms { host: Some(Arc::<Cache>::clone(cache)), ..Terms::default() },
+    );
+    node.admitted(std::future::pending()).await.map_err(|error| format!("{error:?}"))?;
+    node.set_times(Lease::MIN, DeadAfter::from_ms(process.world.plan.dead_after_ms).unwrap());
+    Ok(node)
+}

@@ -1,0 +1,192 @@
+//! The shared disk: a volatile cache, requests that overtake each other, reservations, and a path per machine that can
+//! stall or fail. A write is atomic only for each block of 4 KiB.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use test_kit::Rng;
+use test_kit::disk::{ForkDisk, VolatileDisk};
+use tokio::sync::oneshot;
+
+use super::executor::{MS, Micros};
+use super::process::Process;
+
+const ATOMIC_BYTES: usize = 4096;
+/// How long a write can still reach the disk after its failure or the loss of its host. The membership assumes `drain`.
+pub(super) const LATE_MAX: Micros = 700 * MS;
+
+pub(super) struct Disk {
+    content: Mutex<Arc<VolatileDisk>>,
+    preempted_keys: Mutex<BTreeSet<u64>>,
+}
+
+impl Disk {
+    pub(super) fn new(content: &ForkDisk) -> Self {
+        Self { content: Mutex::new(Arc::new(VolatileDisk::new(content))), preempted_keys: Mutex::default() }
+    }
+
+    fn content(&self) -> Arc<VolatileDisk> {
+        Arc::clone(&self.content.lock())
+    }
+
+    pub(super) fn durable_content(&self) -> ForkDisk {
+        self.content().after_power_cut()
+    }
+
+    /// Loses some or all of the cache, and all requests in flight.
+    pub(super) fn cut_power(&self, rng: &mut Rng) {
+        let kept = if rng.chance(50) { self.durable_content() } else { self.content().after_some_power_cut(rng) };
+        *self.content.lock() = Arc::new(VolatileDisk::new(&kept));
+    }
+
+    pub(super) fn preempt(&self, key: u64) {
+        self.preempted_keys.lock().insert(key);
+    }
+}
+
+/// The disk as one process sees it.
+pub(super) struct Path(pub(super) Arc<Process>);
+
+enum Request {
+    Read(IoBuf),
+    Write(IoBuf, Durability),
+    Flush,
+    Discard(u64),
+}
+
+impl Path {
+    /// A request continues if its process is killed or its future is dropped.
+    async fn submit(&self, operation: Operation, offset_bytes: u64, request: Request) -> Result<IoBuf, DeviceError> {
+        let len_bytes = match &request {
+            Request::Read(buffer) | Request::Write(buffer, _) => buffer.len() as u64,
+            Request::Flush => 0,
+            Request::Discard(len_bytes) => *len_bytes,
+        };
+        self.geometry().check(operation, offset_bytes, len_bytes)?;
+        let (process, (reply, replied)) = (Arc::clone(&self.0), oneshot::channel());
+        let flight =
+            Flight { content: process.world.disk.content(), key: process.key.load(Ordering::Relaxed), process };
+        self.0.requests_in_flight.fetch_add(1, Ordering::Relaxed);
+        self.0.world.spawn(async move {
+            let process = Arc::clone(&flight.process);
+            let result = flight.serve(offset_bytes, request).await;
+            process.requests_in_flight.fetch_sub(1, Ordering::Relaxed);
+            reply.send(result).ok();
+        });
+        let failed =
+            || DeviceError::Io { operation, offset_bytes, len_bytes, source: std::io::Error::from_raw_os_error(5) };
+        replied.await.ok().flatten().ok_or_else(failed)
+    }
+}
+
+/// A request in flight.
+#[derive(Clone)]
+struct Flight {
+    process: Arc<Process>,
+    /// A power cut of the disk replaces its content, so this request has no effect afterwards.
+    content: Arc<VolatileDisk>,
+    key: u64,
+}
+
+impl Flight {
+    async fn serve(self, offset_bytes: u64, request: Request) -> Option<IoBuf> {
+        let (process, world) = (&self.process, &self.process.world);
+        let path = || {
+            let machine = &world.machines.lock()[process.machine];
+            (machine.disk_stalls_until > world.now(), machine.disk_fails_until > world.now())
+        };
+        // A flush covers only the writes that were complete when it was submitted.
+        if !matches!(request, Request::Flush) {
+            self.latency().await;
+        }
+        if path().0 {
+            world.until(10 * MS, || !path().0 || !process.has_power()).await;
+        }
+        if path().1 || !process.has_power() {
+            self.latency().await;
+            self.fail(offset_bytes, request);
+            return None;
+        }
+        let result = match request {
+            Request::Read(buffer) => self.content.read(offset_bytes, buffer).now_or_never()?.ok(),
+            _ if self.is_preempted() => None,
+            Request::Write(data, durability) => self.write(offset_bytes, &data, durability, 100).await.then_some(data),
+            Request::Flush => self.content.flush().now_or_never().map(|_| IoBuf::zeroed(0)),
+            Request::Discard(len) => self.content.discard(offset_bytes, len).now_or_never().map(|_| IoBuf::zeroed(0)),
+        };
+        self.latency().await;
+        result
+    }
+
+    async fn latency(&self) {
+        let world = &self.process.world;
+        let most = world.plan.disk_latency_max * if world.chance(2) { 8 } else { 1 };
+        world.sleep_between(10, most).await;
+    }
+
+    fn is_preempted(&self) -> bool {
+        self.process.world.disk.preempted_keys.lock().contains(&self.key)
+    }
+
+    /// A part of a failed write can reach the disk later.
+    fn fail(&self, offset_bytes: u64, request: Request) {
+        let (Request::Write(data, _), world) = (request, &self.process.world) else { return };
+        *self.process.write_failed_at.lock() = Some(world.now());
+        let (flight, delay) =
+            (self.clone(), world.sleep_between(0, if world.chance(50) { MS } else { LATE_MAX - 100 * MS }));
+        world.spawn(async move {
+            delay.await;
+            flight.write(offset_bytes, &data, Durability::Cached, 50).await;
+        });
+    }
+
+    /// Writes each block with a chance of `percent`. Returns false if the disk has refused one.
+    async fn write(&self, offset_bytes: u64, data: &[u8], durability: Durability, percent: u64) -> bool {
+        let world = &self.process.world;
+        let mut blocks: Vec<_> = (offset_bytes..).step_by(ATOMIC_BYTES).zip(data.chunks(ATOMIC_BYTES)).collect();
+        if world.chance(50) {
+            blocks.reverse();
+        }
+        let interrupted_at = world.between(1, blocks.len() as u64) as usize;
+        for (index, (offset_bytes, block)) in blocks.into_iter().enumerate() {
+            if index == interrupted_at {
+                world.sleep_between(1, world.plan.disk_latency_max).await;
+            }
+            if self.is_preempted() {
+                return false;
+            }
+            if world.chance(percent) {
+                world.executor.trace(offset_bytes << 32 | u64::from(crc32c::crc32c(block)));
+                self.content.write(offset_bytes, IoBuf::copied_from(block), durability).now_or_never();
+            }
+        }
+        true
+    }
+}
+
+impl BlockDevice for Path {
+    fn geometry(&self) -> Geometry {
+        self.0.world.disk.content().geometry()
+    }
+
+    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
+        Box::pin(self.submit(Operation::Read, offset_bytes, Request::Read(buf)))
+    }
+
+    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+        Box::pin(self.submit(Operation::Write, offset_bytes, Request::Write(data, durability)))
+    }
+
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(self.submit(Operation::Flush, 0, Request::Flush).map(|result| result.map(drop)))
+    }
+
+    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        let request = self.submit(Operation::Discard, offset_bytes, Request::Discard(len_bytes));
+        Box::pin(request.map(|result| result.map(drop)))
+    }
+}

@@ -1,0 +1,130 @@
+//! The fencing method of a run, applied to the simulated disk and machines.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use cluster::area::person::{Fences, Host};
+use cluster::engine::io::{self as membership, Rung};
+use cluster::epoch::Epoch;
+use cluster::fence::Target;
+use cluster::id::{Nonce, Span};
+use futures_util::future::BoxFuture;
+use node::engine::io::Input;
+use node::runtime::member::Member;
+use node::runtime::platform::{Duty, Fencer, Finding};
+
+use super::disk::LATE_MAX;
+use super::executor::{MS, SECOND};
+use super::faults;
+use super::network::machine_at;
+use super::process::Process;
+use super::world::Fencing;
+
+const BOOT_GRACE: u64 = 10 * SECOND;
+
+pub(super) struct Methods(pub(super) Arc<Process>);
+
+impl Methods {
+    fn find(&self, host: &Host) -> Option<Arc<Process>> {
+        self.0.world.processes().into_iter().find(|process| process.pid == host.pid)
+    }
+}
+
+impl Fencer for Methods {
+    fn host(&self) -> Host {
+        self.0.host
+    }
+
+    fn trusts_silence(&self) -> bool {
+        false
+    }
+
+    fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let world = &self.0.world;
+            world.sleep_between(0, 5 * MS).await;
+            self.0.key.store(nonce.0, Ordering::Relaxed);
+            let fences = match world.plan.fencing {
+                Fencing::Reservation => Fences::SAME_HOST.with(Fences::RESERVATION),
+                Fencing::Agent => Fences::SAME_HOST.with(Fences::AGENT),
+                Fencing::None | Fencing::SameHost => Fences::SAME_HOST,
+            };
+            let has_agent = world.plan.fencing == Fencing::Agent;
+            member.tell(Input::Membership(membership::Input::Equipped { fences, watchdog: Span(0), has_agent }));
+        })
+    }
+
+    fn fence(self: Arc<Self>, _: Member, rung: Rung, target: Target) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            let (world, host) = (&self.0.world, &target.person.host);
+            world.sleep_between(MS, 500 * MS).await;
+            tracing::info!(node = %target.node, method = %rung, "fencing");
+            match rung {
+                // The real methods fail at times too, and the membership tries again.
+                _ if world.chance(5) => return false,
+                Rung::Reservation => {
+                    world.count("preemptions");
+                    world.disk.preempt(target.node.nonce.0);
+                }
+                Rung::Agent => {
+                    let machine = machine_at((*target.person.addresses[0].ip()).into());
+                    if machine == self.0.machine {
+                        return false;
+                    }
+                    world.count("fence agent runs");
+                    faults::reboot(world, machine);
+                }
+                Rung::SameHost => {
+                    if !self.0.host.same_boot(host) {
+                        return false;
+                    }
+                    self.find(host).inspect(|process| process.kill());
+                    world.until(5 * MS, || self.find(host).is_none()).await;
+                }
+            }
+            true
+        })
+    }
+
+    fn has_exited(self: Arc<Self>, process: Host) -> BoxFuture<'static, Option<bool>> {
+        Box::pin(async move { self.0.host.same_boot(&process).then(|| self.find(&process).is_none()) })
+    }
+
+    fn wait_for_exit(self: Arc<Self>, process: Host) -> BoxFuture<'static, io::Result<bool>> {
+        Box::pin(async move {
+            let (Some(peer), world) = (self.find(&process), &self.0.world) else { return Ok(true) };
+            world.until(100 * MS, || self.find(&process).is_none()).await;
+            Ok(peer.write_failed_at.lock().is_some_and(|at| at + LATE_MAX > world.now()))
+        })
+    }
+
+    /// There is no watchdog, and a key needs no removal.
+    fn perform(self: Arc<Self>, _: Member, duty: Duty) -> BoxFuture<'static, ()> {
+        if duty == (Duty::GiveUpDisk { is_clean: false }) {
+            self.0.world.expect_fault(format_args!("process {} could not leave cleanly", self.0.pid));
+        }
+        Box::pin(self.0.world.sleep_between(0, 100))
+    }
+
+    fn is_watchdog_disarmed(&self) -> bool {
+        false
+    }
+
+    fn boot_grace(&self) -> Option<Duration> {
+        let booted_at = self.0.world.machines.lock()[self.0.machine].booted_at;
+        (booted_at + BOOT_GRACE).checked_sub(self.0.world.now()).map(Duration::from_micros)
+    }
+
+    fn on_epoch(&self, epoch: &Epoch) {
+        tracing::debug!(?epoch);
+        if epoch.victims.iter().any(|victim| victim.fenced.is_some()) {
+            self.0.world.recovery.notify_waiters();
+        }
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        Vec::new()
+    }
+}

@@ -1,0 +1,113 @@
+//! The operations of a run, for each object that they read or change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::executor::{Executor, Micros, Pid};
+use super::linearize::{self, Action, Operation};
+
+/// The unit that is checked for linearizability.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Object {
+    Sector {
+        file: usize,
+        index: usize,
+    },
+    Owner {
+        file: usize,
+    },
+    Xattr {
+        file: usize,
+    },
+    MappedPage(usize),
+    Directory(usize),
+    /// The data of the file that was created with this stamp.
+    Content(u32),
+}
+
+pub(super) struct History {
+    executor: Arc<Executor>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Counts invocations and returns, which orders them more finely than time.
+    sequence: u64,
+    stamps: u32,
+    objects: BTreeMap<Object, Vec<Operation>>,
+    /// See [`linearize::check`].
+    loses_after: BTreeMap<Pid, u64>,
+}
+
+/// An operation that was invoked.
+pub(super) struct Call {
+    pid: Pid,
+    start: u64,
+    at: Micros,
+    /// Its entries that have no result yet.
+    entries: Vec<(Object, usize)>,
+}
+
+impl History {
+    pub(super) fn new(executor: Arc<Executor>) -> Self {
+        Self { executor, state: Mutex::default() }
+    }
+
+    pub(super) fn new_process(&self) -> Pid {
+        let mut state = self.state.lock();
+        let pid = state.loses_after.len() as Pid + 1;
+        state.loses_after.insert(pid, 0);
+        pid
+    }
+
+    /// A value that no other operation writes.
+    pub(super) fn new_stamp(&self) -> u32 {
+        let mut state = self.state.lock();
+        state.stamps += 1;
+        state.stamps
+    }
+
+    pub(super) fn note_clean_unmount(&self, pid: Pid) {
+        self.state.lock().loses_after.insert(pid, u64::MAX);
+    }
+
+    /// `changes` may take effect even if the operation fails or never returns.
+    pub(super) fn invoke(&self, pid: Pid, changes: &[(Object, Action)]) -> Call {
+        let mut state = self.state.lock();
+        state.sequence += 1;
+        let mut call = Call { pid, start: state.sequence, at: self.executor.now(), entries: Vec::new() };
+        for (object, action) in changes {
+            let operations = state.objects.entry(*object).or_default();
+            call.entries.push((*object, operations.len()));
+            operations.push(Operation { pid, start: call.start, end: None, at: call.at, action: *action });
+        }
+        call
+    }
+
+    /// The operation has returned. `actions` replace the changes that it announced.
+    pub(super) fn complete(&self, call: Call, actions: &[(Object, Action)]) {
+        let Call { pid, start, at, entries } = call;
+        tracing::debug!(invoked_us = at, "{actions:?}");
+        self.executor.trace(crc32c::crc32c(format!("{actions:?}").as_bytes()).into());
+        let state = &mut *self.state.lock();
+        state.sequence += 1;
+        for (object, index) in entries {
+            state.objects.entry(object).or_default()[index].action = Action::Nothing;
+        }
+        for (object, action) in actions {
+            let operation = Operation { pid, start, end: Some(state.sequence), at, action: *action };
+            state.objects.entry(*object).or_default().push(operation);
+        }
+        state.loses_after.entry(pid).and_modify(|after| *after = start.max(*after));
+    }
+
+    pub(super) fn check(&self) -> Result<(), String> {
+        let state = self.state.lock();
+        state.objects.iter().try_for_each(|(object, operations)| {
+            linearize::check(operations, &state.loses_after).map_err(|why| format!("{object:?}: {why}"))
+        })
+    }
+}

@@ -1,0 +1,50 @@
+//! Runs seeds of the cluster simulation on one thread, or replays one with its log.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use lunfs_sim::{Counts, current_step, run};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+
+/// Simulates lunfs clusters under faults, one for each seed
+#[derive(Parser)]
+struct Arguments {
+    /// Run consecutive seeds for this long. Without it, run one seed and print its log; RUST_LOG sets the level
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// The first seed
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+fn write_step(writer: &mut Writer<'_>) -> std::fmt::Result {
+    let (micros, process) = current_step();
+    write!(writer, "{:3}.{:06} p{process:<2}", micros / 1_000_000, micros % 1_000_000)
+}
+
+fn main() -> ExitCode {
+    let Arguments { seconds, seed: first } = Arguments::parse();
+    lunfs_sim::prepare();
+    if seconds.is_none() {
+        let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
+        let timer: fn(&mut Writer<'_>) -> std::fmt::Result = write_step;
+        tracing_subscriber::fmt().with_env_filter(filter).with_timer(timer).with_target(false).with_ansi(false).init();
+    }
+    let (started, limit) = (Instant::now(), Duration::from_secs(seconds.unwrap_or(0)));
+    let (mut counts, mut seeds, mut violations) = (Counts::default(), 0, 0);
+    while seeds == 0 || started.elapsed() < limit {
+        let seed = first.wrapping_add(seeds);
+        let run = run(seed);
+        counts.add(&run.counts);
+        seeds += 1;
+        if let Some(violation) = run.violation {
+            println!("seed {seed}: {violation}");
+            violations += 1;
+        }
+    }
+    println!("{counts}");
+    println!("{seeds} seeds from {first} in {} s, {violations} violations", started.elapsed().as_secs());
+    if violations == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,171 @@
+//! One run of a daemon on a machine, and its clock.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use cluster::area::person::Host;
+use cluster::id::Tick;
+use fs_core::attr::Timestamp;
+use fs_core::env::Env;
+use futures_util::future::BoxFuture;
+use node::runtime::platform::Clock;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::cache::Cache;
+use super::executor::{Executor, MS, Micros, Pid, SECOND};
+use super::network::Port;
+use super::world::{Fencing, World};
+
+/// The wall-clock time at the start of a run, in seconds since 1970.
+const START_UNIX: u64 = 1_700_000_000;
+/// The membership allows clock rates to differ by 1%.
+const DRIFT_PPM_MAX: u64 = 9000;
+
+pub(super) struct Process {
+    pub(super) world: Arc<World>,
+    pub(super) pid: Pid,
+    pub(super) machine: usize,
+    pub(super) host: Host,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) port: Port,
+    pub(super) cache: Mutex<Weak<Cache>>,
+    /// The reservation key with which it writes.
+    pub(super) key: AtomicU64,
+    pub(super) requests_in_flight: AtomicU32,
+    /// When a write of it last failed. Such a write can still reach the disk.
+    pub(super) write_failed_at: Mutex<Option<Micros>>,
+    pub(super) unmount: Notify,
+    pub(super) read_all: Notify,
+    pub(super) has_read_all: AtomicBool,
+    /// Its last epoch has all machines as members, and no victim.
+    pub(super) sees_all: AtomicBool,
+    /// For reports of hangs.
+    pub(super) doing: Mutex<&'static str>,
+    is_killed: AtomicBool,
+    has_power: AtomicBool,
+}
+
+impl Process {
+    pub(super) fn start(world: &Arc<World>, machine: usize) -> Arc<Self> {
+        let pid = world.history.new_process();
+        let host_number = if world.plan.fencing == Fencing::SameHost { 0 } else { machine };
+        let boot = world.machines.lock()[host_number].boot;
+        let host = Host {
+            machine: [host_number as u8 + 1; 16],
+            boot: ((u128::from(boot + 1) << 8) | host_number as u128).to_be_bytes(),
+            namespaces: 1,
+            start_time: pid.into(),
+            pid,
+        };
+        let (offset, drift_ppm) = (world.between(SECOND, 1000 * SECOND), world.between(0, DRIFT_PPM_MAX));
+        let process = Arc::new(Self {
+            world: Arc::clone(world),
+            pid,
+            machine,
+            host,
+            clock: Arc::new(DriftingClock { executor: Arc::clone(&world.executor), pid, offset, drift_ppm }),
+            port: Port::default(),
+            cache: Mutex::default(),
+            key: AtomicU64::new(0),
+            requests_in_flight: AtomicU32::new(0),
+            write_failed_at: Mutex::default(),
+            unmount: Notify::new(),
+            read_all: Notify::new(),
+            has_read_all: AtomicBool::new(false),
+            sees_all: AtomicBool::new(false),
+            doing: Mutex::new("starting"),
+            is_killed: AtomicBool::new(false),
+            has_power: AtomicBool::new(true),
+        });
+        world.machines.lock()[machine].process = Some(Arc::clone(&process));
+        process
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.is_killed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_power(&self) -> bool {
+        self.has_power.load(Ordering::Relaxed)
+    }
+
+    /// As SIGKILL: the process does nothing more, and exits when its disk requests are complete.
+    pub(super) fn kill(self: &Arc<Self>) {
+        if self.is_killed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        self.world.executor.kill(self.pid);
+        let process = Arc::clone(self);
+        self.world.spawn(async move {
+            process.world.until(MS, || process.requests_in_flight.load(Ordering::Relaxed) == 0).await;
+            process.exit();
+        });
+    }
+
+    pub(super) fn power_off(self: &Arc<Self>) {
+        self.has_power.store(false, Ordering::Relaxed);
+        self.kill();
+        self.exit();
+    }
+
+    fn exit(&self) {
+        let exited = self.world.machines.lock()[self.machine].process.take_if(|process| process.pid == self.pid);
+        drop(exited);
+    }
+
+    pub(super) fn begin(&self, doing: &'static str) {
+        tracing::info!("machine {} is {doing}", self.machine);
+        *self.doing.lock() = doing;
+    }
+}
+
+#[derive(Clone)]
+struct DriftingClock {
+    executor: Arc<Executor>,
+    pid: Pid,
+    offset: Micros,
+    drift_ppm: u64,
+}
+
+impl std::fmt::Debug for DriftingClock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "clock of process {}", self.pid)
+    }
+}
+
+impl Clock for DriftingClock {
+    fn now(&self) -> Tick {
+        let now = self.executor.now();
+        Tick(self.offset + now + now * self.drift_ppm / 1_000_000)
+    }
+
+    fn unix_at_zero(&self) -> Tick {
+        Tick(START_UNIX * SECOND - self.offset)
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let real = (duration.as_micros() * 1_000_000).div_ceil(u128::from(1_000_000 + self.drift_ppm));
+        Box::pin(self.executor.sleep(u64::try_from(real).unwrap_or(u64::MAX)))
+    }
+
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
+        self.executor.spawn(self.pid, task);
+    }
+
+    fn env(&self) -> Arc<dyn Env> {
+        Arc::new(self.clone())
+    }
+}
+
+impl Env for DriftingClock {
+    fn now(&self) -> Timestamp {
+        let micros = self.unix_at_zero().0 + Clock::now(self).0;
+        Timestamp { sec: (micros / SECOND).cast_signed(), nsec: (micros % SECOND * 1000) as u32 }
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Clock::sleep(self, duration)
+    }
+}

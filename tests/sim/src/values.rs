@@ -1,0 +1,91 @@
+//! Locks that the host takes directly, as it does for file locks. Each carries a lock value block (LVB), which no clean
+//! unmount may lose while another node has a lock on its resource.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dlm::{Class, Input, LockId, Manner, Mode, Output, ResourceName, Value};
+use node::runtime::member::{Member, WeakMember};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::world::World;
+
+pub(super) const RESOURCES: usize = 4;
+/// Not used by the filesystem.
+const CLASS: Class = Class(99);
+
+/// What the cluster must remember of one resource.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Expected {
+    /// The number of nodes that have a null lock on it.
+    anchors: u32,
+    stamp: Option<u32>,
+}
+
+pub(super) struct Values {
+    world: Arc<World>,
+    member: WeakMember,
+    requests: Mutex<BTreeMap<LockId, oneshot::Sender<Option<Value>>>>,
+    anchors: Mutex<Vec<LockId>>,
+}
+
+impl Values {
+    pub(super) fn new(world: Arc<World>, member: &Member) -> Self {
+        Self { world, member: member.downgrade(), requests: Mutex::default(), anchors: Mutex::default() }
+    }
+
+    pub(super) fn member(&self) -> Member {
+        self.member.upgrade().unwrap()
+    }
+
+    pub(super) fn on_event(&self, event: &Output) -> bool {
+        let Output::Granted { lock, value, .. } = event else { return false };
+        self.requests.lock().remove(lock).map(|request| request.send(value.clone())).is_some()
+    }
+
+    async fn lock(&self, resource: usize, mode: Mode) -> (LockId, Option<Value>) {
+        let (name, (request, granted)) =
+            (ResourceName { class: CLASS, number: resource as u64, generation: 0 }, oneshot::channel());
+        let mut id = LockId(0);
+        let build = |lock| {
+            id = lock;
+            self.requests.lock().insert(lock, request);
+            Input::Request { lock, name, mode, manner: Manner::default() }
+        };
+        self.member().new_lock(build).unwrap();
+        (id, granted.await.unwrap())
+    }
+
+    /// Keeps the resources in existence until [`Values::release`].
+    pub(super) async fn anchor(&self) {
+        for resource in 0..RESOURCES {
+            let (lock, _) = self.lock(resource, Mode::Null).await;
+            self.anchors.lock().push(lock);
+            self.world.lock_values.lock()[resource].anchors += 1;
+        }
+    }
+
+    pub(super) fn release(&self) {
+        let anchors = std::mem::take(&mut *self.anchors.lock());
+        for (resource, lock) in anchors.into_iter().enumerate() {
+            {
+                let expected = &mut self.world.lock_values.lock()[resource];
+                expected.anchors -= 1;
+                expected.stamp.take_if(|_| expected.anchors == 0);
+            }
+            self.member().lock(Input::Unlock { lock, value: None }).unwrap();
+        }
+    }
+
+    /// Checks the value of a resource and replaces it.
+    pub(super) async fn exchange(&self, resource: usize, stamp: u32) {
+        let (lock, value) = self.lock(resource, Mode::Exclusive).await;
+        let found = value.filter(|value| value.valid).and_then(|value| value.bytes.first_chunk().copied());
+        let expected = self.world.lock_values.lock()[resource].stamp.replace(stamp);
+        if expected.is_some() && found.map(u32::from_be_bytes) != expected {
+            self.world.expect_fault(format_args!("the value of lock {resource} was lost"));
+        }
+        self.member().lock(Input::Unlock { lock, value: Some(stamp.to_be_bytes().into()) }).unwrap();
+    }
+}

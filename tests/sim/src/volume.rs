@@ -1,0 +1,99 @@
+//! The volume at the start of a run, and its check at the end.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use block::device::BlockDevice;
+use cluster::area::{Area, Seal};
+use cluster::times::Lease;
+use fs_core::attr::{Caller, Timestamp, WriteFlags};
+use fs_core::check::report::Watch;
+use fs_core::check::rule::{Finding, Severity};
+use fs_core::env::Env;
+use fs_core::fs::{Fs, MountOptions};
+use futures_util::future::BoxFuture;
+// Not the same type where `fs-core` has mutants.
+use mkfs::options::Timestamp as Created;
+use parking_lot::Mutex;
+use test_kit::disk::ForkDisk;
+
+const VOLUME_BYTES: u64 = 128 << 20;
+
+pub(super) const DIRECTORIES: [&[u8]; 2] = [b"d0", b"d1"];
+pub(super) const FILES: [&[u8]; 2] = [b"f0", b"f1"];
+/// A file that is only accessed through a shared mapping.
+pub(super) const MAPPED: &[u8] = b"mapped";
+pub(super) const MAPPED_BYTES: usize = 8192;
+
+/// Formats the volumes, once per process. Call it before enabling a mutant.
+pub fn prepare() {
+    template(false);
+    template(true);
+}
+
+pub(super) fn template(has_small_blocks: bool) -> &'static ForkDisk {
+    static TEMPLATES: [OnceLock<ForkDisk>; 2] = [const { OnceLock::new() }; 2];
+    TEMPLATES[usize::from(has_small_blocks)].get_or_init(|| pollster::block_on(format(has_small_blocks)))
+}
+
+struct Stopped;
+
+impl Env for Stopped {
+    fn now(&self) -> Timestamp {
+        Timestamp { sec: 1_600_000_000, nsec: 0 }
+    }
+
+    fn sleep(&self, _: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+}
+
+async fn format(has_small_blocks: bool) -> ForkDisk {
+    let disk = Arc::new(ForkDisk::new(VOLUME_BYTES));
+    let device = || -> Arc<dyn BlockDevice> { Arc::<ForkDisk>::clone(&disk) };
+    let options = mkfs::options::Options {
+        block_size: mkfs::options::BlockSize::new(if has_small_blocks { 1024 } else { 4096 }).unwrap(),
+        // A journal stays taken until its node is recovered.
+        journals: Some(7),
+        journal_bytes: Some(mkfs::options::JOURNAL_BYTES_MIN),
+        rgrp_bytes: Some(mkfs::options::RGRP_BYTES_MIN),
+        ..Default::default()
+    };
+    let plan = mkfs::plan::Plan::new(VOLUME_BYTES, &disk.geometry(), &options).unwrap();
+    let created = Created { sec: Stopped.now().sec, nsec: 0 };
+    let identity = mkfs::options::Identity { uuid: uuid::Uuid::from_bytes([7; 16]), created, seed: 1 };
+    mkfs::format(&*disk, &plan, &identity, false, &|_| ()).await.unwrap();
+    Area::create(device(), Seal { cluster: [7; 16], key: [9; 32] }, Lease::MIN, &[]).await.unwrap();
+
+    let (fs, root) =
+        (Fs::mount(device(), MountOptions::default(), Arc::new(Stopped)).await.unwrap(), Caller::default());
+    for name in DIRECTORIES {
+        fs.mkdir(fs.root(), name, 0o777, root).await.unwrap();
+    }
+    for name in FILES {
+        fs.mknod(fs.root(), name, 0o100_666, (0, 0), root).await.unwrap();
+    }
+    let mapped = fs.mknod(fs.root(), MAPPED, 0o100_666, (0, 0), root).await.unwrap().ino;
+    fs.write(mapped, 0, vec![0; MAPPED_BYTES], WriteFlags::default(), root).await.unwrap();
+    fs.unmount().await.unwrap();
+    disk.fork()
+}
+
+#[derive(Default)]
+struct FirstFinding(Mutex<Option<String>>);
+
+impl Watch for FirstFinding {
+    fn finding(&self, finding: &Finding) {
+        // Notes are states that a crash may leave, such as orphans for the next mount to free.
+        if finding.rule.severity() == Severity::Error {
+            self.0.lock().get_or_insert_with(|| format!("the volume is not clean: {finding:?}"));
+        }
+    }
+}
+
+pub(super) fn check(disk: ForkDisk) -> Result<(), String> {
+    let first = FirstFinding::default();
+    let report = pollster::block_on(fs_core::check::check(Arc::new(disk), Default::default(), &first));
+    assert!(report.complete || first.0.lock().is_some(), "the check is incomplete");
+    first.0.into_inner().map_or(Ok(()), Err)
+}

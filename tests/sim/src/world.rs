@@ -1,0 +1,243 @@
+//! The state that all parts of a run share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+use test_kit::Rng;
+use tokio::sync::Notify;
+
+use super::disk::Disk;
+use super::executor::{Executor, MS, Micros, SECOND, Sleep, WORLD};
+use super::history::History;
+use super::process::Process;
+use super::{values, volume};
+
+/// How the nodes of a run fence each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fencing {
+    /// Not at all: a failed node must resume or restart.
+    None,
+    Reservation,
+    Agent,
+    /// All nodes are processes of one host.
+    SameHost,
+}
+
+/// The faults of a run. The narrow kinds reach states that a mix of all faults rarely does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scenario {
+    /// All faults.
+    Mixed,
+    /// Only clean unmounts. Nothing may fail.
+    Calm,
+    /// Pauses that cause evictions, and kills of the nodes that have resumed.
+    Pauses,
+    /// Partitions that cause evictions, while programs poll cached attributes.
+    Partitions,
+    /// Brief disk errors, whose writes arrive late.
+    DiskErrors,
+}
+
+/// The parameters that a seed fixes for a whole run.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) scenario: Scenario,
+    pub(super) machines: usize,
+    pub(super) fencing: Fencing,
+    pub(super) has_small_blocks: bool,
+    pub(super) dead_after_ms: u32,
+    pub(super) disk_latency_max: Micros,
+    pub(super) commit_interval: Micros,
+    pub(super) cache_bytes: u64,
+    pub(super) discards: bool,
+    /// Selects the kinds of operation and of fault that this run prefers.
+    pub(super) bias: u64,
+}
+
+impl Plan {
+    pub(super) fn new(rng: &mut Rng) -> Self {
+        let narrow = [Scenario::Calm, Scenario::Pauses, Scenario::Partitions, Scenario::DiskErrors];
+        let scenario = if rng.chance(60) { Scenario::Mixed } else { *rng.pick(&narrow) };
+        let methods: &[Fencing] = match scenario {
+            Scenario::Pauses | Scenario::Partitions => &[Fencing::None, Fencing::None, Fencing::Reservation],
+            _ => &[Fencing::None, Fencing::Reservation, Fencing::Agent, Fencing::SameHost],
+        };
+        Self {
+            scenario,
+            machines: rng.between(2, 5) as usize,
+            fencing: *rng.pick(methods),
+            has_small_blocks: rng.chance(30),
+            dead_after_ms: *rng.pick(&[1000, 1000, 2500]),
+            disk_latency_max: *rng.pick(&[100, MS, 5 * MS]),
+            commit_interval: *rng.pick(&[100 * MS, SECOND, 5 * SECOND]),
+            cache_bytes: *rng.pick(&[128 << 10, 16 << 20]),
+            discards: rng.chance(25),
+            bias: rng.next_u64(),
+        }
+    }
+
+    pub(super) fn is_calm(&self) -> bool {
+        self.scenario == Scenario::Calm
+    }
+}
+
+/// Events of one or more runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Counts(pub std::collections::BTreeMap<&'static str, u64>);
+
+impl Counts {
+    /// Adds the events of `other`.
+    pub fn add(&mut self, other: &Self) {
+        other.0.iter().for_each(|(event, count)| *self.0.entry(event).or_default() += count);
+    }
+}
+
+impl std::fmt::Display for Counts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0.iter().map(|(event, count)| format!("{count} {event}")).collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// One host. With [`Fencing::SameHost`], one mount point of the only host.
+#[derive(Default)]
+pub(super) struct Machine {
+    pub(super) boot: u64,
+    pub(super) booted_at: Micros,
+    /// Present until the process has exited.
+    pub(super) process: Option<Arc<Process>>,
+    pub(super) disk_stalls_until: Micros,
+    pub(super) disk_fails_until: Micros,
+    /// For each machine, until when nothing from this one reaches it.
+    pub(super) cut_until: [Micros; 5],
+}
+
+pub(super) struct World {
+    pub(super) executor: Arc<Executor>,
+    pub(super) plan: Plan,
+    pub(super) disk: Disk,
+    pub(super) history: History,
+    pub(super) machines: Mutex<Vec<Machine>>,
+    pub(super) lock_values: Mutex<[values::Expected; values::RESOURCES]>,
+    pub(super) counts: Mutex<Counts>,
+    /// Makes all clients issue several operations.
+    pub(super) burst: Notify,
+    /// Rung when a journal gets a recoverer.
+    pub(super) recovery: Notify,
+    /// No daemon is started any more.
+    pub(super) is_ending: AtomicBool,
+    rng: Mutex<Rng>,
+    outcome: Mutex<Option<Result<(), String>>>,
+}
+
+impl World {
+    pub(super) fn new(seed: u64) -> Arc<Self> {
+        let mut rng = Rng::new(seed);
+        let plan = Plan::new(&mut rng);
+        let executor = Executor::new(rng.fork());
+        Arc::new(Self {
+            disk: Disk::new(volume::template(plan.has_small_blocks)),
+            history: History::new(Arc::clone(&executor)),
+            machines: Mutex::new((0..plan.machines).map(|_| Machine::default()).collect()),
+            lock_values: Mutex::default(),
+            counts: Mutex::default(),
+            burst: Notify::new(),
+            recovery: Notify::new(),
+            is_ending: AtomicBool::new(false),
+            rng: Mutex::new(rng),
+            outcome: Mutex::default(),
+            executor,
+            plan,
+        })
+    }
+
+    pub(super) fn rng(&self) -> MutexGuard<'_, Rng> {
+        self.rng.lock()
+    }
+
+    pub(super) fn between(&self, least: u64, most: u64) -> u64 {
+        self.rng().between(least, most)
+    }
+
+    pub(super) fn chance(&self, percent: u64) -> bool {
+        self.rng().chance(percent)
+    }
+
+    /// Chooses by weight, after the run's bias has made some choices rare and others frequent.
+    pub(super) fn choose<T: Copy>(&self, choices: &[(T, u64)]) -> T {
+        let factor =
+            |index| [1, 4, 4, 24][test_kit::mix(self.plan.bias ^ (index + (choices.len() << 8)) as u64) as usize % 4];
+        let weights = || choices.iter().enumerate().map(|(index, (choice, weight))| (*choice, weight * factor(index)));
+        let mut rest = self.rng().below(weights().map(|(_, weight)| weight).sum());
+        weights().find(|(_, weight)| rest.checked_sub(*weight).map(|less| rest = less).is_none()).unwrap().0
+    }
+
+    pub(super) fn now(&self) -> Micros {
+        self.executor.now()
+    }
+
+    pub(super) fn sleep(&self, duration: Micros) -> Sleep {
+        self.executor.sleep(duration)
+    }
+
+    pub(super) fn sleep_between(&self, least: Micros, most: Micros) -> Sleep {
+        self.sleep(self.between(least, most))
+    }
+
+    pub(super) async fn until(&self, interval: Micros, is_reached: impl Fn() -> bool) {
+        while !is_reached() {
+            self.sleep(interval).await;
+        }
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.executor.spawn(WORLD, Box::pin(task));
+    }
+
+    pub(super) fn process(&self, machine: usize) -> Option<Arc<Process>> {
+        self.machines.lock()[machine].process.clone()
+    }
+
+    pub(super) fn processes(&self) -> Vec<Arc<Process>> {
+        self.machines.lock().iter().filter_map(|machine| machine.process.clone()).collect()
+    }
+
+    pub(super) fn reaches(&self, from: usize, to: usize) -> bool {
+        self.machines.lock()[from].cut_until[to] <= self.now()
+    }
+
+    pub(super) fn count(&self, event: &'static str) {
+        *self.counts.lock().0.entry(event).or_default() += 1;
+    }
+
+    pub(super) fn fail(&self, violation: String) {
+        tracing::error!("VIOLATION: {violation}");
+        self.outcome.lock().get_or_insert(Err(violation));
+    }
+
+    /// Reports an event that only a fault can excuse.
+    pub(super) fn expect_fault(&self, event: impl std::fmt::Display) {
+        if self.plan.is_calm() {
+            self.fail(format!("without any fault: {event}"));
+        }
+    }
+
+    pub(super) fn finish(&self) {
+        self.outcome.lock().get_or_insert(Ok(()));
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.outcome.lock().is_some()
+    }
+
+    pub(super) fn violation(&self) -> Option<String> {
+        self.outcome.lock().clone()?.err()
+    }
+
+    /// Breaks the reference cycles of a finished run.
+    pub(super) fn dismantle(&self) {
+        self.is_ending.store(true, Ordering::Relaxed);
+        self.processes().iter().for_each(|process| process.power_off());
+        self.executor.clear();
+    }
+}

@@ -1,0 +1,47 @@
+//! The cluster simulation, for `LUNFS_SIM_SECONDS` of consecutive seeds from `LUNFS_SIM_SEED`.
+
+use std::time::{Duration, Instant};
+
+use lunfs_sim::{Counts, run};
+use parking_lot::Mutex;
+use test_kit::seeds::{first_failure, setting};
+
+/// The seeds that a thread runs between two looks at the clock.
+const BATCH: u64 = 8;
+
+#[test]
+fn no_seed_breaks_a_guarantee() {
+    let (started, limit) = (Instant::now(), Duration::from_secs(setting("LUNFS_SIM_SECONDS", 120)));
+    let (first, counts) = (setting("LUNFS_SIM_SEED", 1), Mutex::new(Counts::default()));
+    let batch = BATCH * std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
+    let mut next = first;
+    while started.elapsed() < limit || next - first < 50 {
+        let failure = first_failure(next..next + batch, |seed| {
+            let run = run(seed);
+            counts.lock().add(&run.counts);
+            run.violation
+        });
+        if let Some((seed, violation)) = failure {
+            panic!("seed {seed}: {violation}\nreplay: cargo run -p lunfs-sim -- --seed {seed}");
+        }
+        next += batch;
+    }
+    let counts = counts.into_inner();
+    println!("{} seeds: {counts}", next - first);
+    for event in ["crashes", "pauses", "partitions", "power cuts", "inode demotions", "evictions and withdrawals"] {
+        assert!(counts.0.contains_key(event), "no run had {event}");
+    }
+}
+
+#[test]
+fn a_seed_determines_the_trace() {
+    let digests: Vec<u64> = (1..=setting("LUNFS_SIM_REPEATS", 6))
+        .map(|seed| {
+            // Another thread has other hash keys.
+            let (first, second) = (run(seed), std::thread::spawn(move || run(seed)).join().unwrap());
+            assert_eq!(first, second, "seed {seed}");
+            first.digest
+        })
+        .collect();
+    assert!(digests.windows(2).all(|pair| pair[0] != pair[1]), "the digest ignores the run");
+}
