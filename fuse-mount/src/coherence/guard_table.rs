@@ -2,7 +2,7 @@
 //! them in the ledger.
 //!
 //! The table is a memfd of 8-byte entries, so that an update costs one pwrite(2) and wakes no process. It is also one
-//! of the daemon's notes (`member::under_way`): while its first byte is set, a peer on the same host that sees the
+//! of the daemon's notes (`node::linux::under_way`): while its first byte is set, a peer on the same host that sees the
 //! daemon exit waits until every cache timeout has expired.
 
 use std::fs::File;
