@@ -176,6 +176,8 @@ fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
 
     // The journal now belongs to the new incarnation.
     holder.check("synced");
+    // A guardian that outlived its daemon by a moment would start another one.
+    processes.signal("STOP");
     processes.signal("KILL");
     drop(holder);
     wait_until_unfenced(&nodes);

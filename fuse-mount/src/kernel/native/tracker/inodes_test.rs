@@ -84,9 +84,12 @@ fn a_file_in_the_block_of_an_inherited_inode_gets_an_alias() {
     assert!(alias != FILE && untagged(alias) == FILE && next.id_of(FILE) == Some(alias));
     assert_eq!(next.check_inode(FILE).unwrap_err(), Errno::STALE);
     assert!(next.check_inode(alias).unwrap().is_none());
-    assert_eq!(crash(&next).bind(FILE, 2, None), alias);
     assert_eq!((next.forget(alias, 1), next.id_of(FILE)), (1, None));
     assert_eq!((next.forget(FILE, 1), next.id_of(FILE)), (0, Some(FILE)));
+
+    let mut next = crash(&with_open_file());
+    let alias = next.bind(FILE, 2, None);
+    assert_eq!(crash(&next).bind(FILE, 2, None), alias, "an alias outlives its daemon");
 }
 
 #[test]
