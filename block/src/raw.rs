@@ -101,6 +101,16 @@ impl RawFile {
         Arc::clone(self.direct.as_ref().filter(|_| is_long).unwrap_or(&self.fd))
     }
 
+    fn write_durable(&self, data: &[u8], offset_bytes: u64) -> Result<(), Errno> {
+        match self.medium {
+            // For `RWF_DSYNC` the kernel sends a forced write and then a flush as well.
+            Medium::Device => {
+                sys::write_full(&self.durable, data, offset_bytes).and_then(|()| sys::flush(&self.durable))
+            }
+            Medium::File => sys::write_durable(&self.durable, data, offset_bytes),
+        }
+    }
+
     /// The geometry with the size that was seen last.
     fn geometry_seen(&self) -> Geometry {
         Geometry {
@@ -281,7 +291,7 @@ impl BlockDevice for RawDevice {
                     let (at, piece) = (offset_bytes + range.start as u64, &data[range]);
                     match durability {
                         Durability::Cached => sys::write_full(&file.fd_to_write(offset_bytes, len_bytes), piece, at),
-                        Durability::Durable => sys::write_durable(&file.durable, piece, at),
+                        Durability::Durable => file.write_durable(piece, at),
                     }
                 });
                 done.map(|()| data)
