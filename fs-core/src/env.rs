@@ -11,7 +11,7 @@ pub trait Env: Send + Sync + 'static {
     /// Wall-clock time, for file times and log headers.
     fn now(&self) -> Timestamp;
 
-    /// Time since an arbitrary start, for statistics only. Without it, all durations are reported as zero.
+    /// Time since an arbitrary start, for statistics and hold times. Without it, all durations count as zero.
     fn monotonic(&self) -> Duration {
         Duration::ZERO
     }

@@ -1,7 +1,6 @@
 //! Demotion: serves the requests of other nodes for glocks that this node holds.
 
 use std::pin::{Pin, pin};
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{Either, join_all, select};
@@ -20,8 +19,6 @@ use crate::volume::Volume;
 
 /// Locks that are taken in advance.
 const AHEAD: u32 = 64;
-/// Who does not use a lock for so long does not need it at once.
-const PAUSE: Duration = Duration::from_millis(1);
 
 /// Gives back the locks that other nodes want, until `stop` is ready; then it ends what it has begun. As long as this node has the volume
 /// mounted somebody has to drive it: the others wait for it.
@@ -104,8 +101,9 @@ async fn give_back(volume: &Volume, demand: Demand<'_>) {
 /// Puts everything in its place that a lock covers, and gives it back but for `keep`.
 async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsError> {
     if matches!(name.kind, Kind::Inode | Kind::Rgrp) {
-        volume.glocks.linger(name, || volume.env.sleep(PAUSE)).await;
+        volume.glocks.defer_demotion(name, |idle| volume.env.sleep(idle)).await;
     }
+    let started = volume.env.monotonic();
     let mut recall =
         if mistake!(DemoteWithoutInvalidation) { Box::new(NothingOutside) } else { volume.glocks.recall(name, keep) };
     let lock = loop {
@@ -119,7 +117,12 @@ async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsErro
     if keep.covers(lock.granted()) {
         return Ok(());
     }
-    put_in_place(volume, name, keep, lock).await
+    let was_exclusive = lock.granted() == Mode::Exclusive;
+    put_in_place(volume, name, keep, lock).await?;
+    if was_exclusive {
+        volume.glocks.note_demotion(name, volume.env.monotonic().saturating_sub(started));
+    }
+    Ok(())
 }
 
 async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<'_>) -> Result<(), FsError> {

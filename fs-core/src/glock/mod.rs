@@ -27,7 +27,7 @@
 //! * A retained glock has no users and is not in the idle queue.
 
 pub mod demote;
-mod habits;
+mod hold;
 mod others;
 mod queue;
 pub mod service;
@@ -44,7 +44,7 @@ use crate::error::FsError;
 use crate::interrupt;
 use crate::stats::Contention;
 use crate::types::InodeNo;
-use habits::Habits;
+use hold::Holds;
 pub use others::Outside;
 use queue::State;
 use service::{Demands, Grant, Kind, LockService, Mode, Name};
@@ -61,7 +61,7 @@ pub struct Glocks {
     is_shared: bool,
     ages: Arc<Ages>,
     demands: Arc<Demands>,
-    habits: Habits,
+    holds: Holds,
     /// See [`Glocks::retaining`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
     table: Mutex<Table>,
@@ -88,7 +88,7 @@ impl Glocks {
         let (is_shared, demands) = (service.neighbours().is_some(), Arc::<Demands>::default());
         service.ask_by(Arc::clone(&demands));
         let is_referenced = Box::new(|_| false);
-        Self { service, is_shared, ages, demands, habits: Habits::default(), is_referenced, table: Mutex::default() }
+        Self { service, is_shared, ages, demands, holds: Holds::default(), is_referenced, table: Mutex::default() }
     }
 
     /// Retains the glocks of up to `count_max` inodes. Once `is_referenced` has returned true, the end of the last
@@ -300,12 +300,14 @@ impl Glocks {
         }
         let mut state = glock.state.lock();
         state.granted = grant;
+        state.uses = 0;
         if answer == Grant::Anew {
             state.since = self.ages.next();
-            state.uses = 0;
-            self.habits.got(glock.name);
         }
         drop(state);
+        if self.is_shared && grant == Mode::Exclusive {
+            self.holds.granted(glock.name, self.contention().now());
+        }
         Ok(Some(guard))
     }
 

@@ -1,4 +1,4 @@
-//! What a node does with its glocks because of others: it tells of what they cover, keeps them for a moment, takes back what is outside.
+//! What a node does with its glocks because of others: it tells of what they cover, takes back what is outside.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,11 +7,6 @@ use super::service::{Demands, LockService, Mode, Name, Neighbours, Recall};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::interrupt;
-
-/// Operations that a node may do with a lock before it gives it to others who wait for it, if it does one after the other.
-const BATCH: u32 = 64;
-/// How many pauses this may take at most.
-const PAUSES_MAX: u32 = 10;
 
 impl Glocks {
     /// The others, now.
@@ -71,30 +66,6 @@ impl Glocks {
     #[must_use]
     pub fn is_in_force(&self) -> bool {
         self.service.is_in_force()
-    }
-
-    /// Another node wants a lock: returns when it is time to give it back. That is at once, unless this node has come back for it before and
-    /// goes on using it: then after a pause, or when it has done enough with it. `pause` is how long a pause is.
-    pub async fn linger<P: Future<Output = ()>>(&self, name: Name, pause: impl Fn() -> P) {
-        let uses = || {
-            let glock = self.table.lock().glocks.get(&name).cloned()?;
-            let state = glock.state.lock();
-            (state.granted == Mode::Exclusive).then_some(state.uses)
-        };
-        let Some(mut before) = uses().filter(|_| self.habits.may_pay(name)) else { return self.habits.gave(name) };
-        for paused in 0..PAUSES_MAX {
-            if before >= BATCH {
-                return;
-            }
-            pause().await;
-            let Some(now) = uses() else { return };
-            if now == before {
-                return if paused == 0 {
-                    self.habits.was_vain(name)
-                };
-            }
-            before = now;
-        }
     }
 
     /// Returns when no operation of this node uses the lock, and keeps it so. Nobody is asked for it.
@@ -186,28 +157,5 @@ mod tests {
         drop(change);
         drop(next.await.unwrap());
         assert!(tells().await);
-    }
-    #[tokio::test]
-    async fn a_lock_that_was_wanted_back_is_kept_while_it_is_used() {
-        let glocks = Glocks::new(Arc::new(LocalLocks), Arc::default());
-        let lingers = async |changes: u32| {
-            let pauses = std::cell::Cell::new(0);
-            let pause = async || {
-                pauses.set(pauses.get() + 1);
-                if pauses.get() <= changes {
-                    drop(glocks.lock(name(1), Mode::Exclusive).await.unwrap());
-                }
-            };
-            glocks.linger(name(1), pause).await;
-            // Here nobody else could have had it; as if somebody had.
-            glocks.habits.got(name(1));
-            pauses.get()
-        };
-        drop(glocks.lock(name(1), Mode::Exclusive).await.unwrap());
-        assert_eq!(lingers(5).await, 0, "the first who wants it gets it at once");
-        assert_eq!(lingers(3).await, 4, "until nobody uses it");
-        assert_eq!(lingers(1000).await, PAUSES_MAX);
-        assert_eq!(lingers(0).await, 1);
-        assert_eq!(lingers(5).await, 0, "it was vain the last time");
     }
 }

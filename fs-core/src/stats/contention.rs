@@ -127,6 +127,11 @@ impl Drop for Wait<'_> {
 }
 
 impl Contention {
+    /// The time since the mount began.
+    pub(crate) fn now(&self) -> Duration {
+        self.clock.now()
+    }
+
     /// `path_of` runs with the table locked.
     pub(crate) fn attach(
         &self,

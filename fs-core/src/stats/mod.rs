@@ -1,4 +1,4 @@
-//! Statistics for monitoring. Nothing here affects an operation, takes a glock or reads the disk.
+//! Statistics for monitoring. Nothing here takes a glock or reads the disk.
 
 mod contention;
 mod meter;
