@@ -16,7 +16,7 @@ use crate::atime::AtimePolicy;
 use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::demote;
-use crate::glock::service::{LocalLocks, LockService, Mode, Name};
+use crate::glock::service::{LocalLocks, LockService};
 use crate::mount;
 use crate::ops;
 use crate::ops::create::New;
@@ -635,11 +635,7 @@ impl Fs {
     /// Device errors, `Interrupted`, `Withdrawn`.
     pub fn fsync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
         Box::pin(async move {
-            let lock = Name::inode(ino);
-            if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mistake!(FsyncWithoutGlock) {
-                // Another node that has changed it makes that durable before it lets others look.
-                drop(self.volume.glocks.lock(lock, Mode::Shared).await?);
-            }
+            self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode(ino).await).await
         })
     }

@@ -120,6 +120,8 @@ test_kit::mistakes! {
     RgrpStaysLoaded,
     /// fsync does not make peers write their changes.
     FsyncWithoutGlock,
+    /// A dinode is written in place while the log has an older image of it.
+    InPlaceBesideLog,
 }
 
 impl Mistake {

@@ -1,18 +1,40 @@
-//! What sync(2) and statfs(2) need besides a journal commit, and the idle commit for hosts that never see sync(2).
+//! What fsync(2), sync(2) and statfs(2) need besides a journal commit, and the idle commit for hosts that never see sync(2).
 
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 
-use super::Fs;
+use super::{Fs, OpFuture};
 use crate::error::FsError;
+use crate::glock::service::{Mode, Name};
 use crate::mount;
+use crate::types::InodeNo;
 
 /// A node is idle after one such period without a change, so its commit starts at most two periods after the last one.
 const IDLE_PERIOD: Duration = Duration::from_millis(40);
 
 impl Fs {
+    /// As [`Fs::fsync`], except for timestamps.
+    ///
+    /// # Errors
+    /// Device errors, `Interrupted`, `Withdrawn`.
+    pub fn fdatasync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
+        Box::pin(async move {
+            self.sync_peers(ino).await?;
+            self.checked(self.volume.journal.sync_inode_data(ino).await).await
+        })
+    }
+
+    /// Makes the peers' changes of `ino` durable: a peer does that before it demotes its glock.
+    pub(super) async fn sync_peers(&self, ino: InodeNo) -> Result<(), FsError> {
+        let lock = Name::inode(ino);
+        if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mistake!(FsyncWithoutGlock) {
+            drop(self.volume.glocks.lock(lock, Mode::Shared).await?);
+        }
+        Ok(())
+    }
+
     /// From now on [`Fs::background`] starts a commit within 100 ms of the node going idle.
     pub fn enable_idle_commit(&self) {
         self.volume.journal.activity.watch();

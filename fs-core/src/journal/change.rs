@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::{FromBytes, FromZeros};
 
 use super::owner::Owner;
+use super::pending::Pending;
 use crate::alloc::rgrps::BitRun;
 use crate::blocks::BlockImage;
 use crate::format::log::StatfsDelta;
@@ -112,7 +113,7 @@ pub(super) struct Running {
     pub(super) freed: Vec<BitRun>,
     /// Data that has to be on disk before this transaction is.
     pub(super) ordered: Vec<(InodeNo, BlockAddr)>,
-    pub(super) inodes: BTreeSet<InodeNo>,
+    pub(super) pending: Pending,
     /// The counters have changed: the node's statfs_change file goes with it.
     pub(super) counted: bool,
 }

@@ -1,11 +1,29 @@
 //! Writing committed blocks in place, so that the log behind them can be used again.
+//!
+//! These writes need no flush of their own: the tail moves, and a revoke counts, only with a header, and a flush
+//! precedes every header.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::log::{CHECKPOINT_BLOCKS_MAX, Journal, less_remaining};
+use super::log::{CHECKPOINT_BLOCKS_MAX, Journal, State, less_remaining};
+use super::owner::Owner;
 use crate::blocks::BlockImage;
 use crate::error::FsError;
 use crate::types::BlockAddr;
+
+/// The due blocks of the oldest flushes, as many as one turn allows.
+fn oldest(state: &State) -> Vec<BlockAddr> {
+    let (mut upto, mut count) = (0, 0);
+    for flushed in &state.flushed {
+        upto = flushed.number;
+        count += flushed.remaining;
+        if count >= CHECKPOINT_BLOCKS_MAX {
+            break;
+        }
+    }
+    state.due.iter().filter(|(_, due)| due.flush <= upto).map(|(addr, _)| *addr).collect()
+}
 
 impl Journal {
     /// Writes committed images in place, oldest flushes first, as many as one turn allows. Returns whether there are
@@ -14,43 +32,54 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn checkpoint(&self) -> Result<bool, FsError> {
-        let _turn = self.checkpointing.lock().await;
-        let (batch, more) = {
-            let state = self.state.lock();
-            let mut numbers = state.flushed.iter().map(|flushed| (flushed.number, flushed.remaining));
-            let (mut upto, mut count) = (0, 0);
-            for (number, remaining) in numbers.by_ref() {
-                upto = number;
-                count += remaining;
-                if count >= CHECKPOINT_BLOCKS_MAX {
-                    break;
-                }
-            }
-            let batch: Vec<(BlockAddr, BlockImage, u64)> = state
-                .due
-                .iter()
-                .filter(|(_, due)| due.flush <= upto)
-                .map(|(addr, due)| (*addr, Arc::clone(&due.image), due.flush))
-                .collect();
-            (batch, numbers.next().is_some())
-        };
-        if batch.is_empty() {
-            return Ok(false);
+        let written = self.write_back(oldest).await?;
+        if written > 0 {
+            self.disk.flush().await?;
         }
-        let mut blocks: Vec<(BlockAddr, BlockImage)> =
-            batch.iter().map(|(addr, image, _)| (*addr, Arc::clone(image))).collect();
+        Ok(written >= CHECKPOINT_BLOCKS_MAX && !self.state.lock().due.is_empty())
+    }
+
+    /// Writes all blocks in place that are committed now.
+    pub(super) async fn checkpoint_all(&self) -> Result<(), FsError> {
+        let Some(last) = self.state.lock().flushed.back().map(|flushed| flushed.number) else { return Ok(()) };
+        let is_left = || self.state.lock().flushed.front().is_some_and(|flushed| flushed.number <= last);
+        while is_left() && self.write_back(oldest).await? > 0 {}
+        Ok(())
+    }
+
+    /// Writes the committed blocks of some glocks in place.
+    pub(super) async fn write_back_glocks(&self, owners: &BTreeSet<Owner>) -> Result<(), FsError> {
+        let select = |state: &State| {
+            let mut addrs: Vec<_> =
+                owners.iter().flat_map(|owner| state.replayable.of(*owner)).map(|(addr, _)| addr).collect();
+            addrs.sort_unstable();
+            addrs
+        };
+        self.write_back(select).await.map(drop)
+    }
+
+    /// Writes those of the selected blocks that are due, and returns their number. The selection is sorted.
+    async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>) -> Result<usize, FsError> {
+        let _turn = self.checkpointing.lock().await;
+        let (mut blocks, flushes): (Vec<(BlockAddr, BlockImage)>, Vec<(BlockAddr, u64)>) = {
+            let state = self.state.lock();
+            let due = select(&state).into_iter().filter_map(|addr| Some((addr, state.due.get(&addr)?)));
+            due.map(|(addr, due)| ((addr, Arc::clone(&due.image)), (addr, due.flush))).unzip()
+        };
+        if blocks.is_empty() {
+            return Ok(0);
+        }
         if mistake!(CheckpointForgetsBlock) {
             blocks.pop();
         }
         self.disk.write_sorted(&blocks).await?;
-        self.disk.flush().await?;
         let mut state = self.state.lock();
         let state = &mut *state;
-        for (addr, _, flush) in batch {
-            if state.due.get(&addr).is_some_and(|due| due.flush == flush) {
-                state.due.remove(&addr);
-                self.cache.unpin(addr);
-                less_remaining(&mut state.flushed, flush);
+        for (addr, flush) in &flushes {
+            if state.due.get(addr).is_some_and(|due| due.flush == *flush) {
+                state.due.remove(addr);
+                self.cache.unpin(*addr);
+                less_remaining(&mut state.flushed, *flush);
             }
         }
         if state.sealed.is_none() {
@@ -58,11 +87,6 @@ impl Journal {
             let head = self.map.advance(state.next, self.map.blocks() - 1);
             self.move_tail(state, head);
         }
-        Ok(more)
-    }
-
-    pub(super) async fn checkpoint_all(&self) -> Result<(), FsError> {
-        while self.checkpoint().await? {}
-        Ok(())
+        Ok(flushes.len())
     }
 }

@@ -64,6 +64,23 @@ impl Journal {
 
     /// The running transaction and `change` together fit into the log, and into a sensible flush.
     fn has_room(&self, state: &State, change: &Change) -> bool {
+        let needed = self.blocks_needed(state, change);
+        let size = self.map.blocks() as usize;
+        needed + SLACK_BLOCKS <= self.free_blocks(state) && (state.running.is_empty() || needed <= size / 5 * 2)
+    }
+
+    /// The running transaction fits into the log behind a record of `blocks`.
+    pub(super) fn has_room_behind(&self, state: &State, blocks: usize) -> bool {
+        blocks + self.blocks_needed(state, &Change::default()) + SLACK_BLOCKS <= self.free_blocks(state)
+    }
+
+    fn free_blocks(&self, state: &State) -> usize {
+        let used = if mistake!(LogOverwritten) { 0 } else { self.map.distance(state.tail, state.next) };
+        (self.map.blocks() - used) as usize
+    }
+
+    /// The log blocks of the running transaction with `change` in it.
+    fn blocks_needed(&self, state: &State, change: &Change) -> usize {
         let rgrp_blocks = self.rgrps.blocks_of(&change.bits);
         let fresh = |addr: &&BlockAddr| !state.running.blocks.contains_key(addr);
         let jdata_new = change
@@ -80,11 +97,7 @@ impl Journal {
         // One more for the node's statfs_change file.
         let metadata = state.running.blocks.len() + blocks_new + 1 - jdata;
         let revokes = state.running.revokes.len() + change.revokes.len();
-        let needed = encode::blocks_needed(self.block_size(), metadata, jdata, revokes);
-        let size = self.map.blocks() as usize;
-        let used = if mistake!(LogOverwritten) { 0 } else { self.map.distance(state.tail, state.next) as usize };
-        let free = size - used;
-        needed + SLACK_BLOCKS <= free && (state.running.is_empty() || needed <= size / 5 * 2)
+        encode::blocks_needed(self.block_size(), metadata, jdata, revokes)
     }
 
     fn apply(&self, state: &mut State, change: Change) -> Result<u64, FsError> {
@@ -99,7 +112,8 @@ impl Journal {
         let trimmed: Vec<BlockAddr> =
             change.trimmed.iter().filter_map(|number| self.rgrps.mark_trimmed(*number)).collect();
         trimmed.iter().copied().for_each(add);
-        self.note_touched(state, &change, &trimmed);
+        let groups = change.bits.iter().filter_map(|run| Some(self.rgrps.place(run.group)?.addr)).chain(trimmed);
+        state.running.pending.record(&change, groups.map(|header| Owner::new(OwnerKind::RGRP, header)), &self.cache);
         for (addr, block) in change.blocks {
             let entry = state.running.blocks.insert(addr, (block.owner, block.class));
             self.cache.replace(addr, block.image, entry.is_none());
@@ -152,7 +166,6 @@ impl Journal {
             state.local.dinodes = state.local.dinodes.wrapping_add(change.delta.dinodes);
             state.running.counted = true;
         }
-        state.running.inodes.extend(change.inodes);
         Ok(state.running.number)
     }
 

@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use block::device::{Durability, IoBuf};
+use futures_util::future::join;
 
 use super::change::{LogClass, Running};
 use super::encode::{self, Encoder, LogImage};
 use super::log::{Due, Flushed, Journal, State, less_remaining};
 use super::owner::{Owner, OwnerKind};
+use super::pending::Pending;
 use crate::alloc::rgrps::BitRun;
 use crate::blocks::BlockImage;
 use crate::cache::AddrMap;
@@ -32,7 +34,8 @@ pub(super) enum Header {
     Writer,
 }
 
-/// A transaction on its way to the disk.
+/// A transaction on its way to the disk, or a record of revokes with the number of the transaction before it.
+#[derive(Default)]
 struct Sealed {
     number: u64,
     metadata: Vec<LogImage>,
@@ -84,39 +87,6 @@ impl Journal {
         self.write_log(Header::IfNeeded, number).await
     }
 
-    /// Makes durable everything that was applied before the call, file data included.
-    ///
-    /// # Errors
-    /// Device errors, `Withdrawn`.
-    pub async fn sync(&self) -> Result<(), FsError> {
-        self.write_data(None).await?;
-        let number = self.state.lock().running.number;
-        self.flush(number).await?;
-        self.flush_data().await
-    }
-
-    /// Makes one inode durable: its data, and the transactions that changed it.
-    ///
-    /// # Errors
-    /// Device errors, `Withdrawn`.
-    pub async fn sync_inode(&self, ino: InodeNo) -> Result<(), FsError> {
-        self.write_data(Some(ino)).await?;
-        let mut number = {
-            let state = self.state.lock();
-            let is_in = |inodes: &BTreeSet<InodeNo>| inodes.contains(&ino) && !mistake!(FsyncOfFlushUnderWay);
-            if state.running.inodes.contains(&ino) {
-                state.running.number
-            } else {
-                state.sealed.as_ref().filter(|(_, inodes)| is_in(inodes)).map_or(0, |(number, _)| *number)
-            }
-        };
-        if mistake!(FsyncBeforeCommit) {
-            number = 0;
-        }
-        self.flush(number).await?;
-        self.flush_data().await
-    }
-
     /// One turn at the log: seals the running transaction, writes the data that it orders, its blocks, and the header.
     pub(super) async fn write_log(&self, header: Header, number: u64) -> Result<(), FsError> {
         let _turn = self.flushing.lock().await;
@@ -132,18 +102,63 @@ impl Journal {
             unfinished.done();
             return Ok(());
         };
-        let written = async {
+        let write_ordered = async {
             if !mistake!(OrderedDataSkipped) {
                 self.disk.write_sorted(&sealed.ordered).await?;
                 self.data_is_written(&sealed.ordered_inodes, &sealed.ordered);
             }
             drop(data_turn);
-            self.write_sealed(&sealed).await
+            Ok::<_, FsError>(())
         };
-        written.await.inspect_err(|error| self.disk.health.withdraw(error))?;
+        let (ordered, logged) = join(write_ordered, self.write_blocks(&sealed)).await;
+        self.finish(sealed, ordered.and(logged)).await?;
+        unfinished.done();
+        Ok(())
+    }
+
+    /// Logs revokes for those blocks of `owners` that have been written in place, and leaves the running transaction
+    /// alone. Returns false if the log has no room for them.
+    pub(super) async fn write_revokes(&self, owners: &BTreeSet<Owner>) -> Result<bool, FsError> {
+        let _turn = self.flushing.lock().await;
+        self.disk.health.check()?;
+        let sealed = {
+            let mut state = self.state.lock();
+            let blocks = owners.iter().flat_map(|owner| state.replayable.of(*owner)).map(|(addr, _)| addr);
+            let revokes: Vec<BlockAddr> = blocks.filter(|addr| !state.due.contains_key(addr)).collect();
+            if revokes.is_empty() {
+                return Ok(true);
+            }
+            // The running transaction must still fit behind this record and its header.
+            let needed = encode::blocks_needed(self.block_size(), 0, 0, revokes.len()) + 1;
+            if !self.has_room_behind(&state, needed) {
+                return Ok(false);
+            }
+            let number = state.running.number - 1;
+            state.sealed = Some((number, Pending::default()));
+            self.place(&mut state, Header::Tail, Sealed { number, revokes, ..Sealed::default() })
+        };
+        let unfinished = Unfinished { health: &self.disk.health, done: false };
+        let logged = self.write_blocks(&sealed).await;
+        self.finish(sealed, logged).await?;
+        unfinished.done();
+        Ok(true)
+    }
+
+    /// Commits a record with its header, if its blocks and its ordered data have been `written`.
+    async fn finish(&self, sealed: Sealed, written: Result<(), FsError>) -> Result<(), FsError> {
+        let committed = async {
+            written?;
+            // Blocks, and the data that they order, before the header.
+            let written = self.data_written.load(Ordering::Acquire);
+            if !mistake!(NoFlushBeforeHeader) {
+                self.disk.flush().await?;
+            }
+            self.data_flushed.fetch_max(written, Ordering::AcqRel);
+            self.write_header(&sealed).await
+        };
+        committed.await.inspect_err(|error| self.disk.health.withdraw(error))?;
         self.complete(sealed).await;
         self.written.notify_one();
-        unfinished.done();
         Ok(())
     }
 
@@ -198,6 +213,16 @@ impl Journal {
         ordered.sort_unstable_by_key(|(addr, _)| *addr);
         ordered.dedup_by_key(|(addr, _)| *addr);
 
+        state.sealed = Some((number, running.pending));
+        state.local_sealed = state.local;
+        let freed = running.freed;
+        let sealed = Sealed { number, metadata, jdata, revokes, freed, ordered, ordered_inodes, ..Sealed::default() };
+        Some(self.place(state, header, sealed))
+    }
+
+    /// Gives the content of `sealed` the next place in the log, and fills in the values of its header.
+    fn place(&self, state: &mut State, header: Header, sealed: Sealed) -> Sealed {
+        let Sealed { number, metadata, jdata, revokes, .. } = &sealed;
         let blocks = encode::blocks_needed(self.block_size(), metadata.len(), jdata.len(), revokes.len());
         let start = state.next;
         let header_position = self.map.advance(start, u32::try_from(blocks).unwrap_or(u32::MAX));
@@ -207,32 +232,17 @@ impl Journal {
             Some(oldest) => oldest.number - 1,
             None if metadata.is_empty() && jdata.is_empty() => {
                 state.tail_next = header_position;
-                number
+                *number
             }
             None => {
                 state.tail_next = start;
                 number - 1
             }
         };
-        state.sealed = Some((number, running.inodes));
         // Whatever came in meanwhile keeps the journal dirty.
         state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mistake!(CleanTooEarly));
-        Some(Sealed {
-            number,
-            metadata,
-            jdata,
-            revokes,
-            freed: running.freed,
-            ordered,
-            ordered_inodes,
-            start,
-            header_position,
-            sequence: state.sequence,
-            tail: state.tail_next,
-            retires,
-            local: state.local,
-            clean: state.clean,
-        })
+        let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_sealed, state.clean);
+        Sealed { start, header_position, sequence, tail, retires, local, clean, ..sealed }
     }
 
     /// Brings the node's statfs_change file up to date, as part of the running transaction.
@@ -248,8 +258,8 @@ impl Journal {
         });
     }
 
-    /// Writes a sealed transaction and the header that commits it.
-    async fn write_sealed(&self, sealed: &Sealed) -> Result<(), FsError> {
+    /// Writes the log blocks of a sealed transaction.
+    async fn write_blocks(&self, sealed: &Sealed) -> Result<(), FsError> {
         let encoder = Encoder::new(self.map.jid(), self.block_size(), &sealed.metadata, &sealed.jdata, &sealed.revokes);
         let count = encoder.block_count();
         #[cfg(mistakes)]
@@ -268,13 +278,7 @@ impl Journal {
             }
             done += take;
         }
-        // Blocks, and the data that they order, before the header.
-        let written = self.data_written.load(Ordering::Acquire);
-        if !mistake!(NoFlushBeforeHeader) {
-            self.disk.flush().await?;
-        }
-        self.data_flushed.fetch_max(written, Ordering::AcqRel);
-        self.write_header(sealed).await
+        Ok(())
     }
 
     /// Mistakes: what belongs behind the header is done before it.
@@ -342,6 +346,11 @@ impl Journal {
         };
         let mut state = self.state.lock();
         let state = &mut *state;
+        if self.is_shared {
+            state.replayable.commit(sealed.number, sealed.metadata.iter().chain(&sealed.jdata));
+            sealed.revokes.iter().for_each(|addr| state.replayable.revoke(*addr));
+            state.replayable.retire(sealed.retires);
+        }
         let mut remaining = 0;
         for image in sealed.metadata.into_iter().chain(sealed.jdata) {
             let due = Due { image: image.image, flush: sealed.number };
@@ -365,8 +374,6 @@ impl Journal {
         state.sealed = None;
         self.durable.store(sealed.number, Ordering::Release);
         self.freed(state, &sealed.freed);
-        // The last thing: who waits for it may forget resource groups then.
-        self.retired.fetch_max(sealed.retires, Ordering::AcqRel);
         drop(checkpoint);
     }
 

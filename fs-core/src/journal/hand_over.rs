@@ -1,35 +1,61 @@
-//! What has to happen before another node gets a lock: what it covers is in its place, and no recovery of this node's journal would
-//! put an older image over it.
+//! The journal's part of a demotion: the blocks of the glock are durable in place, and no recovery of this journal would
+//! write an older image over them.
+//!
+//! The general path commits the running transaction, writes the glock's blocks in place and revokes them: four flushes.
+//! Committed blocks of other glocks stay in the log. The transaction is committed as a whole, because a node's
+//! directory changes become durable in order.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
-use super::change::Change;
 use super::log::{Journal, State};
-use super::owner::{Owner, OwnerKind};
+use super::owner::Owner;
+use super::pending::owner_of;
 use crate::error::FsError;
-use crate::types::{BlockAddr, InodeNo};
+use crate::types::InodeNo;
 
-/// Locks that are remembered before those are forgotten whose changes have left the log.
-const TOUCHED_MAX: usize = 4096;
+/// Writing this many blocks takes about as long as the flushes of one demotion.
+const DEMOTION_COST_BLOCKS: usize = 512;
+/// A glock that is among this many last demoted ones counts as contended.
+const RECENT_MAX: usize = 64;
 
-impl Journal {
-    /// Remembers which locks cover what `change` adds to the running transaction; `trimmed`: headers of groups that it has marked. Each of them
-    /// has a block there: who waits until the transaction has left the log waits for ever if it is empty.
-    pub(super) fn note_touched(&self, state: &mut State, change: &Change, trimmed: &[BlockAddr]) {
-        if !self.is_shared {
-            return;
+/// The demotions that have needed I/O.
+#[derive(Debug, Default)]
+pub(super) struct Demotions {
+    /// The glocks that wait for their revokes. One log record serves all of them.
+    waiting: BTreeSet<Owner>,
+    recent: VecDeque<Owner>,
+    /// The cost of demoting different glocks one by one.
+    spent_blocks: usize,
+}
+
+impl Demotions {
+    /// Whether to empty the whole log instead. A peer that reads many files written here needs one glock after the
+    /// other; the log is emptied once they have cost as much as that does. A contended glock never empties it.
+    fn should_empty(&mut self, owner: Owner, backlog_blocks: usize) -> bool {
+        if self.recent.contains(&owner) {
+            return false;
         }
-        let number = state.running.number;
-        let groups = change.bits.iter().filter_map(|run| Some(self.rgrps.place(run.group)?.addr));
-        let groups = groups.chain(trimmed.iter().copied()).map(|header| Owner::new(OwnerKind::RGRP, header));
-        let owners = change.blocks.values().map(|block| block.owner).chain(groups);
-        state.touched.extend(owners.map(|owner| (owner, number)));
-        if state.touched.len() > TOUCHED_MAX {
-            let retired = self.retired.load(Ordering::Acquire);
-            state.touched.retain(|_, last| *last > retired);
-        }
+        self.recent.truncate(RECENT_MAX - 1);
+        self.recent.push_front(owner);
+        let is_cheaper = self.spent_blocks > backlog_blocks;
+        self.spent_blocks = if is_cheaper { 0 } else { self.spent_blocks + DEMOTION_COST_BLOCKS };
+        is_cheaper
+    }
+}
+
+impl State {
+    fn has_changes(&self, owner: Owner) -> bool {
+        self.uncommitted(owner, |_| true) != 0 || self.replayable.of(owner).next().is_some()
     }
 
+    /// The blocks that emptying the log would write.
+    fn backlog_blocks(&self) -> usize {
+        2 * self.running.blocks.len() + self.due.len() + self.dirty_count
+    }
+}
+
+impl Journal {
     /// Everything that the lock of `ino` covers is in its place, durably. Nobody uses it.
     ///
     /// # Errors
@@ -39,31 +65,61 @@ impl Journal {
             self.write_data(Some(ino)).await?;
         }
         if !mistake!(DemoteKeepsLog) {
-            self.hand_over(Owner::new(OwnerKind::INODE, ino.addr())).await?;
+            self.release(owner_of(ino), Some(ino)).await?;
         }
         self.flush_data().await
     }
 
-    /// Nothing that `owner` covers would be copied if this node's journal were recovered. Those who ask at the same time share the
-    /// work: the log is emptied for all of them at once.
+    /// Nothing that `owner` covers would be copied if this node's journal were recovered.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn hand_over(&self, owner: Owner) -> Result<(), FsError> {
+        self.release(owner, None).await
+    }
+
+    async fn release(&self, owner: Owner, ino: Option<InodeNo>) -> Result<(), FsError> {
         self.disk.health.check()?;
-        let last = self.state.lock().touched.get(&owner).copied().unwrap_or(0);
-        if mistake!(DemoteKeepsTail) {
-            self.make_room(false).await?;
-            self.checkpoint_all().await?;
-            return self.disk.flush().await;
-        }
-        while self.retired.load(Ordering::Acquire) < last {
-            let _turn = self.handing_over.lock().await;
-            if self.retired.load(Ordering::Acquire) < last {
+        if self.is_shared && self.state.lock().has_changes(owner) {
+            let should_empty = {
+                let mut state = self.state.lock();
+                let backlog_blocks = state.backlog_blocks();
+                state.demotions.should_empty(owner, backlog_blocks)
+            };
+            if should_empty {
                 self.empty().await?;
             }
+            if let Some(ino) = ino {
+                self.write_dinode_in_place(ino).await?;
+            }
+            let number = self.state.lock().uncommitted(owner, |_| true);
+            self.flush(number).await?;
+            self.remove_from_log(owner).await?;
         }
         // What was freed can be had again only now, and by others.
         self.discard_freed().await
+    }
+
+    /// Writes the committed blocks of `owner` in place and revokes them.
+    async fn remove_from_log(&self, owner: Owner) -> Result<(), FsError> {
+        let committed = self.durable.load(Ordering::Acquire);
+        let is_in_log = || self.state.lock().replayable.of(owner).any(|(_, number)| number <= committed);
+        if !is_in_log() {
+            return Ok(());
+        }
+        self.state.lock().demotions.waiting.insert(owner);
+        let _turn = self.handing_over.lock().await;
+        while is_in_log() {
+            let owners = self.state.lock().demotions.waiting.iter().copied().chain([owner]).collect();
+            self.write_back_glocks(&owners).await?;
+            if mistake!(DemoteKeepsTail) {
+                return self.disk.flush().await;
+            }
+            if !self.write_revokes(&owners).await? {
+                self.empty().await?;
+            }
+        }
+        self.state.lock().demotions.waiting.remove(&owner);
+        Ok(())
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Laws
 //! * A block is written in place only after the header that commits its image is durable; and only that image, never
-//!   what a later transaction has made of it meanwhile.
+//!   what a later transaction has made of it meanwhile. The one exception is a dinode with only new timestamps or a
+//!   larger size, which a demotion writes in steps that tolerate a torn sector.
 //! * Log space is used again only after a durable header has moved the tail past it.
 //! * A freed block is handed out again only when the transaction that freed it is durable, and no older write to it is
 //!   still under way.
@@ -25,7 +26,10 @@ use super::activity::Activity;
 use super::change::Running;
 use super::extents::JournalMap;
 use super::flush::Header;
+use super::hand_over::Demotions;
 use super::owner::Owner;
+use super::pending::{Entry, Pending};
+use super::replayable::Replayable;
 use super::writeback::DataTurns;
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::blocks::BlockImage;
@@ -59,8 +63,8 @@ pub(super) struct Flushed {
 
 pub(super) struct State {
     pub(super) running: Running,
-    /// Number of the transaction that is being flushed, with the inodes in it.
-    pub(super) sealed: Option<(u64, BTreeSet<InodeNo>)>,
+    /// Number of the transaction that is being flushed, with its changes.
+    pub(super) sealed: Option<(u64, Pending)>,
     pub(super) due: BTreeMap<BlockAddr, Due>,
     pub(super) flushed: VecDeque<Flushed>,
     /// Dirty file data; the content is in the cache.
@@ -68,6 +72,8 @@ pub(super) struct State {
     pub(super) dirty_count: usize,
     /// Changes of the counters that are not in the statfs file.
     pub(super) local: StatfsDelta,
+    /// The same without the running transaction.
+    pub(super) local_sealed: StatfsDelta,
     /// Where the next log block goes.
     pub(super) next: u32,
     pub(super) sequence: u64,
@@ -81,8 +87,20 @@ pub(super) struct State {
     pub(super) queued: usize,
     /// Blocks that were freed for good, and wait to be discarded before they can be had again.
     pub(super) to_discard: Vec<BitRun>,
-    /// The last transaction that has changed what a lock covers, for each lock that may be in the log. Kept where others may want it.
-    pub(super) touched: HashMap<Owner, u64>,
+    /// Empty in single-node mode.
+    pub(super) replayable: Replayable,
+    pub(super) demotions: Demotions,
+}
+
+impl State {
+    /// The last uncommitted transaction that has changes under the glock `owner` for which `counts` holds; 0 if none.
+    pub(super) fn uncommitted(&self, owner: Owner, counts: impl Fn(&Entry) -> bool) -> u64 {
+        let sealed = self.sealed.iter().filter(|_| !mistake!(FsyncOfFlushUnderWay));
+        let mut transactions = [(self.running.number, &self.running.pending)]
+            .into_iter()
+            .chain(sealed.map(|(number, pending)| (*number, pending)));
+        transactions.find(|(_, pending)| pending.get(owner).is_some_and(&counts)).map_or(0, |(number, _)| number)
+    }
 }
 
 /// Where a journal was found to end.
@@ -118,9 +136,7 @@ pub struct Journal {
     pub(super) room: tokio::sync::Mutex<()>,
     /// Number of the last transaction that is durable.
     pub(super) durable: AtomicU64,
-    /// Number of the last transaction of which a recovery would copy nothing any more.
-    pub(super) retired: AtomicU64,
-    /// Held by whoever empties the log for another node.
+    /// Held by the demotion that writes blocks in place and revokes them.
     pub(super) handing_over: tokio::sync::Mutex<()>,
     /// Counts completed writes of file data, and how many of them a flush of the device has covered.
     pub(super) data_written: AtomicU64,
@@ -169,6 +185,7 @@ impl Journal {
             dirty: HashMap::new(),
             dirty_count: 0,
             local: start.local,
+            local_sealed: start.local,
             next,
             sequence: start.sequence,
             tail: start.head,
@@ -176,7 +193,8 @@ impl Journal {
             clean: true,
             queued: 0,
             to_discard: Vec::new(),
-            touched: HashMap::new(),
+            replayable: Replayable::default(),
+            demotions: Demotions::default(),
         };
         Self {
             disk,
@@ -194,7 +212,6 @@ impl Journal {
             writing_data: DataTurns::default(),
             room: tokio::sync::Mutex::new(()),
             durable: AtomicU64::new(0),
-            retired: AtomicU64::new(0),
             handing_over: tokio::sync::Mutex::new(()),
             data_written: AtomicU64::new(0),
             data_flushed: AtomicU64::new(0),
@@ -259,7 +276,7 @@ impl Journal {
             self.write_data(None).await?;
         }
         if self.log_is_half_full(&self.state.lock()) {
-            self.checkpoint_all().await?;
+            while self.checkpoint().await? {}
         }
         if !self.state.lock().to_discard.is_empty() {
             self.discard_freed().await?;

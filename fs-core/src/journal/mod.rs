@@ -11,11 +11,15 @@ pub mod extents;
 mod flush;
 mod hand_over;
 pub mod head;
+mod in_place;
 pub mod log;
 pub mod owner;
+mod pending;
 mod read_ahead;
 pub mod recover;
 pub mod replay;
+mod replayable;
+mod sync;
 mod unsynced;
 mod writeback;
 

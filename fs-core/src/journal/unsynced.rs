@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::log::Journal;
+use super::pending::owner_of;
 use crate::types::InodeNo;
 
 /// The changes of an inode that the end of the process would lose.
@@ -20,10 +21,8 @@ pub struct Unsynced {
 impl Journal {
     pub(crate) fn unsynced(&self, ino: InodeNo) -> Unsynced {
         let state = self.state.lock();
-        let sealed = state.sealed.as_ref().filter(|(_, inodes)| inodes.contains(&ino)).map(|(number, _)| *number);
-        let running = state.running.inodes.contains(&ino).then_some(state.running.number);
         Unsynced {
-            transaction: running.or(sealed).unwrap_or(0),
+            transaction: state.uncommitted(owner_of(ino), |entry| !entry.is_waived),
             has_data: state.dirty.contains_key(&ino) || self.disk.health.cause().is_some(),
             durable: self.durable.load(Ordering::Acquire),
         }

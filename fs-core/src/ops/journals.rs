@@ -58,8 +58,7 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
     while let Err(error) = make(volume, jindex, per_node, when).await {
         shortage.relieve(error, &mut 1).await?;
     }
-    let (_guard, _) = volume.lock_inode(jindex, Mode::Exclusive).await?;
-    volume.journal.hand_over_inode(jindex).await
+    Ok(())
 }
 
 async fn child(volume: &Volume, parent: InodeNo, name: &'static str) -> Result<InodeNo, FsError> {
@@ -153,6 +152,8 @@ async fn make(volume: &Volume, jindex: InodeNo, per_node: InodeNo, when: When) -
     }
     volume.disk.flush().await?;
     new.stage.commit().await?;
+    // Before the directories are unlocked: peers read the new files without their glocks.
+    volume.journal.empty().await?;
     tracing::info!(journal = jid, "journal added");
     Ok(())
 }

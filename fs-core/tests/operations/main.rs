@@ -11,6 +11,7 @@ mod attributes;
 mod behind_the_end;
 mod check_clean;
 mod copying;
+mod demotion;
 mod flags;
 mod freeze;
 mod growing;

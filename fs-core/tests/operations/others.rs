@@ -20,7 +20,7 @@ use crate::common::{
 };
 
 /// The locks of a volume that others share.
-struct Others {
+pub(crate) struct Others {
     held: Mutex<HashMap<Name, Mode>>,
     demands: OnceLock<Arc<Demands>>,
     /// They hold all that this node has not, and give nothing back.
@@ -30,13 +30,21 @@ struct Others {
 }
 
 impl Others {
-    fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             held: Mutex::default(),
             demands: OnceLock::new(),
             are_silent: watch::Sender::new(false),
             is_behind: watch::Sender::new(false),
         })
+    }
+
+    /// They request one lock, and have it on return.
+    pub(crate) async fn take(&self, name: Name) {
+        self.demands.get().unwrap().add(name, Mode::Unlocked);
+        while self.held.lock().contains_key(&name) {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// They want all locks of one kind that this node has.

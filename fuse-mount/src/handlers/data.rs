@@ -52,6 +52,12 @@ impl Handlers {
         self.fs.fsync(self.inode(node)?).await.map_err(refused)
     }
 
+    /// FSYNC for fdatasync(2).
+    pub async fn fdatasync(&self, node: NodeId) -> Result<(), Errno> {
+        self.coherence.await_tail(node).await?;
+        self.fs.fdatasync(self.inode(node)?).await.map_err(refused)
+    }
+
     /// SYNCFS.
     pub async fn syncfs(&self) -> Result<(), Errno> {
         self.fs.sync().await.map_err(refused)

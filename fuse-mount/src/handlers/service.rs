@@ -174,6 +174,10 @@ impl Service for Handlers {
         Self::fsync(self, node).await
     }
 
+    async fn fdatasync(&self, node: NodeId) -> Result<(), Errno> {
+        Self::fdatasync(self, node).await
+    }
+
     async fn syncfs(&self) -> Result<(), Errno> {
         Self::syncfs(self).await
     }

@@ -172,6 +172,10 @@ pub trait Service: Send + Sync + 'static {
     ) -> impl Future<Output = Result<i64, Errno>> + Send;
     /// FSYNC and FSYNCDIR.
     fn fsync(&self, node: NodeId) -> impl Future<Output = Result<(), Errno>> + Send;
+    /// The same for fdatasync(2): timestamps need not become durable.
+    fn fdatasync(&self, node: NodeId) -> impl Future<Output = Result<(), Errno>> + Send {
+        self.fsync(node)
+    }
     /// SYNCFS: everything that was written is on disk.
     fn syncfs(&self) -> impl Future<Output = Result<(), Errno>> + Send;
     /// READDIR: gives names to `add` until it returns false.

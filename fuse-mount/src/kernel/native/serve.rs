@@ -301,6 +301,7 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
             service.closed(node, owner).await;
             reply.ok();
         }
+        Request::Fsync { data_only: true, .. } => reply.empty(service.fdatasync(node).await),
         Request::Fsync { .. } => reply.empty(service.fsync(node).await),
         Request::Syncfs => reply.empty(service.syncfs().await),
         Request::Lseek { offset_bytes, whence, .. } => match linux::seek_target(whence) {
