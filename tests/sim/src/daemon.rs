@@ -103,10 +103,11 @@ async fn run(process: &Arc<Process>) -> Result<(), String> {
     unmounted
 }
 
-async fn join(process: &Arc<Process>, cache: &Arc<Cache>) -> Result<Sharing, String> {
-    let device: Arc<dyn BlockDevice> = Arc::new(Path(Arc::clone(process)));
+pub(super) async fn join(process: &Arc<Process>, cache: &Arc<Cache>) -> Result<Sharing, String> {
+    let path =
+        |counts_flushes| -> Arc<dyn BlockDevice> { Arc::new(Path { process: Arc::clone(process), counts_flushes }) };
     let settings = Settings {
-        area: Area::open(Arc::clone(&device), &[]).await.map_err(|error| error.to_string())?,
+        area: Area::open(path(false), &[]).await.map_err(|error| error.to_string())?,
         name: format!("m{}", process.machine),
         port: 0,
         addresses: vec![address_of(process.machine)],
@@ -119,7 +120,7 @@ async fn join(process: &Arc<Process>, cache: &Arc<Cache>) -> Result<Sharing, Str
         seed: process.world.between(0, u64::MAX - 1),
     };
     let node = Sharing::start(
-        device,
+        path(true),
         settings,
         platform,
         Terms { host: Some(Arc::<Cache>::clone(cache)), ..Terms::default() },

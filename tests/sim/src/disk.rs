@@ -49,7 +49,11 @@ impl Disk {
 }
 
 /// The disk as one process sees it.
-pub(super) struct Path(pub(super) Arc<Process>);
+pub(super) struct Path {
+    pub(super) process: Arc<Process>,
+    /// False for the cluster area.
+    pub(super) counts_flushes: bool,
+}
 
 enum Request {
     Read(IoBuf),
@@ -67,11 +71,14 @@ impl Path {
             Request::Discard(len_bytes) => *len_bytes,
         };
         self.geometry().check(operation, offset_bytes, len_bytes)?;
-        let (process, (reply, replied)) = (Arc::clone(&self.0), oneshot::channel());
+        if self.counts_flushes && matches!(request, Request::Flush | Request::Write(_, Durability::Durable)) {
+            self.process.flushes.fetch_add(1, Ordering::Relaxed);
+        }
+        let (process, (reply, replied)) = (Arc::clone(&self.process), oneshot::channel());
         let flight =
             Flight { content: process.world.disk.content(), key: process.key.load(Ordering::Relaxed), process };
-        self.0.requests_in_flight.fetch_add(1, Ordering::Relaxed);
-        self.0.world.spawn(async move {
+        self.process.requests_in_flight.fetch_add(1, Ordering::Relaxed);
+        self.process.world.spawn(async move {
             let process = Arc::clone(&flight.process);
             let result = flight.serve(offset_bytes, request).await;
             process.requests_in_flight.fetch_sub(1, Ordering::Relaxed);
@@ -170,7 +177,7 @@ impl Flight {
 
 impl BlockDevice for Path {
     fn geometry(&self) -> Geometry {
-        self.0.world.disk.content().geometry()
+        self.process.world.disk.content().geometry()
     }
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation)]
 
 mod cache;
+mod contention;
 mod daemon;
 mod disk;
 mod executor;
@@ -26,6 +27,7 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+pub use contention::{Outcome, Workload, contend};
 pub use executor::current_step;
 pub use volume::prepare;
 use world::World;

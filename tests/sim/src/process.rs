@@ -34,6 +34,8 @@ pub(super) struct Process {
     /// The reservation key with which it writes.
     pub(super) key: AtomicU64,
     pub(super) requests_in_flight: AtomicU32,
+    /// The flushes and durable writes of its filesystem.
+    pub(super) flushes: AtomicU64,
     /// When a write of it last failed. Such a write can still reach the disk.
     pub(super) write_failed_at: Mutex<Option<Micros>>,
     pub(super) unmount: Notify,
@@ -70,6 +72,7 @@ impl Process {
             cache: Mutex::default(),
             key: AtomicU64::new(0),
             requests_in_flight: AtomicU32::new(0),
+            flushes: AtomicU64::new(0),
             write_failed_at: Mutex::default(),
             unmount: Notify::new(),
             read_all: Notify::new(),
@@ -160,6 +163,10 @@ impl Clock for DriftingClock {
 }
 
 impl Env for DriftingClock {
+    fn monotonic(&self) -> Duration {
+        Duration::from_micros(self.executor.now())
+    }
+
     fn now(&self) -> Timestamp {
         let micros = self.unix_at_zero().0 + Clock::now(self).0;
         Timestamp { sec: (micros / SECOND).cast_signed(), nsec: (micros % SECOND * 1000) as u32 }

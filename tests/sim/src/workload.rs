@@ -38,6 +38,7 @@ enum Kind {
     CachedRead,
     Truncate,
     Fsync,
+    Fdatasync,
     Chown,
     Stat,
     SetXattr,
@@ -55,12 +56,13 @@ enum Kind {
     Subdirectory,
 }
 
-const KINDS: [(Kind, u64); 20] = [
+const KINDS: [(Kind, u64); 21] = [
     (Kind::Write, 8),
     (Kind::Read, 6),
     (Kind::CachedRead, 4),
     (Kind::Truncate, 1),
     (Kind::Fsync, 2),
+    (Kind::Fdatasync, 2),
     (Kind::Chown, 2),
     (Kind::Stat, 4),
     (Kind::SetXattr, 1),
@@ -246,6 +248,7 @@ impl Mount {
                 let objects = sectors.chain([Object::Owner { file }, Object::Xattr { file }]);
                 self.sync(objects, fs.fsync(ino)).await
             }
+            Kind::Fdatasync => self.sync(sectors, fs.fdatasync(ino)).await,
             Kind::Chown => self.chown(file, stamp).await,
             Kind::Stat => self.stat(file).await,
             Kind::SetXattr => {

@@ -133,7 +133,18 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(seed: u64) -> Arc<Self> {
         let mut rng = Rng::new(seed);
-        let plan = Plan::new(&mut rng);
+        Self::of(Plan::new(&mut rng), rng)
+    }
+
+    /// Two machines without faults, on a disk whose requests take `disk_latency` on average.
+    pub(super) fn calm(disk_latency: Micros) -> Arc<Self> {
+        let mut rng = Rng::new(1);
+        let (scenario, disk_latency_max) = (Scenario::Calm, disk_latency);
+        let plan = Plan { scenario, machines: 2, has_small_blocks: false, disk_latency_max, ..Plan::new(&mut rng) };
+        Self::of(plan, rng)
+    }
+
+    fn of(plan: Plan, mut rng: Rng) -> Arc<Self> {
         let executor = Executor::new(rng.fork());
         Arc::new(Self {
             disk: Disk::new(volume::template(plan.has_small_blocks)),

@@ -1,0 +1,139 @@
+//! Two nodes that contend for one file or directory, without faults: how many flushes an operation takes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use fs_core::fs::{Fs, MountOptions};
+use fs_core::types::{Caller, InodeNo, WriteFlags};
+use futures_util::future::join;
+use parking_lot::Mutex;
+
+use super::cache::Cache;
+use super::daemon;
+use super::executor::{Micros, SECOND};
+use super::process::Process;
+use super::volume::{DIRECTORIES, FILES};
+use super::world::World;
+
+const RUNS_FOR: Micros = SECOND;
+const BLOCK_BYTES: u64 = 4096;
+/// The size of each node's part of the file.
+const BLOCKS: u64 = 64;
+
+/// What the two nodes do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload {
+    /// In turns, one overwrites a block and the other reads it.
+    Handoff,
+    /// Each overwrites its own half of one file.
+    DisjointWrites,
+    /// Both append 64 bytes at a time to one file.
+    Appends,
+    /// Both create small files in one directory.
+    Creates,
+}
+
+/// The result of a workload.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Outcome {
+    /// By node.
+    pub operations: [u64; 2],
+    /// Flushes and durable writes of both filesystems, without heartbeats.
+    pub flushes: u64,
+    /// The longest operation, in microseconds.
+    pub longest: Micros,
+}
+
+struct Node {
+    process: Arc<Process>,
+    fs: Arc<Fs>,
+    file: InodeNo,
+    directory: InodeNo,
+}
+
+impl Node {
+    async fn mount(world: &Arc<World>, machine: usize) -> Self {
+        let process = Process::start(world, machine);
+        let cache = Arc::new(Cache::new(Arc::clone(&process)));
+        let sharing = daemon::join(&process, &cache).await.unwrap();
+        let mounted = sharing.mount(MountOptions::default(), std::future::pending(), async |_| false).await;
+        let fs = mounted.unwrap().unwrap();
+        cache.connect(&fs);
+        process.clock.spawn_boxed(Arc::clone(&fs).background());
+        process.clock.spawn(async move {
+            let _kept = sharing;
+            std::future::pending::<()>().await;
+        });
+        let file = fs.lookup(fs.root(), FILES[0]).await.unwrap().ino;
+        let directory = fs.lookup(fs.root(), DIRECTORIES[0]).await.unwrap().ino;
+        Self { process, fs, file, directory }
+    }
+
+    async fn write(&self, ino: InodeNo, offset: Option<u64>, data: Vec<u8>) {
+        let how = WriteFlags { append: offset.is_none(), ..WriteFlags::default() };
+        self.fs.write(ino, offset.unwrap_or(0), data, how, Caller::default()).await.unwrap();
+    }
+
+    async fn step(&self, workload: Workload, peer: &Self, step: u64) {
+        let (machine, block) = (self.process.machine as u64, vec![step as u8; BLOCK_BYTES as usize]);
+        match workload {
+            Workload::Handoff => {
+                self.write(self.file, Some(0), block.clone()).await;
+                assert!(*peer.fs.read(self.file, 0, BLOCK_BYTES as u32).await.unwrap() == *block);
+            }
+            Workload::DisjointWrites => {
+                self.write(self.file, Some((machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES), block).await;
+            }
+            Workload::Appends => self.write(self.file, None, vec![step as u8; 64]).await,
+            Workload::Creates => {
+                let name = format!("{machine}-{step}").into_bytes();
+                // As the kernel does it.
+                assert!(self.fs.lookup(self.directory, &name).await.is_err());
+                let new = self.fs.mknod(self.directory, &name, 0o100_644, (0, 0), Caller::default()).await.unwrap();
+                self.write(new.ino, Some(0), vec![1; 100]).await;
+            }
+        }
+    }
+}
+
+async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros) -> Outcome {
+    let nodes = [Node::mount(world, 0).await, Node::mount(world, 1).await];
+    if workload != Workload::Appends {
+        nodes[0].write(nodes[0].file, Some(0), vec![0; (2 * BLOCKS * BLOCK_BYTES) as usize]).await;
+        nodes[1].fs.fsync(nodes[1].file).await.unwrap();
+    }
+    let flushes = || nodes.iter().map(|node| node.process.flushes.load(Ordering::Relaxed)).sum::<u64>();
+    let (flushes_before, end) = (flushes(), world.now() + RUNS_FOR);
+    let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
+    let run = async |machines: &[usize]| {
+        for machine in machines.iter().cycle().take_while(|_| world.now() < end) {
+            world.sleep(operation_time).await;
+            let (started, step) = (world.now(), operations[*machine].fetch_add(1, Ordering::Relaxed));
+            nodes[*machine].step(workload, &nodes[1 - machine], step).await;
+            longest.fetch_max(world.now() - started, Ordering::Relaxed);
+        }
+    };
+    if workload == Workload::Handoff {
+        run(&[0, 1]).await;
+    } else {
+        join(run(&[0]), run(&[1])).await;
+    }
+    let operations = operations.map(AtomicU64::into_inner);
+    Outcome { operations, flushes: flushes() - flushes_before, longest: longest.into_inner() }
+}
+
+/// Runs `workload` on a disk with a mean latency of `disk_latency`. A program needs `operation_time` for each operation
+/// outside the filesystem. Both are in microseconds.
+#[must_use]
+pub fn contend(workload: Workload, disk_latency: Micros, operation_time: Micros) -> Outcome {
+    let (world, outcome) = (World::calm(disk_latency), Arc::new(Mutex::new(Outcome::default())));
+    let (inner, result) = (Arc::clone(&world), Arc::clone(&outcome));
+    world.spawn(async move {
+        *result.lock() = measure(&inner, workload, operation_time).await;
+        inner.finish();
+    });
+    world.executor.run(|| world.is_over()).unwrap();
+    assert_eq!(world.violation(), None);
+    world.dismantle();
+    *outcome.lock()
+}

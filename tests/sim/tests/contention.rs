@@ -1,0 +1,36 @@
+//! The flushes per operation of nodes that contend, on a fast disk and on one with a latency of 1 ms.
+
+use lunfs_sim::{Workload, contend};
+
+fn assert_flushes(workload: Workload, flushes_max: f64) {
+    for (disk_latency, operation_time) in [(100, 100), (1000, 100), (1000, 500)] {
+        let outcome = contend(workload, disk_latency, operation_time);
+        let [first, second] = outcome.operations;
+        let flushes = outcome.flushes as f64 / (first + second) as f64;
+        println!(
+            "{workload:?}, disk {disk_latency} µs, program {operation_time} µs: {flushes:.3} flushes, {outcome:?}"
+        );
+        assert!(flushes <= flushes_max);
+        assert!(first.min(second) * 3 > first.max(second) && outcome.longest < 500_000, "a node starves");
+    }
+}
+
+#[test]
+fn handoff_takes_at_most_3_flushes() {
+    assert_flushes(Workload::Handoff, 3.0);
+}
+
+#[test]
+fn disjoint_writes_share_a_flush_among_20() {
+    assert_flushes(Workload::DisjointWrites, 0.05);
+}
+
+#[test]
+fn appends_share_a_flush_among_20() {
+    assert_flushes(Workload::Appends, 0.05);
+}
+
+#[test]
+fn creates_in_one_directory_share_a_flush_among_10() {
+    assert_flushes(Workload::Creates, 0.1);
+}
