@@ -57,6 +57,8 @@ pub(crate) enum Field {
     NoteAt,
     NoteBytes,
     DescriptionBytes,
+    /// The end of the spill file. The guardian appends requests while the exiting daemon appends its note.
+    SpilledBytes,
 }
 
 /// The kinds of records.
@@ -106,6 +108,11 @@ impl Record {
         }
     }
 
+    /// Returns the previous value.
+    fn add(self, word: usize, value: u64) -> u64 {
+        self.0.get(word).map_or(0, |word| word.fetch_add(value, Ordering::AcqRel))
+    }
+
     /// Sets or clears `bits` of a word.
     pub(super) fn mark(self, word: usize, bits: u64, is_set: bool) {
         match self.0.get(word) {
@@ -136,7 +143,6 @@ struct Pools {
     /// All but the header.
     chunks: Vec<Record>,
     free: [Vec<Record>; 3],
-    spilled_bytes: u64,
 }
 
 impl Ledger {
@@ -193,7 +199,6 @@ impl Ledger {
             free.reverse();
             free
         });
-        pools.spilled_bytes = self.spill.metadata()?.len();
         Ok(())
     }
 
@@ -263,19 +268,16 @@ impl Ledger {
 
     /// Appends to the spill file, and returns the position.
     fn spill(&self, bytes: &[u8]) -> io::Result<u64> {
-        let mut pools = self.pools.lock();
-        let at = pools.spilled_bytes;
+        let at = self.header.add(Field::SpilledBytes as usize, bytes.len() as u64);
         self.spill.write_all_at(bytes, at)?;
-        pools.spilled_bytes += bytes.len() as u64;
         Ok(at)
     }
 
     /// Empties the spill file, once no request is deferred.
     pub(super) fn clear_spill(&self) {
         self.set(Field::NoteBytes, 0);
-        let mut pools = self.pools.lock();
         if self.spill.set_len(0).is_ok() {
-            pools.spilled_bytes = 0;
+            self.set(Field::SpilledBytes, 0);
         }
     }
 
@@ -378,6 +380,18 @@ mod tests {
         let size = next.file.metadata().unwrap().len();
         assert!((0..10_000).all(|_| next.allocate(Table::Inodes).get(0) == 0));
         assert_eq!(next.file.metadata().unwrap().len(), size);
+    }
+
+    #[test]
+    fn the_note_of_an_exiting_daemon_overwrites_no_request_of_its_guardian() {
+        let daemon = Ledger::create().unwrap();
+        let guardian = daemon.inherited();
+        let first = guardian.spill(b"first").unwrap();
+        daemon.leave_note(b"note").unwrap();
+        let second = guardian.spill(b"second").unwrap();
+        assert_eq!(read(&daemon.spill, first, 5).unwrap(), b"first");
+        assert_eq!(read(&daemon.spill, second, 6).unwrap(), b"second");
+        assert_eq!(guardian.note().unwrap(), b"note");
     }
 
     #[test]
