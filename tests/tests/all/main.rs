@@ -77,6 +77,8 @@ mod kernel_volumes;
 mod kill;
 #[path = "../label_and_trim.rs"]
 mod label_and_trim;
+#[path = "../layout.rs"]
+mod layout;
 #[path = "../limits.rs"]
 mod limits;
 #[path = "../linux_calls.rs"]

@@ -1,0 +1,98 @@
+//! The direction of imports between the top-level modules of a crate.
+#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use lunfs_tests::need;
+
+/// For each top-level module, the others that it names.
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+/// The first segments of the paths in `source` that start at the crate root, which is `depth` modules above it.
+/// Comments and unit tests do not count.
+fn roots(source: &str, depth: usize) -> BTreeSet<String> {
+    let source = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let code: Vec<&str> = source.lines().filter_map(|line| line.split("//").next()).collect();
+    let code = code.join(" ").replace(&"super::".repeat(depth), "crate::");
+    let word = |text: &str| text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+    let mut roots = BTreeSet::new();
+    for path in code.split("crate::").skip(1) {
+        roots.insert(word(path));
+        let mut nesting = 0;
+        for (at, character) in path.char_indices() {
+            nesting += i32::from(character == '{') - i32::from(character == '}');
+            match (nesting, character) {
+                (0, _) => break,
+                (1, '{' | ',') => drop(roots.insert(word(&path[at + 1..]))),
+                _ => {}
+            }
+        }
+    }
+    roots
+}
+
+fn collect(path: &Path, depth: usize, found: &mut BTreeSet<String>) {
+    let name = path.file_name().unwrap().to_str().unwrap().trim_end_matches(".rs");
+    if name == "tests" || name.ends_with("_test") || name.starts_with("test_") {
+        return;
+    }
+    if path.is_dir() {
+        path.read_dir().unwrap().for_each(|entry| collect(&entry.unwrap().path(), depth + 1, found));
+    } else {
+        found.extend(roots(&std::fs::read_to_string(path).unwrap(), depth - usize::from(name == "mod")));
+    }
+}
+
+fn imports(package: &str) -> Imports {
+    let mut imports = Imports::new();
+    for entry in need::repository().join(package).join("src").read_dir().unwrap() {
+        let path = entry.unwrap().path();
+        collect(&path, 1, imports.entry(path.file_stem().unwrap().to_str().unwrap().to_owned()).or_default());
+    }
+    let modules: BTreeSet<String> = imports.keys().cloned().collect();
+    imports.iter_mut().for_each(|(module, used)| used.retain(|other| other != module && modules.contains(other)));
+    imports
+}
+
+/// The modules that `module` imports, directly or not.
+fn below(imports: &Imports, module: &str) -> BTreeSet<String> {
+    let (mut found, mut next) = (BTreeSet::new(), Vec::from_iter(&imports[module]));
+    while let Some(module) = next.pop() {
+        if found.insert(module.clone()) {
+            next.extend(&imports[module]);
+        }
+    }
+    found
+}
+
+#[test]
+fn the_modules_of_node_and_fuse_mount_have_no_import_cycle() {
+    for (package, top, bottom) in [("node", "admin", "engine"), ("fuse-mount", "daemon", "kernel")] {
+        let imports = imports(package);
+        assert!(below(&imports, top).contains(bottom), "the imports of {package} were not found");
+        let cycle: Vec<_> = imports.iter().filter(|(module, _)| below(&imports, module).contains(*module)).collect();
+        assert!(cycle.is_empty(), "these modules of {package} import each other: {cycle:#?}");
+    }
+}
+
+#[test]
+fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
+    let imports = imports("fs-core");
+    let layers: [(&str, &[&str]); 4] = [
+        ("types", &[]),
+        ("error", &["types"]),
+        ("format", &["types", "error"]),
+        ("cache", &["types", "error", "format", "age", "blocks", "bounded", "disk", "env", "health", "stats"]),
+    ];
+    for (module, allowed) in layers {
+        let above: Vec<_> = below(&imports, module).into_iter().filter(|used| !allowed.contains(&&**used)).collect();
+        assert!(above.is_empty(), "{module} depends on {above:?}");
+    }
+}
+
+#[test]
+fn imports_are_found_in_groups_and_through_super() {
+    let source = "use crate::{a::{x, y}, b};\n// crate::c\nuse super::d;\nfn f() { super::super::e::g() }";
+    assert_eq!(Vec::from_iter(roots(source, 2).iter().filter(|root| !root.is_empty())), ["a", "b", "e"]);
+}
