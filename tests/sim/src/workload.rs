@@ -207,8 +207,8 @@ impl Mount {
 
     async fn read_all(&self) -> Result<(), FsError> {
         for file in 0..FILES.len() {
-            for index in 0..OFFSETS.len() {
-                self.read(Object::Sector { file, index }, self.files[file], OFFSETS[index]).await?;
+            for (index, offset) in OFFSETS.into_iter().enumerate() {
+                self.read(Object::Sector { file, index }, self.files[file], offset).await?;
             }
             self.stat(file).await?;
             self.get_xattr(file).await?;
