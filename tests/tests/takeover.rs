@@ -17,7 +17,7 @@ use lunfs_tests::mount::{Mount, process_state};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::Cut;
-use lunfs_tests::scratch::Scratch;
+use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock};
@@ -151,6 +151,23 @@ fn references_survive_a_crash_and_show_the_changes_of_peers() {
     fs::remove_file(pair.peer.path("open")).unwrap();
     assert_eq!((read(&reader).unwrap().as_str(), &mapping.bytes()[..]), ("AFTERALL", &b"once mor"[..]));
     drop((mapping, mapped_file, reader, writer));
+    pair.end();
+}
+
+#[test]
+fn a_mount_whose_options_end_with_two_dashes_survives_a_crash() {
+    let pair = Pair::new("takeover-dashes");
+    pair.file("file", "content");
+    let dir = pair.scratch.path("-dir");
+    fs::create_dir(&dir).unwrap();
+    let _mounted = Guard::new(Leftover::Mount(dir.clone()));
+    bash(r#"cd "$2" && "$1" mount -o node=third -- volume.img -dir"#, [need::lunfs(), pair.scratch.dir()]).ok();
+    let (file, old) = (File::open(dir.join("file")).unwrap(), daemon_at(&dir));
+    lunfs_tests::scratch::kill(old);
+    wait_for_successor(&dir, old);
+    assert_eq!(read(&file).unwrap(), "content");
+    drop(file);
+    run(need::lunfs(), ["umount".as_ref(), dir.as_os_str()]).ok();
     pair.end();
 }
 

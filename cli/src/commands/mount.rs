@@ -1,12 +1,11 @@
 //! `mount.lunfs`, which mount(8) calls, and `lunfs mount`.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
 use fuse_mount::control::client::Daemon;
-use fuse_mount::daemon::{self, MountRequest, guardian};
+use fuse_mount::daemon::{self, MountRequest, detach, guardian};
 use fuse_mount::error::{MountError, one_line, status};
 use fuse_mount::mount::options::Options;
 use fuse_mount::mount::remount::remount;
@@ -189,9 +188,7 @@ impl Run for Mount {
         if request.options.foreground {
             return Ok(daemon::run_in_front(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
-        let mut daemon_arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-        daemon_arguments.push(DETACHED.into());
-        if let Err(error) = daemon::start(&request, &daemon_arguments) {
+        if let Err(error) = daemon::start(&request, &detach::arguments_with(DETACHED)) {
             return Ok(failed(&error));
         }
         if !self.f {

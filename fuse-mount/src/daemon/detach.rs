@@ -24,6 +24,14 @@ use crate::error::{MountError, status};
 /// Longest report that is read, in bytes.
 const REPORT_MAX_BYTES: u64 = 64 << 10;
 
+/// The arguments of this process with one more flag, which goes before a `--` that ends the options.
+#[must_use]
+pub fn arguments_with(flag: &str) -> Vec<OsString> {
+    let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    arguments.insert(arguments.iter().position(|word| word == "--").unwrap_or(arguments.len()), flag.into());
+    arguments
+}
+
 /// Starts this program again with `arguments` as the daemon, and waits until it reports.
 ///
 /// # Errors

@@ -36,7 +36,7 @@ use crate::system::connection;
 use crate::system::mountinfo::FsId;
 use crate::system::registry::StandbySign;
 
-/// What makes this program a guardian, after the arguments of its daemon.
+/// What makes this program a guardian, added to the arguments of its daemon.
 pub const GUARD: &str = "--guard";
 /// Tells it where the paths of these arguments begin.
 pub(super) const FOLDER: &str = "LUNFS_MOUNT_FOLDER";

@@ -75,8 +75,7 @@ struct Post {
 
 impl Post {
     fn fill(&self) -> io::Result<Child> {
-        let mut all = std::env::args_os();
-        let name = all.next().unwrap_or_else(|| "lunfs".into());
+        let name = std::env::args_os().next().unwrap_or_else(|| "lunfs".into());
         let (words, line) = io::pipe()?;
         let mut line = Line::new(line)?;
         line.tell(Word::Of(self.fs, std::process::id()));
@@ -88,8 +87,7 @@ impl Post {
         // The file of this program, even if it has been replaced since.
         let guardian = Command::new("/proc/self/exe")
             .arg0(name)
-            .args(all)
-            .arg(GUARD)
+            .args(super::detach::arguments_with(GUARD))
             .env(FOLDER, &self.folder)
             .env(TABLE, table.as_raw_fd().to_string())
             .env(LEDGER, numbers.join(" "))
