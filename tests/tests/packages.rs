@@ -41,8 +41,13 @@ fn the_three_packages_have_the_same_files_and_pass_lintian() {
         r#"
         "$source/packaging/build" --binary "$lunfs" --out out
         dpkg-deb --extract out/*.deb deb
-        mkdir tar
+        # Some distributions link /usr/sbin to bin.
+        mkdir -p tar/usr/bin
+        ln -s bin tar/usr/sbin
         tar -x -f out/*.tar.gz -C tar --strip-components 1
+        test -L tar/usr/sbin
+        rm tar/usr/sbin
+        mv tar/usr/bin tar/usr/sbin
         diff -r --no-dereference deb tar
         diff <(cd deb; find . ! -type d | cut -c2- | sort) \
              <(rpm --dbpath "$here/db" -qp --qf '[%{FILEMODES:perms} %{FILENAMES}\n]' out/*.rpm | sed -n 's/^[^d][^ ]* //p' | sort)
