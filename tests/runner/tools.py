@@ -31,7 +31,7 @@ PACKAGES = {
 }
 # Large, and needed only by the suite of that name.
 SUITE_PACKAGES = {
-    "monitoring": {"chromium": "chromium", "promtool": "prometheus", "tmux": "tmux"},
+    "monitoring": {"chromium": "chromium", "prometheus": "prometheus", "promtool": "prometheus", "tmux": "tmux"},
     "packages": {
         "dpkg-shlibdeps": "dpkg-dev",
         "lintian": "lintian",
