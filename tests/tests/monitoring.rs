@@ -35,11 +35,15 @@ fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// The status code and the body; 0 if nothing answers.
 fn get(port: u16, path: &str) -> (u16, String) {
+    request(port, path, "Host: localhost")
+}
+
+/// The status code and the body; 0 if nothing answers.
+fn request(port: u16, path: &str, header: &str) -> (u16, String) {
     let exchange = || {
         let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
-        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).ok()?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n{header}\r\n\r\n").as_bytes()).ok()?;
         stream.read_to_string(&mut reply).ok()?;
         Some((reply.get(9..12)?.parse().ok()?, reply.split_once("\r\n\r\n")?.1.to_owned()))
     };
@@ -180,6 +184,9 @@ fn the_monitor_reports_a_hung_or_dead_daemon_and_ends_with_its_mount() {
     await_health(port, 200, "frozen");
     lunfs(&[&"thaw", &dir]).ok();
 
+    let refused = mount_lunfs(site.volume.image(), &other, "metrics_token=/dev/null").status_is(&[32]);
+    assert!(refused.stderr.contains("without metrics="), "{}", refused.stderr);
+
     signal(mount.pid().unwrap(), Signal::STOP);
     std::thread::scope(|scope| {
         scope.spawn(|| lunfs(&[&"status", &"--check", &dir]).status_is(&[1]));
@@ -197,15 +204,38 @@ fn the_monitor_reports_a_hung_or_dead_daemon_and_ends_with_its_mount() {
 }
 
 #[test]
-fn the_monitor_follows_a_replaced_daemon() {
+fn the_page_and_the_metrics_survive_a_crash_a_restart_and_a_killed_server() {
+    need::tools(&["pgrep"]);
     let (site, port) = (Site::new("monitor-replaced"), free_port());
-    let dir = site.scratch.path("a");
-    let first = Mount::new(&site.volume, &dir, &format!("metrics=127.0.0.1:{port}"));
-    fs::write(first.path("file"), "12345").unwrap();
-    eventually("the write is counted", || metric(port, "lunfs_file_written_bytes_total", "") == Some(5.0));
+    let (dir, token) = (site.scratch.path("a"), site.scratch.path("token"));
+    fs::write(&token, TOKEN).unwrap();
+    let options = format!("metrics=127.0.0.1:{port},metrics_token={}", token.display());
+    let first = Mount::new(&site.volume, &dir, &options);
+    let refused = mount_lunfs(site.volume.image(), &dir, &options).status_is(&[32]);
+    assert!(refused.stderr.contains("already mounted"), "{}", refused.stderr);
+    fs::remove_file(token).unwrap();
+
+    let written = || metric(port, "lunfs_file_written_bytes_total", "");
+    let assert_serves = |bytes: f64| {
+        eventually("the counters are those of the current daemon", || written() == Some(bytes));
+        await_health(port, 200, "healthy");
+        assert!(get(port, "/").1.contains("<title>lunfs"));
+        let (_, snapshot) = request(port, "/status.json", &format!("Authorization: Bearer {TOKEN}"));
+        assert_eq!(serde_json::from_str::<Value>(&snapshot).unwrap()["paths_hidden"], false);
+        let mut file = File::create(first.path("file")).unwrap();
+        file.write_all(b"12345").and_then(|()| file.sync_all()).unwrap();
+        eventually("the write is counted", || written() == Some(bytes + 5.0));
+    };
+    assert_serves(0.0);
     signal(first.pid().unwrap(), Signal::KILL);
-    eventually("the counters start again", || metric(port, "lunfs_file_written_bytes_total", "") == Some(0.0));
-    await_health(port, 200, "healthy");
+    assert_serves(0.0);
+    lunfs(&[&"restart", &dir]).ok();
+    assert_serves(0.0);
+    for (role, bytes) in [("server", 5.0), ("supervisor", 10.0)] {
+        let pattern = format!("^lunfs monitor --companion {role} {}$", dir.display());
+        signal(run("pgrep", ["-f", &pattern]).ok().stdout.trim().parse().unwrap(), Signal::KILL);
+        assert_serves(bytes);
+    }
     run(lunfs_tests::volume::called("umount.lunfs"), [&dir]).ok();
     eventually("the port is free", || TcpListener::bind(("127.0.0.1", port)).is_ok());
 }

@@ -104,6 +104,7 @@ pub fn detach_companion() {
     detach::close_inherited(&[]);
     rustix::process::setsid().ok();
     std::env::set_current_dir("/").ok();
+    crate::log::start(false);
     session::leave();
 }
 

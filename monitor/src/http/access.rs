@@ -31,6 +31,18 @@ impl Token {
         }
         Ok(Self(blake3::hash(token)))
     }
+
+    /// The hash as text, to pass it to another process.
+    #[must_use]
+    pub fn hash(&self) -> String {
+        self.0.to_string()
+    }
+
+    /// The reverse of [`Token::hash`].
+    #[must_use]
+    pub fn from_hash(text: &str) -> Option<Self> {
+        text.parse().ok().map(Self)
+    }
 }
 
 pub(super) fn may_see_paths(headers: &HeaderMap, peer: IpAddr, token: Option<&Token>) -> bool {

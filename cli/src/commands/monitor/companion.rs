@@ -1,13 +1,18 @@
-//! The monitor process that `-o metrics=` starts.
+//! The monitor that `-o metrics=` starts.
 //!
-//! The mount command binds the port, so that a conflict fails the mount, and passes the socket as standard input.
-//! Standard output is a pipe whose end tells the monitor that the mount command has ended. From then on, the monitor
-//! lives as long as a lunfs mount is on the mount point, whichever daemon serves it, or none.
+//! ```text
+//! mount command ──▶ supervisor ──▶ server, started again whenever it fails
+//! ```
 //!
-//! A new mount command that replaces a dead mount ends the old monitor by connecting to its socket in /run/lunfs.
+//! The mount command binds the port, so that a conflict fails the mount. Both processes inherit the socket as standard
+//! input. Their standard output is a pipe whose end tells the server that the mount command has ended. From then on,
+//! the server lives as long as a lunfs mount is on the mount point, whichever daemon serves it, or none.
+//!
+//! A new mount command that replaces a dead mount ends the old server by writing to its socket in /run/lunfs.
 
+use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, PipeWriter, Read};
+use std::io::{self, PipeWriter, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -16,43 +21,81 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
+use clap::ValueEnum;
 use fuse_mount::control::client::Daemon;
-use fuse_mount::daemon::{self, MountRequest};
-use fuse_mount::mount::{mountinfo, target};
+use fuse_mount::daemon::{self, MountRequest, registry};
+use fuse_mount::mount::{mountinfo, secret_option, spec, target};
+use monitor::Collector;
+use monitor::http::{self, Token};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::Mode;
 
+use super::source::MountSource;
+
 const RUN_DIRECTORY: &str = "/run/lunfs";
+/// The token file is read only once, by the mount command.
+const TOKEN_VARIABLE: &str = "LUNFS_METRICS_TOKEN_HASH";
 /// An automatic remount leaves the mount point empty for a moment.
 const UNMOUNTED_FOR: Duration = Duration::from_millis(500);
 /// How long a previous monitor may take to release its port.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The least time between two starts of the server.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits the work on hosts whose mount table changes all the time.
 const MOUNT_TABLE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A supervisor starts the servers of later releases too, so their command line and inheritance must not change.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum Role {
+    Supervisor,
+    Server,
+}
+
+fn command(program: impl AsRef<OsStr>, role: &str, point: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.arg0("lunfs").args(["monitor", "--companion", role]).arg(point);
+    command
+}
+
 /// Starts the monitor if the options ask for one. Keep the result until the volume is mounted or the mount has failed.
 pub(crate) fn start(request: &MountRequest) -> anyhow::Result<Option<PipeWriter>> {
-    let token_file = request.options.metrics_token();
-    token_file.map(super::read_token).transpose()?;
+    if request.options.metrics_token().is_some() && request.options.metrics().is_none() {
+        bail!("metrics_token= has no effect without metrics=ADDR:PORT; add that option or remove this one");
+    }
+    let token = request.options.metrics_token().map(super::read_token).transpose()?;
     // The mount reports a bad mount point itself.
     let Some(point) = target::resolve(&request.target).ok().filter(|_| !request.fake) else { return Ok(None) };
-    if Daemon::at(&point).is_none()
-        && let Ok(mut previous) = UnixStream::connect(socket_of(&point))
-    {
-        previous.set_read_timeout(Some(EXIT_TIMEOUT)).and_then(|()| previous.read(&mut [0])).ok();
+    let mounts = mountinfo::read().unwrap_or_default();
+    let live =
+        mountinfo::at(&mounts, &point).filter(|it| Daemon::at(&point).is_some() || registry::awaits_daemon(it.fs));
+    if live.is_none() {
+        end_previous(&point).ok();
     }
     let Some(address) = request.options.metrics() else { return Ok(None) };
+    if live.is_some_and(|mount| spec::resolve(&request.spec).is_ok_and(|device| device == mount.source)) {
+        bail!("{} is already mounted on {}", request.spec.display(), point.display());
+    }
     let listener = bind(address).with_context(|| {
         format!("metrics={address}: cannot listen; choose an address of this host and a free port for each mount")
     })?;
     let (reader, writer) = io::pipe()?;
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg0("lunfs").args(["monitor", "--companion"]).arg(point);
-    command.args(token_file.iter().flat_map(|path| [Path::new("--token-file"), path]));
-    command.stdin(OwnedFd::from(listener)).stdout(reader).stderr(Stdio::null());
-    command.spawn().context("cannot start the monitor process")?;
+    command(std::env::current_exe()?, "supervisor", &point)
+        .env_remove(secret_option::VARIABLE)
+        .env(TOKEN_VARIABLE, token.as_ref().map(Token::hash).unwrap_or_default())
+        .stdin(OwnedFd::from(listener))
+        .stdout(reader)
+        .stderr(Stdio::null())
+        .spawn()
+        .context("cannot start the monitor process")?;
     Ok(Some(writer))
+}
+
+fn end_previous(point: &Path) -> io::Result<()> {
+    let mut previous = UnixStream::connect(socket_of(point))?;
+    previous.set_read_timeout(Some(EXIT_TIMEOUT))?;
+    previous.write_all(&[0])?;
+    previous.read(&mut [0]).map(drop)
 }
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
@@ -60,7 +103,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     loop {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < EXIT_TIMEOUT => {
-                std::thread::sleep(EXIT_TIMEOUT / 20);
+                std::thread::sleep(EXIT_TIMEOUT / 40);
             }
             result => return result,
         }
@@ -73,33 +116,69 @@ fn socket_of(point: &Path) -> PathBuf {
     Path::new(RUN_DIRECTORY).join(format!("{namespace}-{hash:08x}.monitor"))
 }
 
-/// Runs in the monitor process: returns the listener, and arranges for the process to exit with its mount.
-pub(super) fn attach(point: &Path) -> io::Result<TcpListener> {
+pub(super) fn run(role: Role, point: PathBuf) -> io::Result<()> {
+    match role {
+        Role::Supervisor => supervise(&point),
+        Role::Server => serve(point),
+    }
+}
+
+fn supervise(point: &Path) -> io::Result<()> {
     daemon::detach_companion();
+    // By its path, so that a new server runs the upgraded program.
+    let program = std::env::current_exe()?;
+    loop {
+        let began = Instant::now();
+        let server = |program: &Path| command(program, "server", point).status();
+        let cause = match server(&program).or_else(|_| server(Path::new("/proc/self/exe"))) {
+            Ok(status) if status.success() => return Ok(()),
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(mount_point = %point.display(), cause, "the monitor's server has ended; starting a new one");
+        std::thread::sleep(RESTART_INTERVAL.saturating_sub(began.elapsed()));
+    }
+}
+
+/// Exits with status 0 when its mount has gone or is being replaced.
+fn serve(point: PathBuf) -> io::Result<()> {
     let listener = TcpListener::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut mount_command = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let token = std::env::var(TOKEN_VARIABLE).ok().and_then(|hash| Token::from_hash(&hash));
 
-    let socket = socket_of(point);
+    let socket = socket_of(&point);
+    let successors = listen_for_successors(&socket);
+    let own_socket = successors.is_some().then_some(socket);
+    let exit = move |status| {
+        own_socket.iter().for_each(|path| _ = std::fs::remove_file(path));
+        std::process::exit(status)
+    };
+    if let Some(successors) = successors {
+        let exit = exit.clone();
+        std::thread::Builder::new().spawn(move || {
+            let mut connections = successors.incoming().map_while(Result::ok);
+            if let Some(_successor) = connections.find(|mut connection| connection.read_exact(&mut [0]).is_ok()) {
+                exit(0);
+            }
+        })?;
+    }
+    let collector = Collector::start(MountSource(point.clone()))?;
+    std::thread::Builder::new().spawn(move || {
+        let unmounted = io::copy(&mut mount_command, &mut io::sink()).and_then(|_| wait_for_unmount(&point));
+        exit(unmounted.is_err().into());
+    })?;
+    match http::serve(listener, collector, token)? {}
+}
+
+/// `None` if the socket belongs to the monitor of a mount that this one covers. Only root can connect.
+fn listen_for_successors(socket: &Path) -> Option<UnixListener> {
+    if UnixStream::connect(socket).is_ok() {
+        return None;
+    }
     rustix::process::umask(Mode::from(0o022));
     std::fs::create_dir_all(RUN_DIRECTORY).ok();
-    // A live socket belongs to the monitor of a mount that this one covers or fails to replace.
-    let is_taken = Daemon::at(point).is_some() && socket.exists();
-    let successor = (!is_taken).then(|| std::fs::remove_file(&socket)).and_then(|_| UnixListener::bind(&socket).ok());
-    let own_socket = successor.is_some().then_some(socket);
-    let exit = move || {
-        own_socket.iter().for_each(|path| _ = std::fs::remove_file(path));
-        std::process::exit(0)
-    };
-    if let Some(successor) = successor {
-        let exit = exit.clone();
-        std::thread::Builder::new().spawn(move || successor.accept().map(|_connection| exit()))?;
-    }
-    let point = point.to_owned();
-    std::thread::Builder::new().spawn(move || {
-        io::copy(&mut mount_command, &mut io::sink()).and_then(|_| wait_for_unmount(&point)).ok();
-        exit()
-    })?;
-    Ok(listener)
+    std::fs::remove_file(socket).ok();
+    UnixListener::bind(socket).ok()
 }
 
 fn wait_for_unmount(point: &Path) -> io::Result<()> {

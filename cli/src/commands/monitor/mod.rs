@@ -36,22 +36,19 @@ pub(crate) struct Monitor {
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     #[arg(long, hide = true, requires = "spec")]
-    companion: bool,
+    companion: Option<companion::Role>,
 }
 
 impl Run for Monitor {
     fn run(self) -> anyhow::Result<ExitCode> {
+        if let Some((role, point)) = self.companion.zip(self.spec.clone()) {
+            companion::run(role, point)?;
+            return Ok(ExitCode::SUCCESS);
+        }
         let token = self.token_file.as_deref().map(read_token).transpose()?;
-        let (listener, source) = match self.spec {
-            Some(point) if self.companion => (companion::attach(&point)?, MountSource(point)),
-            spec => {
-                let source = MountSource::find(spec.as_deref())?;
-                let listener =
-                    TcpListener::bind(self.listen).with_context(|| format!("cannot listen on {}", self.listen))?;
-                println!("http://{}/", listener.local_addr()?);
-                (listener, source)
-            }
-        };
+        let source = MountSource::find(self.spec.as_deref())?;
+        let listener = TcpListener::bind(self.listen).with_context(|| format!("cannot listen on {}", self.listen))?;
+        println!("http://{}/", listener.local_addr()?);
         match http::serve(listener, Collector::start(source)?, token)? {}
     }
 }
