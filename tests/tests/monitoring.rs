@@ -188,13 +188,17 @@ fn the_monitor_reports_a_hung_or_dead_daemon_and_ends_with_its_mount() {
     assert!(refused.stderr.contains("without metrics="), "{}", refused.stderr);
 
     signal(mount.pid().unwrap(), Signal::STOP);
+    let status = Background::start(Command::new(need::lunfs()).arg("status").arg(&dir), &site.scratch.path("status"));
     std::thread::scope(|scope| {
         scope.spawn(|| lunfs(&[&"status", &"--check", &dir]).status_is(&[1]));
         await_health(port, 503, "unknown");
         assert_eq!(metric(port, "lunfs_health", "\"unknown\""), Some(1.0));
     });
+    eventually("a plain status says that it waits", || site.read("status").contains("waiting for the daemon"));
+    drop(status);
     mount.kill();
     await_health(port, 503, "failed");
+    eventually("locks explains it", || lunfs(&[&"locks", &dir]).status_is(&[1]).stderr.contains("has died"));
 
     let mount = site.mount("a", &options);
     await_health(port, 200, "healthy");

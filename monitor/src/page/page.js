@@ -2,6 +2,7 @@
 "use strict";
 
 const POLL_MS = 1000;
+const SLOW_MS = 2000;
 const TIMEOUT_MS = 10000;
 const HISTORY_MS = { least: 60e3, most: 300e3 };
 // A longer gap between two samples breaks a graph's line.
@@ -184,6 +185,10 @@ function headers() {
 
 async function poll() {
   const main = document.querySelector("main");
+  const slow = setTimeout(() => {
+    main.className = "stale";
+    byId("summary").append(" (out of date: waiting for this node to reply)");
+  }, SLOW_MS);
   try {
     const response = await fetch("status.json", { headers: headers(), signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!response.ok) throw new Error(`HTTP status ${response.status}`);
@@ -196,6 +201,7 @@ async function poll() {
         "Open the page of another node.",
     ]);
   }
+  clearTimeout(slow);
   setTimeout(poll, POLL_MS);
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use fuse_mount::control::activity::{Activity, Contention};
-use fuse_mount::control::client::Daemon;
+use fuse_mount::control::client::{ControlError, Daemon};
 use fuse_mount::mount::{mountinfo, target};
 use monitor::{Event, Source, Space, Status};
 
@@ -19,12 +19,16 @@ pub(crate) struct MountSource(pub(crate) PathBuf);
 impl MountSource {
     /// The mount that a user has named. Its daemon may be dead or hung if `spec` is the absolute mount point.
     pub(crate) fn find(spec: Option<&Path>) -> anyhow::Result<Self> {
-        let mounts = mountinfo::read()?;
-        let mounted = |point: &Path| Some(Self(mountinfo::at(&mounts, point).filter(|it| it.is_ours())?.point.clone()));
-        match spec.and_then(|spec| mounted(spec).or_else(|| mounted(&target::resolve(spec).ok()?))) {
+        match spec.and_then(Self::on) {
             Some(source) => Ok(source),
             None => Ok(Self(daemon_of(spec)?.mounted_on().to_owned())),
         }
+    }
+
+    fn on(directory: &Path) -> Option<Self> {
+        let mounts = mountinfo::read().ok()?;
+        let mounted = |point: &Path| Some(Self(mountinfo::at(&mounts, point).filter(|it| it.is_ours())?.point.clone()));
+        mounted(directory).or_else(|| mounted(&target::resolve(directory).ok()?))
     }
 }
 
@@ -66,7 +70,12 @@ impl Source for MountSource {
 /// The daemon of `spec`, or of the only mounted volume.
 pub(crate) fn daemon_of(spec: Option<&Path>) -> anyhow::Result<Daemon> {
     if let Some(spec) = spec {
-        return Ok(Daemon::of(spec)?);
+        return Daemon::of(spec).map_err(|error| match error {
+            ControlError::NotMounted { .. } if MountSource::on(spec).is_some() => {
+                anyhow!("{}: the daemon of this mount has died; see 'lunfs status'", spec.display())
+            }
+            error => error.into(),
+        });
     }
     let mut daemons = Daemon::all();
     if daemons.len() > 1 {

@@ -59,7 +59,7 @@ impl Run for Status {
         match (self.check, self.watch) {
             (true, _) => watch::check(self),
             (_, true) => watch::repeat(self),
-            _ => self.report(Printer::new(self.format)).map(|(status, _)| status),
+            _ => watch::once(&self),
         }
     }
 }

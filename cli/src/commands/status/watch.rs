@@ -1,16 +1,20 @@
-//! `lunfs status --check` and `--watch`. Unlike a plain report, they must not hang with a daemon.
+//! The ways to run `lunfs status`. With a hung daemon, a plain report says that it waits; `--check` and `--watch` give up.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::process::ExitCode;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use monitor::{Health, Probe};
+use ratatui::text::Span;
 
 use super::Status;
 use crate::output::Printer;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Reading the status from a device takes up to one lease.
+const SILENT_FOR: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 
@@ -32,6 +36,18 @@ fn reporter(status: Status) -> impl Fn() -> Outcome {
     }
 }
 
+pub(super) fn once(status: &Status) -> anyhow::Result<ExitCode> {
+    let (_running, finished) = mpsc::channel::<()>();
+    std::thread::Builder::new().spawn(move || {
+        if finished.recv_timeout(SILENT_FOR) == Err(RecvTimeoutError::Timeout) {
+            eprintln!(
+                "lunfs status: waiting for the daemon or the disk; see 'journalctl -t lunfs', or try another node"
+            );
+        }
+    })?;
+    status.report(Printer::new(status.format)).map(|(status, _)| status)
+}
+
 pub(super) fn check(status: Status) -> anyhow::Result<ExitCode> {
     let (output, worst) = reporter(status)().map_err(|error| anyhow!(error))?;
     io::stdout().write_all(&output)?;
@@ -43,11 +59,15 @@ pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
     let (format, report, mut stdout) = (status.format, reporter(status), io::stdout());
     loop {
         let outcome = report();
-        if stdout.is_terminal() && !format.json {
+        let screen = rustix::termios::tcgetwinsize(&stdout).ok().filter(|_| !format.json);
+        if screen.is_some() {
             stdout.write_all(CLEAR_SCREEN)?;
         }
         match outcome {
-            Ok((output, _)) => stdout.write_all(&output)?,
+            Ok((output, _)) => match screen.filter(|size| size.ws_col > 0 && size.ws_row > 1) {
+                Some(size) => write!(stdout, "{}", clip(&String::from_utf8_lossy(&output), size.ws_col, size.ws_row))?,
+                None => stdout.write_all(&output)?,
+            },
             Err(error) => {
                 let mut out = Printer::new(format);
                 out.field("error", error)?;
@@ -56,5 +76,26 @@ pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
         }
         stdout.flush()?;
         std::thread::sleep(INTERVAL);
+    }
+}
+
+/// The first lines of `text` that fit on a screen, when wrapped, with the cursor below them.
+fn clip(text: &str, columns: u16, rows: u16) -> String {
+    let mut used = 0;
+    let fits = |line: &&str| {
+        used += Span::raw(line.trim_end()).width().div_ceil(columns.into()).max(1);
+        used < usize::from(rows)
+    };
+    text.split_inclusive('\n').take_while(fits).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_report_keeps_its_first_lines_on_the_screen() {
+        let clipped = [2, 4, 5, 9].map(|rows| clip("ab\n\n12345\nz\n", 4, rows));
+        assert_eq!(clipped, ["ab\n", "ab\n\n", "ab\n\n12345\n", "ab\n\n12345\nz\n"]);
     }
 }
