@@ -1,5 +1,7 @@
 //! Draws the screen of `lunfs top`, and formats its figures.
 
+use std::time::Duration;
+
 use fuse_mount::control::activity::ContendedLock;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
@@ -9,13 +11,15 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, Row, Table, Wrap};
 
 use crate::rates::Sample;
-use crate::snapshot::{Health, Snapshot};
+use crate::snapshot::{Health, Node, Snapshot};
 
 const PROBLEM_LINES_MAX: usize = 4;
+/// An older snapshot is marked.
+const STALE_AFTER: Duration = Duration::from_secs(3);
 
-/// Draws one frame.
-pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, has_color: bool) {
-    let Snapshot { status, locks, .. } = snapshot;
+/// Draws one frame of a snapshot that was taken `age` ago.
+pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, age: Duration, has_color: bool) {
+    let status = &snapshot.status;
     let width = usize::from(frame.area().width).max(1);
     // Wrapping at words can take one more line.
     let problem_lines: usize = status.problems.iter().map(|problem| problem.len() / width + 2).sum();
@@ -34,11 +38,13 @@ pub fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot, has_color: bool) {
     let health = Span::styled(status.health.word().to_uppercase(), Style::new().fg(color).bold());
     let free = snapshot.space.as_ref().map(|space| format!("; {} free", bytes(space.free_bytes as f64)));
     let rest = format!(", {}{}", status.summary, free.unwrap_or_default());
-    frame.render_widget(Line::from(vec![format!("{}: ", snapshot.mount_point).bold(), health, rest.into()]), title);
+    let stale = if age < STALE_AFTER { String::new() } else { format!("[no reply for {} s] ", age.as_secs()) };
+    let place = format!("{stale}{}: ", snapshot.mount_point);
+    frame.render_widget(Line::from(vec![place.bold(), health, rest.into()]), title);
     frame.render_widget(Paragraph::new(status.problems.join("\n")).wrap(Wrap { trim: true }), problems);
     frame.render_widget(Paragraph::new(snapshot.history.last().map(local_activity).unwrap_or_default()), local);
-    frame.render_widget(node_table(snapshot), nodes);
-    frame.render_widget(lock_table(locks, width), contended);
+    frame.render_widget(node_table(snapshot, width), nodes);
+    frame.render_widget(lock_table(snapshot, width), contended);
     frame.render_widget("q: quit   WAITING: share of time, averaged over 10 s".dim(), help);
 }
 
@@ -66,7 +72,16 @@ fn table<'a, const N: usize>(
     Table::new(rows.map(Row::new), columns.map(|(_, width)| width)).header(header)
 }
 
-fn node_table(snapshot: &Snapshot) -> Table<'_> {
+/// Shortens a node's name. The names of a cluster usually differ only at the end of their first label.
+fn short_name(name: &str, nodes: &[Node], width: usize) -> String {
+    let is_shared = |domain: &str| nodes.iter().all(|node| node.name.split_once('.').is_some_and(|it| it.1 == domain));
+    let host = name.split_once('.').filter(|(_, domain)| name.len() > width && is_shared(domain));
+    tail(host.map_or(name, |(host, _)| host), width)
+}
+
+fn node_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
+    // The other columns with their gaps, and the mark of this node.
+    let name_width = width.saturating_sub(64);
     let rows = snapshot.status.nodes.iter().map(|node| {
         let rates = snapshot.node_rates.iter().find(|rates| rates.id == node.id);
         let [read, written, flushes, wait, demotes] = rates.map_or_else(
@@ -76,7 +91,8 @@ fn node_table(snapshot: &Snapshot) -> Table<'_> {
                 [bytes(rates.read_bytes), bytes(rates.written_bytes), flushes, percent(rates.lock_wait), demotes]
             },
         );
-        let name = format!("{}{}", node.name, if node.local { " *" } else { "" });
+        let mark = if node.local { " *" } else { "" };
+        let name = short_name(&node.name, &snapshot.status.nodes, name_width) + mark;
         [name, node.state.to_owned(), read, written, flushes, wait, demotes]
     });
     let columns = [
@@ -91,11 +107,15 @@ fn node_table(snapshot: &Snapshot) -> Table<'_> {
     table(columns, rows)
 }
 
-fn lock_table(locks: &[ContendedLock], width: usize) -> Table<'_> {
+fn lock_table(snapshot: &Snapshot, width: usize) -> Table<'_> {
     let (holder_width, waiter_width) = (width / 6, width / 3);
     let path_width = width.saturating_sub(holder_width + waiter_width + 11);
-    let rows = locks.iter().map(|lock| {
-        [tail(&subject(lock), path_width), holders(lock), waiters(lock), format!("{:.1}", lock.demote_rate)]
+    let rows = snapshot.locks.iter().cloned().map(|mut lock| {
+        let names =
+            lock.holders.iter_mut().map(|it| &mut it.node).chain(lock.waiters.iter_mut().map(|it| &mut it.node));
+        // Two waiters fit into their column.
+        names.for_each(|name| *name = short_name(name, &snapshot.status.nodes, (waiter_width / 2).saturating_sub(6)));
+        [tail(&subject(&lock), path_width), holders(&lock), waiters(&lock), format!("{:.1}", lock.demote_rate)]
     });
     let length = |width: usize| Length(u16::try_from(width).unwrap_or(u16::MAX));
     let columns = [
@@ -107,10 +127,13 @@ fn lock_table(locks: &[ContendedLock], width: usize) -> Table<'_> {
     table(columns, rows)
 }
 
-/// Shortens a path from the left, to keep its last component.
+/// Shortens a text from the left to `width` terminal columns.
 fn tail(text: &str, width: usize) -> String {
-    let excess = text.chars().count().saturating_sub(width);
-    if excess == 0 { text.to_owned() } else { "…".chars().chain(text.chars().skip(excess + 1)).collect() }
+    if Span::raw(text).width() <= width {
+        return text.to_owned();
+    }
+    let ends = text.char_indices().rev().filter_map(|(at, _)| text.get(at..));
+    format!("…{}", ends.take_while(|end| Span::raw(*end).width() < width).last().unwrap_or_default())
 }
 
 /// The path of a glock, or else its kind and number.
@@ -175,6 +198,7 @@ mod tests {
 
     use super::*;
     use crate::collector::Collector;
+    use crate::snapshot::Source;
     use crate::test_source::TestSource;
 
     #[test]
@@ -183,15 +207,33 @@ mod tests {
         snapshot.locks[0].path = Some(format!("{}/hot", "/directory".repeat(20)));
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-            terminal.draw(|frame| draw(frame, &snapshot, false)).unwrap();
+            terminal.draw(|frame| draw(frame, &snapshot, STALE_AFTER, false)).unwrap();
             terminal.backend().to_string()
         };
         let text = screen(80, 24);
-        for part in ["/m: UNKNOWN, 1 node; 50 B free", "directory/hot", "a (EX)", "b 50% (for 2.5 s)", "12.0"] {
+        for part in [
+            "[no reply for 3 s] /m: UNKNOWN, 1 node; 50 B free",
+            "directory/hot",
+            "a (EX)",
+            "b 50% (for 2.5 s)",
+            "12.0",
+        ] {
             assert!(text.contains(part), "{part} is not in\n{text}");
         }
         for (width, height) in [(1, 1), (10, 3), (300, 2), (2, 100)] {
             assert_eq!(screen(width, height).lines().count(), usize::from(height));
         }
+    }
+
+    #[test]
+    fn shortened_names_keep_the_part_that_differs() {
+        let node = TestSource::default().status().nodes.remove(0);
+        let short = |names: [&str; 2]| {
+            let nodes = names.map(|name| Node { name: name.to_owned(), ..node.clone() });
+            names.map(|name| short_name(name, &nodes, 7))
+        };
+        assert_eq!(short(["frontend-01.example.com", "db.example.com"]), ["…end-01", "db"]);
+        assert_eq!(short(["192.0.2.11", "192.0.2.12"]), ["…0.2.11", "…0.2.12"]);
+        assert_eq!(tail("/日本語.exe", 8), "…語.exe");
     }
 }

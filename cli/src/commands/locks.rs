@@ -114,14 +114,18 @@ fn show_contention(daemon: &Daemon, inode: Option<u64>, format: Format) -> anyho
         out.field("locks", serde_json::to_value(&locks)?)?;
         return out.finish();
     }
-    let rows: Vec<_> = locks.iter().map(|lock| [top::subject(lock), top::holders(lock), top::waiters(lock)]).collect();
+    if locks.is_empty() {
+        out.field("locks", "no contention")?;
+        return out.finish();
+    }
+    let rows: Vec<_> = locks.iter().map(|lock| [top::holders(lock), top::waiters(lock)]).collect();
     let column = |title: &'static str, index: usize| {
         let widths = rows.iter().filter_map(|row| row.get(index)).map(|cell| cell.chars().count());
         (title, widths.fold(title.len(), usize::max))
     };
-    out.table("locks", &[column("path", 0), column("held by", 1), column("waiting", 2), ("demotes/s", 9)])?;
-    for ([subject, holders, waiters], lock) in rows.iter().zip(&locks) {
-        out.row(&[subject, holders, waiters, &format!("{:.1}", lock.demote_rate)])?;
+    out.table("locks", &[column("held by", 0), column("waiting", 1), ("demotes/s", 9), ("path", 4)])?;
+    for ([holders, waiters], lock) in rows.iter().zip(&locks) {
+        out.row(&[holders, waiters, &format!("{:.1}", lock.demote_rate), &top::subject(lock)])?;
     }
     out.end()?;
     out.finish()

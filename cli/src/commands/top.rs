@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use clap::Args;
@@ -86,14 +86,14 @@ fn show(collector: Arc<Collector>) -> io::Result<()> {
     })?;
 
     let has_color = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let mut latest = None;
+    let (mut latest, mut received) = (None, Instant::now());
     while !quit.load(Ordering::Relaxed) {
         terminal.draw(|frame| match &latest {
-            Some(snapshot) => monitor::top::draw(frame, snapshot, has_color),
+            Some(snapshot) => monitor::top::draw(frame, snapshot, received.elapsed(), has_color),
             None => frame.render_widget("Waiting for the daemon", frame.area()),
         })?;
         match snapshots.recv_timeout(REDRAW_INTERVAL) {
-            Ok(snapshot) => latest = Some(snapshot),
+            Ok(snapshot) => (latest, received) = (Some(snapshot), Instant::now()),
             Err(RecvTimeoutError::Timeout) => {}
             Err(error @ RecvTimeoutError::Disconnected) => return Err(io::Error::other(error)),
         }

@@ -105,9 +105,9 @@ pub(super) async fn contention(
     reply
 }
 
-/// A glock that has moved only once, and without delay, is not contended.
+/// A glock that has moved only a few times, and without delay, is not contended.
 fn is_notable(lock: &ContendedLock) -> bool {
-    !lock.waiters.is_empty() || lock.demote_rate > 0.1
+    !lock.waiters.is_empty() || lock.demote_rate > 0.5
 }
 
 fn unused(fs: &Fs, name: Name) -> ContendedLock {
