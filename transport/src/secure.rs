@@ -224,9 +224,10 @@ impl Channel {
     /// # Errors
     /// [`SecureError::Key`]: it was not made by the other end, or not now. The channel is of no more use.
     pub fn open(&mut self, sealed: &[u8]) -> Result<Vec<u8>, SecureError> {
-        let length = sealed.len().checked_sub(TAG_BYTES).ok_or(SecureError::Key)?;
-        let mut frame = vec![0; length];
-        self.state.read_message(sealed, &mut frame)?;
+        // With room for the tag, the cipher decrypts in place.
+        let mut frame = vec![0; sealed.len()];
+        let length = self.state.read_message(sealed, &mut frame)?;
+        frame.truncate(length);
         Ok(frame)
     }
 }
