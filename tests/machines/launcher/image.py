@@ -20,13 +20,14 @@ OPTIONS = (
 
 def root_image() -> Path:
     """An ext4 image. Each boot writes to a temporary overlay, so runs can share it."""
-    return cache.entry("root", (host.suite(), PACKAGES, OPTIONS), _build) / "root.img"
+    return cache.entry("root", (host.suite(), PACKAGES, OPTIONS), lambda path: build(path, PACKAGES)) / "root.img"
 
 
-def _build(directory: Path) -> None:
+def build(directory: Path, packages: tuple[str, ...]) -> None:
+    """Makes `directory`/root.img."""
     archive, tree = directory / "root.tar", directory / "tree"
     # Through an archive: mmdebstrap then removes its own mounts and temporary tree, also after a failure.
-    host.run("mmdebstrap", *OPTIONS, f"--include={','.join(PACKAGES)}", host.suite(), archive, host.mirror())
+    host.run("mmdebstrap", *OPTIONS, f"--include={','.join(packages)}", host.suite(), archive, host.mirror())
     tree.mkdir()
     host.run("tar", "--extract", "--numeric-owner", "--exclude=./dev/*", "--file", archive, "--directory", tree)
     host.run("mkfs.ext4", "-q", "-O", "^has_journal,^metadata_csum", "-d", tree, directory / "root.img", "2G")
