@@ -142,7 +142,10 @@ pub async fn mount(
     let jid = u32::try_from(own).unwrap_or(u32::MAX);
     // While a dead node is recovered it may take a moment.
     let not_frozen = patiently(&env, THAW_MAX, glocks.lock(Name::node(jid), Mode::Exclusive)).await?;
-    let frozen = || FsError::NotMountable("another node has frozen it; run 'lunfs thaw' on that node".into());
+    let frozen = || {
+        FsError::NotMountable("another node has frozen it; run 'lunfs thaw' on that node. If 'lunfs status' shows a failed node instead, \
+             mount again when it is recovered".into())
+    };
     let not_frozen = not_frozen.ok_or_else(frozen)?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
     let files = SystemFiles::find(&cache, &superblock, (own, count), options.quota).await?;

@@ -378,6 +378,15 @@ pub(super) async fn take(
             continue;
         }
         let journals = found.maps.len();
+        if has_asked && journals > others.len() {
+            // Each peer has at most one, so one is free. The lock manager refuses its glock until a failure is resolved.
+            if attempts == ATTEMPTS_MAX {
+                tracing::warn!("the mount waits for a journal until a failed node is recovered; see 'lunfs status'");
+            }
+            attempts = ATTEMPTS_MAX + 1;
+            env.sleep(LOOK_AGAIN).await;
+            continue;
+        }
         if has_asked {
             return Err(FsError::NotMountable(format!(
                 "all {journals} journals are in use and no mounted node could add one; check that the volume has free \

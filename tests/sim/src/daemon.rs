@@ -71,10 +71,12 @@ async fn run(process: &Arc<Process>) -> Result<(), String> {
         true
     };
     let mounted = node.mount(options, std::future::pending(), remounts_after).await;
-    if let Err(FsError::NotMountable(reason)) = mounted {
-        // A known fault: a mount gives up on its journal's glocks while a recovery or a stalled peer blocks them.
+    if let Err(FsError::NotMountable(reason)) = &mounted
+        && reason.starts_with("another node has frozen it")
+    {
+        // A mount waits 10 s for its per-node glock, and faults can block that for longer.
         world.count("refused mounts");
-        return Err(reason);
+        return Err(reason.clone());
     }
     let fs = mounted.map_err(|error| judge(process, &error))?.ok_or("the mount was interrupted")?;
     world.count("mounts");
