@@ -9,7 +9,7 @@ A NAME is a file in the `tests` folder of a package without `.rs` (kill, crash, 
   extended     the suites that a run without names leaves out, including the simulations
   simulations  the randomised simulations, at their normal length
   mutants      checks that the simulations detect deliberately wrong code
-  baseline     one cluster of commit f1ef123 and the current code
+  baseline     one cluster of commit f1ef123 and the current code; its examples against the current crates
   lint         rustfmt, clippy, shellcheck, ruff, and the tests of this runner
   links        links in the documentation
 """
@@ -251,7 +251,7 @@ def run_selection(run, suites, names):
         run.nextest("mutants", mutants)
     if "baseline" in names:
         compatibility = [suite for suite in mounting if suite.name == "compatibility"]
-        run.nextest("baseline", compatibility, merged=False, only="test(=baseline_and_current_code_form_one_cluster)")
+        run.nextest("baseline", compatibility, merged=False, only="test(/^baseline_/)")
     # Long runs mount a release build. The simulations always keep overflow checks and debug assertions.
     release = [suite for suite in named if run.full and suite in mounting]
     if rest := [suite for suite in named if suite not in release]:
