@@ -140,13 +140,7 @@ pub async fn mount(
     let (journals, recovered, own) = journals::take(&early, &superblock, &glocks, (&*env, &options, &others)).await?;
     disk.set_checksums(recovered.checksums);
     let jid = u32::try_from(own).unwrap_or(u32::MAX);
-    // While a dead node is recovered it may take a moment.
-    let not_frozen = patiently(&env, THAW_MAX, glocks.lock(Name::node(jid), Mode::Exclusive)).await?;
-    let frozen = || {
-        FsError::NotMountable("another node has frozen it; run 'lunfs thaw' on that node. If 'lunfs status' shows a failed node instead, \
-             mount again when it is recovered".into())
-    };
-    let not_frozen = not_frozen.ok_or_else(frozen)?;
+    let not_frozen = lock_own_node(&env, &glocks, jid).await?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
     let files = SystemFiles::find(&cache, &superblock, (own, count), options.quota).await?;
     let places = groups::read(&*cache, &files.rindex, &disk).await?;
@@ -271,6 +265,20 @@ async fn lock_mounting<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks) -> Result<Glo
     lock.ok_or_else(|| {
         FsError::NotMountable("timed out waiting for the mount lock: another node is not responding; see 'lunfs status' on a mounted node".into())
     })
+}
+
+/// Takes the per-node glock of journal `jid`. A node that has frozen the volume holds it; a recovery only delays it.
+async fn lock_own_node<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks, jid: u32) -> Result<GlockGuard<'a>, FsError> {
+    for _ in 0..MOUNTING_MAX.as_secs() / THAW_MAX.as_secs() {
+        if let Some(lock) = patiently(env, THAW_MAX, glocks.lock(Name::node(jid), Mode::Exclusive)).await? {
+            return Ok(lock);
+        }
+        if glocks.is_held_by_live_peer(Name::node(jid)).await {
+            return Err(FsError::NotMountable("another node has frozen it; run 'lunfs thaw' on that node".into()));
+        }
+        tracing::warn!("the mount waits until a failed node is recovered; see 'lunfs status' on a mounted node");
+    }
+    Err(FsError::NotMountable("timed out waiting for a failed node; see 'lunfs status' on a mounted node".into()))
 }
 
 /// Brings the system files up to date, with the journal that this node has taken. `recount`: nobody else has the volume mounted, and

@@ -62,6 +62,11 @@ impl Glocks {
         self.service.holder_names(name).await
     }
 
+    /// See [`LockService::is_held_by_live_peer`].
+    pub(crate) async fn is_held_by_live_peer(&self, name: Name) -> bool {
+        self.service.is_held_by_live_peer(name).await
+    }
+
     /// See [`LockService::is_in_force`].
     #[must_use]
     pub fn is_in_force(&self) -> bool {

@@ -102,6 +102,11 @@ pub trait LockService: Send + Sync + 'static {
         Box::pin(std::future::ready(Vec::new()))
     }
 
+    /// Whether a peer that sends heartbeats holds `name`. False if a failed node, or its recovery, blocks the lock.
+    fn is_held_by_live_peer(&self, _name: Name) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
+        Box::pin(std::future::ready(true))
+    }
+
     /// What this node has locked it has: nobody else can have been given it meanwhile.
     fn is_in_force(&self) -> bool {
         true

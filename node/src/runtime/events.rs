@@ -225,7 +225,7 @@ impl Core {
                 Signal::Leave { clean } => {
                     if clean {
                         host.release_file_locks();
-                        locks.give_all_back();
+                        locks.give_all_back().await;
                     }
                     member.tell(Input::Membership(membership::Input::Leave { clean }));
                 }

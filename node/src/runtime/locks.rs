@@ -15,6 +15,7 @@ use fs_core::glock::service::{
     Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
 };
 use fs_core::interrupt;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -27,6 +28,8 @@ use crate::runtime::member::{Member, WeakMember};
 
 /// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.
 const SAY_AFTER: Duration = Duration::from_secs(10);
+/// How long a leaving node waits for the replies to its cancelled requests.
+const CANCEL_MAX: Duration = Duration::from_secs(1);
 
 /// A node as the journals name it.
 pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
@@ -89,7 +92,22 @@ impl Locks {
     }
 
     /// Gives back what there is: the filesystem has ended.
-    pub(super) fn give_all_back(&self) {
+    pub(super) async fn give_all_back(&self) {
+        // The lock manager releases no lock with a request in flight, such as one of an unfinished demotion.
+        // Its requester gets `Withdrawn`.
+        let mut requests = Vec::new();
+        for held in self.table.lock().held.values_mut() {
+            if let Some(asked) = &mut held.asked {
+                let (answer, reply) = oneshot::channel();
+                requests.push((held.lock, std::mem::replace(&mut asked.answer, answer), reply));
+            }
+        }
+        requests.sort_unstable_by_key(|(lock, ..)| *lock);
+        let cancel = |(lock, _requester, reply)| {
+            self.tell(dlm::Input::Cancel { lock });
+            reply
+        };
+        self.clock.timeout(CANCEL_MAX, join_all(requests.into_iter().map(cancel))).await;
         let mut names: Vec<Name> = self.table.lock().held.keys().copied().collect();
         names.sort_unstable();
         names.into_iter().for_each(|name| self.unlock(name));
@@ -264,6 +282,10 @@ impl Locks {
     fn unlock(&self, name: Name) {
         let lock = {
             let mut table = self.table.lock();
+            // `give_all_back` cancels the request first.
+            if table.held.get(&name).is_some_and(|held| held.asked.is_some()) {
+                return;
+            }
             let Some(held) = table.held.remove(&name) else { return };
             table.names.remove(&held.lock);
             held.lock
@@ -315,6 +337,14 @@ impl LockService for Locks {
 
     fn holder_names(&self, name: Name) -> Pin<Box<dyn Future<Output = Vec<String>> + Send + '_>> {
         Box::pin(self.names_of_holders(name))
+    }
+
+    fn is_held_by_live_peer(&self, name: Name) -> Pin<Box<dyn Future<Output = bool> + Send + '_>> {
+        Box::pin(async move {
+            let (holders, Ok(member)) = (self.holders(name).await, self.member()) else { return false };
+            let standings = member.look(|node| node.membership().standings(member.now()));
+            standings.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
+        })
     }
 
     fn is_in_force(&self) -> bool {

@@ -71,13 +71,6 @@ async fn run(process: &Arc<Process>) -> Result<(), String> {
         true
     };
     let mounted = node.mount(options, std::future::pending(), remounts_after).await;
-    if let Err(FsError::NotMountable(reason)) = &mounted
-        && reason.starts_with("another node has frozen it")
-    {
-        // A mount waits 10 s for its per-node glock, and faults can block that for longer.
-        world.count("refused mounts");
-        return Err(reason.clone());
-    }
     let fs = mounted.map_err(|error| judge(process, &error))?.ok_or("the mount was interrupted")?;
     world.count("mounts");
     process.clock.spawn_boxed(Arc::clone(&fs).background());
