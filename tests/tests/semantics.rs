@@ -24,8 +24,10 @@ fn sources(suite: &str) -> Vec<PathBuf> {
 fn is_there(suite: &str, test: &str) -> bool {
     let has = |path: &PathBuf| {
         let source = std::fs::read_to_string(path).unwrap();
+        let source = source.replace("\nasync fn ", "\nfn ");
         let Some((before, _)) = source.split_once(&format!("\nfn {test}()")) else { return false };
-        before.lines().rev().take_while(|line| line.starts_with("#[")).any(|line| line == "#[test]")
+        let mut attributes = before.lines().rev().take_while(|line| line.starts_with("#["));
+        attributes.any(|line| line == "#[test]" || line.starts_with("#[tokio::test"))
     };
     sources(suite).iter().any(has)
 }
