@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use super::log::{CHECKPOINT_BLOCKS_MAX, Journal, State, less_remaining};
 use super::owner::Owner;
-use crate::blocks::BlockImage;
 use crate::error::FsError;
 use crate::types::BlockAddr;
 
@@ -61,7 +60,7 @@ impl Journal {
     /// Writes those of the selected blocks that are due, and returns their number. The selection is sorted.
     async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>) -> Result<usize, FsError> {
         let _turn = self.checkpointing.lock().await;
-        let (mut blocks, flushes): (Vec<(BlockAddr, BlockImage)>, Vec<(BlockAddr, u64)>) = {
+        let (mut blocks, flushes): (Vec<_>, Vec<_>) = {
             let state = self.state.lock();
             let due = select(&state).into_iter().filter_map(|addr| Some((addr, state.due.get(&addr)?)));
             due.map(|(addr, due)| ((addr, Arc::clone(&due.image)), (addr, due.flush))).unzip()
