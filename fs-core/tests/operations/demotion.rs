@@ -10,8 +10,8 @@ use fs_core::glock::service::Name;
 use fs_core::types::InodeNo;
 use parking_lot::Mutex;
 
+use super::others::Others;
 use crate::common::{ForkDisk, ROOT, Rng, TickingEnv, checker, mount, new_volume_of, pattern, read_whole, write_all};
-use crate::others::Others;
 
 enum Event {
     Write(u64, IoBuf, Durability),
