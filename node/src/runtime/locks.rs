@@ -95,13 +95,11 @@ impl Locks {
     pub(super) async fn give_all_back(&self) {
         // The lock manager releases no lock with a request in flight, such as one of an unfinished demotion.
         // Its requester gets `Withdrawn`.
-        let mut requests = Vec::new();
-        for held in self.table.lock().held.values_mut() {
-            if let Some(asked) = &mut held.asked {
-                let (answer, reply) = oneshot::channel();
-                requests.push((held.lock, std::mem::replace(&mut asked.answer, answer), reply));
-            }
-        }
+        let intercept = |held: &mut Held| {
+            let (answer, reply) = oneshot::channel();
+            Some((held.lock, std::mem::replace(&mut held.asked.as_mut()?.answer, answer), reply))
+        };
+        let mut requests: Vec<_> = self.table.lock().held.values_mut().filter_map(intercept).collect();
         requests.sort_unstable_by_key(|(lock, ..)| *lock);
         let cancel = |(lock, _requester, reply)| {
             self.tell(dlm::Input::Cancel { lock });
