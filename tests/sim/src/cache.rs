@@ -288,6 +288,7 @@ impl Host for Cache {
             for number in self.with_pages() {
                 self.invalidation(number, false).taken_back().await;
             }
+            self.invalidate_all_attributes();
         })
     }
 }
