@@ -75,6 +75,18 @@ impl Engine {
         self.say_blocked(&hopeless);
     }
 
+    /// Whether this member can confirm the end of an earlier node of its machine, and no epoch records that yet.
+    #[must_use]
+    pub fn is_confirming_predecessor(&self, now: Tick) -> bool {
+        let mine = &self.config.person.host;
+        let is_local = |node: NodeId| {
+            self.view.person_of(node).is_some_and(|its| its.host.same_boot(mine) || its.host.rebooted(mine))
+        };
+        let mut unfenced = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none());
+        matches!(self.phase, Phase::Member { .. })
+            && unfenced.any(|victim| is_local(victim.node) && self.is_provable(victim.node, now))
+    }
+
     pub(super) fn unproven(&self) -> impl Iterator<Item = NodeId> {
         let waiting = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node);
         waiting.filter(|node| !self.fences.proofs.contains_key(node) && !self.is_reserved(*node))

@@ -10,6 +10,7 @@ use crate::error::MountError;
 const JOIN_MAX: Duration = Duration::from_secs(30);
 /// The same in leases, if that is longer: after a total failure the first node watches the slots for several.
 const JOIN_LEASES_MAX: u32 = 4;
+const CONFIRM_POLL: Duration = Duration::from_millis(50);
 
 /// Why a node was not admitted.
 #[derive(Debug)]
@@ -52,6 +53,9 @@ impl Sharing {
     }
 
     async fn outcome(&self) -> Option<Phase> {
+        if matches!(self.reply().await?, Phase::Blocked(_)) {
+            self.confirm_predecessors().await;
+        }
         let phase = self.reply().await?;
         // After a power cut the unfenced nodes are about to join, which confirms the end of their old incarnations.
         let grace = self.member.others_come_within().filter(|_| !self.core.is_sole);
@@ -63,6 +67,22 @@ impl Sharing {
         );
         self.core.clock.timeout(grace, self.core.until_phase(|phase| !phase.is_joining())).await;
         self.reply().await
+    }
+
+    /// Stays until the cluster has recorded the end of this machine's failed nodes. Otherwise two machines with a
+    /// failed node each would be refused in turn, each because of the other.
+    async fn confirm_predecessors(&self) {
+        let confirmed = async {
+            while self.member.look(|node| node.membership().is_confirming_predecessor(self.member.now())) {
+                self.core.clock.sleep(CONFIRM_POLL).await;
+            }
+        };
+        // Members start fencing one lease apart, in the order of their rank.
+        let (lease, members) = self.member.look(|node| {
+            let epoch = node.membership().epoch();
+            (Duration::from_millis(epoch.lease.as_ms().into()), u32::try_from(epoch.members.len()).unwrap_or(0))
+        });
+        self.core.clock.timeout(JOIN_MAX + lease * members, confirmed).await;
     }
 
     /// The first phase other than `Joining`, or `None` after a timeout.

@@ -33,6 +33,12 @@ fn no_seed_breaks_a_guarantee() {
     }
 }
 
+/// In this run, two machines without fencing each have a failed node, and their mounts do not overlap.
+#[test]
+fn machines_with_failed_nodes_do_not_refuse_each_other_in_turn() {
+    assert_eq!(run(560).violation, None);
+}
+
 #[test]
 fn a_seed_determines_the_trace() {
     let digests: Vec<u64> = (1..=setting("LUNFS_SIM_REPEATS", 6))
