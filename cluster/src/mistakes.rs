@@ -130,6 +130,14 @@ test_kit::mistakes! {
     EndlessResume,
     /// The register keeps announcing a watchdog that the policy has removed.
     RemovedWatchdogAnnounced,
+    /// A steady read renews the lease although it has found a change.
+    SteadyReadAlwaysRenews,
+    /// A steady read accepts a peer's heartbeat after any number of unseen ones.
+    MissedHeartbeatsIgnored,
+    /// A steady read ignores the epoch in a peer's heartbeat.
+    EpochOfPeerIgnored,
+    /// Steady reads omit the join request sectors.
+    JoinRequestsNotSwept,
     /// The absence of a key that the disk has never listed confirms fencing.
     UnverifiedKeyCounts,
     /// Fencing is confirmed although the disk has lost its reservation.

@@ -22,11 +22,11 @@ use world::stalls::Release;
 fn the_cluster_survives_bad_days() {
     let seeds = seeds::from_env("LUNFS_CLUSTER", 1000);
     let (first, count) = (seeds.start, seeds.end - seeds.start);
-    let totals = std::sync::Mutex::new([0_u64; 4]);
+    let totals = std::sync::Mutex::new([0_u64; 5]);
     let failure = seeds::first_failure(seeds, |seed| {
         let outcome = play(seed, false);
         let mut totals = totals.lock().unwrap();
-        let counts = [outcome.epochs, outcome.takeovers, outcome.resumed, outcome.stalls];
+        let counts = [outcome.epochs, outcome.takeovers, outcome.resumed, outcome.stalls, outcome.steady_reads];
         *totals = std::array::from_fn(|index| totals[index] + counts[index]);
         outcome.failure
     });
@@ -42,10 +42,10 @@ fn the_cluster_survives_bad_days() {
              cluster_sim the_cluster"
         );
     }
-    let [epochs, takeovers, resumed, stalls] = *totals.lock().unwrap();
+    let [epochs, takeovers, resumed, stalls, steady_reads] = *totals.lock().unwrap();
     println!("{count} seeds from {first}: {epochs} epochs, {takeovers} journals recovered");
-    println!("{resumed} nodes resumed, {stalls} routine stalls");
-    assert!(count < 500 || resumed > 0 && stalls > 0, "a part of the simulation never ran");
+    println!("{resumed} nodes resumed, {stalls} routine stalls, {steady_reads} steady reads");
+    assert!(count < 500 || resumed > 0 && stalls > 0 && steady_reads > 0, "a part of the simulation never ran");
 }
 
 /// Worlds in which something was found. A change of the simulation gives a seed another meaning; what can be told by hand is

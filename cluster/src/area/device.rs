@@ -283,7 +283,11 @@ impl Area {
         Ok(beats.filter(|beat| matches!(beat.state, State::Founding | State::Member | State::Frozen)).collect())
     }
 
-    pub(super) async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
+    /// Reads whole sectors at `offset_bytes` of the area.
+    ///
+    /// # Errors
+    /// The device's; also if the range is not in the area.
+    pub async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
         let place = self.part(Operation::Read, offset_bytes, len_bytes)?;
         self.device.read(place, IoBuf::zeroed(sector_bytes(len_bytes))).await
     }

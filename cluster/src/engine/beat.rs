@@ -2,6 +2,7 @@
 //! one at least sees the other.
 
 use super::io::{ExpelReason, IoFailed, Message, Output, Piece, Token};
+use super::steady::{Finding, Sectors};
 use super::{Engine, Hold, Phase};
 use crate::area::beat::{Beat, State};
 use crate::area::claim::{Claim, DRAINED_COUNT_MAX};
@@ -9,7 +10,7 @@ use crate::id::{NodeId, Span, Tick};
 use crate::times::Lease;
 
 /// A member reads all slots at one of so many beats, else only those of members and victims.
-const BEATS_PER_FULL_READ: u64 = 8;
+pub(super) const BEATS_PER_FULL_READ: u64 = 8;
 /// At one of so many beats a claimant looks whether its claim still stands, instead of writing it again.
 const BEATS_PER_LOOK: u64 = 4;
 /// After so many writes in a row that failed, a node that is no member registers anew: the disk may have forgotten it.
@@ -20,6 +21,7 @@ enum Doing {
     Nothing,
     Writing { token: Token },
     Reading { token: Token, pieces: Vec<Piece>, began: Tick },
+    ReadingSteadily { token: Token, parts: Vec<Sectors>, began: Tick },
 }
 
 /// The lane of beats: one request at a time, which is never given up.
@@ -71,7 +73,9 @@ impl Lane {
     pub(super) fn is_waiting_for(&self, answer: Token) -> bool {
         match &self.doing {
             Doing::Nothing => false,
-            Doing::Writing { token } | Doing::Reading { token, .. } => *token == answer,
+            Doing::Writing { token } | Doing::Reading { token, .. } | Doing::ReadingSteadily { token, .. } => {
+                *token == answer
+            }
         }
     }
 
@@ -233,6 +237,35 @@ impl Engine {
         self.start_read(pieces, now);
     }
 
+    /// The read that follows a member's heartbeat.
+    fn read_as_member(&mut self, now: Tick) {
+        if self.stays_steady(now) {
+            let (token, parts) = self.ask_steady_read(self.beat.sequence);
+            self.beat.doing = Doing::ReadingSteadily { token, parts, began: now };
+            return;
+        }
+        // Who has had no lease for a while must look everywhere: the epoch that evicts it may have been decided by
+        // somebody who was not there before.
+        let everywhere = self.frozen && !mistake!(ThawedAfterMembersOnly);
+        if everywhere || self.beat.sequence.is_multiple_of(BEATS_PER_FULL_READ) || self.steady.is_full_read_due(now) {
+            return self.read_all(now);
+        }
+        let mut pieces: Vec<Piece> = Vec::new();
+        if self.rank() == Some(0) {
+            pieces.push(Piece::Claims);
+        }
+        let victims = self.epoch.victims.iter().map(|victim| victim.node.slot);
+        let slots: std::collections::BTreeSet<_> =
+            self.epoch.members.iter().map(|node| node.slot).chain(victims).collect();
+        pieces.extend(slots.into_iter().map(Piece::Slot));
+        self.start_read(pieces, now);
+    }
+
+    /// After a longer time without a read, all observations begin again.
+    pub(super) fn observation_gap(&self) -> Span {
+        self.times().gap().plus(self.times().ack_slack())
+    }
+
     fn start_read(&mut self, pieces: Vec<Piece>, now: Tick) {
         let token = self.ask_read(pieces.clone());
         self.beat.doing = Doing::Reading { token, pieces, began: now };
@@ -273,24 +306,7 @@ impl Engine {
                 let clean = self.past.has_no_lives();
                 self.end(clean);
             }
-            (Ok(()), Phase::Member { .. }) => {
-                // Who has had no lease for a while must look everywhere: the epoch that evicts it may have been decided by
-                // somebody who was not there before.
-                let everywhere = self.frozen && !mistake!(ThawedAfterMembersOnly);
-                if everywhere || self.beat.sequence.is_multiple_of(BEATS_PER_FULL_READ) {
-                    self.read_all(now);
-                } else {
-                    let mut pieces: Vec<Piece> = Vec::new();
-                    if self.rank() == Some(0) {
-                        pieces.push(Piece::Claims);
-                    }
-                    let victims = self.epoch.victims.iter().map(|victim| victim.node.slot);
-                    let slots: std::collections::BTreeSet<_> =
-                        self.epoch.members.iter().map(|node| node.slot).chain(victims).collect();
-                    pieces.extend(slots.into_iter().map(Piece::Slot));
-                    self.start_read(pieces, now);
-                }
-            }
+            (Ok(()), Phase::Member { .. }) => self.read_as_member(now),
             (Ok(()), Phase::Founding { node, hold: Hold::Taking { read_began } }) if !mistake!(SlotNotWatched) => {
                 let until = now.after(self.times().contest(now.since(*read_began)));
                 self.phase = Phase::Founding { node: *node, hold: Hold::Settling { until } };
@@ -306,13 +322,36 @@ impl Engine {
     }
 
     pub(super) fn beat_read(&mut self, result: Result<Vec<Vec<u8>>, IoFailed>, now: Tick) {
-        let Doing::Reading { pieces, began, .. } = std::mem::replace(&mut self.beat.doing, Doing::Nothing) else {
-            return;
-        };
-        let Ok(bytes) = result else { return };
+        let doing = std::mem::replace(&mut self.beat.doing, Doing::Nothing);
+        let Ok(bytes) = result else { return self.disturb(now) };
+        match doing {
+            Doing::Reading { pieces, began, .. } => {
+                let is_full = pieces.len() > usize::from(self.config.layout.slot_count);
+                self.view.take(&self.config, self.observation_gap(), &pieces, bytes, began, now);
+                if is_full {
+                    self.end_steady_reads();
+                }
+                self.act_on_view(now);
+                if is_full {
+                    self.settle(now);
+                }
+            }
+            Doing::ReadingSteadily { parts, began, .. } if self.member().is_some() => {
+                match self.take_steady_read(&parts, &bytes, began, now) {
+                    Finding::Nothing => self.act_on_view(now),
+                    _ if mistake!(SteadyReadAlwaysRenews) => self.act_on_view(now),
+                    Finding::AmongMembers => self.read_as_member(now),
+                    Finding::Outside => self.read_all(now),
+                }
+            }
+            Doing::Nothing | Doing::Writing { .. } | Doing::ReadingSteadily { .. } => {}
+        }
+    }
+
+    /// The read of a heartbeat is complete.
+    fn act_on_view(&mut self, now: Tick) {
         let took = now.since(self.beat.began);
         self.beat.latency = took;
-        self.view.take(&self.config, self.times().gap().plus(self.times().ack_slack()), &pieces, bytes, began, now);
         self.gather_evidence(now);
         self.follow_setting();
         let decided = self.view.decided().filter(|epoch| epoch.number > self.epoch.number);

@@ -26,6 +26,11 @@ pub(super) struct Clock {
 }
 
 impl Clock {
+    /// Whether the last read called for a new epoch.
+    pub(super) const fn is_wanted(&self) -> bool {
+        self.wanted_since.is_some()
+    }
+
     /// This slot is not free: whoever was to have it gets another one with the next look.
     pub(super) fn forget_claimants_of(&mut self, slot: SlotNo) {
         self.claimants.retain(|claimant| claimant.slot != slot);
@@ -88,6 +93,11 @@ impl Engine {
         }
         self.desire.claimants = self.claimants(now);
         self.desire.abandoned = self.abandoned(now);
+        if self.steady.has_old_view() && !self.desire.abandoned.is_empty() {
+            // An owner may have written since its slot was read. The full read that this brings about decides.
+            self.desire.abandoned.clear();
+            self.disturb(now);
+        }
         let wanted = !self.desire.suspects.is_empty()
             || !self.desire.claimants.is_empty()
             || !self.desire.abandoned.is_empty()

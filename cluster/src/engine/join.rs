@@ -267,6 +267,6 @@ impl Engine {
 }
 
 /// Whether the owner of a slot in this state may have a lease, or get one.
-const fn is_open(state: State) -> bool {
+pub(super) const fn is_open(state: State) -> bool {
     matches!(state, State::Founding | State::Member | State::Frozen)
 }

@@ -12,7 +12,7 @@
 //! read; `desire` computes from it what the next epoch should be; `proof` sees that victims are gone, `fence` makes sure
 //! of it; `past` is what this node knows to be over. `network` is about who hears whom, [`stall`] about
 //! how long a silent node is tolerated. `recorder` keeps a record of it for
-//! people, and [`standing`] tells them how things are.
+//! people, and [`standing`] tells them how things are. [`steady`] shortens the reads while nothing happens.
 
 mod agree;
 mod beat;
@@ -27,6 +27,7 @@ mod recorder;
 pub mod resume;
 pub mod stall;
 pub mod standing;
+pub mod steady;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -124,6 +125,7 @@ pub struct Engine {
     recorder: recorder::Recorder,
     stall: stall::Stall,
     resume: resume::Resume,
+    steady: steady::Steady,
     token_next: u64,
     out: VecDeque<Output>,
 }
@@ -165,6 +167,7 @@ impl Engine {
             recorder: recorder::Recorder::default(),
             stall: stall::Stall::default(),
             resume: resume::Resume::None,
+            steady: steady::Steady::default(),
             token_next: 0,
             out: VecDeque::new(),
             config,
@@ -210,6 +213,7 @@ impl Engine {
             Input::Gone { node } => self.past.gone(node, now),
             Input::Exited { node, in_doubt } => {
                 self.past.exited(node, in_doubt, now);
+                self.disturb(now);
                 self.beat.hurry(now);
             }
             Input::Recovered { victim } => {
@@ -424,6 +428,7 @@ impl Engine {
         let before = std::mem::replace(&mut self.epoch, epoch.clone());
         self.recorder.previous = Some(before.clone());
         self.epoch_since = now;
+        self.disturb(now);
         self.has_handed_over = false;
         self.record_epoch(false);
         self.agree.abandon();

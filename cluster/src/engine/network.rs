@@ -29,7 +29,10 @@ impl Engine {
                     self.beat.hurry(now);
                 }
             }
-            Message::Look => self.beat.hurry(now),
+            Message::Look => {
+                self.disturb(now);
+                self.beat.hurry(now);
+            }
         }
     }
 

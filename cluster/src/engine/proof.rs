@@ -48,6 +48,7 @@ impl Engine {
     pub(super) fn confirm_dead(&mut self, slot: SlotNo, generation: Generation, now: Tick) {
         let word = Word { given_at: now, beat: self.view.sequence(slot, generation) };
         self.evidence.confirmed_dead.insert((slot, generation), word);
+        self.disturb(now);
     }
 
     /// Takes notice of those who live although they have not beaten here for longer than a path to a disk takes to fail over.

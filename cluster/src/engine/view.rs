@@ -12,7 +12,7 @@ use crate::area::register::Record;
 use crate::area::seal::Flaw;
 use crate::area::tolerance::Tolerance;
 use crate::epoch::Epoch;
-use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
+use crate::id::{Generation, NodeId, Nonce, SlotNo, SlotSet, Span, Tick};
 
 /// A slot, as it was read last.
 #[derive(Debug, Clone)]
@@ -70,9 +70,7 @@ impl View {
         began: Tick,
         now: Tick,
     ) {
-        if self.read_at.is_none_or(|last| now.since(last) > gap) {
-            self.observe_anew(now);
-        }
+        self.note_read(gap, began, now);
         for (piece, bytes) in pieces.iter().zip(bytes) {
             match piece {
                 Piece::Slot(slot) => self.take_slot(config, *slot, bytes, began, now),
@@ -80,7 +78,35 @@ impl View {
                 Piece::Ring(_) => {}
             }
         }
+    }
+
+    /// A read that began at `began` is about to be taken in.
+    pub(crate) fn note_read(&mut self, gap: Span, began: Tick, now: Tick) {
+        if self.read_at.is_none_or(|last| now.since(last) > gap) {
+            self.observe_anew(now);
+        }
         (self.read_began, self.read_at) = (began, Some(now));
+    }
+
+    /// Takes in the heartbeat sector of a slot that was read before. Its register stays as it was read then.
+    pub(crate) fn take_beat(&mut self, config: &Config, slot: SlotNo, sector: &[u8], began: Tick, now: Tick) {
+        if let Some(old) = self.slots.get(&slot) {
+            let bytes = [sector, register_part(&old.bytes)].concat();
+            self.take_slot(config, slot, bytes, began, now);
+        }
+    }
+
+    /// Whether the join request sectors from `first` on were last read as `bytes`.
+    pub(crate) fn has_claims(&self, first: u16, bytes: &[u8]) -> bool {
+        let mut known = self.claims.iter().skip(first.into());
+        let len = usize::try_from(SECTOR_BYTES).unwrap_or(usize::MAX);
+        bytes.chunks(len).all(|sector| known.next().is_some_and(|view| view.bytes == sector))
+    }
+
+    /// When a join request or the heartbeat of a slot outside `members` was last seen to change.
+    pub(crate) fn outside_changed_at(&self, members: SlotSet) -> Tick {
+        let slots = self.slots().filter(|(slot, _)| !members.contains(*slot)).map(|(_, view)| view.changed_at);
+        slots.chain(self.claims.iter().map(|view| view.changed_at)).max().unwrap_or_default()
     }
 
     /// Nothing is known any more of how long something has not changed.

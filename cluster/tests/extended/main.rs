@@ -22,3 +22,5 @@ mod membership_rules;
 mod reservations;
 #[path = "../stall_rules.rs"]
 mod stall_rules;
+#[path = "../steady_reads.rs"]
+mod steady_reads;

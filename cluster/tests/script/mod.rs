@@ -5,8 +5,11 @@ pub mod claims;
 pub mod founders;
 pub mod slots;
 pub mod stalls;
+pub mod steady;
 pub mod suspended;
 pub mod thaw;
+
+use std::ops::Range;
 
 use cluster::area::beat::Beat;
 use cluster::area::claim::Claim;
@@ -14,7 +17,7 @@ use cluster::area::person::{Fences, Host, Person};
 use cluster::area::register::Record;
 use cluster::area::{Layout, Seal};
 use cluster::engine::Engine;
-use cluster::engine::io::{Config, Input, IoFailed, Output, Piece, Token};
+use cluster::engine::io::{Config, Input, IoFailed, Output, Token};
 use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Nonce, SlotNo, Span, Tick};
 use cluster::times::Lease;
@@ -46,6 +49,14 @@ pub enum Kind {
 
 type Judge = Box<dyn FnMut(Kind, &[u8]) -> Fate>;
 
+/// The requests of a node to the disk.
+#[derive(Debug, Default)]
+pub struct Traffic {
+    pub read_bytes: u64,
+    pub writes: u64,
+    pub written_bytes: u64,
+}
+
 pub struct Node {
     pub engine: Engine,
     /// Everything it has asked for but reads, writes and messages.
@@ -54,7 +65,10 @@ pub struct Node {
     pub hanging: Vec<(Token, u64, Vec<u8>)>,
     /// Reads are not answered until the test does so.
     pub reads_hang: bool,
-    hanging_reads: Vec<(Token, Vec<Piece>)>,
+    hanging_reads: Vec<(Token, Vec<Range<u64>>)>,
+    pub traffic: Traffic,
+    /// Steady reads since its last other read.
+    pub steady_reads_in_a_row: u64,
     /// Neither hears anybody nor is heard.
     pub is_alone: bool,
     /// Nothing happens to it.
@@ -69,6 +83,7 @@ pub struct Node {
 }
 
 pub struct Script {
+    pub layout: Layout,
     pub disk: Vec<u8>,
     pub now: Tick,
     pub nodes: Vec<Node>,
@@ -133,7 +148,11 @@ pub fn anybody_recovers(script: &Script, victim: NodeId) -> Option<usize> {
 
 impl Script {
     pub fn new() -> Self {
-        Self { disk: vec![0; LAYOUT.len as usize], now: Tick(1_000_000), nodes: Vec::new(), datagrams: 0 }
+        Self::with_layout(LAYOUT)
+    }
+
+    pub fn with_layout(layout: Layout) -> Self {
+        Self { layout, disk: vec![0; layout.len as usize], now: Tick(1_000_000), nodes: Vec::new(), datagrams: 0 }
     }
 
     pub fn add(&mut self, config: Config) -> usize {
@@ -143,6 +162,8 @@ impl Script {
             hanging: Vec::new(),
             reads_hang: false,
             hanging_reads: Vec::new(),
+            traffic: Traffic::default(),
+            steady_reads_in_a_row: 0,
             is_alone: false,
             is_stopped: false,
             behind: Span(0),
@@ -194,18 +215,25 @@ impl Script {
     /// Answers the reads that hang, with what stands on the disk now.
     pub fn answer_reads(&mut self, node: usize) {
         self.nodes[node].reads_hang = false;
-        for (token, pieces) in std::mem::take(&mut self.nodes[node].hanging_reads) {
-            let result = Ok(self.read(node, &pieces));
+        for (token, ranges) in std::mem::take(&mut self.nodes[node].hanging_reads) {
+            let result = Ok(self.read(node, &ranges));
             self.tell(node, Input::Read { token, result });
         }
     }
 
-    fn read(&self, node: usize, pieces: &[Piece]) -> Vec<Vec<u8>> {
-        let bytes = |piece: &Piece| {
-            let (start, len) = piece.range(&LAYOUT);
-            self.nodes[node].copy.as_ref().unwrap_or(&self.disk)[start as usize..(start + len) as usize].to_vec()
-        };
-        pieces.iter().map(bytes).collect()
+    fn read(&self, node: usize, ranges: &[Range<u64>]) -> Vec<Vec<u8>> {
+        let disk = self.nodes[node].copy.as_ref().unwrap_or(&self.disk);
+        ranges.iter().map(|range| disk[range.start as usize..range.end as usize].to_vec()).collect()
+    }
+
+    /// The answer to a read, unless it hangs.
+    fn submit_read(&mut self, node: usize, token: Token, ranges: Vec<Range<u64>>) -> Option<Input> {
+        self.nodes[node].traffic.read_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+        if self.nodes[node].reads_hang {
+            self.nodes[node].hanging_reads.push((token, ranges));
+            return None;
+        }
+        Some(Input::Read { token, result: Ok(self.read(node, &ranges)) })
     }
 
     fn put(&mut self, node: usize, place: u64, bytes: &[u8]) {
@@ -223,6 +251,16 @@ impl Script {
                 {
                     is_quiet = false;
                     self.obey(number, output);
+                }
+                if !self.nodes[number].is_stopped
+                    && let Some(read) = self.nodes[number].engine.poll_steady_read()
+                {
+                    is_quiet = false;
+                    self.nodes[number].steady_reads_in_a_row += 1;
+                    if let Some(answer) = self.submit_read(number, read.token, read.ranges) {
+                        let now = self.clock(number);
+                        self.nodes[number].engine.handle(answer, now);
+                    }
                 }
                 while let Some((to, probe)) = self.nodes[number].engine.poll_probe() {
                     let Some(target) = self.receiver(number, to) else { continue };
@@ -243,10 +281,12 @@ impl Script {
         let answer = match output {
             Output::Register { .. } => Some(Input::Registered),
             Output::Write { token, place, bytes } => {
+                self.nodes[number].traffic.writes += 1;
+                self.nodes[number].traffic.written_bytes += bytes.len() as u64;
                 let kind = match bytes.len() {
                     8192 => Kind::Register,
-                    _ if place < LAYOUT.slots => Kind::Claim,
-                    _ if place >= LAYOUT.rings => Kind::Ring,
+                    _ if place < self.layout.slots => Kind::Claim,
+                    _ if place >= self.layout.rings => Kind::Ring,
                     _ => Kind::Beat,
                 };
                 match (self.nodes[number].judge)(kind, &bytes) {
@@ -261,11 +301,11 @@ impl Script {
                     }
                 }
             }
-            Output::Read { token, pieces } if self.nodes[number].reads_hang => {
-                self.nodes[number].hanging_reads.push((token, pieces));
-                None
+            Output::Read { token, pieces } => {
+                self.nodes[number].steady_reads_in_a_row = 0;
+                let ranges = pieces.iter().map(|piece| piece.range(&self.layout));
+                self.submit_read(number, token, ranges.map(|(start, len)| start..start + len).collect())
             }
-            Output::Read { token, pieces } => Some(Input::Read { token, result: Ok(self.read(number, &pieces)) }),
             Output::Send { to, message } => {
                 self.datagrams += 1;
                 let from = self.nodes[number].engine.nonce();
@@ -326,20 +366,20 @@ impl Script {
 
     /// The beat that stands in a slot.
     pub fn beat(&self, slot: SlotNo) -> Option<Beat> {
-        let at = LAYOUT.slot(slot);
+        let at = self.layout.slot(slot);
         Beat::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()
     }
 
     pub fn register(&self, slot: SlotNo) -> Record {
-        let at = LAYOUT.slot(slot);
+        let at = self.layout.slot(slot);
         Record::of_slot(&seal(), at, &self.disk[at as usize..at as usize + (20 << 10)]).unwrap()
     }
 
     pub fn claims(&self) -> Vec<Claim> {
         let claim = |index| {
-            let at = LAYOUT.claim(index);
+            let at = self.layout.claim(index);
             Claim::decode(&seal(), at, &self.disk[at as usize..at as usize + 4096]).ok()
         };
-        (0..LAYOUT.claim_count).filter_map(claim).collect()
+        (0..self.layout.claim_count).filter_map(claim).collect()
     }
 }

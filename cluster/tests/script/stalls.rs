@@ -34,6 +34,7 @@ pub const ALL: [Scenario; 17] = [
 /// Adds a node of this release that runs services.
 pub fn add(script: &mut Script, config: Config) -> usize {
     let node = script.add(config);
+    script.nodes[node].engine.enable_steady_reads();
     script.tell_stall(node, StallInput::Enable);
     script.tell_stall(node, StallInput::RunsServices(true));
     node
@@ -122,8 +123,11 @@ fn reply_during_the_vote() -> bool {
 
 fn newcomer_beside_isolated_member() -> bool {
     let mut script = cluster(1, reserving);
+    let victim = member(&script, 0);
+    stall_disk(&mut script, 0);
+    script.nodes[0].is_alone = true;
     add(&mut script, reserving(1));
-    overlaps_when_isolated(&mut script, 0)
+    overlaps(&mut script, 0, victim)
 }
 
 fn two_isolated_together() -> bool {

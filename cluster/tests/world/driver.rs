@@ -11,7 +11,7 @@ use super::invariants::lease_is_backed::{self, LastBeat};
 use super::invariants::{end_of_lease_is_told, fenced_after_decided, lease_ends_first};
 use super::machine::WATCHDOG;
 use super::stalls::Resuming;
-use super::{Event, MS, World};
+use super::{Event, LAYOUT, MS, World};
 
 impl World {
     pub(super) fn input(&mut self, machine: usize, number: u64, input: Input) {
@@ -43,6 +43,10 @@ impl World {
         }
         for output in outputs {
             self.obey(machine, number, output);
+        }
+        if let Some(read) = self.process(machine, number).and_then(|process| process.engine.poll_steady_read()) {
+            self.steady_reads += 1;
+            self.read(machine, number, read.token, read.ranges);
         }
         self.follow_stall(machine);
         let Some(process) = self.process(machine, number) else { return };
@@ -103,7 +107,10 @@ impl World {
                 }
                 self.submit(machine, number, Target::Area { place, bytes }, Answer::Engine(token.0));
             }
-            Output::Read { token, pieces } => self.read(machine, number, token, pieces),
+            Output::Read { token, pieces } => {
+                let ranges = pieces.iter().map(|piece| piece.range(&LAYOUT)).map(|(start, len)| start..start + len);
+                self.read(machine, number, token, ranges.collect());
+            }
             Output::Send { to, message } => self.send(machine, to, message),
             Output::Joined { node, .. } => {
                 self.identities.insert(node, number);

@@ -23,7 +23,7 @@ mod traffic;
 use std::collections::BTreeMap;
 
 use cluster::area::{Layout, Seal};
-use cluster::engine::io::{Input, Message, Piece, Rung, Token};
+use cluster::engine::io::{Input, Message, Rung, Token};
 use cluster::engine::stall::StallInput;
 use cluster::id::{NodeId, Nonce, Tick};
 use cluster::times::Lease;
@@ -77,7 +77,7 @@ enum Event {
     Timer { machine: usize, process: u64 },
     Land { flight: u64, index: usize },
     Answered { flight: u64, failed: bool },
-    ReadStep { machine: usize, process: u64, token: Token, pieces: Vec<Piece>, got: Vec<Vec<u8>> },
+    ReadStep { machine: usize, process: u64, token: Token, pieces: Vec<std::ops::Range<u64>>, got: Vec<Vec<u8>> },
     Message { from: Nonce, to: Nonce, message: Message },
     Register { machine: usize, process: u64, nonce: Nonce },
     Work { machine: usize, process: u64 },
@@ -139,6 +139,7 @@ pub struct World {
     /// How many nodes have resumed, and how many routine stalls were played.
     pub resumed: u64,
     pub stalls: u64,
+    pub steady_reads: u64,
 }
 
 impl World {

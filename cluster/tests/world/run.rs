@@ -23,6 +23,7 @@ pub struct Outcome {
     pub mode: Mode,
     pub resumed: u64,
     pub stalls: u64,
+    pub steady_reads: u64,
 }
 
 /// How long healing may take: some leases, whatever a fencing method waits for, and time to join.
@@ -107,6 +108,7 @@ impl World {
             fenced_at: BTreeMap::new(),
             resumed: 0,
             stalls: 0,
+            steady_reads: 0,
             rng,
         }
     }
@@ -307,6 +309,7 @@ pub fn play_in(seed: u64, focus: &Focus, verbose: bool) -> Outcome {
         takeovers: world.takeovers,
         resumed: world.resumed,
         stalls: world.stalls,
+        steady_reads: world.steady_reads,
         timeline: world.timeline,
         mode,
     }

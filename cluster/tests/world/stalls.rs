@@ -30,6 +30,9 @@ pub struct Resuming {
 impl World {
     pub(super) fn enable_stall_tolerance(&mut self, machine: usize, number: u64) {
         if self.release == Release::Current || self.release == Release::Mixed && self.rng.permille(500) {
+            if let Some(process) = self.process(machine, number) {
+                process.engine.enable_steady_reads();
+            }
             self.stall_input(machine, number, StallInput::Enable);
             let runs = self.release == Release::Current && self.rng.permille(700);
             self.stall_input(machine, number, StallInput::RunsServices(runs));

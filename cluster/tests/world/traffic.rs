@@ -1,6 +1,8 @@
 //! Requests on their way to the disk and back.
 
-use cluster::engine::io::{Input, IoFailed, Piece, Token};
+use std::ops::Range;
+
+use cluster::engine::io::{Input, IoFailed, Token};
 use cluster::id::{Nonce, SlotNo};
 
 use super::disk::{Answer, Flight, Target, sectors};
@@ -157,7 +159,7 @@ impl World {
         machine: usize,
         number: u64,
         token: Token,
-        pieces: Vec<Piece>,
+        pieces: Vec<Range<u64>>,
         mut got: Vec<Vec<u8>>,
     ) {
         let path = self.machines[machine].path;
@@ -173,8 +175,7 @@ impl World {
         let disk = copy.unwrap_or(&self.disk);
         let take = self.rng.within(1..2 * pieces.len() as u64 + 1) as usize;
         for piece in pieces.iter().skip(got.len()).take(take) {
-            let (start, len) = piece.range(&LAYOUT);
-            got.push(disk.bytes[start as usize..(start + len) as usize].to_vec());
+            got.push(disk.bytes[piece.start as usize..piece.end as usize].to_vec());
         }
         let later = self.now + self.rng.within(20..1500);
         if got.len() < pieces.len() {
@@ -185,7 +186,7 @@ impl World {
         }
     }
 
-    pub(super) fn read(&mut self, machine: usize, number: u64, token: Token, pieces: Vec<Piece>) {
+    pub(super) fn read(&mut self, machine: usize, number: u64, token: Token, pieces: Vec<Range<u64>>) {
         let soon = self.now + self.latency(machine);
         self.at(soon, Event::ReadStep { machine, process: number, token, pieces, got: Vec::new() });
     }

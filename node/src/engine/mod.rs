@@ -31,6 +31,7 @@ use std::net::SocketAddrV6;
 use cluster::engine::Engine;
 use cluster::engine::io as membership;
 use cluster::engine::stall::{Probe, StallInput};
+use cluster::engine::steady::SteadyRead;
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Tick};
 use dlm::{EpochRecord, Lockspace, Misuse, NodeId, Reclaiming};
@@ -124,6 +125,16 @@ impl Node {
     pub fn handle_stall(&mut self, input: StallInput, now: Tick) {
         self.membership.handle_stall(input, now);
         self.follow(now);
+    }
+
+    /// See [`Engine::enable_steady_reads`].
+    pub const fn enable_steady_reads(&mut self) {
+        self.membership.enable_steady_reads();
+    }
+
+    /// See [`Engine::poll_steady_read`].
+    pub const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
+        self.membership.poll_steady_read()
     }
 
     /// See [`Engine::poll_probe`].

@@ -195,6 +195,7 @@ impl Member {
             fencer,
         });
         let member = Self(shared);
+        member.0.state.lock().node.enable_steady_reads();
         member.tell_stall(StallInput::Enable);
         let receiver = member.clock().spawn_abortable(hints::receive(member.clone()));
         member.clock().spawn(keep_time(member.clone(), receiver));
@@ -369,6 +370,9 @@ impl Member {
                 }
                 news => state.queue.tell(news),
             }
+        }
+        if let Some(read) = state.node.poll_steady_read() {
+            self.read_steadily(read);
         }
         state.rest();
     }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::engine::io as membership;
+use cluster::engine::steady::SteadyRead;
 use cluster::fence::Target;
+use futures_util::future::join_all;
 
 use super::{Member, State};
 use crate::engine::io::{Input, Output};
@@ -102,6 +104,18 @@ impl Member {
                 state.queue.tell(Output::Membership(news));
             }
         }
+    }
+
+    /// Reads the ranges concurrently, and answers when all reads have ended.
+    pub(super) fn read_steadily(&self, SteadyRead { token, ranges }: SteadyRead) {
+        self.later(async move |member| {
+            member.0.fencer.resumed().await;
+            let reads = ranges.into_iter().map(|range| member.0.area.read_range(range.start, range.end - range.start));
+            let result: Result<Vec<Vec<u8>>, block::device::DeviceError> =
+                join_all(reads).await.into_iter().map(|read| read.map(|it| it.to_vec())).collect();
+            let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
+            Some(membership::Input::Read { token, result: failed.map_err(|_| membership::IoFailed) })
+        });
     }
 
     /// Does something that takes time, and tells the node what came of it.

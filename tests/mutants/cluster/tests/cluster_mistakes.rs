@@ -82,7 +82,12 @@ fn is_about_reservations(mistake: Mistake) -> bool {
     mistake as usize >= Mistake::UnverifiedKeyCounts as usize
 }
 
-/// Those of stall tolerance precede them.
+/// Those of steady reads precede them.
+fn is_about_steady_reads(mistake: Mistake) -> bool {
+    mistake as usize >= Mistake::SteadyReadAlwaysRenews as usize && !is_about_reservations(mistake)
+}
+
+/// Those of stall tolerance precede both.
 fn is_about_stalls(mistake: Mistake) -> bool {
     mistake as usize >= Mistake::EvictedAfterTheLease as usize
 }
@@ -112,7 +117,13 @@ fn every_mistake_is_found() {
         tried += 1;
         mistakes::make(Some(*mistake));
         let model = Agreement { processes: 2, ballots: 2, restarts: 1, variant: Variant::Right };
-        let stories: &[Story] = if is_about_stalls(*mistake) { &script::stalls::ALL } else { &STORIES };
+        let stories: &[Story] = if is_about_steady_reads(*mistake) {
+            &script::steady::ALL
+        } else if is_about_stalls(*mistake) {
+            &script::stalls::ALL
+        } else {
+            &STORIES
+        };
         let mut rules = scsi::rules::ALL.iter().filter(|_| is_about_reservations(*mistake));
         if let Some((rule, _)) = rules.find(|(_, scenario)| std::panic::catch_unwind(scenario).is_err()) {
             println!("{name}: found by the scenario of {rule}");

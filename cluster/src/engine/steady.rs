@@ -1,0 +1,249 @@
+//! Steady reads: while nothing happens in the cluster, a heartbeat is followed by a read of a few sectors.
+//!
+//! A steady read covers the members' heartbeat sectors and one step of a sweep over the join request sectors. It only
+//! establishes that nothing has happened. Otherwise an ordinary read, with registers, follows in the same heartbeat,
+//! before the lease is renewed. No fencing confirmation, bootstrap or vote rests on a steady read.
+//!
+//! These sectors suffice to notice an epoch that evicts this node:
+//! * A member that decided it has first stated in its heartbeat that it misses a peer, or has written several
+//!   heartbeats that this node did not see. Its later heartbeats state the new epoch.
+//! * Any other node has changed a join request sector. The sweep takes `BEATS_PER_FULL_READ` heartbeats, which is
+//!   also how long ordinary reads take to reach that node's slot.
+
+use std::ops::Range;
+
+use super::beat::BEATS_PER_FULL_READ;
+use super::io::Token;
+use super::join::is_open;
+use super::{Engine, Phase};
+use crate::area::Layout;
+use crate::area::beat::{Beat, State};
+use crate::area::layout::SECTOR_BYTES;
+use crate::id::{NodeId, SlotNo, Tick};
+
+/// The most heartbeats that a punctual peer writes between two of this node's reads.
+const PEER_BEATS_MAX: u64 = 2;
+
+/// A request to read from the cluster area, not from a cache. It is answered like
+/// [`Output::Read`](super::io::Output::Read), with one buffer per range.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SteadyRead {
+    /// To be answered with.
+    pub token: Token,
+    /// Whole sectors, in bytes from the start of the area. They should be read concurrently.
+    pub ranges: Vec<Range<u64>>,
+}
+
+/// A part of a steady read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Sectors {
+    /// The heartbeat of a member.
+    Member(NodeId),
+    /// Join request sectors, by index.
+    Claims(Range<u16>),
+    /// The heartbeat sector of a slot without a member.
+    Other(SlotNo),
+}
+
+impl Sectors {
+    fn range(&self, layout: &Layout) -> Range<u64> {
+        let (start, count) = match self {
+            Self::Member(NodeId { slot, .. }) | Self::Other(slot) => (layout.slot(*slot), 1),
+            Self::Claims(claims) => (layout.claim(claims.start), claims.end - claims.start),
+        };
+        start..start + SECTOR_BYTES * u64::from(count)
+    }
+}
+
+/// What a steady read has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Finding {
+    Nothing,
+    /// The members' registers must be read.
+    AmongMembers,
+    /// A node outside the epoch has written, so everything must be read.
+    Outside,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Mode {
+    #[default]
+    Ordinary,
+    Steady,
+    /// Steady reads have ended, and the slots without a member have not been read since. Heartbeats from `full_at` on
+    /// read them. The delay keeps the members' full reads out of the way of a join.
+    Waking {
+        full_at: Tick,
+    },
+}
+
+/// The steady read state of an engine.
+#[derive(Debug, Default)]
+pub(super) struct Steady {
+    is_enabled: bool,
+    mode: Mode,
+    /// The last event that calls for ordinary reads.
+    disturbed_at: Tick,
+    request: Option<SteadyRead>,
+}
+
+impl Steady {
+    /// Whether slots without a member may have gone unread for longer than between two full reads.
+    pub(super) fn has_old_view(&self) -> bool {
+        self.mode != Mode::Ordinary
+    }
+
+    pub(super) fn is_full_read_due(&self, now: Tick) -> bool {
+        matches!(self.mode, Mode::Waking { full_at } if now >= full_at)
+    }
+}
+
+impl Engine {
+    /// Turns [steady reads](self) on. The driver must then call [`Engine::poll_steady_read`].
+    pub const fn enable_steady_reads(&mut self) {
+        self.steady.is_enabled = true;
+    }
+
+    /// The read to perform, if any. To be called after every input.
+    pub const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
+        self.steady.request.take()
+    }
+
+    /// Something has happened: reads are ordinary for at least a lease.
+    pub(super) fn disturb(&mut self, now: Tick) {
+        self.steady.disturbed_at = now;
+        if self.steady.mode == Mode::Steady {
+            self.steady.mode = Mode::Waking { full_at: now.after(self.times().beat().part(1, 2)) };
+        }
+    }
+
+    /// A full read was processed. Steady reads begin only here, so they compare with a complete view.
+    pub(super) fn settle(&mut self, now: Tick) {
+        let last_event = self.steady.disturbed_at.max(self.view.outside_changed_at(self.epoch.slots()));
+        let is_quiet = self.view.read_began.since(last_event) >= self.times().lease;
+        if self.steady.is_enabled && is_quiet && !self.has_unknown_owner() && self.is_healthy(now) {
+            self.steady.mode = Mode::Steady;
+        }
+    }
+
+    /// A full read has arrived.
+    pub(super) const fn end_steady_reads(&mut self) {
+        self.steady.mode = Mode::Ordinary;
+    }
+
+    /// Whether a slot has a running owner that no epoch knows, such as a bootstrapping node.
+    fn has_unknown_owner(&self) -> bool {
+        let is_unknown = |slot, beat: &Beat| beat.generation > self.epoch.generation(slot) && is_open(beat.state);
+        self.view.slots().any(|(slot, view)| view.beat.as_ref().is_ok_and(|beat| is_unknown(slot, beat)))
+    }
+
+    /// Whether all members renew their leases on time and reach each other, and no epoch is pending.
+    fn is_healthy(&self, now: Tick) -> bool {
+        let Phase::Member { node: me } = self.phase else { return false };
+        let (times, slots) = (self.times(), self.epoch.slots());
+        let is_punctual = !self.frozen && now.after(times.lease) < self.lease_until.after(times.gap());
+        let is_pending = self.leaving.is_some()
+            || !self.epoch.leaving.is_empty()
+            || !self.epoch.victims.is_empty()
+            || self.desire.is_wanted();
+        let is_well = |node: &NodeId| {
+            self.view.beat_of(*node).is_some_and(|beat| {
+                let hears = if *node == me { self.hears(now) } else { beat.hears };
+                slots.without(hears).iter().all(|slot| slot == node.slot)
+                    && beat.state == State::Member
+                    && self.view.stale(node.slot) < times.gap()
+            })
+        };
+        is_punctual && !is_pending && self.epoch.members.iter().all(is_well)
+    }
+
+    /// Ends steady reads if the cluster is no longer healthy. Returns whether they continue.
+    pub(super) fn stays_steady(&mut self, now: Tick) -> bool {
+        if self.steady.mode == Mode::Steady && !self.is_healthy(now) {
+            self.disturb(now);
+        }
+        self.steady.mode == Mode::Steady
+    }
+
+    /// Requests the steady read that follows the heartbeat with this sequence number.
+    pub(super) fn ask_steady_read(&mut self, sequence: u64) -> (Token, Vec<Sectors>) {
+        let layout = self.config.layout;
+        let mut parts: Vec<Sectors> = self.epoch.members.iter().copied().map(Sectors::Member).collect();
+        parts.extend(sweep(&layout, sequence).filter(|part| match part {
+            Sectors::Other(slot) => self.epoch.member(*slot).is_none(),
+            Sectors::Claims(_) | Sectors::Member(_) => !mistake!(JoinRequestsNotSwept),
+        }));
+        let token = self.token();
+        let ranges = parts.iter().map(|part| part.range(&layout)).collect();
+        self.steady.request = Some(SteadyRead { token, ranges });
+        (token, parts)
+    }
+
+    /// Takes in a steady read that began at `began`. Unless it has found nothing, steady reads end.
+    pub(super) fn take_steady_read(&mut self, parts: &[Sectors], bytes: &[Vec<u8>], began: Tick, now: Tick) -> Finding {
+        let (mut is_outside, mut is_among_members) = (false, parts.len() != bytes.len());
+        self.view.note_read(self.observation_gap(), began, now);
+        for (part, bytes) in parts.iter().zip(bytes) {
+            match part {
+                Sectors::Member(node) => {
+                    let before = self.view.sequence(node.slot, node.generation);
+                    self.view.take_beat(&self.config, node.slot, bytes, began, now);
+                    is_among_members |= !before.is_some_and(|before| self.is_routine(*node, before));
+                }
+                Sectors::Claims(claims) => is_outside |= !self.view.has_claims(claims.start, bytes),
+                Sectors::Other(slot) if self.view.is_news(*slot, bytes) => is_outside = true,
+                Sectors::Other(slot) => self.view.take_beat(&self.config, *slot, bytes, began, now),
+            }
+        }
+        if is_outside || is_among_members {
+            self.disturb(now);
+        }
+        match self.stays_steady(now) {
+            true => Finding::Nothing,
+            false if is_outside => Finding::Outside,
+            false => Finding::AmongMembers,
+        }
+    }
+
+    /// Whether a member's heartbeat closely follows the one numbered `before`, and states no new epoch. If this
+    /// machine was paused with its clock, only the peers' sequence numbers show it.
+    fn is_routine(&self, node: NodeId, before: u64) -> bool {
+        self.view.beat_of(node).is_some_and(|beat| {
+            let is_next = beat.sequence.checked_sub(before).is_some_and(|count| count <= PEER_BEATS_MAX);
+            let has_no_news = beat.epoch <= self.epoch.number || mistake!(EpochOfPeerIgnored);
+            has_no_news && (is_next || mistake!(MissedHeartbeatsIgnored))
+        })
+    }
+}
+
+/// The step of the sweep that belongs to a heartbeat. Each round covers all join request sectors and one slot, for
+/// writes that no join request announced: a late heartbeat, or that of a bootstrapping node that was paused.
+fn sweep(layout: &Layout, sequence: u64) -> impl Iterator<Item = Sectors> + use<> {
+    let (round, step) = (sequence / BEATS_PER_FULL_READ, sequence % BEATS_PER_FULL_READ);
+    let count = u64::from(layout.claim_count);
+    let index = |step: u64| u16::try_from(count.min(step * count.div_ceil(BEATS_PER_FULL_READ))).unwrap_or(0);
+    let claims = Some(index(step)..index(step + 1)).filter(|claims| !claims.is_empty());
+    let slot = round.checked_rem(layout.slot_count.into()).and_then(|slot| u8::try_from(slot).ok());
+    let slot = slot.filter(|_| step == BEATS_PER_FULL_READ - 1).map(SlotNo);
+    claims.map(Sectors::Claims).into_iter().chain(slot.map(Sectors::Other))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_of_the_sweep_covers_each_join_request_sector_once() {
+        for layout in [Layout::SMALL, Layout::LARGE] {
+            let (mut claims, mut slots) = (Vec::new(), Vec::new());
+            for part in (0..BEATS_PER_FULL_READ * u64::from(layout.slot_count)).flat_map(|at| sweep(&layout, at)) {
+                match part {
+                    Sectors::Claims(range) => claims.extend(range),
+                    Sectors::Other(slot) | Sectors::Member(NodeId { slot, .. }) => slots.push(slot),
+                }
+            }
+            assert_eq!(claims, (0..layout.claim_count).collect::<Vec<_>>().repeat(layout.slot_count.into()));
+            assert_eq!(slots, layout.all_slots().collect::<Vec<_>>());
+        }
+    }
+}

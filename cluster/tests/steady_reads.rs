@@ -1,0 +1,126 @@
+//! The disk traffic of idle members, and what they notice with it, in simulated time.
+#![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
+
+mod script;
+
+use cluster::area::Layout;
+use cluster::area::beat::{Beat, State};
+use cluster::area::person::Fences;
+use cluster::engine::io::{Config, Input, IoFailed};
+use cluster::id::{Generation, Nonce, SlotNo, Span};
+use script::{Fate, Kind, Script, Traffic, config, member, seal, stalls, steady};
+
+/// The daemon also reads the fencing policy: three sectors every five seconds.
+const POLICY_BYTES_PER_SECOND: u64 = (3 * 4096_u64).div_ceil(5);
+
+fn join(script: &mut Script, config: Config) -> usize {
+    let node = stalls::add(script, Config { layout: script.layout, ..config });
+    script.until("a node joins", |script| script.serves(node));
+    node
+}
+
+fn large_cluster(count: u8) -> Script {
+    let mut script = Script::with_layout(Layout::LARGE);
+    for number in 0..count {
+        join(&mut script, config(number, Fences::default()));
+    }
+    steady::settle(&mut script);
+    script
+}
+
+/// Asserts the traffic of each running node over twenty seconds.
+fn assert_idle(script: &mut Script, read_bytes_per_second_max: u64) {
+    script.nodes.iter_mut().for_each(|node| node.traffic = Traffic::default());
+    script.run(20_000);
+    for node in script.nodes.iter().filter(|node| !node.is_stopped) {
+        let rate = node.traffic.read_bytes / 20 + POLICY_BYTES_PER_SECOND;
+        assert!(rate <= read_bytes_per_second_max, "{rate} bytes per second");
+        assert_eq!((node.traffic.writes, node.traffic.written_bytes), (40, 40 * 4096));
+        assert!(node.engine.has_lease());
+    }
+}
+
+#[test]
+fn an_idle_member_reads_at_most_200_kb_per_second() {
+    for (count, limit) in [(1, 77_000), (2, 85_000), (5, 110_000), (16, 200_000)] {
+        assert_idle(&mut large_cluster(count), limit);
+    }
+}
+
+#[test]
+fn reads_are_steady_again_after_a_leave_and_a_takeover() {
+    let mut script = large_cluster(4);
+    script.tell(3, Input::Leave { clean: true });
+    script.until("it leaves", |script| script.nodes[3].engine.next_deadline().is_none());
+    let victim = member(&script, 2);
+    (script.nodes[2].is_stopped, script.nodes[3].is_stopped) = (true, true);
+    script.until("it is evicted", |script| stalls::is_victim(script, 0, victim));
+    script.tell(0, Input::ConfirmDead { slot: victim.slot, generation: victim.generation });
+    script.until("it is recovered", |script| script::recovers(script, 0, victim));
+    script.tell(0, Input::Recovered { victim });
+    script.run(7000);
+    assert_idle(&mut script, 85_000);
+}
+
+#[test]
+fn a_member_stays_steady_beside_one_with_ordinary_reads() {
+    let mut script = steady::cluster(1);
+    let old = script.add(config(1, Fences::default()));
+    script.until("it joins", |script| script.serves(old));
+    script.run(20_000);
+    assert!(script.nodes[0].steady_reads_in_a_row > 20);
+    assert_eq!(script.nodes[old].steady_reads_in_a_row, 0);
+}
+
+#[test]
+fn a_join_does_not_wait_for_a_heartbeat() {
+    let mut script = large_cluster(3);
+    let began = script.now;
+    join(&mut script, config(3, Fences::default()));
+    assert!(script.now.since(began) <= Span::ms(20), "{:?}", script.now.since(began));
+}
+
+#[test]
+fn a_join_request_without_datagrams_is_seen_within_four_seconds() {
+    let mut script = large_cluster(2);
+    for seed in 10..18 {
+        let node = script.add(Config { seed, layout: Layout::LARGE, ..config(2, Fences::default()) });
+        script.nodes[node].is_alone = true;
+        script.run(4010);
+        let nonce = script.nodes[node].engine.nonce();
+        assert!(script.nodes[..2].iter().all(|member| member.engine.person(nonce).is_some()), "seed {seed}");
+        script.nodes[node].is_stopped = true;
+        steady::settle(&mut script);
+    }
+}
+
+#[test]
+fn the_slot_of_a_dead_bootstrapping_node_is_found_without_a_join_request() {
+    let mut script = steady::cluster(1);
+    let own = member(&script, 0).slot;
+    let slot = SlotNo(u8::from(own.0 == 0));
+    let beat = Beat { nonce: Nonce(5), generation: Generation(1), state: State::Founding, ..script.beat(own).unwrap() };
+    let place = script.layout.slot(slot);
+    script.disk[place as usize..][..4096].copy_from_slice(&beat.encode(&seal(), place));
+    // One slot per four seconds, and four leases of observation.
+    script.run(u64::from(script.layout.slot_count) * 4000 + 15_000);
+    assert_eq!(script.nodes[0].engine.epoch().generation(slot), Generation(1));
+}
+
+#[test]
+fn a_slow_heartbeat_is_followed_by_an_ordinary_read() {
+    let mut script = steady::cluster(1);
+    script.judge(0, |kind, _| if kind == Kind::Beat { Fate::Hangs } else { Fate::Lands });
+    script.until("it writes", |script| !script.nodes[0].hanging.is_empty());
+    script.run(600);
+    script.judge(0, |_, _| Fate::Lands);
+    script.release(0, Ok::<(), IoFailed>(()));
+    assert_eq!(script.nodes[0].steady_reads_in_a_row, 0);
+    assert!(script.serves(0));
+}
+
+#[test]
+fn no_scenario_goes_wrong() {
+    let wrong: Vec<&str> = steady::ALL.iter().filter(|(_, goes_wrong)| goes_wrong()).map(|(name, _)| *name).collect();
+    assert!(wrong.is_empty(), "{wrong:?}");
+}
