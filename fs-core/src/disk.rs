@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::blocks::BlockImage;
 use crate::error::{CorruptKind, FsError};
@@ -12,11 +13,14 @@ use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
 use crate::health::Health;
+use crate::ranges::RangeLocks;
 use crate::stats::Meter;
 use crate::types::BlockAddr;
 
 /// Largest transfer, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
+/// The buffers of concurrent file reads, in bytes. AIO lets a process request any amount at once.
+const READ_BUDGET_BYTES: u32 = 32 << 20;
 
 /// A device, cut into blocks.
 pub struct Disk {
@@ -31,6 +35,10 @@ pub struct Disk {
     /// The highest block version that this node has seen; the next write uses one above it.
     version: AtomicU32,
     pub(crate) meter: Meter,
+    /// Orders the transfers of file data that bypass the block cache.
+    pub(crate) ranges: RangeLocks,
+    /// The bytes that reads of file data may still allocate.
+    read_budget: Semaphore,
 }
 
 impl Disk {
@@ -46,6 +54,8 @@ impl Disk {
             checksums: AtomicBool::new(false),
             version: AtomicU32::new(0),
             meter: Meter::default(),
+            ranges: RangeLocks::default(),
+            read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
         }
     }
 
@@ -132,6 +142,12 @@ impl Disk {
         let error = FsError::from(error);
         self.health.withdraw(&error);
         error
+    }
+
+    /// Waits until a read of file data may allocate `len_bytes`.
+    pub(crate) async fn admit_read(&self, len_bytes: u32) -> Option<SemaphorePermit<'_>> {
+        // The semaphore is never closed.
+        self.read_budget.acquire_many(len_bytes.min(READ_BUDGET_BYTES)).await.ok()
     }
 
     /// Reads `count` blocks from `addr` on.

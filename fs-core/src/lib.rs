@@ -48,6 +48,7 @@ pub mod mistakes;
 pub mod mount;
 pub mod ops;
 pub mod quota;
+mod ranges;
 pub mod stage;
 pub mod stats;
 pub mod types;

@@ -83,7 +83,10 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
         ("types", &[]),
         ("error", &["types"]),
         ("format", &["types", "error"]),
-        ("cache", &["types", "error", "format", "age", "blocks", "bounded", "disk", "env", "health", "stats"]),
+        (
+            "cache",
+            &["types", "error", "format", "age", "blocks", "bounded", "disk", "env", "health", "ranges", "stats"],
+        ),
     ];
     for (module, allowed) in layers {
         let above: Vec<_> = below(&imports, module).into_iter().filter(|used| !allowed.contains(&&**used)).collect();

@@ -459,6 +459,13 @@ impl GlockGuard<'_> {
         self.glock.state.lock().granted
     }
 
+    /// This holder has changed what the glock covers, although it shares the glock with other local holders.
+    pub(crate) fn count_change(&self) {
+        let mut state = self.glock.state.lock();
+        state.uses = state.uses.saturating_add(1);
+        state.is_told = false;
+    }
+
     /// What it covers is an inode that has just been made.
     pub fn is_of_new_inode(&self) {
         self.glock.state.lock().is_new = true;

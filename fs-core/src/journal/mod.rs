@@ -13,6 +13,7 @@ mod hand_over;
 pub mod head;
 mod in_place;
 pub mod log;
+mod overwrite;
 pub mod owner;
 mod pending;
 mod read_ahead;

@@ -52,10 +52,13 @@ pub async fn drop_privileges(
     drop_capabilities(stage, dinode).await
 }
 
+/// The attribute that a change of content removes.
+pub(super) const CAPABILITY: Name<'static> = Name { namespace: Namespace::Security, text: b"capability" };
+
 /// The kernel looks for that attribute as well, but not before each way to write, and not after another node has set it.
 async fn drop_capabilities(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), FsError> {
     if dinode.eattr.is_some() {
-        change::remove(stage, dinode, Name { namespace: Namespace::Security, text: b"capability" }).await?;
+        change::remove(stage, dinode, CAPABILITY).await?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use crate::fs::ReadData;
 use crate::glock::service::{Mode, Name};
 use crate::inode::{behind, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
+use crate::ops::overwrite::overwrite;
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
@@ -155,6 +156,16 @@ pub(crate) async fn write_as(
     caller: Caller,
 ) -> Result<Written, FsError> {
     volume.check_writable()?;
+    if how.direct
+        && !(how.append || how.from_cache || is_cached)
+        && let Some(dinode) = overwrite(volume, ino, offset, data).await?
+    {
+        volume.disk.meter.file_written(data.len());
+        if is_synchronous(&dinode, how) {
+            volume.journal.sync_inode(ino).await?;
+        }
+        return Ok(Written { len: u32::try_from(data.len()).map_err(|_| FsError::TooLarge)?, size_bytes: dinode.size });
+    }
     let (guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
     check_regular(&dinode)?;
     if is_cached {
@@ -210,13 +221,17 @@ pub(crate) async fn write_as(
     if let Some(error) = failed {
         return Err(error);
     }
-    if how.sync || (dinode.flags & flags::SYNC != 0 && !mistake!(SynchronousFlagIgnored)) {
+    if is_synchronous(&dinode, how) {
         volume.journal.sync_inode(ino).await?;
     } else if how.direct {
         volume.journal.write_inode(ino).await?;
     }
     let len = u32::try_from(if how.from_cache { given } else { done }).map_err(|_| FsError::TooLarge)?;
     Ok(Written { len, size_bytes })
+}
+
+fn is_synchronous(dinode: &Dinode, how: WriteFlags) -> bool {
+    how.sync || (dinode.flags & flags::SYNC != 0 && !mistake!(SynchronousFlagIgnored))
 }
 
 /// What of `data` lies in front of the file's end: no mapping makes a file longer (mmap(2)), and a page may come from before it was cut.

@@ -16,6 +16,7 @@ pub mod journals;
 pub mod label;
 pub mod list;
 pub mod lookup;
+mod overwrite;
 pub mod piece;
 pub mod rename;
 pub mod shortage;

@@ -20,6 +20,7 @@ mod journals;
 mod mounting;
 mod orphan_scan;
 mod others;
+mod overwriting;
 mod quota;
 mod rescan;
 mod rules;

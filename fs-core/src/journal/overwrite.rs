@@ -1,0 +1,25 @@
+//! File data that goes to the device without becoming dirty first.
+
+use std::sync::atomic::Ordering;
+
+use block::device::{Durability, IoBuf};
+
+use super::log::Journal;
+use crate::error::FsError;
+use crate::types::{BlockAddr, InodeNo};
+
+impl Journal {
+    /// Whether one of `count` blocks of `ino` from `addr` on is dirty. A clean block has no writeback in flight.
+    pub(crate) fn has_unwritten(&self, ino: InodeNo, addr: BlockAddr, count: u64) -> bool {
+        let blocks = addr..BlockAddr(addr.0.saturating_add(count));
+        self.state.lock().dirty.get(&ino).is_some_and(|dirty| dirty.range(blocks).next().is_some())
+    }
+
+    /// Replaces clean blocks of file data, which the caller has locked. The next fsync or demotion flushes them.
+    pub(crate) async fn overwrite_data(&self, addr: BlockAddr, data: IoBuf) -> Result<(), FsError> {
+        (addr.0..).take(data.len() / self.block_size().bytes()).for_each(|block| self.cache.forget(BlockAddr(block)));
+        self.disk.write(addr, data, Durability::Cached).await?;
+        self.data_written.fetch_add(1, Ordering::AcqRel);
+        Ok(())
+    }
+}
