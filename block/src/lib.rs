@@ -7,6 +7,7 @@
 //! * Two overlapping writes in flight have no order. Whoever needs one waits for the first.
 
 pub mod claim;
+pub mod completion;
 pub mod device;
 pub mod faulty;
 pub mod mem;

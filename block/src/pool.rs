@@ -5,6 +5,7 @@
 //! * A job that was accepted is run, whether or not anybody still waits for its answer.
 //! * Dropping the pool waits for the queue to drain, so that afterwards nothing of it is on its way to the device.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -13,7 +14,14 @@ use std::thread::JoinHandle;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
+use crate::completion;
+
 type Job = Box<dyn FnOnce() + Send>;
+
+thread_local! {
+    /// The address of the pool whose queue this thread is about to look at, because its job is done; otherwise 0.
+    static RETURNS_TO: Cell<usize> = const { Cell::new(0) };
+}
 
 /// A bounded set of threads with one queue.
 pub(crate) struct Pool {
@@ -55,6 +63,10 @@ impl Pool {
         std::thread::Builder::new().name(self.name.to_owned()).spawn(move || shared.work())
     }
 
+    fn address(&self) -> usize {
+        Arc::as_ptr(&self.shared).addr()
+    }
+
     /// Queues a job.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) -> Result<(), Gone> {
         let mut state = self.shared.state.lock();
@@ -62,6 +74,9 @@ impl Pool {
             return Err(Gone);
         }
         state.queue.push_back(Box::new(job));
+        if state.queue.len() == 1 && RETURNS_TO.take() == self.address() {
+            return Ok(());
+        }
         if state.idle > 0 {
             state.idle -= 1;
             self.shared.work.notify_one();
@@ -80,9 +95,13 @@ impl Pool {
     /// Runs `job` on one of the threads and waits for its answer.
     pub(crate) async fn call<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Gone> {
         let (answer, answered) = oneshot::channel();
+        let address = self.address();
         self.run(move || {
+            let result = job();
+            RETURNS_TO.set(address);
             // Nobody may be waiting any more; the work was still worth doing.
-            let _ = answer.send(job());
+            completion::announce(|| drop(answer.send(result)));
+            RETURNS_TO.set(0);
         })?;
         answered.await.map_err(|_| Gone)
     }

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
+use crate::completion;
 use crate::device::IoBuf;
 use crate::pool::{Pool, join_unless_self};
 use crate::sys;
@@ -34,6 +35,8 @@ const ENTRIES: u32 = 256;
 const STOP: u64 = u64::MAX;
 /// Longest single read, in bytes; longer ones go on as the rest of a short read.
 const READ_MAX_BYTES: u32 = 1 << 30;
+/// The task that waits for a longer read does not run on the only completion thread: it is about to copy the data.
+const CONTINUED_MAX_BYTES: usize = 64 << 10;
 /// How long to wait before a submission that the kernel had no memory for is tried again.
 const RETRY_AFTER: Duration = Duration::from_millis(1);
 /// `IORING_ENTER_GETEVENTS` of the system interface.
@@ -260,8 +263,9 @@ impl Shared {
         let done = match usize::try_from(result) {
             Ok(done) if done >= buf.len() => {
                 // A caller that went away does not want the answer.
-                let _ = answer.send(Ok(buf));
-                return;
+                let is_small = buf.len() <= CONTINUED_MAX_BYTES;
+                let send = || drop(answer.send(Ok(buf)));
+                return if is_small { completion::announce(send) } else { send() };
             }
             Ok(done) => done,
             // A request whose submitting thread has ended may be cancelled; the read is still wanted.

@@ -34,7 +34,7 @@ pub(crate) struct Overwrite<'a> {
     coherence: &'a Coherence,
     node: NodeId,
     privileges_dropped: u64,
-    _recall: Option<Recall>,
+    recall: Option<Recall>,
     updating: Option<Updating<'a>>,
 }
 
@@ -221,9 +221,12 @@ impl Coherence {
         if let Some(range) = excluded {
             // A recall would park the file's READs until the thaw.
             self.fs.until_thawed().await;
+            if let Some(cache) = self.shared() {
+                cache.pages.yield_to_reads(node.0).await;
+            }
             recall = self.exclude_pages(node, range).await;
         }
-        Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), _recall: recall, updating }
+        Overwrite { coherence: self, node, privileges_dropped: self.fs.privileges_dropped(), recall, updating }
     }
 
     /// WRITE.
@@ -254,12 +257,17 @@ impl Coherence {
             }
             _ => self.fs.write(ino, offset, data, flags, process.caller).await,
         };
+        // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
+        if let Some(recall) = &overwrite.recall {
+            recall.invalidate_after_reads().await;
+        }
         match (&written, self.kernel.get()) {
             // The kernel counts from the offset that it sent, also for an append.
             (Ok(len), _) if offset.saturating_add((*len).into()) == end => {
                 overwrite.updating.take().into_iter().for_each(|updating| updating.succeeded(Effect::AtLeast(end)));
             }
-            (Err(_), _) if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
+            // The kernel turns a short asynchronous write into EIO.
+            _ if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
             (Err(_), Some(kernel)) => self.failed_writes.invalidate(kernel.clone(), node, offset..end),
             _ => {}
         }

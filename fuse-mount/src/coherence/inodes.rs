@@ -261,7 +261,8 @@ impl KernelInodes {
 
     /// Begins a request that holds the kernel's inode lock, and whose reply will have at most `effect`.
     pub(crate) fn update(&self, node: NodeId, effect: Effect) -> Updating<'_> {
-        let id = self.with(node, |inode| inode.size.begin(requester::thread(), effect)).unwrap_or(0);
+        let (thread, sequence) = (requester::thread(), requester::intent().sequence);
+        let id = self.with(node, |inode| inode.size.begin(thread, sequence, effect)).unwrap_or(0);
         Updating { inodes: self, node, id, effect: None }
     }
 

@@ -5,6 +5,9 @@
 //!   the request was issued.
 //! * An *update* (a reply to WRITE, SETATTR, FALLOCATE, COPY_FILE_RANGE or LINK) is always applied, and so discards
 //!   the reports in flight. The caller holds the inode lock until then, so a file has one update at a time.
+//!
+//! Asynchronous direct writes look like other writes, but can overlap later updates. Those within `i_size` never change
+//! it. An extending one holds the inode lock, and the kernel applies its parts together after the last reply.
 
 use std::time::{Duration, Instant};
 
@@ -31,6 +34,8 @@ struct Update {
     effect: Effect,
     /// [`SizeState::version`] when the effect became known.
     version: u64,
+    /// The kernel may have taken this write for one within `i_size`.
+    is_optional: bool,
     replied: Option<Instant>,
 }
 
@@ -44,12 +49,16 @@ pub(super) struct SizeState {
     version: u64,
     update: Option<Update>,
     updates: u64,
+    /// The position in the kernel's queue of the last update.
+    sequence: u64,
+    /// The largest size that a report has lowered since the file was last closed.
+    shrunk_from: u64,
 }
 
 impl SizeState {
     /// The state of an inode that the kernel instantiates with `size`.
     pub(super) const fn new(size: u64) -> Self {
-        Self { size, is_exact: true, version: 0, update: None, updates: 0 }
+        Self { size, is_exact: true, version: 0, update: None, updates: 0, sequence: 0, shrunk_from: 0 }
     }
 
     /// Whether the kernel holds the size that was last reported, and will keep it.
@@ -95,6 +104,7 @@ impl SizeState {
     /// The file has no open description left, so no write is in progress.
     pub(super) fn closed(&mut self) {
         self.apply_if(|update| matches!(update.effect, Effect::AtLeast(_)));
+        self.shrunk_from = 0;
     }
 
     /// The inode lock was free at some time after update `id` began.
@@ -105,6 +115,14 @@ impl SizeState {
     /// The daemon is about to report `size`.
     pub(super) fn report(&mut self, size: u64) {
         if size != self.size || self.pending_change().is_some() {
+            let pending = match self.update.map(|update| update.effect) {
+                Some(Effect::AtLeast(end) | Effect::Exactly(end)) => end,
+                _ => 0,
+            };
+            let before = self.size.max(pending);
+            if size < before {
+                self.shrunk_from = self.shrunk_from.max(before);
+            }
             self.size = size;
             self.doubt();
         }
@@ -117,17 +135,30 @@ impl SizeState {
         }
     }
 
-    /// An update begins, which proves that the previous one is applied. Returns its id.
-    pub(super) fn begin(&mut self, thread: u32, effect: Effect) -> u64 {
-        self.apply_if(|_| true);
+    /// An update begins, which proves that the one queued before it is applied. Returns its id.
+    pub(super) fn begin(&mut self, thread: u32, sequence: u64, effect: Effect) -> u64 {
         self.updates += 1;
-        self.update = Some(Update { id: self.updates, thread, effect, version: self.version, replied: None });
+        // Only an asynchronous write can be overtaken: it has no effect, or a later part of the same call has a larger one.
+        if sequence < self.sequence && matches!(effect, Effect::AtLeast(_)) {
+            return self.updates;
+        }
+        self.sequence = sequence;
+        self.apply_if(|_| true);
+        let is_optional = matches!(effect, Effect::AtLeast(end) if end <= self.shrunk_from);
+        let version = self.version;
+        self.update = Some(Update { id: self.updates, thread, effect, version, is_optional, replied: None });
         self.updates
     }
 
     /// The daemon is about to reply to update `id`. `effect` is `None` if the request failed or did less than planned.
     pub(super) fn reply(&mut self, id: u64, effect: Option<Effect>, now: Instant) {
-        let Some(mut update) = self.update.filter(|update| update.id == id) else { return self.doubt() };
+        let Some(mut update) = self.update.filter(|update| update.id == id) else {
+            // A complete write that a later update has replaced adds nothing to that one.
+            if !matches!(effect, Some(Effect::AtLeast(_))) {
+                self.doubt();
+            }
+            return;
+        };
         update.replied = Some(now);
         match (effect, update.effect) {
             (Some(effect @ Effect::Exactly(_)), _) => (update.effect, update.version) = (effect, self.version),
@@ -143,7 +174,7 @@ impl SizeState {
         let changes = self.pending_change().is_some();
         let Some(update) = self.update.take_if(|update| is_applied(update)) else { return };
         // After a report in between, the order in which the kernel applied the two is unknown.
-        let is_ordered = update.version == self.version;
+        let is_ordered = update.version == self.version && !update.is_optional;
         match update.effect {
             Effect::Exactly(size) if is_ordered => (self.size, self.is_exact) = (size, true),
             Effect::AtLeast(end) if is_ordered => self.size = self.size.max(end),

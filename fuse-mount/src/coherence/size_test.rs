@@ -37,6 +37,15 @@ enum Call {
     Replied {
         effect: Effect,
     },
+    /// An asynchronous write within the kernel's size, which holds no lock once it is queued.
+    Queued {
+        sequence: u64,
+        end: u64,
+    },
+    Overwriting {
+        id: u64,
+        end: u64,
+    },
 }
 
 struct Model {
@@ -44,6 +53,7 @@ struct Model {
     disk: u64,
     kernel: u64,
     attr_version: u64,
+    sequence: u64,
     threads: [Option<Call>; 4],
     now: Instant,
 }
@@ -55,6 +65,7 @@ impl Model {
     }
 
     fn start(&mut self, thread: u32, choice: u64, size: u64) -> Option<Call> {
+        self.sequence += 1;
         let effect = match choice {
             0..=2 => return Some(Call::Issued { started: self.attr_version, probe: None }),
             3..=4 => return Some(Call::Issued { started: self.attr_version, probe: Some(self.state.version()) }),
@@ -64,12 +75,15 @@ impl Model {
                 self.disk = size;
                 return None;
             }
+            8 if size <= self.kernel && !self.is_locked() => {
+                return Some(Call::Queued { sequence: self.sequence, end: size });
+            }
             _ => {
                 self.attr_version += 1;
                 return None;
             }
         };
-        (!self.is_locked()).then(|| Call::Updating { id: self.state.begin(thread, effect), effect })
+        (!self.is_locked()).then(|| Call::Updating { id: self.state.begin(thread, self.sequence, effect), effect })
     }
 
     fn advance(&mut self, thread: u32, call: Call, new_size: u64) -> Option<Call> {
@@ -104,6 +118,15 @@ impl Model {
                 self.state.reply(id, Some(effect), self.now);
                 Some(Call::Replied { effect })
             }
+            Call::Queued { sequence, end } => {
+                Some(Call::Overwriting { id: self.state.begin(thread, sequence, Effect::AtLeast(end)), end })
+            }
+            Call::Overwriting { id, end } => {
+                self.disk = self.disk.max(end);
+                self.state.reply(id, Some(Effect::AtLeast(end)), self.now);
+                self.attr_version += 1;
+                None
+            }
             Call::Replied { effect } => {
                 self.kernel = match effect {
                     Effect::AtLeast(end) => self.kernel.max(end),
@@ -124,14 +147,14 @@ fn a_settled_size_is_the_size_in_the_kernel() {
         let mut rng = test_kit::Rng::new(seed);
         let mut below = |limit: u64| rng.below(limit);
         let (state, now) = (SizeState::new(1), Instant::now());
-        let mut model = Model { state, disk: 1, kernel: 1, attr_version: 0, threads: [None; 4], now };
+        let mut model = Model { state, disk: 1, kernel: 1, attr_version: 0, sequence: 0, threads: [None; 4], now };
         for step in 0..300 {
             // Few sizes, so that a file often returns to a size that it had before.
             let (thread, size) = (u32::try_from(below(4)).unwrap(), below(3));
             let slot = thread as usize;
             model.threads[slot] = match model.threads[slot].take() {
                 Some(call) => model.advance(thread + 1, call, size),
-                None => model.start(thread + 1, below(9), size),
+                None => model.start(thread + 1, below(10), size),
             };
             if model.state.is_settled() {
                 settled += 1;
@@ -146,7 +169,7 @@ fn a_settled_size_is_the_size_in_the_kernel() {
 fn a_writer_that_checks_its_own_appends_needs_no_probe() {
     let (mut state, now) = (SizeState::new(0), Instant::now());
     for end in [10, 20, 30] {
-        let id = state.begin(7, Effect::AtLeast(end));
+        let id = state.begin(7, end, Effect::AtLeast(end));
         state.reply(id, Some(Effect::AtLeast(end)), now);
         assert!(!state.is_settled());
         state.returned(7, now);
@@ -156,9 +179,23 @@ fn a_writer_that_checks_its_own_appends_needs_no_probe() {
 }
 
 #[test]
+fn the_parts_of_an_extending_write_are_pending_together_in_any_order() {
+    for parts in [[10, 20], [20, 10]] {
+        let (mut state, now) = (SizeState::new(0), Instant::now());
+        for end in parts {
+            let id = state.begin(7, end, Effect::AtLeast(end));
+            state.reply(id, Some(Effect::AtLeast(end)), now);
+            assert!(!state.is_settled());
+        }
+        state.returned(7, now);
+        assert!(state.is_settled() && state.size == 20);
+    }
+}
+
+#[test]
 fn an_update_of_an_idle_thread_expires() {
     let (mut state, now) = (SizeState::new(5), Instant::now());
-    let id = state.begin(7, Effect::Unknown);
+    let id = state.begin(7, 1, Effect::Unknown);
     state.returned(8, now + APPLIED_WITHIN);
     assert_eq!(state.pending_change(), Some(id), "a request without a reply never expires");
     state.reply(id, Some(Effect::Exactly(0)), now);

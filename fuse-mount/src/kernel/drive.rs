@@ -4,17 +4,17 @@ use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Waker};
 use std::time::Duration;
 
+use async_task::Runnable;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 /// How often it is said that the end waits for operations.
 const REMINDER: Duration = Duration::from_secs(10);
 
-/// Polls operations on the thread that received the request, so that what is cached is answered without a change of
-/// thread, and hands over what has to wait, so that it holds no such thread.
+/// Polls an operation first on the thread that received the request, so that a cached one needs no other thread. One
+/// that has to wait continues on the device thread that completes its I/O, or else on the runtime.
 #[derive(Debug, Clone)]
 pub(super) struct Driver {
     runtime: Handle,
@@ -74,18 +74,25 @@ impl Driver {
     }
 
     /// One type for all operations: a task of each would be most of what the compiler has to do for this crate.
-    fn start(&self, mut operation: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        // A wake-up between this poll and the runtime's first one may get lost: that poll comes without one.
-        let polled = catch_unwind(AssertUnwindSafe(|| {
-            let _entered = self.runtime.enter();
-            operation.as_mut().poll(&mut Context::from_waker(Waker::noop()))
-        }));
-        match polled {
-            Ok(std::task::Poll::Ready(())) => {}
-            Ok(std::task::Poll::Pending) => drop(self.runtime.spawn(operation)),
-            // The panic hook has told. Dropping the operation answers the request with an error, and the thread lives on.
-            Err(_) => tracing::error!("internal error: an operation panicked and failed with EIO; please report this"),
-        }
+    fn start(&self, operation: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        let runtime = self.runtime.clone();
+        let schedule = move |task| {
+            let deferred = block::completion::defer((task, runtime.clone()), |(task, runtime)| poll(task, &runtime));
+            if let Err((task, handle)) = deferred {
+                runtime.spawn(async move { poll(task, &handle) });
+            }
+        };
+        let (task, handle) = async_task::spawn(operation, schedule);
+        handle.detach();
+        poll(task, &self.runtime);
+    }
+}
+
+fn poll(task: Runnable, runtime: &Handle) {
+    let _entered = runtime.enter();
+    // The panic hook has reported it. Dropping the operation has replied with an error, and the thread lives on.
+    if catch_unwind(AssertUnwindSafe(|| task.run())).is_err() {
+        tracing::error!("internal error: an operation panicked and failed with EIO; please report this");
     }
 }
 
@@ -116,6 +123,23 @@ mod tests {
         });
         open_gate.send(()).unwrap();
         assert_ne!(receiver.recv().unwrap(), std::thread::current().id());
+    }
+
+    #[test]
+    fn an_operation_continues_on_the_thread_that_completes_its_io() {
+        let (runtime, image) = (runtime(), tempfile::NamedTempFile::new().unwrap());
+        image.as_file().set_len(1 << 20).unwrap();
+        let device = block::open(image.path(), block::OpenOptions { read_only: false, io_uring: false }).unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        Driver::new(runtime.handle().clone()).drive(async move {
+            // A request that completes during the poll that has submitted it does not change the thread.
+            while std::thread::current().name() != Some("lunfs-writes") {
+                device.flush().await.unwrap();
+            }
+            assert!(Handle::try_current().is_ok());
+            sender.send(device).unwrap();
+        });
+        receiver.recv_timeout(REMINDER).unwrap();
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(crate) const ALL: Range<u64> = 0..i64::MAX.unsigned_abs();
 /// READs could keep it from ever ending, so the time doubles with each attempt.
 const STUCK_AFTER: Duration = Duration::from_millis(2);
 const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
-/// The longest time that a GETATTR yields to an invalidation.
+/// The longest time that a GETATTR yields to an invalidation, or a write to READs.
 const YIELD_MAX: Duration = Duration::from_millis(50);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
@@ -131,6 +131,11 @@ impl Pages {
         }
     }
 
+    fn admits_reads(&self, file: &File) -> bool {
+        let waits_for_thaw = file.mappers > 0 && self.is_frozen.load(Ordering::Relaxed);
+        file.recalls == 0 && !waits_for_thaw
+    }
+
     fn admit(self: &Arc<Self>, number: u64, file: &mut File, range: Range<u64>, thread: u32) -> Reading {
         file.admit(range.clone(), thread);
         Reading { pages: Arc::clone(self), number, range, is_writable: file.writers > 0 }
@@ -168,8 +173,7 @@ impl Pages {
                 // These pages are locked and empty, so no invalidation needs to wait for them.
                 file.cached.remove(&range);
                 file.refills.ranges.remove(&range);
-                let waits_for_thaw = file.mappers > 0 && self.is_frozen.load(Ordering::Relaxed);
-                if file.recalls == 0 && !waits_for_thaw {
+                if self.admits_reads(file) {
                     return Ok(self.admit(number, file, range.clone(), thread));
                 }
                 let (admit, admitted) = oneshot::channel();
@@ -274,6 +278,14 @@ impl Pages {
         }
     }
 
+    /// Delays a write while READs are parked. Otherwise overlapping asynchronous writes could park them indefinitely.
+    pub(super) async fn yield_to_reads(&self, number: u64) {
+        let has_parked = |file: &File| !file.parked.is_empty();
+        if self.holds(number, has_parked) {
+            tokio::time::timeout(YIELD_MAX, self.wait_while(number, has_parked)).await.ok();
+        }
+    }
+
     /// Begins a recall of `range`, or only of writable pages if `keeps_readable`.
     pub(super) fn recall(self: &Arc<Self>, number: u64, range: Range<u64>, keeps_readable: bool) -> Recall {
         self.with(number, |file| file.recalls += 1);
@@ -372,7 +384,7 @@ impl Recall {
     }
 
     /// The same, including the pages of READs in flight.
-    async fn invalidate_after_reads(&self) {
+    pub(super) async fn invalidate_after_reads(&self) {
         let is_reading = |file: &File| !file.reading.is_empty();
         while self.pages.holds(self.number, |file| is_reading(file) || self.has_work(file)) {
             self.invalidate().await;
@@ -399,11 +411,16 @@ impl Drop for Invalidation<'_> {
 
 impl Drop for Recall {
     fn drop(&mut self) {
-        let parked = self.pages.with(self.number, |file| {
+        let (pages, number) = (&self.pages, self.number);
+        let sent: Vec<_> = pages.with(number, |file| {
             file.recalls -= 1;
-            if file.recalls == 0 { std::mem::take(&mut file.parked) } else { Vec::new() }
+            // Under the same lock, so that the next recall cannot overtake them.
+            let admitted = if pages.admits_reads(file) { std::mem::take(&mut file.parked) } else { Vec::new() };
+            let admit = |parked: Parked| parked.admit.send(pages.admit(number, file, parked.range, parked.thread));
+            admitted.into_iter().map(admit).collect()
         });
-        // They try again.
-        drop(parked);
+        if !sent.is_empty() {
+            pages.changed.notify_waiters();
+        }
     }
 }

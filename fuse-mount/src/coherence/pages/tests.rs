@@ -73,6 +73,23 @@ async fn a_recall_parks_new_reads_and_notices_earlier_ones() {
 }
 
 #[tokio::test]
+async fn overlapping_writes_let_a_parked_read_pass() {
+    let pages = pages();
+    let first = pages.exclude(7, 0..PAGE).await;
+    let mut read = pin!(pages.begin_read(7, 0..PAGE));
+    assert!(poll!(&mut read).is_pending());
+    let mut second = pin!(async {
+        pages.yield_to_reads(7).await;
+        pages.exclude(7, 0..PAGE).await
+    });
+    assert!(poll!(&mut second).is_pending());
+    drop(first);
+    assert!(poll!(&mut second).is_pending(), "the read is admitted before its task has run");
+    drop(read.await.unwrap());
+    second.await;
+}
+
+#[tokio::test]
 async fn the_pages_of_a_parked_read_need_no_invalidation() {
     let pages = pages();
     pages.cache(7, 0..10);

@@ -7,6 +7,7 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Setter, opcode};
@@ -70,6 +71,12 @@ impl Channel {
                 Received::Nothing => {}
             }
         }
+    }
+
+    /// Whether a read would return at once.
+    pub(super) fn is_readable(&self) -> bool {
+        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+        rustix::event::poll(&mut [PollFd::new(&self.fuse, PollFlags::IN)], Some(&at_once)) == Ok(1)
     }
 
     /// Reads once. Unless `slot` is empty, the kernel writes the start of the request there, and `buffer` gets a copy.
@@ -198,6 +205,11 @@ impl Buffer {
         self.joined.extend_from_slice(self.head.get(size_of::<InHeader>()..self.head_len).unwrap_or_default());
         self.joined.extend_from_slice(&self.rest);
         &self.joined
+    }
+
+    /// The memory that the result of [`Buffer::take_data`] will occupy, in bytes.
+    pub(super) fn data_capacity(&self) -> usize {
+        if self.rest.len() < HAND_OVER_FROM_BYTES { self.rest.len() } else { self.rest.capacity() }
     }
 
     /// The data of a WRITE.

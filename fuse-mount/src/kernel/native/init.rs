@@ -33,10 +33,9 @@ const WANTED: u64 = init::ASYNC_READ
 /// kernel, what a directory hands down would come out wrong. The last brings the kernel's verdict on the setgid bit.
 const ACLS: u64 = init::POSIX_ACL | init::DONT_MASK | init::SETXATTR_EXT;
 
-/// Not asked for where other nodes may change what the kernel knows: it would keep links by itself. It would also answer asynchronous reads
-/// behind the end that it knows, and send the parts of an append all at once, though each comes after the one that arrives first. And where it
-/// learns that another node has appended, it would fill the rest of a page with zeroes that it may have read just then, and keep it.
-const ALONE: u64 = init::CACHE_SYMLINKS | init::ASYNC_DIO | init::EXPLICIT_INVAL_DATA;
+/// Only for single-node mode. The kernel would keep symlinks without a timeout. After a peer's append it would also keep
+/// the zeroes with which it has filled the last page.
+const ALONE: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 
 /// From this version on (Linux 6.16), a mapped page that is being written back counts as such until that has arrived. Before, the kernel forgot it
 /// at once when another node wanted it, and what it had sent of it came later: see [`super::late_writes`].

@@ -6,6 +6,7 @@
 //! ```
 //!
 //! Laws
+//! * One thread reads at a time ([turns]).
 //! * Each thread reads through a descriptor of its own, and an answer leaves through the one that its request came in by.
 //!   A connection with a [ledger] has only one: closing a descriptor for the last time would fail its requests.
 //! * Every request is answered once. What is dropped without an answer has failed with EIO.
@@ -31,12 +32,15 @@ mod init;
 mod late_writes;
 mod ledger;
 mod notify;
+mod polling;
 mod readers;
 mod request;
 mod serve;
 mod standby;
 mod stoppable;
 mod tracker;
+mod turns;
+mod writes;
 
 pub(super) use channel::Channel;
 pub use init::supports_shared_mappings;
@@ -50,12 +54,19 @@ pub(crate) use tracker::{Tracker, listed};
 use answer::Reply;
 use channel::{Buffer, Received};
 use decode::Forms;
+use polling::Polling;
 use readers::Readers;
 use serve::{Next, Shared};
 use stoppable::Stoppable;
+use turns::Turns;
 
 /// The start of the name of each thread that reads requests.
 pub(crate) const READER_NAME: &str = "lunfs-fuse-";
+
+/// A thread that expects to spend longer on a request than it takes to wake another one does that first.
+const LARGE_BYTES: usize = 64 << 10;
+/// So many consecutive requests that were already queued show that one thread does not keep up.
+const BACKLOG_MIN: u32 = 4;
 
 /// The oldest minor version of FUSE 7 that a mount accepts.
 pub const FUSE_MINOR_OLDEST: u32 = abi::MINOR_OLDEST;
@@ -65,6 +76,13 @@ pub const FUSE_MINOR_OLDEST: u32 = abi::MINOR_OLDEST;
 pub(super) struct NativeSession<S> {
     shared: Shared<S>,
     options: TransportOptions,
+}
+
+/// How the threads of a session share the reading of requests.
+struct Intake {
+    turns: Turns<Polling>,
+    /// The number of threads that a backlog does not wake.
+    spare: usize,
 }
 
 /// How a thread that reads requests ended.
@@ -115,6 +133,8 @@ impl<S: Service> NativeSession<S> {
             retrievals: Arc::default(),
             late: (options.shared && forms.protocol.minor < init::MINOR_WAITS_FOR_PAGES).then(Arc::default),
             readers: (options.shared && Readers::can_be_known()).then(Arc::default),
+            writes: Arc::default(),
+            appends: options.shared,
             tracker,
             channels: vec![first],
             forms,
@@ -154,11 +174,15 @@ impl<S: Service> NativeSession<S> {
         }
         let untracked = Stoppable::default();
         let threads = shared.tracker.as_ref().map_or(&untracked, |tracker| &tracker.readers);
-        for number in 0..options.threads.max(1) {
-            let (shared, ended) = (Arc::clone(&shared), ended.clone());
+        let (count, processors) = (options.threads.max(1), std::thread::available_parallelism().map_or(1, usize::from));
+        // The processes that make the requests need CPUs too.
+        let spare = count.saturating_sub((processors / 2).max(1));
+        let intake = Arc::new(Intake { turns: Turns::new(Polling::new(processors)), spare });
+        for number in 0..count {
+            let (shared, intake, ended) = (Arc::clone(&shared), Arc::clone(&intake), ended.clone());
             threads.spawn(format!("{READER_NAME}{number}"), move |is_stopping| {
                 // Nobody listens any more if another thread ended the session.
-                ended.send(read_requests(&shared, number, is_stopping)).ok();
+                ended.send(read_requests(&shared, &intake, number, is_stopping)).ok();
             })?;
         }
         drop(ended);
@@ -196,26 +220,43 @@ fn first_end(ends: &Receiver<io::Result<End>>) -> io::Result<Waiting> {
     Ok(Waiting(None))
 }
 
-fn read_requests<S: Service>(shared: &Shared<S>, number: usize, is_stopping: &AtomicBool) -> io::Result<End> {
+fn read_requests<S: Service>(
+    shared: &Shared<S>,
+    intake: &Intake,
+    number: usize,
+    is_stopping: &AtomicBool,
+) -> io::Result<End> {
     let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else { return Ok(End::Unmounted) };
     let (mut buffer, tracker) = (Buffer::new(shared.data_max_bytes), shared.tracker.as_deref());
     let reading = shared.readers.as_deref().map(Readers::reader);
     let mut unused = None;
-    while !is_stopping.load(Ordering::SeqCst) {
+    loop {
+        reading.iter().for_each(|reading| reading.pause());
+        let mut turn = intake.turns.take();
+        shared.writes.throttle();
+        let Some(polling) = turn.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
         let slot = unused.take().or_else(|| tracker.map(|tracker| tracker.ledger.slot()));
-        reading.iter().for_each(|reading| reading.is_ready());
-        let len = match channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()))? {
+        let read = || {
+            reading.iter().for_each(|reading| reading.is_ready());
+            channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()))
+        };
+        let len = match polling.read(|| channel.is_readable(), read)? {
             Received::Request(len) => len,
             Received::End => break,
             Received::Nothing => {
                 unused = slot;
+                turn.expect_return();
                 continue;
             }
         };
+        let needs_help = polling.backlog() >= BACKLOG_MIN && turn.sleeping() > intake.spare;
+        if len < LARGE_BYTES && !needs_help {
+            turn.expect_return();
+        }
         if tracker.zip(slot).is_some_and(|(tracker, slot)| tracker.defers(slot, &buffer)) {
             continue;
         }
-        let next = shared.serve(channel, &mut buffer, len, slot);
+        let next = shared.serve(channel, (&mut buffer, len), slot, Some(turn));
         match next.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))? {
             Next::Continue => {}
             Next::Destroy(reply) => return Ok(End::Destroy(reply)),

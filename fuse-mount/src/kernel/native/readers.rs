@@ -2,7 +2,7 @@
 //! when another thread has started a later one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -45,6 +45,8 @@ struct Reader {
     thread: Pid,
     /// How often it was ready for the next one.
     rounds: AtomicU64,
+    /// It holds no request and is not reading one.
+    is_paused: AtomicBool,
 }
 
 /// Such a thread, as it sees itself.
@@ -57,6 +59,12 @@ impl Reading<'_> {
     /// Everything that it has read is known.
     pub(super) fn is_ready(&self) {
         self.reader.rounds.fetch_add(1, Ordering::SeqCst);
+        self.reader.is_paused.store(false, Ordering::SeqCst);
+    }
+
+    /// The same, and the thread reads nothing before it calls [`Reading::is_ready`].
+    pub(super) fn pause(&self) {
+        self.reader.is_paused.store(true, Ordering::SeqCst);
     }
 }
 
@@ -69,12 +77,13 @@ impl Drop for Reading<'_> {
 
 impl Reader {
     fn of_this_thread() -> Self {
-        Self { thread: rustix::thread::gettid(), rounds: AtomicU64::new(0) }
+        Self { thread: rustix::thread::gettid(), rounds: AtomicU64::new(0), is_paused: AtomicBool::new(false) }
     }
 
     fn until_told(&self) {
         let rounds = self.rounds.load(Ordering::SeqCst);
-        while self.rounds.load(Ordering::SeqCst) == rounds && !self.waits_for_requests() {
+        let has_told = || self.is_paused.load(Ordering::SeqCst) || self.rounds.load(Ordering::SeqCst) != rounds;
+        while !has_told() && !self.waits_for_requests() {
             std::thread::sleep(PAUSE);
         }
     }

@@ -21,9 +21,12 @@ use super::decode::{self, Forms, Refused, Unusable};
 use super::late_writes::LateWrites;
 use super::ledger::{Slot, state};
 use super::notify::{Pages, Retrievals};
+use super::polling::Polling;
 use super::readers::Readers;
-use super::request::{CopyFileRange, Header, Readdir, Request};
+use super::request::{CopyFileRange, Header, Readdir, Request, Write};
 use super::tracker::{Tracked, Tracker};
+use super::turns::Turn;
+use super::writes::{Running, Writes};
 
 /// What all threads of a session share.
 #[derive(Debug)]
@@ -36,6 +39,9 @@ pub(super) struct Shared<S> {
     pub(super) late: Option<Arc<LateWrites>>,
     /// On a shared mount.
     pub(super) readers: Option<Arc<Readers>>,
+    pub(super) writes: Arc<Writes>,
+    /// The service chooses the offset of an append.
+    pub(super) appends: bool,
     /// Where the connection can outlive this process.
     pub(super) tracker: Option<Arc<Tracker>>,
     pub(super) channels: Vec<Arc<Channel>>,
@@ -59,7 +65,7 @@ impl<S: Service> Shared<S> {
         let mut next = Next::Continue;
         for (slot, bytes) in tracker.take_deferred() {
             let (unique, is_interrupted) = (slot.unique(), slot.has(state::INTERRUPTED));
-            match self.serve(channel, &mut Buffer::of(&bytes), bytes.len(), Some(slot)) {
+            match self.serve(channel, (&mut Buffer::of(&bytes), bytes.len()), Some(slot), None) {
                 Ok(Next::Continue) => {}
                 Ok(destroy) => next = destroy,
                 Err(_) => {
@@ -74,16 +80,17 @@ impl<S: Service> Shared<S> {
         next
     }
 
-    /// Serves what has arrived in `buffer`. `slot` is its record in the ledger.
+    /// Serves what has arrived in `buffer`. `slot` is its record in the ledger. `turn` ends as soon as the order of
+    /// requests no longer matters.
     ///
     /// # Errors
     /// [`Unusable`]
     pub(super) fn serve(
         &self,
         channel: &Arc<Channel>,
-        buffer: &mut Buffer,
-        len: usize,
+        (buffer, len): (&mut Buffer, usize),
         slot: Option<Slot>,
+        turn: Option<Turn<'_, Polling>>,
     ) -> Result<Next, Unusable> {
         let mut header = decode::header(buffer.head(), len)?;
         let mut decoded = if header.opcode == Opcode::WRITE {
@@ -92,6 +99,11 @@ impl<S: Service> Shared<S> {
         } else {
             decode::request(&header, buffer.body(), 0, self.forms)
         };
+        let running = match &decoded {
+            Ok(Request::Write(write)) => Some(self.begin_write(&header, write, buffer, turn.is_some())),
+            _ => None,
+        };
+        drop(turn);
         let tracker = self.tracker.as_ref().zip(slot);
         if header.opcode.is_unanswered() || header.opcode == Opcode::INTERRUPT {
             self.note(&header, decoded);
@@ -104,11 +116,13 @@ impl<S: Service> Shared<S> {
         let tracked = tracker.map(|(tracker, slot)| Tracked::begin(tracker, slot, &mut header, decoded.as_mut().ok()));
         let wish = Wish { call: header.opcode.name(), node: header.node, pid: header.pid };
         let reply = Reply::new(channel, &self.requests, header.unique, wish).tracking(tracked);
-        match decoded {
-            Ok(Request::Destroy) => return Ok(Next::Destroy(Box::new(reply))),
-            Ok(Request::Write(write)) => self.write(&header, write, buffer.take_data(), reply),
-            Ok(request) => self.answer(header, request, reply),
-            Err(refused) => {
+        match (decoded, running) {
+            (Ok(Request::Destroy), _) => return Ok(Next::Destroy(Box::new(reply))),
+            (Ok(Request::Write(write)), Some(running)) => {
+                self.write(&header, write, buffer.take_data(), running, reply)
+            }
+            (Ok(request), _) => self.answer(header, request, reply),
+            (Err(refused), _) => {
                 tracing::debug!(opcode = header.opcode.name(), ?refused, "FUSE request rejected");
                 reply.error(match refused {
                     Refused::Malformed => Errno::INVAL,
@@ -173,7 +187,19 @@ impl<S: Service> Shared<S> {
         }
     }
 
-    fn write(&self, header: &Header, request: super::request::Write, data: Vec<u8>, reply: Reply) {
+    /// `is_new`: the request comes from the kernel, and not from the ledger.
+    fn begin_write(&self, header: &Header, request: &Write, buffer: &Buffer, is_new: bool) -> Running {
+        let is_append = self.appends
+            && request.write_flags & write::CACHE == 0
+            && linux::write_flags(request.flags, false, false).append;
+        if let Some(tracker) = self.tracker.as_ref().filter(|_| is_append && is_new) {
+            // Earlier parts may have been deferred.
+            tracker.await_replay();
+        }
+        self.writes.begin(buffer.data_capacity(), is_append.then_some((header.node, header.unique)))
+    }
+
+    fn write(&self, header: &Header, request: Write, data: Vec<u8>, mut running: Running, reply: Reply) {
         let (service, node, process) = (Arc::clone(&self.service), header.node, header.process());
         let set = |flag| request.write_flags & flag != 0;
         let flags = linux::write_flags(request.flags, set(write::CACHE), set(write::KILL_SUIDGID));
@@ -182,7 +208,13 @@ impl<S: Service> Shared<S> {
         let intent = Intent { is_write_through: !set(write::CACHE | write::LOCKOWNER), ..Intent::default() };
         self.drive(header, intent, async move {
             let Some(reply) = reply.admitted().await else { return };
-            let written = service.write(node, request.offset_bytes, data, flags, process).await;
+            let len = data.len();
+            let written = if running.may_write().await {
+                service.write(node, request.offset_bytes, data, flags, process).await
+            } else {
+                Ok(0)
+            };
+            running.end(written.is_ok_and(|written| written as usize == len));
             reply.result(written, Reply::written);
             drop(late);
         });
@@ -212,7 +244,7 @@ impl<S: Service> Shared<S> {
 
     /// Starts an operation. If it waits for long, its process can be killed.
     fn drive(&self, header: &Header, intent: Intent, operation: impl Future<Output = ()> + Send + 'static) {
-        let operation = requester::scope(header.pid, intent, operation);
+        let operation = requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, operation);
         if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
             self.driver.drive(interruptible(Box::new(waiting), operation));

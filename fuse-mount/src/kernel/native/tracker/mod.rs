@@ -57,6 +57,8 @@ pub(crate) struct Tracker {
     pub(super) readers: Stoppable,
     /// Executes the deferred requests.
     pub(super) replay: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Held from the end of a pause until the deferred requests have been started.
+    resuming: Mutex<()>,
     /// Whether some file may have an alias or share its number with a stale inode.
     has_aliases: AtomicBool,
 }
@@ -106,6 +108,7 @@ impl Tracker {
             changed: Notify::new(),
             readers: Stoppable::default(),
             replay: OnceLock::new(),
+            resuming: Mutex::new(()),
             has_aliases: AtomicBool::new(false),
         }
     }
@@ -284,12 +287,18 @@ impl Tracker {
 
     /// Executes the requests that were deferred during a pause.
     pub(crate) fn resume(&self) {
+        let _resuming = self.resuming.lock();
         let mut intake = self.intake.write();
         if *intake == Intake::Paused {
             *intake = Intake::Serving;
             drop(intake);
             self.replay.get().iter().for_each(|replay| replay());
         }
+    }
+
+    /// Blocks until the requests that a pause has deferred have been started.
+    pub(super) fn await_replay(&self) {
+        drop(self.resuming.lock());
     }
 
     /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.

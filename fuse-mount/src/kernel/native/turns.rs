@@ -1,0 +1,135 @@
+//! Which thread reads the next request.
+//!
+//! One thread at a time has the *turn* to read, so requests are seen in the kernel's order. Waking a thread costs more
+//! than serving a cached request. The thread that has served one therefore takes the next turn too, and the others sleep.
+//! One of them, the *watcher*, takes a turn that has been free for too long, so a slow request cannot stall the mount.
+//!
+//! Invariants:
+//! * While the turn is free and a thread sleeps, there is a watcher or a thread has been woken.
+//! * No timer runs while the mount is idle.
+
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+/// A request waits for at most twice this long behind a thread that is still serving an earlier one.
+const WATCH: Duration = Duration::from_micros(500);
+
+/// The turn of a group of threads. Its holder has exclusive use of a `T`.
+#[derive(Debug)]
+pub(super) struct Turns<T> {
+    state: Mutex<State<T>>,
+    woken: Condvar,
+}
+
+#[derive(Debug)]
+struct State<T> {
+    /// Present while the turn is free.
+    free: Option<T>,
+    /// The number of turns that have been taken.
+    taken: u64,
+    has_watcher: bool,
+    /// The next thread that wakes takes the turn if it is free.
+    is_offered: bool,
+    sleeping: usize,
+}
+
+/// The right to read. Dropping it wakes another thread to take over.
+#[derive(Debug)]
+pub(super) struct Turn<'a, T> {
+    turns: &'a Turns<T>,
+    value: Option<T>,
+    wakes_successor: bool,
+}
+
+impl<T> Turns<T> {
+    pub(super) const fn new(value: T) -> Self {
+        let state = State { free: Some(value), taken: 0, has_watcher: false, is_offered: false, sleeping: 0 };
+        Self { state: Mutex::new(state), woken: Condvar::new() }
+    }
+
+    /// Waits for the turn.
+    pub(super) fn take(&self) -> Turn<'_, T> {
+        let mut state = self.state.lock();
+        let (mut may_take, mut is_idle) = (true, false);
+        while state.free.is_none() || !may_take {
+            let taken = state.taken;
+            state.sleeping += 1;
+            if state.has_watcher || is_idle {
+                self.woken.wait(&mut state);
+                (may_take, is_idle) = (state.is_offered, false);
+            } else {
+                state.has_watcher = true;
+                let has_expired = self.woken.wait_for(&mut state, WATCH).timed_out();
+                state.has_watcher = false;
+                let is_unchanged = has_expired && state.taken == taken;
+                (may_take, is_idle) = (state.is_offered || is_unchanged, is_unchanged && state.free.is_none());
+            }
+            state.sleeping -= 1;
+        }
+        state.taken += 1;
+        state.is_offered = false;
+        Turn { turns: self, value: state.free.take(), wakes_successor: true }
+    }
+}
+
+impl<T> Turn<'_, T> {
+    /// The value that goes with the turn.
+    pub(super) const fn value(&mut self) -> Option<&mut T> {
+        self.value.as_mut()
+    }
+
+    /// The number of threads that wait for the turn.
+    pub(super) fn sleeping(&self) -> usize {
+        self.turns.state.lock().sleeping
+    }
+
+    /// This thread expects to be back soon, so dropping the turn wakes no successor.
+    pub(super) const fn expect_return(&mut self) {
+        self.wakes_successor = false;
+    }
+}
+
+impl<T> Drop for Turn<'_, T> {
+    fn drop(&mut self) {
+        let mut state = self.turns.state.lock();
+        (state.free, state.is_offered) = (self.value.take(), self.wakes_successor);
+        if self.wakes_successor || !state.has_watcher {
+            drop(state);
+            self.turns.woken.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Each thread takes one turn and never returns for another, although it says that it will.
+    #[test]
+    fn a_turn_that_its_thread_does_not_resume_goes_to_another() {
+        let (turns, (had_turn, order)) = (Turns::new(0), mpsc::channel());
+        std::thread::scope(|scope| {
+            let mut first = turns.take();
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    let mut turn = turns.take();
+                    let count = turn.value().unwrap();
+                    *count += 1;
+                    had_turn.send(*count).unwrap();
+                    turn.expect_return();
+                });
+            }
+            // While a turn lasts, the watcher stops its timer.
+            let is_idle = |state: &State<_>| state.sleeping == 4 && !state.has_watcher;
+            while !is_idle(&turns.state.lock()) {
+                std::thread::sleep(WATCH);
+            }
+            assert!(order.try_recv().is_err());
+            first.expect_return();
+        });
+        assert_eq!(order.try_iter().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    }
+}
