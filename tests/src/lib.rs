@@ -6,6 +6,7 @@
 // Lengths in tests are far below any limit, and a wrapped value fails the test that made it.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
+pub mod aio;
 pub mod coherence;
 pub mod command;
 pub mod counting;

@@ -13,6 +13,8 @@ mod walk;
 
 #[path = "../adopting.rs"]
 mod adopting;
+#[path = "../async_io.rs"]
+mod async_io;
 #[path = "../big_directory.rs"]
 mod big_directory;
 #[path = "../big_files.rs"]
@@ -123,6 +125,8 @@ mod several_nodes;
 mod shared_load;
 #[path = "../shared_programs.rs"]
 mod shared_programs;
+#[path = "../sixteen_nodes.rs"]
+mod sixteen_nodes;
 #[path = "../stalls.rs"]
 mod stalls;
 #[path = "../takeover.rs"]

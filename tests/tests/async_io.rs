@@ -1,0 +1,137 @@
+//! Asynchronous direct I/O on a shared mount.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+use lunfs_tests::command::run;
+use lunfs_tests::mounts::Mounts;
+use lunfs_tests::watchdog::Watchdog;
+use lunfs_tests::{aio, data, need};
+
+const BLOCK: usize = 4096;
+const MIB: usize = 1 << 20;
+
+fn open_direct(path: &Path, flags: i32) -> File {
+    File::options().read(true).write(true).create(true).custom_flags(libc::O_DIRECT | flags).open(path).unwrap()
+}
+
+fn assert_complete(results: Vec<io::Result<usize>>, len: usize) {
+    results.into_iter().for_each(|result| assert_eq!(result.unwrap(), len));
+}
+
+#[test]
+fn submission_does_not_wait_for_the_write() {
+    let _watchdog = Watchdog::minutes("AIO on a frozen volume", 2);
+    let Some(nodes) = Mounts::new("aio-frozen", 1) else { return };
+    let (dir, block) = (nodes.dir(0), [1; BLOCK]);
+    let file = open_direct(&dir.join("file"), 0);
+    file.write_all_at(&[0; 8 * BLOCK], 0).unwrap();
+    let lunfs = |command: &str| drop(run(need::lunfs(), [command.as_ref(), dir.as_os_str()]).ok());
+    lunfs("freeze");
+    let writes: Vec<_> = (0..8).map(|index| (index * BLOCK as u64, &block[..])).collect();
+    assert_complete(aio::write(&file, &writes, || lunfs("thaw")), BLOCK);
+    assert!(std::fs::read(dir.join("file")).unwrap() == [1; 8 * BLOCK]);
+    drop(file);
+    nodes.end();
+}
+
+/// The kernel sends all parts of such a call at once, with offsets that the other node's appends have outdated.
+#[test]
+fn the_parts_of_a_large_append_keep_their_order() {
+    let _watchdog = Watchdog::minutes("large AIO appends", 3);
+    let Some(nodes) = Mounts::new("aio-append", 2) else { return };
+    let files = [0, 1].map(|node| open_direct(&nodes.dir(node).join("log"), libc::O_APPEND));
+    // The short last part would be done first.
+    let (len, appends) = (3 * MIB + 2 * BLOCK, need::amount(8, 100));
+    let record = |number: usize| data::bytes(number as u64, 0, len);
+    for number in 0..appends {
+        assert_complete(aio::write(&files[number % 2], &[(0, &record(number))], || ()), len);
+    }
+    let log = std::fs::read(nodes.dir(0).join("log")).unwrap();
+    assert_eq!(log.len(), appends * len);
+    for (number, found) in log.chunks(len).enumerate() {
+        assert_eq!(data::first_difference(number as u64, 0, found), None, "append {number}");
+    }
+    drop(files);
+    nodes.end();
+}
+
+/// The kernel reports a short asynchronous write as EIO, and then truncates the file to the size that it last knew.
+#[test]
+fn an_append_that_fills_the_volume_keeps_the_appends_of_a_peer() {
+    let _watchdog = Watchdog::minutes("an AIO append on a full volume", 3);
+    let Some(nodes) = Mounts::sized("aio-full", 2, "128M") else { return };
+    let [ours, theirs] = [0, 1].map(|node| nodes.dir(node).join("log"));
+    let (file, room) = (open_direct(&ours, libc::O_APPEND), nodes.dir(0).join("room"));
+    std::fs::write(&theirs, [1; BLOCK]).unwrap();
+    std::fs::write(&room, vec![1; MIB / 2]).unwrap();
+    let mut filler = File::create(nodes.dir(0).join("filler")).unwrap();
+    assert_eq!(io::copy(&mut io::repeat(1), &mut filler).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    File::create(room).unwrap().sync_all().unwrap();
+    // From here on, the first node's kernel has an outdated size.
+    File::options().append(true).open(&theirs).unwrap().write_all(&[2; BLOCK]).unwrap();
+    assert!(aio::write(&file, &[(0, &vec![3; MIB - BLOCK])], || ()).remove(0).is_err());
+    let log = std::fs::read(&theirs).unwrap();
+    assert!(log.starts_with(&[[1; BLOCK], [2; BLOCK]].concat()), "{} bytes are left", log.len());
+    assert!(log.len() > 2 * BLOCK, "the write was not short");
+    drop((file, filler));
+    nodes.end();
+}
+
+#[test]
+fn readers_on_both_nodes_see_each_completed_overwrite_and_no_torn_one() {
+    const WRITE: usize = 4 * BLOCK;
+    let _watchdog = Watchdog::minutes("readers beside AIO overwrites", 3);
+    let Some(nodes) = Mounts::new("aio-readers", 2) else { return };
+    let paths = [0, 1].map(|node| nodes.dir(node).join("file"));
+    std::fs::write(&paths[0], vec![0; 16 * WRITE]).unwrap();
+    // Opened before the writer, so that the first one uses the page cache on every kernel.
+    let cached = paths.each_ref().map(|path| (File::open(path).unwrap(), false));
+    let readers = [cached, paths.each_ref().map(|path| (open_direct(path, 0), true))];
+    let (writer, completed, is_done) = (open_direct(&paths[0], 0), AtomicU8::new(0), AtomicBool::new(false));
+    let read = |(file, is_atomic): &(File, bool)| {
+        for index in (0..16).cycle().take_while(|_| !is_done.load(Ordering::SeqCst)) {
+            let (oldest, mut found) = (completed.load(Ordering::SeqCst), vec![0; WRITE]);
+            file.read_exact_at(&mut found, index * WRITE as u64).unwrap();
+            let (low, high) = (found.iter().min().unwrap(), found.iter().max().unwrap());
+            assert!(*low >= oldest && (low == high || !is_atomic), "rounds {low} to {high} after round {oldest}");
+        }
+    };
+    std::thread::scope(|scope| {
+        readers.iter().flatten().for_each(|reader| drop(scope.spawn(|| read(reader))));
+        let rounds = scope.spawn(|| {
+            for round in 1..=need::amount(25, 255) {
+                let data = vec![round; WRITE];
+                let writes: Vec<_> = (0..32).map(|index| (index % 16 * WRITE as u64, &data[..])).collect();
+                assert_complete(aio::write(&writer, &writes, || ()), WRITE);
+                completed.store(round, Ordering::SeqCst);
+            }
+        });
+        let rounds = rounds.join();
+        is_done.store(true, Ordering::SeqCst);
+        rounds.unwrap();
+    });
+    drop((readers, writer));
+    nodes.end();
+}
+
+#[test]
+fn a_deep_queue_does_not_grow_the_daemon() {
+    let _watchdog = Watchdog::minutes("a deep AIO queue", 3);
+    let Some(nodes) = Mounts::new("aio-deep", 1) else { return };
+    let (file, mut buffer) = (open_direct(&nodes.dir(0).join("file"), 0), vec![1; MIB]);
+    file.write_all_at(&vec![0; 2 * MIB], 0).unwrap();
+    let offsets: Vec<u64> = (0..400).map(|index| index % 2 * MIB as u64).collect();
+    let before = nodes.mounts[0].peak_memory().unwrap();
+    let writes: Vec<_> = offsets.iter().map(|offset| (*offset, &buffer[..])).collect();
+    assert_complete(aio::write(&file, &writes, || ()), MIB);
+    assert_complete(aio::read(&file, &offsets, &mut buffer), MIB);
+    let grown = nodes.mounts[0].peak_memory().unwrap() - before;
+    assert!(grown < 256 << 20, "the daemon grew by {} MiB", grown >> 20);
+    drop(file);
+    nodes.end();
+}
