@@ -220,21 +220,30 @@ pub(super) async fn left(volume: &Volume) -> Result<Option<Searched>, FsError> {
     Ok((!others.is_empty()).then_some(Searched { others, next_group: 0 }))
 }
 
-/// Replays every dirty journal but those of `others`, also for a mount that is read-only: what is in place is not the truth.
+/// Replays every dirty journal but those of peers, also for a mount that is read-only: what is in place is not the truth.
+/// `None`: the glock of such a journal is not available, so it is not known yet whether a peer uses it.
 async fn recover_journals(
     disk: &Disk,
     superblock: &Superblock,
     journals: &[JournalMap],
     env: &dyn Env,
     options: &MountOptions,
-    others: &BTreeSet<Writer>,
-) -> Result<Recovered, FsError> {
+    glocks: &Glocks,
+) -> Result<Option<Recovered>, FsError> {
     let device = &**disk.device();
     if options.replay == Replay::Never {
-        return look_at_journals(device, superblock, journals).await;
+        return look_at_journals(device, superblock, journals).await.map(Some);
     }
+    let others = glocks.neighbours().map(|neighbours| neighbours.others).unwrap_or_default();
     let searches: Vec<_> = journals.iter().map(|journal| head::find(device, journal).boxed()).collect();
     let heads: Vec<Head> = futures_util::stream::iter(searches).buffered(SEARCHES_MAX).try_collect().await?;
+    // A peer that resumes after an eviction keeps its journal and its glock under a new name, which `others` may lack.
+    for (journal, head) in journals.iter().zip(&heads).filter(|_| glocks.is_shared()) {
+        let is_orphaned = !head.header.is_clean() && !others.contains(&head.header.writer);
+        if is_orphaned && !is_unused(device, glocks, journal, head).await? {
+            return Ok(None);
+        }
+    }
     let marker = read_marker(device, superblock).await?;
     let marked = marker.is_some();
     // Another implementation that wrote here kept the checksum fields, but not their truth.
@@ -291,7 +300,21 @@ async fn recover_journals(
         let Replayed { position, sequence, .. } = replayed;
         recovered.heads.push(LogEnd { position, sequence, leaves_orphans: true, in_use: false });
     }
-    Ok(recovered)
+    Ok(Some(recovered))
+}
+
+/// Whether no node holds the journal's glock and `head` is still its head. Only a mounting node could take it then.
+async fn is_unused(
+    device: &dyn BlockDevice,
+    glocks: &Glocks,
+    journal: &JournalMap,
+    head: &Head,
+) -> Result<bool, FsError> {
+    let Some(lock) = glocks.lock_at_once(Name::journal(journal.jid()), Mode::Exclusive).await? else {
+        return Ok(false);
+    };
+    lock.give_back(Mode::Unlocked);
+    Ok(head::find(device, journal).await? == *head)
 }
 
 /// Finds out how the journals are, and leaves them alone. One that cannot be read stops nobody who only wants to look.
@@ -355,10 +378,17 @@ pub(super) async fn take(
     glocks: &Glocks,
     (env, options, others): (&dyn Env, &MountOptions, &BTreeSet<Writer>),
 ) -> Result<(Vec<JournalMap>, Recovered, usize), FsError> {
-    let (mut has_asked, mut attempts) = (false, 0);
+    let (mut has_asked, mut attempts, mut refusals) = (false, 0, 0_u32);
     loop {
         let found = find_journals(disk, superblock).await?;
-        let mut recovered = recover_journals(disk, superblock, &found.maps, env, options, others).await?;
+        let Some(mut recovered) = recover_journals(disk, superblock, &found.maps, env, options, glocks).await? else {
+            if refusals == ATTEMPTS_MAX {
+                tracing::warn!("the mount waits for the glock of a journal that needs replay; see 'lunfs status'");
+            }
+            refusals = refusals.saturating_add(1);
+            env.sleep(LOOK_AGAIN).await;
+            continue;
+        };
         if found.unfinished.is_some() && attempts < ATTEMPTS_MAX {
             // What was replayed has made it whole, or who adds it does.
             attempts += 1;

@@ -39,6 +39,12 @@ fn machines_with_failed_nodes_do_not_refuse_each_other_in_turn() {
     assert_eq!(run(560).violation, None);
 }
 
+/// In this run, two evicted nodes resume under new names while a third is mounting.
+#[test]
+fn a_mount_does_not_replay_the_journal_of_a_resumed_peer() {
+    assert_eq!(run(3453).violation, None);
+}
+
 #[test]
 fn a_seed_determines_the_trace() {
     let digests: Vec<u64> = (1..=setting("LUNFS_SIM_REPEATS", 6))
