@@ -8,7 +8,7 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::{Caller, SetAttr, SetXattr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, OpFuture};
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join4};
 use futures_util::poll;
 use test_kit::disk::VolatileDisk;
 use tokio::sync::watch;
@@ -84,10 +84,10 @@ fn disjoint_overwrites_reach_the_device_together_and_others_wait() {
         assert!(poll!(&mut truncation).is_pending(), "blocks with a write in flight cannot be freed");
 
         disk.is_held.send_replace(false);
-        let (written, (read, overlapping)) = join(writes, join(read, overlapping)).await;
+        let (written, read, overlapping, truncation) = join4(writes, read, overlapping, truncation).await;
         assert!(written.into_iter().all(|len| len.unwrap() as usize == 2 * BLOCK) && overlapping.is_ok());
         assert!(read.unwrap().iter().all(|byte| *byte == 1));
-        truncation.await.unwrap();
+        truncation.unwrap();
         assert!(read_whole(&fs, ino).await.unwrap() == [[1; BLOCK], [2; BLOCK], [1; BLOCK]].concat());
     });
 }
