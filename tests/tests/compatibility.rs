@@ -233,7 +233,7 @@ fn baseline_examples_compile_against_the_current_crates() {
             for name in block cluster dlm fs-core fuse-mount node transport; do
                 echo "$name.path = '../../$name'"
             done
-            for name in bytes libc parking_lot rustix tokio tracing tracing-subscriber; do
+            for name in bytes libc parking_lot rustix tokio tracing tracing-subscriber uuid; do
                 echo "$name = '*'"
             done
         } > Cargo.toml
