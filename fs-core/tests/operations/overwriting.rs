@@ -9,7 +9,7 @@ use fs_core::attr::{Caller, SetAttr, SetXattr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, OpFuture};
 use futures_util::future::{join_all, join4};
-use futures_util::poll;
+use futures_util::{FutureExt, poll};
 use test_kit::disk::VolatileDisk;
 use tokio::sync::watch;
 
@@ -77,7 +77,9 @@ fn disjoint_overwrites_reach_the_device_together_and_others_wait() {
         let (mut read, mut overlapping) = (fs.read(ino, 0, 2 * BLOCK as u32), direct(&fs, ino, 1, vec![2; BLOCK]));
         assert!(poll!(&mut read).is_pending() && poll!(&mut overlapping).is_pending());
         assert_eq!(disk.held(), 4);
-        assert_eq!(*fs.read(ino, 8 * BLOCK as u64, 2).await.unwrap(), [0, 0], "other blocks can be read");
+        // Unlike `read`, this does not update the atime, which needs the glock for itself.
+        let other = fs.read_pages(ino, 8 * BLOCK as u64, 2, false).now_or_never();
+        assert_eq!(*other.unwrap().unwrap(), [0, 0], "other blocks can be read");
         assert_eq!(fs.getattr(ino).await.unwrap().mtime, before.mtime);
         let cut = SetAttr { size_bytes: Some(3 * BLOCK as u64), ..SetAttr::default() };
         let mut truncation = fs.setattr(ino, &cut, ROOT);
