@@ -350,8 +350,12 @@ fn prometheus_scrapes_three_nodes_and_alerts_on_an_unfenced_one() {
     );
     fs::write(&config, text).unwrap();
     bash(r#"promtool check config --lint-fatal "$1""#, [&config]).ok();
-    fs::write(site.scratch.path("metrics"), get(ports[0], "/metrics").1).unwrap();
-    bash(r#"grep -q _bucket "$1" && promtool check metrics < "$1""#, [site.scratch.path("metrics")]).ok();
+    eventually("the metrics include the histograms", || {
+        let metrics = get(ports[0], "/metrics").1;
+        fs::write(site.scratch.path("metrics"), &metrics).unwrap();
+        metrics.contains("_bucket")
+    });
+    bash(r#"promtool check metrics < "$1""#, [site.scratch.path("metrics")]).ok();
 
     let mut command = Command::new("prometheus");
     command.arg(format!("--web.listen-address=127.0.0.1:{web}")).arg("--config.file").arg(&config);
