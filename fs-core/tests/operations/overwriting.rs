@@ -112,7 +112,7 @@ fn an_overwrite_changes_the_times_and_drops_privileges() {
     });
 }
 
-/// A commit while the overwrite is in flight must not make the next fsync believe that it has nothing to flush.
+/// The next fsync must flush an overwrite even if a commit has run while it was in flight.
 #[test]
 fn fsync_flushes_an_overwrite_that_a_commit_has_overtaken() {
     run(async {
