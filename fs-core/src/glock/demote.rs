@@ -1,10 +1,11 @@
 //! Demotion: serves the requests of other nodes for glocks that this node holds.
 
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::{Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 
 use crate::asked;
 use crate::error::FsError;
@@ -100,7 +101,7 @@ async fn give_back(volume: &Volume, demand: Demand<'_>) {
 
 /// Puts everything in its place that a lock covers, and gives it back but for `keep`.
 async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsError> {
-    if matches!(name.kind, Kind::Inode | Kind::Rgrp) {
+    if matches!(name.kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME {
         volume.glocks.defer_demotion(name, |idle| volume.env.sleep(idle)).await;
     }
     let started = volume.env.monotonic();
@@ -117,15 +118,11 @@ async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsErro
     if keep.covers(lock.granted()) {
         return Ok(());
     }
-    let was_exclusive = lock.granted() == Mode::Exclusive;
-    put_in_place(volume, name, keep, lock).await?;
-    if was_exclusive {
-        volume.glocks.note_demotion(name, volume.env.monotonic().saturating_sub(started));
-    }
-    Ok(())
+    put_in_place(volume, keep, lock, started).await
 }
 
-async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<'_>) -> Result<(), FsError> {
+async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started: Duration) -> Result<(), FsError> {
+    let (name, cost) = (lock.name(), || volume.env.monotonic().saturating_sub(started));
     match name.kind {
         Kind::Inode => {
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
@@ -134,7 +131,7 @@ async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<
             if keep == Mode::Unlocked && volume.refs.tell(ino) && !mistake!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
-            lock.give_back(keep);
+            lock.demote(keep, cost());
         }
         Kind::Rgrp => {
             let header = BlockAddr(name.number);
@@ -144,7 +141,7 @@ async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<
             if !mistake!(RgrpStaysLoaded) {
                 volume.rgrps.forget(header)?;
             }
-            lock.give_back(Mode::Unlocked);
+            lock.demote(Mode::Unlocked, cost());
         }
         // Else it is given back when nobody here uses the inode any more.
         Kind::Iopen => {
@@ -156,7 +153,7 @@ async fn put_in_place(volume: &Volume, name: Name, keep: Mode, lock: GlockGuard<
         Kind::Journal => {}
         Kind::NonDisk => match name.as_node() {
             Some(jid) => asked::answer(volume, jid, lock, keep).await?,
-            None => lock.give_back(keep),
+            None => lock.demote(keep, cost()),
         },
         Kind::Quota => {
             volume.journal.hand_over(Owner::QUOTAS).await?;

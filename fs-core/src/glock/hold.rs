@@ -1,8 +1,11 @@
-//! Minimum hold time. Nodes that change one file or directory concurrently would pay a demotion for each operation, so
-//! a node that has reacquired a contended glock defers the next demotion while it keeps changing what the glock covers.
+//! The hold policy of contended glocks. Nodes that change one file or directory concurrently would pay a demotion for
+//! each operation. Two rules prevent that, both based on what the node did the last time that it held the glock:
 //!
-//! The times follow the measured cost of the glock's demotions. Nodes that take turns, each waiting for the other's
-//! result, gain nothing from a deferral; the policy notices that and backs off.
+//! * **Minimum hold time.** A demotion is deferred while the node keeps making changes, if its request finds a change in
+//!   progress or the last demotion made an operation wait. Neither happens to nodes that take turns, which would gain
+//!   nothing from a deferral.
+//! * **Early upgrade.** If the node read and then made a change, as a lookup precedes a create, its next read requests
+//!   the glock exclusively. A shared grant would go back to the peer before the change.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Glocks;
-use super::service::{Mode, Name};
+use super::service::{Kind, Mode, Name};
 
 /// The glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
 const HISTORIES_MAX: usize = 1024;
@@ -22,86 +25,140 @@ const HOLD_MAX: Duration = Duration::from_millis(250);
 /// A glock is idle if it has had no change for as long as a demotion takes, within these bounds.
 const IDLE_MIN: Duration = Duration::from_millis(1);
 const IDLE_MAX: Duration = Duration::from_millis(25);
-/// After `n` useless deferrals in a row, the next `2ⁿ⁻¹ - 1` demotions are not deferred. The largest `n`.
-const MISSES_MAX: u32 = 7;
+/// A change counts as the sequel of a read if it follows the shared grant within this time.
+const UPGRADE_WITHIN: Duration = Duration::from_millis(250);
+/// Early upgrades end this long after the node's last change, because they invalidate the peers' caches.
+const UPGRADES_FOR: Duration = Duration::from_secs(2);
+
+/// The demotions from exclusive mode of one glock.
+#[derive(Debug, Clone, Copy, Default)]
+struct Demotions {
+    /// Moving average of the time that one takes.
+    cost: Duration,
+    /// The last one made a local operation wait.
+    was_disruptive: bool,
+}
 
 #[derive(Debug, Clone, Copy, Default)]
 struct History {
-    /// When the node reacquired the glock after its last demotion.
-    granted_at: Option<Duration>,
-    /// Moving average of the time that a demotion takes.
-    cost: Duration,
-    misses: u32,
-    /// Demotions that are left without a deferral.
-    skips: u32,
+    demotions: Demotions,
+    /// The last grant since the last demotion from exclusive mode.
+    grant: Option<(Mode, Duration)>,
+    /// When a change last followed a read. Each demotion after further changes renews it.
+    upgraded_at: Option<Duration>,
+}
+
+impl History {
+    fn upgrades_early(&self, now: Duration) -> bool {
+        self.upgraded_at.is_some_and(|at| now.saturating_sub(at) < UPGRADES_FOR)
+    }
+}
+
+#[derive(Default)]
+struct Histories {
+    by_name: HashMap<Name, History>,
+    /// The cost of the glock that was demoted last.
+    latest_cost: Duration,
 }
 
 /// The histories of the glocks that peers have requested.
 #[derive(Default)]
-pub(super) struct Holds(Mutex<HashMap<Name, History>>);
+pub(super) struct Holds(Mutex<Histories>);
 
 impl Holds {
     fn update<T>(&self, name: Name, change: impl FnOnce(&mut History) -> T) -> Option<T> {
-        self.0.lock().get_mut(&name).map(change)
+        self.0.lock().by_name.get_mut(&name).map(change)
     }
 
-    pub(super) fn granted(&self, name: Name, now: Duration) {
-        self.update(name, |history| history.granted_at = Some(now));
-    }
-
-    /// Records a demote request. Returns the history if a deferral is worth trying.
-    fn requested(&self, name: Name) -> Option<History> {
-        let mut histories = self.0.lock();
-        if histories.len() >= HISTORIES_MAX && !histories.contains_key(&name) {
-            histories.clear();
-        }
-        let is_known = histories.contains_key(&name);
-        let history = histories.entry(name).or_default();
-        let is_skipped = history.skips > 0;
-        history.skips = history.skips.saturating_sub(1);
-        (is_known && !is_skipped).then_some(*history)
-    }
-
-    fn judge(&self, name: Name, was_used: bool) {
-        self.update(name, |history| {
-            history.misses = if was_used { 0 } else { (history.misses + 1).min(MISSES_MAX) };
-            history.skips = (1_u32 << history.misses >> 1).saturating_sub(1);
+    /// The mode to request for an operation that needs `needed`, while the node holds `held`.
+    pub(super) fn mode_to_request(&self, name: Name, (held, needed): (Mode, Mode), now: Duration) -> Mode {
+        let upgrades_early = self.update(name, |history| {
+            if let (Mode::Exclusive, Some((Mode::Shared, at))) = (needed, history.grant) {
+                history.upgraded_at = (now.saturating_sub(at) < UPGRADE_WITHIN).then_some(now);
+            }
+            history.upgrades_early(now) && name.kind == Kind::Inode && held == Mode::Unlocked
         });
+        if upgrades_early == Some(true) { Mode::Exclusive } else { needed }
+    }
+
+    pub(super) fn granted(&self, name: Name, mode: Mode, now: Duration) {
+        self.update(name, |history| history.grant = Some((mode, now)));
+    }
+
+    /// Whether to glimpse `name` instead of requesting it. A glimpse counts as a shared grant.
+    pub(super) fn prefers_glimpse(&self, name: Name, now: Duration) -> bool {
+        let prefers = self.update(name, |history| {
+            history.grant = Some((Mode::Shared, now));
+            !history.upgrades_early(now)
+        });
+        prefers.unwrap_or(true)
+    }
+
+    /// Records a demote request. Returns the earlier demotions, or `None` for the first request.
+    fn requested(&self, name: Name) -> Option<Demotions> {
+        let Histories { by_name, latest_cost } = &mut *self.0.lock();
+        if by_name.len() >= HISTORIES_MAX && !by_name.contains_key(&name) {
+            by_name.clear();
+        }
+        let is_known = by_name.contains_key(&name);
+        let own = by_name.entry(name).or_default().demotions;
+        // The rename glock covers no data, but directories change hands with it.
+        let cost = if name == Name::RENAME || own.cost.is_zero() { *latest_cost } else { own.cost };
+        is_known.then_some(Demotions { cost, ..own })
+    }
+
+    /// Records a demotion from exclusive mode: its cost, and whether it was disruptive. `None`: the glock was upgraded
+    /// early, and no change followed.
+    pub(super) fn demoted(&self, name: Name, outcome: Option<(Duration, bool)>, now: Duration) {
+        let Histories { by_name, latest_cost } = &mut *self.0.lock();
+        let Some(history) = by_name.get_mut(&name) else { return };
+        history.grant = None;
+        history.upgraded_at = (outcome.is_some() && history.upgrades_early(now)).then_some(now);
+        match outcome {
+            None => history.demotions.was_disruptive = false,
+            Some(_) if name == Name::RENAME => {}
+            Some((cost, was_disruptive)) => {
+                let average = history.demotions.cost;
+                let cost = if average.is_zero() { cost } else { (average * 3 + cost) / 4 };
+                history.demotions = Demotions { cost, was_disruptive };
+                *latest_cost = cost;
+            }
+        }
     }
 }
 
 impl Glocks {
     /// Returns when it is time to serve a peer's request for `name`. `sleep` waits for the given time.
     pub(crate) async fn defer_demotion<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
+        let Some(Demotions { cost, was_disruptive }) = self.holds.requested(name) else { return };
         // The request can overtake the operation that has just been granted the glock.
-        let uses = || {
+        let activity = || {
             let glock = self.table.lock().glocks.get(&name).cloned()?;
             let state = glock.state.lock();
-            (state.granted == Mode::Exclusive || state.exclusive).then_some(state.uses)
+            (state.granted == Mode::Exclusive || state.exclusive || state.is_upgraded_early)
+                .then_some((state.uses, state.exclusive))
         };
-        let Some(mut before) = uses() else { return };
-        let Some(history) = self.holds.requested(name) else { return };
-        let idle = history.cost.clamp(IDLE_MIN, IDLE_MAX);
+        let is_worthwhile = |(_, is_in_use): &(u32, bool)| was_disruptive || *is_in_use;
+        let Some((mut before, mut was_in_use)) = activity().filter(is_worthwhile) else { return };
+        let idle = cost.clamp(IDLE_MIN, IDLE_MAX);
         let since_grant = || {
-            let granted_at = self.holds.update(name, |history| history.granted_at).flatten();
-            granted_at.map_or(Duration::ZERO, |at| self.contention().now().saturating_sub(at))
+            let grant = self.holds.update(name, |history| history.grant).flatten();
+            let exclusive = grant.filter(|(mode, _)| *mode == Mode::Exclusive);
+            exclusive.map_or(Duration::ZERO, |(_, at)| self.contention().now().saturating_sub(at))
         };
         let mut waited = Duration::ZERO;
         loop {
             // A host need not have a monotonic clock.
             let held = since_grant().max(waited);
-            if held >= HOLD_MAX || (held >= history.cost.saturating_mul(COST_FACTOR) && before >= USES_MIN) {
+            if held >= HOLD_MAX || (held >= cost.saturating_mul(COST_FACTOR) && before >= USES_MIN) {
                 return;
             }
             sleep(idle).await;
-            let Some(now) = uses() else { return };
-            if waited.is_zero() {
-                self.holds.judge(name, now != before);
-            }
-            if now == before {
+            let Some((uses, is_in_use)) = activity() else { return };
+            if uses == before && !was_in_use {
                 return;
             }
-            (before, waited) = (now, waited + idle);
+            (before, was_in_use, waited) = (uses, is_in_use, waited + idle);
         }
     }
 
@@ -111,82 +168,175 @@ impl Glocks {
         self.defer_demotion(name, |_| pause()).await;
     }
 
-    /// Records that the demotion of an exclusive glock has taken `cost`.
-    pub(super) fn note_demotion(&self, name: Name, cost: Duration) {
-        self.holds.update(name, |history| {
-            history.granted_at = None;
-            history.cost = if history.cost.is_zero() { cost } else { (history.cost * 3 + cost) / 4 };
-        });
+    /// Whether the node holds `name` exclusively because an operation has needed that.
+    pub(crate) fn has_for_changes(&self, name: Name) -> bool {
+        self.table.lock().glocks.get(&name).is_some_and(|glock| {
+            let state = glock.state.lock();
+            state.granted == Mode::Exclusive && !state.is_upgraded_early
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+    use std::collections::BTreeSet;
     use std::sync::Arc;
 
-    use super::*;
-    use crate::glock::service::LocalLocks;
+    use futures_util::poll;
 
-    const NAME: Name = Name::rgrp(17);
+    use super::*;
+    use crate::format::log::Writer;
+    use crate::glock::service::{Answer, Demands, Grant, LockService, Neighbours};
+
+    const NAME: Name = Name { kind: Kind::Inode, number: 17 };
     const MS: Duration = Duration::from_millis(1);
 
+    /// A cluster that grants every request at once.
+    struct Granting;
+
+    impl LockService for Granting {
+        fn neighbours(&self) -> Option<Neighbours> {
+            Some(Neighbours { me: Writer::ALONE, others: BTreeSet::new() })
+        }
+
+        fn ask_by(&self, _: Arc<Demands>) {}
+
+        fn acquire(&self, _: Name, _: Mode, _: bool) -> Answer<'_> {
+            Box::pin(std::future::ready(Ok(Grant::Anew)))
+        }
+
+        fn release(&self, _: Name, _: Mode) {}
+    }
+
+    fn glocks() -> Glocks {
+        Glocks::new(Arc::new(Granting), Arc::default())
+    }
+
     /// The time for which a demotion is deferred while each of the first `busy` sleeps sees `rate` operations.
-    async fn deferral(glocks: &Glocks, busy: u32, rate: u32) -> Duration {
-        drop(glocks.lock(NAME, Mode::Exclusive).await.unwrap());
-        glocks.table.lock().glocks[&NAME].state.lock().uses = 0;
+    async fn deferral(glocks: &Glocks, name: Name, busy: u32, rate: u32) -> Duration {
+        drop(glocks.lock(name, Mode::Exclusive).await.unwrap());
+        glocks.table.lock().glocks[&name].state.lock().uses = 0;
         let (sleeps, slept) = (Cell::new(0), Cell::new(Duration::ZERO));
         let (sleeps, slept) = (&sleeps, &slept);
         let sleep = |duration| async move {
             sleeps.set(sleeps.get() + 1);
             slept.set(slept.get() + duration);
             for _ in 0..if sleeps.get() <= busy { rate } else { 0 } {
-                drop(glocks.lock(NAME, Mode::Exclusive).await.unwrap());
+                drop(glocks.lock(name, Mode::Exclusive).await.unwrap());
             }
         };
-        glocks.defer_demotion(NAME, sleep).await;
+        glocks.defer_demotion(name, sleep).await;
         slept.get()
     }
 
     async fn contended(cost: Duration) -> Glocks {
-        let glocks = Glocks::new(Arc::new(LocalLocks), Arc::default());
-        assert_eq!(deferral(&glocks, u32::MAX, 1).await, Duration::ZERO, "the first request is not deferred");
-        glocks.note_demotion(NAME, cost);
+        let glocks = glocks();
+        assert_eq!(deferral(&glocks, NAME, u32::MAX, 1).await, Duration::ZERO, "the first request is not deferred");
+        glocks.holds.demoted(NAME, Some((cost, true)), Duration::ZERO);
         glocks
+    }
+
+    /// Gives the glock to a peer. With `is_disruptive`, a read waits meanwhile and gives up.
+    async fn demote(glocks: &Glocks, is_disruptive: bool) {
+        glocks.holds.requested(NAME);
+        let guard = glocks.reserve(NAME).await.unwrap();
+        let mut read = Box::pin(glocks.lock(NAME, Mode::Shared));
+        assert!(!is_disruptive || poll!(&mut read).is_pending());
+        guard.demote(Mode::Unlocked, MS);
+    }
+
+    async fn granted_for(glocks: &Glocks, mode: Mode) -> Mode {
+        glocks.lock(NAME, mode).await.unwrap().granted()
     }
 
     #[tokio::test]
     async fn hold_time_follows_the_cost_of_a_demotion() {
         for (cost, hold) in [(MS, 8 * MS), (5 * MS, 40 * MS), (1000 * MS, HOLD_MAX)] {
-            assert_eq!(deferral(&contended(cost).await, u32::MAX, 100).await, hold);
+            assert_eq!(deferral(&contended(cost).await, NAME, u32::MAX, 100).await, hold);
         }
+    }
+
+    #[tokio::test]
+    async fn a_rename_in_progress_keeps_the_rename_glock_for_as_long_as_a_directory_takes_to_demote() {
+        let glocks = contended(5 * MS).await;
+        glocks.holds.requested(Name::RENAME);
+        assert_eq!(deferral(&glocks, Name::RENAME, u32::MAX, 1).await, Duration::ZERO);
+        let (rename, slept) = (Cell::new(glocks.lock(Name::RENAME, Mode::Exclusive).await.ok()), Cell::default());
+        let (rename, slept): (_, &Cell<Duration>) = (&rename, &slept);
+        let sleep = |duration| async move {
+            drop(rename.take());
+            slept.set(slept.get() + duration);
+        };
+        glocks.defer_demotion(Name::RENAME, sleep).await;
+        assert_eq!(slept.get(), 10 * MS, "one interval for the rename to end, and one for the next to begin");
     }
 
     #[tokio::test]
     async fn hold_ends_when_idle_and_is_longer_for_slow_operations() {
         let glocks = contended(MS).await;
-        assert_eq!(deferral(&glocks, 3, 100).await, 4 * MS);
-        assert_eq!(deferral(&glocks, u32::MAX, 1).await, USES_MIN * MS);
+        assert_eq!(deferral(&glocks, NAME, 3, 100).await, 4 * MS);
+        assert_eq!(deferral(&glocks, NAME, u32::MAX, 1).await, USES_MIN * MS);
     }
 
     #[tokio::test]
-    async fn useless_deferrals_back_off_and_a_useful_one_resets() {
-        let glocks = contended(MS).await;
-        let mut tried = Vec::new();
-        for demotion in 0..200 {
-            if !deferral(&glocks, 0, 0).await.is_zero() {
-                tried.push(demotion);
-            }
+    async fn a_demotion_is_deferred_only_if_the_previous_one_made_an_operation_wait() {
+        let glocks = glocks();
+        granted_for(&glocks, Mode::Exclusive).await;
+        for is_disruptive in [false, false, true, true, false] {
+            demote(&glocks, is_disruptive).await;
+            assert_eq!(deferral(&glocks, NAME, 0, 0).await.is_zero(), !is_disruptive);
         }
-        assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 191]);
-        while deferral(&glocks, 1, 1).await.is_zero() {}
-        assert_eq!(deferral(&glocks, 1, 1).await, 2 * MS);
+    }
+
+    #[tokio::test]
+    async fn reads_upgrade_early_while_changes_follow_them() {
+        let glocks = glocks();
+        granted_for(&glocks, Mode::Exclusive).await;
+        demote(&glocks, false).await;
+        assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Shared);
+        for _ in 0..2 {
+            granted_for(&glocks, Mode::Exclusive).await;
+            assert!(glocks.has_for_changes(NAME));
+            demote(&glocks, false).await;
+            assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Exclusive);
+            assert!(!glocks.has_for_changes(NAME));
+        }
+        demote(&glocks, false).await;
+        assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Shared, "no change followed the last read");
+    }
+
+    #[tokio::test]
+    async fn a_glimpse_that_a_change_follows_is_replaced_by_an_early_upgrade() {
+        let glocks = glocks();
+        for expected in [true, true, false] {
+            assert_eq!(glocks.holds.prefers_glimpse(NAME, Duration::ZERO), expected);
+            granted_for(&glocks, Mode::Exclusive).await;
+            demote(&glocks, false).await;
+        }
+    }
+
+    #[test]
+    fn a_late_change_starts_no_early_upgrades_and_a_pause_ends_them() {
+        let holds = Holds::default();
+        let request = |needed, now| holds.mode_to_request(NAME, (Mode::Unlocked, needed), now);
+        holds.requested(NAME);
+        for (change, read, expected) in [
+            (UPGRADE_WITHIN, UPGRADE_WITHIN, Mode::Shared),
+            (MS, UPGRADES_FOR, Mode::Exclusive),
+            (MS, UPGRADES_FOR + MS, Mode::Shared),
+        ] {
+            holds.granted(NAME, Mode::Shared, Duration::ZERO);
+            request(Mode::Exclusive, change);
+            holds.demoted(NAME, Some((MS, false)), change);
+            assert_eq!(request(Mode::Shared, read), expected);
+        }
     }
 
     #[test]
     fn histories_are_bounded() {
         let holds = Holds::default();
         (0..10_000).for_each(|number| _ = holds.requested(Name::rgrp(number)));
-        assert!(holds.0.lock().len() <= HISTORIES_MAX);
+        assert!(holds.0.lock().by_name.len() <= HISTORIES_MAX);
     }
 }

@@ -34,6 +34,7 @@ pub mod service;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -277,7 +278,11 @@ impl Glocks {
         grant: Mode,
         waits: bool,
     ) -> Result<Option<GlockGuard<'a>>, FsError> {
-        let has_it = |guard: &GlockGuard<'_>| guard.glock.state.lock().granted.covers(grant);
+        let has_it = |guard: &GlockGuard<'_>| {
+            let mut state = guard.glock.state.lock();
+            state.is_upgraded_early &= grant != Mode::Exclusive;
+            state.granted.covers(grant)
+        };
         if has_it(&guard) {
             return Ok(Some(guard));
         }
@@ -293,20 +298,27 @@ impl Glocks {
             return Ok(Some(guard));
         }
         let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name()));
-        let answer = self.service.acquire(guard.name(), grant, waits).await?;
+        let mode = match &wait {
+            Some(_) => self.holds.mode_to_request(glock.name, (guard.granted(), grant), self.contention().now()),
+            None => grant,
+        };
+        glock.state.lock().is_upgraded_early = mode != grant;
+        let answer = self.service.acquire(guard.name(), mode, waits).await;
         drop(wait);
+        let mut state = glock.state.lock();
+        state.is_upgraded_early &= answer.as_ref().is_ok_and(|answer| *answer != Grant::Refused);
+        let answer = answer?;
         if answer == Grant::Refused {
             return Ok(None);
         }
-        let mut state = glock.state.lock();
-        state.granted = grant;
+        state.granted = mode;
         state.uses = 0;
         if answer == Grant::Anew {
             state.since = self.ages.next();
         }
         drop(state);
-        if self.is_shared && grant == Mode::Exclusive {
-            self.holds.granted(glock.name, self.contention().now());
+        if self.is_shared {
+            self.holds.granted(glock.name, mode, self.contention().now());
         }
         Ok(Some(guard))
     }
@@ -471,11 +483,24 @@ impl GlockGuard<'_> {
         self.glock.state.lock().is_new = true;
     }
 
+    /// [`GlockGuard::give_back`] at the end of a demotion that has taken `cost`.
+    pub(crate) fn demote(self, keep: Mode, cost: Duration) {
+        let (granted, outcome) = {
+            let state = self.glock.state.lock();
+            (state.granted, (!state.is_upgraded_early).then_some((cost, !state.waiting.is_empty())))
+        };
+        if granted == Mode::Exclusive {
+            self.glocks.holds.demoted(self.name(), outcome, self.glocks.contention().now());
+        }
+        self.give_back(keep);
+    }
+
     /// The node keeps only `keep` of the lock, which nobody else here uses. What it covers is in its place.
     pub fn give_back(self, keep: Mode) {
         let before = {
             let mut state = self.glock.state.lock();
             state.is_new &= keep == Mode::Exclusive;
+            state.is_upgraded_early = false;
             std::mem::replace(&mut state.granted, keep)
         };
         if before != keep {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::service::{Demands, LockService, Mode, Name, Neighbours, Recall};
+use super::service::{Demands, Kind, LockService, Mode, Name, Neighbours, Recall};
 use super::{GlockGuard, Glocks};
 use crate::error::FsError;
 use crate::interrupt;
@@ -49,11 +49,14 @@ impl Glocks {
         Ok(Some(guard))
     }
 
-    /// See [`LockService::glimpse`].
+    /// See [`LockService::glimpse`]. Also `None` if the node expects to need the glock next.
     ///
     /// # Errors
     /// `Interrupted`.
     pub async fn glimpse(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
+        if name.kind == Kind::Inode && !self.holds.prefers_glimpse(name, self.contention().now()) {
+            return Ok(None);
+        }
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 
@@ -134,7 +137,7 @@ impl Drop for Outside<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::service::{Kind, LocalLocks};
+    use super::super::service::LocalLocks;
     use super::*;
 
     fn name(number: u64) -> Name {

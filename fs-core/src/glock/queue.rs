@@ -16,6 +16,8 @@ pub(super) struct State {
     pub(super) is_told: bool,
     /// It covers an inode that this node has made, and no other node has had the lock since.
     pub(super) is_new: bool,
+    /// The exclusive grant, held or requested, is for a read, and no operation has needed it yet.
+    pub(super) is_upgraded_early: bool,
     pub(super) shared: usize,
     pub(super) exclusive: bool,
     /// Operations share what the node has exclusively: see [`super::Glocks::lock_for_node`].
@@ -37,6 +39,7 @@ impl State {
             since: Age::START,
             is_told: false,
             is_new: false,
+            is_upgraded_early: false,
             shared: 0,
             exclusive: false,
             is_for_node: name.kind == Kind::Rgrp,

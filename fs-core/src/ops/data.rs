@@ -89,7 +89,7 @@ fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
         AtimePolicy::Strictatime => dinode.atime < now,
         AtimePolicy::Relatime => {
             // The first reader on each node would take the file from all others: so there it is enough once a day.
-            let is_cheap = !volume.glocks.is_shared() || volume.glocks.has(Name::inode(dinode.ino), Mode::Exclusive);
+            let is_cheap = !volume.glocks.is_shared() || volume.glocks.has_for_changes(Name::inode(dinode.ino));
             (is_cheap && (dinode.atime <= dinode.mtime || dinode.atime <= dinode.ctime))
                 || now.sec.saturating_sub(dinode.atime.sec) >= RELATIME_MAX_SECONDS
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::types::{Caller, InodeNo, WriteFlags};
+use fs_core::types::{Caller, InodeNo, RenameMode, WriteFlags};
 use futures_util::future::join;
 use parking_lot::Mutex;
 
@@ -15,7 +15,8 @@ use super::process::Process;
 use super::volume::{DIRECTORIES, FILES};
 use super::world::World;
 
-const RUNS_FOR: Micros = SECOND;
+const RUNS_FOR: Micros = 2 * SECOND;
+const TURNS: usize = 130;
 const BLOCK_BYTES: u64 = 4096;
 /// The size of each node's part of the file.
 const BLOCKS: u64 = 64;
@@ -31,6 +32,8 @@ pub enum Workload {
     Appends,
     /// Both create small files in one directory.
     Creates,
+    /// Each moves its own file to and fro between two directories.
+    Renames,
 }
 
 /// The result of a workload.
@@ -48,7 +51,7 @@ struct Node {
     process: Arc<Process>,
     fs: Arc<Fs>,
     file: InodeNo,
-    directory: InodeNo,
+    directories: [InodeNo; 2],
 }
 
 impl Node {
@@ -65,8 +68,9 @@ impl Node {
             std::future::pending::<()>().await;
         });
         let file = fs.lookup(fs.root(), FILES[0]).await.unwrap().ino;
-        let directory = fs.lookup(fs.root(), DIRECTORIES[0]).await.unwrap().ino;
-        Self { process, fs, file, directory }
+        let find = |number: usize| fs.lookup(fs.root(), DIRECTORIES[number]);
+        let directories = [find(0).await.unwrap().ino, find(1).await.unwrap().ino];
+        Self { process, fs, file, directories }
     }
 
     async fn write(&self, ino: InodeNo, offset: Option<u64>, data: Vec<u8>) {
@@ -74,7 +78,12 @@ impl Node {
         self.fs.write(ino, offset.unwrap_or(0), data, how, Caller::default()).await.unwrap();
     }
 
-    async fn step(&self, workload: Workload, peer: &Self, step: u64) {
+    async fn create(&self, name: &[u8]) -> InodeNo {
+        self.fs.mknod(self.directories[0], name, 0o100_644, (0, 0), Caller::default()).await.unwrap().ino
+    }
+
+    /// `pause` is the time between two requests of one system call.
+    async fn step(&self, workload: Workload, peer: &Self, step: u64, (world, pause): (&World, Micros)) {
         let (machine, block) = (self.process.machine as u64, vec![step as u8; BLOCK_BYTES as usize]);
         match workload {
             Workload::Handoff => {
@@ -88,9 +97,20 @@ impl Node {
             Workload::Creates => {
                 let name = format!("{machine}-{step}").into_bytes();
                 // As the kernel does it.
-                assert!(self.fs.lookup(self.directory, &name).await.is_err());
-                let new = self.fs.mknod(self.directory, &name, 0o100_644, (0, 0), Caller::default()).await.unwrap();
-                self.write(new.ino, Some(0), vec![1; 100]).await;
+                assert!(self.fs.lookup(self.directories[0], &name).await.is_err());
+                world.sleep(pause).await;
+                let new = self.create(&name).await;
+                self.write(new, Some(0), vec![1; 100]).await;
+            }
+            Workload::Renames => {
+                let name = machine.to_string().into_bytes();
+                let [from, to] = [step, step + 1].map(|number| self.directories[number as usize % 2]);
+                if step == 0 {
+                    self.create(&name).await;
+                }
+                assert!(self.fs.lookup(from, &name).await.is_ok() && self.fs.lookup(to, &name).await.is_err());
+                world.sleep(pause).await;
+                self.fs.rename(from, &name, to, &name, RenameMode::Replace, Caller::default()).await.unwrap();
             }
         }
     }
@@ -102,6 +122,12 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
         nodes[0].write(nodes[0].file, Some(0), vec![0; (2 * BLOCKS * BLOCK_BYTES) as usize]).await;
         nodes[1].fs.fsync(nodes[1].file).await.unwrap();
     }
+    if workload == Workload::Creates {
+        // Taking turns first must not spoil the hold policy.
+        for turn in 0..TURNS {
+            nodes[turn % 2].create(format!("turn-{turn}").as_bytes()).await;
+        }
+    }
     let flushes = || nodes.iter().map(|node| node.process.flushes.load(Ordering::Relaxed)).sum::<u64>();
     let (flushes_before, end) = (flushes(), world.now() + RUNS_FOR);
     let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
@@ -109,7 +135,7 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
         for machine in machines.iter().cycle().take_while(|_| world.now() < end) {
             world.sleep(operation_time).await;
             let (started, step) = (world.now(), operations[*machine].fetch_add(1, Ordering::Relaxed));
-            nodes[*machine].step(workload, &nodes[1 - machine], step).await;
+            nodes[*machine].step(workload, &nodes[1 - machine], step, (world, operation_time)).await;
             longest.fetch_max(world.now() - started, Ordering::Relaxed);
         }
     };

@@ -34,3 +34,8 @@ fn appends_share_a_flush_among_20() {
 fn creates_in_one_directory_share_a_flush_among_10() {
     assert_flushes(Workload::Creates, 0.1);
 }
+
+#[test]
+fn renames_between_two_directories_share_a_flush_among_5() {
+    assert_flushes(Workload::Renames, 0.2);
+}
