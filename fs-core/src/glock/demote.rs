@@ -11,6 +11,7 @@ use crate::asked;
 use crate::error::FsError;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Demand, Kind, Mode, Name, NothingOutside, Question};
+use crate::interrupt::patiently;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::mount::peers;
 use crate::ops::glimpse;
@@ -20,6 +21,8 @@ use crate::volume::Volume;
 
 /// Locks that are taken in advance.
 const AHEAD: u32 = 64;
+/// How long the node waits for those of them that a peer holds.
+const AHEAD_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Gives back the locks that other nodes want, until `stop` is ready; then it ends what it has begun. As long as this node has the volume
 /// mounted somebody has to drive it: the others wait for it.
@@ -65,7 +68,14 @@ pub async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
 async fn lock_ahead(volume: &Volume, newest: InodeNo) {
     let free = volume.rgrps.free_behind(newest.addr(), AHEAD).await.unwrap_or_default();
     let next = free.into_iter().filter_map(|addr| InodeNo::new(addr.0));
-    join_all(next.map(|ino| volume.glocks.lock_at_once(Name::inode(ino), Mode::Exclusive))).await;
+    let try_lock = async |ino| {
+        let locked = volume.glocks.lock_at_once(Name::inode(ino), Mode::Exclusive).await;
+        matches!(locked, Ok(None)).then_some(ino)
+    };
+    // A peer keeps the glocks of the inodes that it has freed, and demotes many for the price of one.
+    let refused = join_all(next.map(try_lock)).await.into_iter().flatten();
+    let lock = async |ino| volume.glocks.lock(Name::inode(ino), Mode::Exclusive).await.map(drop);
+    patiently(&volume.env, AHEAD_WAIT_MAX, join_all(refused.map(lock)).map(|_| Ok(()))).await.ok();
 }
 
 /// Tells the others that nobody here uses the inode any more: one of them may wait for that to free it.
