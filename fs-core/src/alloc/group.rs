@@ -121,6 +121,14 @@ impl Loaded {
         }
     }
 
+    /// Ends the windows of small files, whose data lies right behind their dinode. Called before an inode is allocated:
+    /// such a file is usually complete by then, and a gap behind each would scatter a directory's inodes beyond the reach
+    /// of lock prefetch. `index_of` gives the index of a dinode in this group.
+    pub(super) fn end_windows_of_small_files(&mut self, index_of: impl Fn(InodeNo) -> Option<u32>) {
+        let distance = |start: u32, holder| start.checked_sub(index_of(holder)?);
+        self.windows.retain(|start, (_, holder)| distance(*start, *holder).is_none_or(|blocks| blocks > WINDOW_BLOCKS));
+    }
+
     /// A generation number for a new inode of this group. Zero is not used.
     pub fn next_generation(&mut self) -> u64 {
         if self.generation_next == 0 {
@@ -157,6 +165,17 @@ mod tests {
             }
         }
         assert!(breaks <= 2, "{breaks} breaks");
+    }
+
+    #[test]
+    fn an_inode_follows_a_small_file_but_leaves_room_behind_a_large_one() {
+        let (file, directory) = (InodeNo::new(5).unwrap(), InodeNo::new(6).unwrap());
+        for (blocks, gap) in [(9, 0), (100, WINDOW_BLOCKS)] {
+            let mut group = group(1..1000);
+            group.take(1, blocks, file, true);
+            group.end_windows_of_small_files(|_| Some(0));
+            assert_eq!(group.find(0, 1, directory, true), Some((1 + blocks + gap, 1)));
+        }
     }
 
     #[test]

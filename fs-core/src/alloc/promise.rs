@@ -153,6 +153,9 @@ impl Rgrps {
         let group = self.enter(number).await?;
         let goal_index = group.place.index_of(goal).unwrap_or(0);
         let found = self.state(group).and_then(|mut loaded| {
+            if purpose == Purpose::Dinode {
+                loaded.end_windows_of_small_files(|ino| group.place.index_of(ino.addr()));
+            }
             let (index, len) = loaded.find(goal_index, want.max(1), owner, windows)?;
             loaded.take(index, len, owner, purpose == Purpose::Data);
             let generation = if purpose == Purpose::Dinode { loaded.next_generation() } else { 0 };

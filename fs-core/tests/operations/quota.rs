@@ -539,7 +539,7 @@ fn damaged_quota_files_are_met_without_a_panic_or_a_hang() {
             })
             .collect();
         let (mut failed, mut fine) = (0, 0);
-        for seed in 0..400 {
+        for seed in 0..500 {
             let _step = Step::new(format!("damaged quotas, seed {seed}"));
             let mut rng = Rng::from_state(seed);
             let copy = Arc::new(disk.fork());
