@@ -10,6 +10,9 @@ use aligned_vec::{AVec, ConstAlign};
 /// Alignment of every buffer, in bytes: enough for O_DIRECT on all sector sizes in use.
 pub const BUFFER_ALIGN_BYTES: usize = 4096;
 
+/// The largest buffer of zeroes, in bytes.
+pub(crate) const ZEROES_BYTES: usize = 1 << 20;
+
 /// A future that a device returns. Boxed, so that the trait stays usable as `dyn`.
 pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, DeviceError>> + Send + 'a>>;
 
@@ -202,6 +205,14 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// `OutOfRange`, `ReadOnly`, `Io`, `Closed`. After an error any part of the range may have been written.
     fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf>;
 
+    /// Writes `len_bytes` zeroes, as [`Durability::Cached`]. The range stays allocated on a thin device.
+    ///
+    /// # Errors
+    /// As [`BlockDevice::write`].
+    fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        Box::pin(write_zero_buffers(self, offset_bytes, len_bytes))
+    }
+
     /// Makes durable every write that was complete when this was called.
     ///
     /// # Errors
@@ -214,6 +225,20 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// # Errors
     /// `OutOfRange`, `ReadOnly`, `Io`, `Closed`.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()>;
+}
+
+/// [`BlockDevice::write_zeroes`] by ordinary writes.
+pub(crate) async fn write_zero_buffers(
+    device: &(impl BlockDevice + ?Sized),
+    offset_bytes: u64,
+    len_bytes: u64,
+) -> Result<(), DeviceError> {
+    device.geometry().check(Operation::Write, offset_bytes, len_bytes)?;
+    for done in (0..len_bytes).step_by(ZEROES_BYTES) {
+        let len = usize::try_from(len_bytes - done).map_or(ZEROES_BYTES, |left| left.min(ZEROES_BYTES));
+        device.write(offset_bytes + done, IoBuf::zeroed(len), Durability::Cached).await?;
+    }
+    Ok(())
 }
 
 impl Geometry {

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::io::Errno;
 
-use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
+use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation, write_zero_buffers};
 use crate::pool::{Gone, Pool};
 use crate::sys;
 use crate::uring::Ring;
@@ -297,6 +297,27 @@ impl BlockDevice for RawDevice {
                 done.map(|()| data)
             };
             finish(self.writers.call(write).await, Operation::Write, offset_bytes, len_bytes)
+        })
+    }
+
+    fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            self.file.check(Operation::Write, offset_bytes, len_bytes)?;
+            let Ok(len @ 1..) = usize::try_from(len_bytes) else {
+                return write_zero_buffers(self, offset_bytes, len_bytes).await;
+            };
+            let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
+            let zero = move || {
+                let zero = if file.medium == Medium::Device { sys::zero_device } else { sys::zero_file };
+                window.transfer(len, |range| zero(&file.fd, offset_bytes + range.start as u64, range.len() as u64))
+            };
+            match self.writers.call(zero).await {
+                // EBUSY: older kernels refuse the ioctl while another descriptor has the device open exclusively.
+                Ok(Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOTTY | Errno::INVAL | Errno::BUSY)) => {
+                    write_zero_buffers(self, offset_bytes, len_bytes).await
+                }
+                answer => finish(answer, Operation::Write, offset_bytes, len_bytes),
+            }
         })
     }
 

@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::ioctl::{self, Getter, Opcode, Setter, opcode};
 
-use crate::device::IoBuf;
+use crate::device::{IoBuf, ZEROES_BYTES};
 
 /// `BLKROGET`: is the device read-only?
 const BLKROGET: Opcode = opcode::none(0x12, 94);
@@ -18,12 +18,12 @@ const BLKROGET: Opcode = opcode::none(0x12, 94);
 const BLKGETSIZE64: Opcode = opcode::read::<usize>(0x12, 114);
 /// `BLKDISCARD`: discard of `[start, length]`, in bytes.
 const BLKDISCARD: Opcode = opcode::none(0x12, 119);
+/// `BLKZEROOUT`: zeroes `[start, length]`, in bytes.
+const BLKZEROOUT: Opcode = opcode::none(0x12, 127);
 
 /// Where a hole is punched to find out whether the filesystem can, if the file does not reach so far.
 const PUNCH_PROBE_OFFSET_BYTES: u64 = 1 << 42;
 
-/// Zeroes that are written at a time where the filesystem cannot zero a range, in bytes.
-const ZEROES_BYTES: usize = 1 << 20;
 /// Most bytes that are zeroed in this way: a damaged file may ask for any number.
 const ZEROES_WRITTEN_MAX_BYTES: u64 = 1 << 30;
 
@@ -115,6 +115,20 @@ pub(crate) fn discard_device(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) ->
         // SAFETY: BLKDISCARD reads two 64-bit numbers, which is what the setter passes.
         unsafe { ioctl::ioctl(fd, Setter::<BLKDISCARD, [u64; 2]>::new([offset_bytes, len_bytes])) }
     })
+}
+
+/// Zeroes a range of a block device. The kernel writes zero pages if the device has no command for it.
+pub(crate) fn zero_device(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
+    rustix::io::retry_on_intr(|| {
+        // SAFETY: BLKZEROOUT reads two 64-bit numbers, which is what the setter passes.
+        unsafe { ioctl::ioctl(fd, Setter::<BLKZEROOUT, [u64; 2]>::new([offset_bytes, len_bytes])) }
+    })
+}
+
+/// Zeroes a range of a file and keeps it allocated.
+pub(crate) fn zero_file(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
+    let mode = FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE;
+    rustix::io::retry_on_intr(|| rustix::fs::fallocate(fd, mode, offset_bytes, len_bytes))
 }
 
 /// Size of a block device, in bytes.

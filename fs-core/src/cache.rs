@@ -218,7 +218,7 @@ impl Cache {
     pub fn forget(&self, addr: BlockAddr) {
         let mut shard = self.shard(addr).lock();
         shard.headers.remove(addr);
-        if shard.entries.get(&addr).is_some_and(|entry| entry.pins == 0) {
+        if shard.entries.get(&addr).is_none_or(|entry| entry.pins == 0) {
             shard.remove(addr);
         }
     }

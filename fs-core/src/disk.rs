@@ -196,6 +196,15 @@ impl Disk {
         write.await.map(drop).map_err(|error| self.fail(error))
     }
 
+    /// Writes `count` blocks of zeroes from `addr` on.
+    pub(crate) async fn write_zeroes(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
+        self.health.check()?;
+        let len_bytes = count.saturating_mul(self.block_size.bytes_u64());
+        let write = self.device.write_zeroes(self.offset(addr), len_bytes);
+        let written = self.meter.measure(&self.meter.writes, usize::try_from(len_bytes).unwrap_or(usize::MAX), write);
+        written.await.map_err(|error| self.fail(error))
+    }
+
     /// Makes durable what was written.
     ///
     /// # Errors

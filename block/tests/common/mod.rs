@@ -130,7 +130,7 @@ pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: 
         let offset = sector * numbers.below((size - len) / sector + 1);
         let range = usize::try_from(offset).unwrap()..usize::try_from(offset + len).unwrap();
         let context = || format!("seed {seed}, step {step}, {len} bytes at {offset}");
-        match numbers.below(10) {
+        match numbers.below(11) {
             0..4 => {
                 let buf = block_on(device.read(offset, IoBuf::zeroed(range.len()))).unwrap();
                 assert!(buf[..] == model[range], "read differs: {}", context());
@@ -141,6 +141,10 @@ pub(crate) fn work_at_random(device: &dyn BlockDevice, model: &mut [u8], steps: 
                 let back = block_on(device.write(offset, IoBuf::copied_from(&bytes), durability)).unwrap();
                 assert!(back[..] == bytes[..], "the buffer comes back unchanged: {}", context());
                 model[range].copy_from_slice(&bytes);
+            }
+            9 => {
+                block_on(device.write_zeroes(offset, len)).unwrap();
+                model[range].fill(0);
             }
             _ => {
                 block_on(device.discard(offset, len)).unwrap();

@@ -1,5 +1,5 @@
 //! Blocks for a range of a file before anybody writes to it. The format cannot say that a block has no content yet, so
-//! each is filled with zeroes, and the transaction that makes it part of the file waits for them.
+//! the device zeroes each one before the transaction that makes it part of the file.
 
 use crate::blocks::{BlockImage, Blocks};
 use crate::error::FsError;
@@ -50,8 +50,12 @@ pub async fn allocate(
     for extent in map::map_for_write(stage, dinode, first, count).await? {
         let Some(start) = extent.addr.filter(|_| extent.fresh || overwrite) else { continue };
         stage.volume().rgrps.check_data(start, extent.count)?;
+        if extent.fresh && !dinode.is_journaled() && !mistake!(ZeroesNotOrdered) {
+            stage.volume().journal.zero_new_blocks(start, extent.count).await?;
+            continue;
+        }
         for addr in (start.0..).take(usize::try_from(extent.count).unwrap_or(usize::MAX)).map(BlockAddr) {
-            content::put(stage, dinode, addr, BlockImage::clone(&zeroes), extent.fresh && !mistake!(ZeroesNotOrdered));
+            content::put(stage, dinode, addr, BlockImage::clone(&zeroes), false);
         }
     }
     Ok(())

@@ -87,6 +87,11 @@ impl BlockDevice for NotedDevice {
         Box::pin(self.noted(Operation::Write, place, move || self.below.write(offset_bytes, data, durability)))
     }
 
+    fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        let place = (offset_bytes, len_bytes);
+        Box::pin(self.noted(Operation::Write, place, move || self.below.write_zeroes(offset_bytes, len_bytes)))
+    }
+
     fn flush(&self) -> IoFuture<'_, ()> {
         self.below.flush()
     }

@@ -182,6 +182,11 @@ impl BlockDevice for Leased {
         )
     }
 
+    fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        let zero = async move { self.device.write_zeroes(offset_bytes, len_bytes).await };
+        Box::pin(self.gate.change(Operation::Write, zero))
+    }
+
     fn flush(&self) -> IoFuture<'_, ()> {
         Box::pin(self.gate.change(Operation::Flush, async move { self.device.flush().await }))
     }

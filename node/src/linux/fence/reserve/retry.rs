@@ -97,6 +97,12 @@ impl BlockDevice for RetryDevice {
         Box::pin(with_retry(reserver, self.is_area, Operation::Write, request))
     }
 
+    fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        let request = move || self.device.write_zeroes(offset_bytes, len_bytes);
+        let Some(reserver) = self.registered() else { return request() };
+        Box::pin(with_retry(reserver, self.is_area, Operation::Write, request))
+    }
+
     fn flush(&self) -> IoFuture<'_, ()> {
         let Some(reserver) = self.registered() else { return self.device.flush() };
         Box::pin(with_retry(reserver, self.is_area, Operation::Flush, || self.device.flush()))
