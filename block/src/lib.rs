@@ -13,6 +13,7 @@ pub mod faulty;
 pub mod mem;
 pub mod ofd;
 mod open;
+pub mod plug;
 mod pool;
 pub mod probe;
 pub mod raw;

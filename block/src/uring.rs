@@ -1,7 +1,8 @@
 //! Reads through io_uring: one ring and one completion thread per open device.
 //!
 //! Laws
-//! * A request is submitted in place, by the thread that asks. No other thread is woken for it.
+//! * A request is submitted in place, by the thread that asks. No other thread is woken for it. A [`plug`] may
+//!   delay it until the next completion.
 //! * The ring owns a buffer from submission to completion; a caller that goes away frees nothing.
 //! * At most `IN_FLIGHT_MAX` requests are with the kernel, as far as the window admits them; the others wait in order.
 //! * Nothing is ever written through the ring (see the crate's laws).
@@ -17,12 +18,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use io_uring::{IoUring, Probe, opcode, types};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use crate::completion;
 use crate::device::IoBuf;
+use crate::plug::{self, Plugged};
 use crate::pool::{Pool, join_unless_self};
 use crate::sys;
 use crate::window::{Admission, Window};
@@ -31,6 +33,8 @@ use crate::window::{Admission, Window};
 const IN_FLIGHT_MAX: u32 = 128;
 /// Entries of the submission queue: those in flight and the request to stop.
 const ENTRIES: u32 = 256;
+/// The most reads that a plug holds back.
+const HELD_MAX: u32 = 16;
 /// Marks the completion that ends the thread; never the index of a slot.
 const STOP: u64 = u64::MAX;
 /// Longest single read, in bytes; longer ones go on as the rest of a short read.
@@ -65,6 +69,8 @@ struct State {
     free: Vec<usize>,
     backlog: VecDeque<Request>,
     in_flight: u32,
+    /// Those of `in_flight` that no thread has undertaken to submit yet.
+    held: u32,
     closing: bool,
 }
 
@@ -86,8 +92,8 @@ impl Ring {
         let ring = new_ring()?;
         let slots: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| None).collect();
         let free = (0..slots.len()).rev().collect();
-        let state =
-            State { slots, window: Window::default(), free, backlog: VecDeque::new(), in_flight: 0, closing: false };
+        let (window, backlog) = (Window::default(), VecDeque::new());
+        let state = State { slots, window, free, backlog, in_flight: 0, held: 0, closing: false };
         let shared = Arc::new(Shared { ring, fd, state: Mutex::new(state), pool });
         let thread = {
             let shared = Arc::clone(&shared);
@@ -110,7 +116,11 @@ impl Ring {
             state.backlog.push_back(request);
         } else {
             self.shared.begin(&mut state, request);
-            self.shared.submit(state);
+            if plug::is_holding() && state.held < HELD_MAX && state.in_flight > state.held {
+                plug::remember(Arc::<Shared>::downgrade(&self.shared));
+            } else {
+                self.shared.submit(state);
+            }
         }
         answered
     }
@@ -162,6 +172,7 @@ impl Shared {
         // Moving the request moves the handle of the buffer, not the heap memory that the entry points to.
         state.slots[slot] = Some((request, admission));
         state.in_flight += 1;
+        state.held += 1;
         self.push(state, &entry);
     }
 
@@ -173,22 +184,29 @@ impl Shared {
         debug_assert!(pushed.is_ok(), "the submission queue has room for every slot");
     }
 
-    /// Gives the queued entries to the kernel. The lock is held meanwhile: the kernel would take one of its own anyway,
-    /// and only so is it certain whose entries are gone.
-    fn submit(self: &Arc<Self>, state: parking_lot::MutexGuard<'_, State>) {
-        let all_gone = self.submit_locked(&state);
-        drop(state);
-        if !all_gone {
+    /// Gives the queued entries to the kernel.
+    fn submit(self: &Arc<Self>, state: MutexGuard<'_, State>) {
+        if !self.try_submit(state) {
             self.submit_later();
         }
     }
 
-    /// Whether the kernel took every queued entry.
-    fn submit_locked(&self, _state: &State) -> bool {
-        if let Err(error) = self.ring.submit() {
-            tracing::debug!(%error, "io_uring submission failed; retrying");
+    /// Whether the kernel has taken the entries that were queued. The completion thread needs the lock meanwhile.
+    fn try_submit(&self, mut state: MutexGuard<'_, State>) -> bool {
+        state.held = 0;
+        // SAFETY: the submission queue is touched only by holders of the state's lock.
+        let queued = unsafe { self.ring.submission_shared().len() };
+        drop(state);
+        // SAFETY: no argument is passed. The kernel takes entries in order, and no more than there are.
+        let taken = unsafe { self.ring.submitter().enter::<()>(u32::try_from(queued).unwrap_or(ENTRIES), 0, 0, None) };
+        match taken {
+            Ok(taken) if taken == queued => return true,
+            // Another thread may have submitted the rest.
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "io_uring submission failed; retrying"),
         }
-        // SAFETY: the submission queue is touched only by holders of the state's lock, which `_state` proves.
+        let _state = self.state.lock();
+        // SAFETY: as above.
         unsafe { self.ring.submission_shared().is_empty() }
     }
 
@@ -198,7 +216,7 @@ impl Shared {
         let shared = Arc::clone(self);
         let queued = self.pool.run(move || {
             loop {
-                if shared.submit_locked(&shared.state.lock()) {
+                if shared.try_submit(shared.state.lock()) {
                     return;
                 }
                 std::thread::sleep(RETRY_AFTER);
@@ -236,15 +254,13 @@ impl Shared {
                     answers.push((request, result));
                 }
             }
-            let mut begun = false;
             while state.backlog.front().is_some_and(|next| state.has_room(next))
                 && let Some(request) = state.backlog.pop_front()
             {
                 self.begin(&mut state, request);
-                begun = true;
             }
             let finished = state.closing && state.in_flight == 0 && state.backlog.is_empty();
-            if begun {
+            if state.held > 0 {
                 self.submit(state);
             } else {
                 drop(state);
@@ -281,6 +297,15 @@ impl Shared {
             let rest = sys::read_full(&shared.fd, &mut buf[done..], offset_bytes.saturating_add(done as u64));
             let _ = answer.send(rest.map(|()| buf).map_err(io::Error::from));
         });
+    }
+}
+
+impl Plugged for Shared {
+    fn submit_held(self: Arc<Self>) {
+        let state = self.state.lock();
+        if state.held > 0 {
+            self.submit(state);
+        }
     }
 }
 

@@ -7,11 +7,14 @@ mod common;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use block::device::{DeviceError, Durability, IoBuf};
 use block::{OpenError, OpenOptions, open, open_to_fill};
 use common::{Loop, Scratch, assert_holds, block_on, work_at_random};
+use futures_util::FutureExt;
+use futures_util::future::maybe_done;
 
 const MIB: u64 = 1 << 20;
 const THREADS: OpenOptions = OpenOptions { read_only: false, io_uring: false };
@@ -144,6 +147,27 @@ fn many_reads_at_once_are_all_answered_with_the_right_bytes() {
                 });
             }
         });
+    }
+}
+
+#[test]
+fn plugged_reads_are_answered_whether_or_not_the_plug_is_released() {
+    let scratch = Scratch::new();
+    let path = scratch.image("image", MIB);
+    std::fs::write(&path, (0..=255_u8).flat_map(|byte| [byte; 4096]).collect::<Vec<u8>>()).unwrap();
+    let device = open(&path, RING).unwrap();
+    for (count, releases) in (1..=40_u8).flat_map(|count| [(count, false), (count, true)]) {
+        let mut reads: Vec<_> =
+            (0..count).map(|at| maybe_done(device.read(u64::from(at) * 4096, IoBuf::zeroed(4096)))).collect();
+        let mut context = Context::from_waker(Waker::noop());
+        block::plug::hold(|| reads.iter_mut().for_each(|read| _ = read.poll_unpin(&mut context)));
+        if releases {
+            block::plug::release();
+        }
+        for (at, mut read) in (0..count).zip(reads) {
+            block_on(&mut read);
+            assert!(Pin::new(&mut read).take_output().unwrap().unwrap()[..] == [at; 4096]);
+        }
     }
 }
 

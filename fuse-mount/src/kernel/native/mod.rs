@@ -19,6 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
 
+use block::plug;
+
 use super::TransportOptions;
 use super::drive::Driver;
 use super::interruption::UnderWay;
@@ -240,7 +242,14 @@ fn read_requests<S: Service>(
             reading.iter().for_each(|reading| reading.is_ready());
             channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()))
         };
-        let len = match polling.read(|| channel.is_readable(), read)? {
+        let is_ready = || {
+            let is_readable = channel.is_readable();
+            if !is_readable {
+                plug::release();
+            }
+            is_readable
+        };
+        let len = match polling.read(is_ready, read)? {
             Received::Request(len) => len,
             Received::End => break,
             Received::Nothing => {
@@ -249,6 +258,7 @@ fn read_requests<S: Service>(
                 continue;
             }
         };
+        let has_backlog = polling.backlog() > 0;
         let needs_help = polling.backlog() >= BACKLOG_MIN && turn.sleeping() > intake.spare;
         if len < LARGE_BYTES && !needs_help {
             turn.expect_return();
@@ -256,7 +266,8 @@ fn read_requests<S: Service>(
         if tracker.zip(slot).is_some_and(|(tracker, slot)| tracker.defers(slot, &buffer)) {
             continue;
         }
-        let next = shared.serve(channel, (&mut buffer, len), slot, Some(turn));
+        let serve = || shared.serve(channel, (&mut buffer, len), slot, Some(turn));
+        let next = if has_backlog { plug::hold(serve) } else { serve() };
         match next.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))? {
             Next::Continue => {}
             Next::Destroy(reply) => return Ok(End::Destroy(reply)),
