@@ -1,17 +1,24 @@
 //! Running operations: once in place, and if that does not finish them, elsewhere.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_task::Runnable;
+use async_task::{Runnable, ScheduleInfo, WithInfo};
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 /// How often it is said that the end waits for operations.
 const REMINDER: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// If the running operation is woken before its poll ends, it is left in [`AGAIN`].
+    static POLLS_AGAIN: Cell<bool> = const { Cell::new(false) };
+    static AGAIN: Cell<Option<Runnable>> = const { Cell::new(None) };
+}
 
 /// Polls an operation first on the thread that received the request, so that a cached one needs no other thread. One
 /// that has to wait continues on the device thread that completes its I/O, or else on the runtime.
@@ -76,13 +83,16 @@ impl Driver {
     /// One type for all operations: a task of each would be most of what the compiler has to do for this crate.
     fn start(&self, operation: Pin<Box<dyn Future<Output = ()> + Send>>) {
         let runtime = self.runtime.clone();
-        let schedule = move |task| {
+        let schedule = move |task, info: ScheduleInfo| {
+            if info.woken_while_running && POLLS_AGAIN.get() {
+                return AGAIN.set(Some(task));
+            }
             let deferred = block::completion::defer((task, runtime.clone()), |(task, runtime)| poll(task, &runtime));
             if let Err((task, handle)) = deferred {
                 runtime.spawn(async move { poll(task, &handle) });
             }
         };
-        let (task, handle) = async_task::spawn(operation, schedule);
+        let (task, handle) = async_task::spawn(operation, WithInfo(schedule));
         handle.detach();
         poll(task, &self.runtime);
     }
@@ -90,6 +100,14 @@ impl Driver {
 
 fn poll(task: Runnable, runtime: &Handle) {
     let _entered = runtime.enter();
+    // Some combinators wake their task as soon as they have started their I/O. One more poll lets it go to sleep.
+    POLLS_AGAIN.set(true);
+    run(task);
+    POLLS_AGAIN.set(false);
+    AGAIN.take().into_iter().for_each(run);
+}
+
+fn run(task: Runnable) {
     // The panic hook has reported it. Dropping the operation has replied with an error, and the thread lives on.
     if catch_unwind(AssertUnwindSafe(|| task.run())).is_err() {
         tracing::error!("internal error: an operation panicked and failed with EIO; please report this");
@@ -123,6 +141,20 @@ mod tests {
         });
         open_gate.send(()).unwrap();
         assert_ne!(receiver.recv().unwrap(), std::thread::current().id());
+    }
+
+    #[test]
+    fn an_operation_that_wakes_itself_is_polled_once_more_in_place() {
+        let (runtime, (sender, receiver)) = (runtime(), std::sync::mpsc::channel());
+        let mut polls = 0;
+        Driver::new(runtime.handle().clone()).drive(std::future::poll_fn(move |context| {
+            sender.send(std::thread::current().id()).unwrap();
+            context.waker().wake_by_ref();
+            polls += 1;
+            if polls < 3 { std::task::Poll::Pending } else { std::task::Poll::Ready(()) }
+        }));
+        let is_here: Vec<bool> = receiver.iter().map(|thread| thread == std::thread::current().id()).collect();
+        assert_eq!(is_here, [true, true, false]);
     }
 
     #[test]

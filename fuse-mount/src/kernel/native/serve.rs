@@ -244,7 +244,8 @@ impl<S: Service> Shared<S> {
 
     /// Starts an operation. If it waits for long, its process can be killed.
     fn drive(&self, header: &Header, intent: Intent, operation: impl Future<Output = ()> + Send + 'static) {
-        let operation = requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, operation);
+        // Each wrapper would otherwise hold the operation twice, and copy it.
+        let operation = requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, Box::pin(operation));
         if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
             self.driver.drive(interruptible(Box::new(waiting), operation));
