@@ -7,6 +7,9 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use fuse_mount::control::ExtendedCommand;
+use fuse_mount::control::activity::Activity;
+use fuse_mount::control::client::Daemon;
 use lunfs_tests::command::run;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::watchdog::Watchdog;
@@ -36,6 +39,32 @@ fn submission_does_not_wait_for_the_write() {
     assert_complete(aio::write(&file, &writes, || lunfs("thaw")), BLOCK);
     assert!(std::fs::read(dir.join("file")).unwrap() == [1; 8 * BLOCK]);
     drop(file);
+    nodes.end();
+}
+
+#[test]
+fn an_overwrite_is_flushed_with_o_dsync_and_also_committed_with_o_sync() {
+    let _watchdog = Watchdog::minutes("synchronous overwrites", 2);
+    let Some(nodes) = Mounts::new("aio-dsync", 1) else { return };
+    let path = nodes.dir(0).join("file");
+    open_direct(&path, libc::O_SYNC).write_all_at(&[0; BLOCK], 0).unwrap();
+    let daemon = Daemon::at(&nodes.dir(0)).unwrap();
+    let requests = || {
+        let activity: Activity =
+            serde_json::from_value(daemon.call_extended(ExtendedCommand::Activity).unwrap()).unwrap();
+        ["write", "flush"].map(|kind| activity.disk[kind].requests)
+    };
+    // Periodic commits and the idle commit add a few requests.
+    for (flag, writes) in [(libc::O_DSYNC, 100..200), (libc::O_SYNC, 300..400)] {
+        let (file, before) = (open_direct(&path, flag), requests());
+        for _ in 0..100 {
+            file.write_all_at(&[1; BLOCK], 0).unwrap();
+            // The next write has to change the times.
+            file.metadata().unwrap();
+        }
+        let after = requests();
+        assert!(writes.contains(&(after[0] - before[0])) && after[1] - before[1] >= 100, "{before:?}, {after:?}");
+    }
     nodes.end();
 }
 

@@ -243,6 +243,8 @@ impl Coherence {
         if flags.from_cache {
             return self.write_back(ino, offset..end, data, flags).await;
         }
+        let is_data_sync = requester::intent().is_data_sync;
+        let flags = WriteFlags { sync: flags.sync && !is_data_sync, ..flags };
         let cached = self.shared().filter(|_| requester::intent().is_write_through);
         let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
         let mut overwrite = self.overwrite(node, end, excluded).await;
@@ -256,6 +258,10 @@ impl Coherence {
                 self.fs.write_through(ino, offset, data, flags, process.caller).await
             }
             _ => self.fs.write(ino, offset, data, flags, process.caller).await,
+        };
+        let written = match written {
+            Ok(len) if is_data_sync => self.fs.fdatasync(ino).await.map(|()| len),
+            written => written,
         };
         // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
         if let Some(recall) = &overwrite.recall {

@@ -48,6 +48,11 @@ pub(super) fn write_flags(of_file: u32, from_cache: bool, drop_privileges: bool)
     }
 }
 
+/// Whether a file is open with `O_DSYNC` but not `O_SYNC`.
+pub(super) const fn is_data_sync(of_file: u32) -> bool {
+    of_file & libc::O_SYNC.cast_unsigned() == O_DSYNC
+}
+
 /// Unknown flags are refused. A transport that supports [`RENAME_WHITEOUT`] removes that flag first.
 pub(super) fn rename_mode(flags: u32) -> Result<RenameMode, Errno> {
     match flags {

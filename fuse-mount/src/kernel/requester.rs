@@ -28,6 +28,8 @@ pub(crate) struct Intent {
     pub(crate) keeps_atime: bool,
     /// The kernel has copied the data of this write into the page cache.
     pub(crate) is_write_through: bool,
+    /// `O_DSYNC`: the write need not make its timestamps durable.
+    pub(crate) is_data_sync: bool,
     /// Grows in the order in which the kernel has queued its requests.
     pub(crate) sequence: u64,
 }
@@ -42,7 +44,7 @@ impl Intent {
             _ => Access::Write,
         };
         let (is_direct, keeps_atime) = (flags & libc::O_DIRECT != 0, flags & libc::O_NOATIME != 0);
-        Self { access, is_direct, keeps_atime, is_write_through: false, sequence: 0 }
+        Self { access, is_direct, keeps_atime, is_write_through: false, is_data_sync: false, sequence: 0 }
     }
 }
 

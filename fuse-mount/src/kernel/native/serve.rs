@@ -205,7 +205,11 @@ impl<S: Service> Shared<S> {
         let flags = linux::write_flags(request.flags, set(write::CACHE), set(write::KILL_SUIDGID));
         let range = request.offset_bytes..request.offset_bytes.saturating_add(data.len() as u64);
         let late = self.late.as_ref().filter(|_| flags.from_cache).map(|late| late.begin(node, range));
-        let intent = Intent { is_write_through: !set(write::CACHE | write::LOCKOWNER), ..Intent::default() };
+        let intent = Intent {
+            is_write_through: !set(write::CACHE | write::LOCKOWNER),
+            is_data_sync: linux::is_data_sync(request.flags),
+            ..Intent::default()
+        };
         self.drive(header, intent, async move {
             let Some(reply) = reply.admitted().await else { return };
             let len = data.len();
