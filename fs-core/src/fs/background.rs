@@ -17,6 +17,8 @@ use crate::quota;
 
 /// How long what can be done later waits for each lock. The next interval tries again.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// How long orphans are collected. statfs(2), sync(2) and a lack of space free them at once.
+const ORPHAN_BATCH: Duration = Duration::from_millis(4);
 
 impl Fs {
     /// Runs the periodic work (commits, deletion of orphans, checkpoints) until the volume is unmounted. The host spawns
@@ -61,12 +63,12 @@ impl Fs {
     async fn tidy_up(&self) {
         let interval = self.volume.options.commit_interval;
         let (mut sleep, mut quantum) = (self.volume.env.sleep(interval), self.quota_quantum());
-        let mut known = None;
+        let (mut known, mut freed_at) = (None, None);
         if !self.goes_on(self.if_open(mount::survey::survey(&self.volume)).await) {
             return;
         }
         loop {
-            let orphan = pin!(self.volume.refs.wake.notified());
+            let orphan = pin!(self.orphans_due(freed_at));
             let done = match select(self.until_stopped(), select(&mut sleep, select(&mut quantum, orphan))).await {
                 Either::Left(_) => return,
                 Either::Right((Either::Left(_), _)) => {
@@ -83,12 +85,28 @@ impl Fs {
                     self.if_open(quota::sync(&self.volume)).await
                 }
                 Either::Right((Either::Right((Either::Right(_), _)), _)) => {
-                    self.if_open(async { self.volume.delete_orphans().await.map(drop) }).await
+                    let done = self.if_open(async { self.volume.delete_orphans().await.map(drop) }).await;
+                    freed_at = Some(self.volume.env.monotonic());
+                    done
                 }
             };
             if !self.goes_on(done) {
                 return;
             }
+        }
+    }
+
+    /// Returns when there are orphans to free. While they come in quick succession, as from `rm -r`, they are collected
+    /// first: waking a thread for each costs more than freeing it. `freed_at` is the end of the previous batch.
+    async fn orphans_due(&self, freed_at: Option<Duration>) {
+        self.volume.refs.wake.notified().await;
+        let pause = freed_at.map(|at| self.volume.env.monotonic().saturating_sub(at));
+        // A host without a monotonic clock measures no pause.
+        if pause.is_some_and(|pause| !pause.is_zero() && pause < ORPHAN_BATCH) {
+            // Restored, in case this wait is cancelled.
+            self.volume.refs.wake.notify_one();
+            self.volume.env.sleep(ORPHAN_BATCH).await;
+            self.volume.refs.wake.notified().await;
         }
     }
 
