@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::log::{DATA_BLOCKS_MAX, Journal};
+use super::log::{DATA_BLOCKS_MAX, Journal, State};
 use crate::blocks::BlockImage;
 use crate::cache::AddrMap;
 use crate::error::FsError;
@@ -33,6 +33,17 @@ impl DataTurns {
     }
 }
 
+impl State {
+    /// The files that fill a whole turn of writeback by themselves. Their data is dropped once it is written, so that
+    /// it does not evict the metadata, and the next writes reuse its memory.
+    fn streams(&self) -> Vec<InodeNo> {
+        if self.dirty_count < DATA_BLOCKS_MAX {
+            return Vec::new();
+        }
+        self.dirty.iter().filter(|(_, addrs)| addrs.len() >= DATA_BLOCKS_MAX).map(|(ino, _)| *ino).collect()
+    }
+}
+
 impl Journal {
     /// The device has the data of an inode on return, and may lose it with its power.
     ///
@@ -45,8 +56,10 @@ impl Journal {
     /// Writes the data of one inode, or of all, that is dirty now to its place. It is durable after
     /// [`Journal::flush_data`].
     pub(super) async fn write_data(&self, only: Option<InodeNo>) -> Result<(), FsError> {
+        let streams: Vec<InodeNo>;
         let mut todo: Vec<(BlockAddr, InodeNo)> = {
             let state = self.state.lock();
+            streams = state.streams();
             let of = |ino: InodeNo, addrs: &BTreeSet<BlockAddr>| -> Vec<_> {
                 addrs.iter().map(|addr| (*addr, ino)).collect()
             };
@@ -71,6 +84,7 @@ impl Journal {
             };
             self.disk.write_sorted(&blocks).await?;
             self.data_is_written(&piece.iter().copied().collect(), &blocks);
+            piece.iter().filter(|(_, ino)| streams.contains(ino)).for_each(|(addr, _)| self.cache.forget(*addr));
         }
         Ok(())
     }
