@@ -2,7 +2,7 @@
 //! writes nothing: there is no other way to the device once a volume is mounted.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -37,6 +37,8 @@ pub struct Disk {
     pub(crate) meter: Meter,
     /// Orders the transfers of file data that bypass the block cache.
     pub(crate) ranges: RangeLocks,
+    /// The latest ctime in any attributes that an operation has returned, in milliseconds.
+    pub(crate) ctime_reported_ms: AtomicI64,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
 }
@@ -55,6 +57,7 @@ impl Disk {
             version: AtomicU32::new(0),
             meter: Meter::default(),
             ranges: RangeLocks::default(),
+            ctime_reported_ms: AtomicI64::new(i64::MIN),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
         }
     }

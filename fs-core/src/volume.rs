@@ -208,6 +208,7 @@ impl Volume {
     /// What `stat` says of an inode.
     #[must_use]
     pub fn attr(&self, dinode: &Dinode) -> Attr {
+        self.disk.ctime_reported_ms.fetch_max(dinode.ctime.as_ms(), Ordering::SeqCst);
         let sectors_per_block = self.block_size().bytes_u64() / 512;
         Attr {
             ino: dinode.ino,

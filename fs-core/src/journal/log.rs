@@ -256,7 +256,7 @@ impl Journal {
     /// File data of `ino` at `addr` is newer in memory than on the disk.
     #[must_use]
     pub fn is_unwritten(&self, ino: InodeNo, addr: BlockAddr) -> bool {
-        self.state.lock().dirty.get(&ino).is_some_and(|dirty| dirty.contains(&addr))
+        self.has_unwritten(ino, addr, 1)
     }
 
     pub(super) fn has_work(&self, state: &State) -> bool {

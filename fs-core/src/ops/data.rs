@@ -9,8 +9,9 @@ use crate::fs::ReadData;
 use crate::glock::service::{Mode, Name};
 use crate::inode::{behind, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
-use crate::ops::overwrite::overwrite;
+use crate::ops::overwrite::{DINODE, overwrite};
 use crate::ops::shortage::Shortage;
+use crate::ranges::Access;
 use crate::stage::Stage;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
 use crate::volume::{Volume, touch};
@@ -110,7 +111,11 @@ pub async fn accessed(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     if volume.is_read_only() {
         return Ok(());
     }
-    let (_guard, mut dinode) = volume.lock_inode(dinode.ino, Mode::Exclusive).await?;
+    // As a direct overwrite locks it, so that neither waits for the other's I/O.
+    let guard = volume.glocks.lock_for_node(Name::inode(dinode.ino)).await?;
+    let _times = volume.disk.ranges.lock(dinode.ino, DINODE, Access::Write).await;
+    guard.count_change();
+    let mut dinode = volume.dinode(dinode.ino).await?;
     let mut stage = Stage::new(volume, dinode.ino);
     dinode.atime = stage.time();
     dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);

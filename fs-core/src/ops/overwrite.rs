@@ -4,6 +4,7 @@
 //! the device gets them concurrently, and the data bypasses the block cache. A demotion waits for them as for any holder.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use block::device::IoBuf;
 use futures_util::future::join_all;
@@ -22,8 +23,8 @@ use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::{Volume, touch};
 use crate::xattr;
 
-/// The range lock that orders changes of the dinode. No file has this block.
-const DINODE: Range<u64> = u64::MAX - 1..u64::MAX;
+/// The range lock that orders changes of the dinode's times. No file has this block.
+pub(super) const DINODE: Range<u64> = u64::MAX - 1..u64::MAX;
 
 /// Writes all of `data` in place and returns the dinode. `None`: nothing was written, and the write needs a transaction.
 ///
@@ -82,6 +83,12 @@ fn changes_only_times(dinode: &Dinode, end: u64) -> bool {
 }
 
 async fn update_times(volume: &Volume, ino: InodeNo) -> Result<Dinode, FsError> {
+    let (dinode, now_ms) = (volume.dinode(ino).await?, volume.env.now().as_ms());
+    // The writes of one millisecond share their times, unless a stat may have seen them.
+    let is_unseen = volume.disk.ctime_reported_ms.load(Ordering::SeqCst) < now_ms;
+    if dinode.mtime == dinode.ctime && dinode.ctime.as_ms() == now_ms && is_unseen {
+        return Ok(dinode);
+    }
     let _dinode = volume.disk.ranges.lock(ino, DINODE, Access::Write).await;
     let mut dinode = volume.dinode(ino).await?;
     let mut stage = Stage::new(volume, ino);

@@ -77,10 +77,10 @@ fn disjoint_overwrites_reach_the_device_together_and_others_wait() {
         let (mut read, mut overlapping) = (fs.read(ino, 0, 2 * BLOCK as u32), direct(&fs, ino, 1, vec![2; BLOCK]));
         assert!(poll!(&mut read).is_pending() && poll!(&mut overlapping).is_pending());
         assert_eq!(disk.held(), 4);
-        // Unlike `read`, this does not update the atime, which needs the glock for itself.
-        let other = fs.read_pages(ino, 8 * BLOCK as u64, 2, false).now_or_never();
+        let other = fs.read(ino, 8 * BLOCK as u64, 2).now_or_never();
         assert_eq!(*other.unwrap().unwrap(), [0, 0], "other blocks can be read");
-        assert_eq!(fs.getattr(ino).await.unwrap().mtime, before.mtime);
+        let during = fs.getattr(ino).await.unwrap();
+        assert!(during.mtime == before.mtime && during.atime > before.atime);
         let cut = SetAttr { size_bytes: Some(3 * BLOCK as u64), ..SetAttr::default() };
         let mut truncation = fs.setattr(ino, &cut, ROOT);
         assert!(poll!(&mut truncation).is_pending(), "blocks with a write in flight cannot be freed");
@@ -98,10 +98,13 @@ fn disjoint_overwrites_reach_the_device_together_and_others_wait() {
 fn an_overwrite_changes_the_times_and_drops_privileges() {
     run(async {
         let (_disk, fs, ino) = with_file(&new_volume(Maker::Lunfs, BlockSize::MAX).await).await;
-        let before = fs.getattr(ino).await.unwrap();
-        direct(&fs, ino, 0, vec![1; BLOCK]).await.unwrap();
-        let after = fs.getattr(ino).await.unwrap();
-        assert!(after.mtime > before.mtime && after.ctime > before.ctime);
+        // Many of these fall into one millisecond.
+        for _ in 0..100 {
+            let before = fs.getattr(ino).await.unwrap();
+            direct(&fs, ino, 0, vec![1; BLOCK]).await.unwrap();
+            let after = fs.getattr(ino).await.unwrap();
+            assert!(after.mtime > before.mtime && after.ctime > before.ctime);
+        }
         fs.setattr(ino, &SetAttr { permissions: Some(0o4777), ..SetAttr::default() }, ROOT).await.unwrap();
         let flags = WriteFlags { direct: true, ..WriteFlags::default() };
         fs.write(ino, 0, vec![2; BLOCK], flags, Caller { uid: 7, ..ROOT }).await.unwrap();
