@@ -46,6 +46,8 @@ struct History {
     grant: Option<(Mode, Duration)>,
     /// When a change last followed a read. Each demotion after further changes renews it.
     upgraded_at: Option<Duration>,
+    /// When a peer first glimpsed the latest change.
+    glimpsed_at: Duration,
 }
 
 impl History {
@@ -92,6 +94,18 @@ impl Holds {
             !history.upgrades_early(now)
         });
         prefers.unwrap_or(true)
+    }
+
+    pub(super) fn glimpsed(&self, name: Name, now: Duration) {
+        self.update(name, |history| history.glimpsed_at = now);
+    }
+
+    /// Whether the glock is still too busy to demote, although nothing has changed since the last glimpse.
+    pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
+        let is_busy = |History { demotions, glimpsed_at, .. }: &mut History| {
+            demotions.was_disruptive && now.saturating_sub(*glimpsed_at) < demotions.cost.clamp(IDLE_MIN, IDLE_MAX)
+        };
+        self.update(name, is_busy).unwrap_or(false)
     }
 
     /// Records a demote request. Returns the earlier demotions, or `None` for the first request.

@@ -22,7 +22,7 @@ impl Glocks {
     }
 
     /// Keeps what the node may change as it is, to tell another node of it. `None`: the node may not change it, or has told of it and not
-    /// changed it since; or operations queue up for it, and may wait for what that other node has.
+    /// changed it since, nor is about to; or operations queue up for it, and may wait for what that other node has.
     ///
     /// # Errors
     /// None that a lock service could give.
@@ -30,21 +30,25 @@ impl Glocks {
         if !self.has(name, Mode::Exclusive) {
             return Ok(None);
         }
-        let glock = self.take(name);
+        let (glock, now) = (self.take(name), self.contention().now());
+        let is_busy = self.holds.expects_change(name, now);
         let entered = {
             let mut state = glock.state.lock();
-            (state.can_tell() && !state.is_told).then(|| state.enter(Mode::Shared))
+            (state.can_tell() && (!state.is_told || is_busy)).then(|| state.enter(Mode::Shared))
         };
         let Some(wait) = entered else {
             self.put(&glock);
             return Ok(None);
         };
         let guard = self.turn(glock, Mode::Shared, wait).await?;
-        {
+        let was_told = {
             let mut state = guard.glock.state.lock();
-            state.is_told = true;
             // Somebody there has it in his hands.
             state.is_new = false;
+            std::mem::replace(&mut state.is_told, true)
+        };
+        if !was_told {
+            self.holds.glimpsed(name, now);
         }
         Ok(Some(guard))
     }

@@ -137,11 +137,7 @@ fn is_touch(change: &SetAttr) -> bool {
 /// # Errors
 /// Errors of reading.
 pub async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
-    if let Some(seen) = glimpse::look(volume, ino).await? {
-        return Ok(seen.attr);
-    }
-    let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
-    Ok(volume.attr(&dinode))
+    Ok(glimpse::see(volume, ino).await?.attr)
 }
 
 /// # Errors

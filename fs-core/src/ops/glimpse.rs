@@ -109,10 +109,16 @@ impl Told {
 /// # Errors
 /// `Corrupt` if it is none any more; errors of reading.
 pub async fn see(volume: &Volume, ino: InodeNo) -> Result<Seen, FsError> {
-    if let Some(seen) = look(volume, ino).await? {
-        return Ok(seen);
-    }
-    let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+    // Behind a demotion the glock is gone, and a request for it would wait for the peer's minimum hold time.
+    let name = Name::inode(ino);
+    let _guard = match volume.glocks.lock_if_granted(name, Mode::Shared).await? {
+        Some(guard) => guard,
+        None => match look(volume, ino).await? {
+            Some(seen) => return Ok(seen),
+            None => volume.glocks.lock(name, Mode::Shared).await?,
+        },
+    };
+    let dinode = volume.dinode(ino).await?;
     Ok(Seen { formal: dinode.formal, attr: volume.attr(&dinode) })
 }
 

@@ -34,6 +34,8 @@ pub enum Workload {
     Creates,
     /// Each moves its own file to and fro between two directories.
     Renames,
+    /// The first appends, and the second calls stat.
+    Watch,
 }
 
 /// The result of a workload.
@@ -93,7 +95,8 @@ impl Node {
             Workload::DisjointWrites => {
                 self.write(self.file, Some((machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES), block).await;
             }
-            Workload::Appends => self.write(self.file, None, vec![step as u8; 64]).await,
+            Workload::Watch if machine == 1 => _ = self.fs.getattr(self.file).await.unwrap(),
+            Workload::Appends | Workload::Watch => self.write(self.file, None, vec![step as u8; 64]).await,
             Workload::Creates => {
                 let name = format!("{machine}-{step}").into_bytes();
                 // As the kernel does it.
@@ -133,7 +136,8 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
     let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
     let run = async |machines: &[usize]| {
         for machine in machines.iter().cycle().take_while(|_| world.now() < end) {
-            world.sleep(operation_time).await;
+            let is_watcher = workload == Workload::Watch && *machine == 1;
+            world.sleep(if is_watcher { 1 } else { operation_time }).await;
             let (started, step) = (world.now(), operations[*machine].fetch_add(1, Ordering::Relaxed));
             nodes[*machine].step(workload, &nodes[1 - machine], step, (world, operation_time)).await;
             longest.fetch_max(world.now() - started, Ordering::Relaxed);

@@ -39,3 +39,11 @@ fn creates_in_one_directory_share_a_flush_among_10() {
 fn renames_between_two_directories_share_a_flush_among_5() {
     assert_flushes(Workload::Renames, 0.2);
 }
+
+/// A stat that took the glock would wait for the writer's minimum hold time.
+#[test]
+fn a_busy_file_is_watched_without_demotions() {
+    let outcome = contend(Workload::Watch, 1000, 1000);
+    let [writes, stats] = outcome.operations;
+    assert!(stats > writes / 2 && outcome.flushes * 50 < writes, "{outcome:?}");
+}
