@@ -27,9 +27,6 @@ impl Glocks {
     /// # Errors
     /// None that a lock service could give.
     pub async fn lock_to_tell(&self, name: Name) -> Result<Option<GlockGuard<'_>>, FsError> {
-        if !self.has(name, Mode::Exclusive) {
-            return Ok(None);
-        }
         let (glock, now) = (self.take(name), self.contention().now());
         let is_busy = self.holds.expects_change(name, now);
         let entered = {
@@ -41,6 +38,9 @@ impl Glocks {
             return Ok(None);
         };
         let guard = self.turn(glock, Mode::Shared, wait).await?;
+        if guard.granted() == Mode::Unlocked {
+            return Ok(None);
+        }
         let was_told = {
             let mut state = guard.glock.state.lock();
             // Somebody there has it in his hands.
@@ -141,11 +141,39 @@ impl Drop for Outside<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::service::LocalLocks;
+    use super::super::service::{Answer, Grant, LocalLocks};
     use super::*;
 
     fn name(number: u64) -> Name {
         Name { kind: Kind::Inode, number }
+    }
+
+    /// A cluster whose grant takes one more poll to reach the operation.
+    struct Late;
+
+    impl LockService for Late {
+        fn neighbours(&self) -> Option<Neighbours> {
+            None
+        }
+
+        fn ask_by(&self, _: Arc<Demands>) {}
+
+        fn acquire(&self, _: Name, _: Mode, _: bool) -> Answer<'_> {
+            Box::pin(async {
+                tokio::task::yield_now().await;
+                Ok(Grant::Anew)
+            })
+        }
+
+        fn release(&self, _: Name, _: Mode) {}
+    }
+
+    #[tokio::test]
+    async fn a_glimpse_that_overtakes_the_grant_waits_for_the_operation() {
+        let glocks = Glocks::new(Arc::new(Late), Arc::default());
+        let change = async { drop(glocks.lock(name(1), Mode::Exclusive).await.unwrap()) };
+        let ((), told) = futures_util::future::join(change, glocks.lock_to_tell(name(1))).await;
+        assert!(told.unwrap().is_some());
     }
 
     /// Who asks may hold what an operation here waits for: so nobody queues up behind one to tell him.

@@ -90,7 +90,9 @@ impl State {
 
     /// Whoever comes in now, to look, finds what the node has for itself, and waits only for an operation that has it already.
     pub(super) fn can_tell(&self) -> bool {
-        self.granted == Mode::Exclusive && self.waiting.iter().all(|(mode, _)| *mode != Mode::Exclusive)
+        // A glimpse can overtake the operation that has just been granted the glock.
+        (self.granted == Mode::Exclusive || self.exclusive)
+            && self.waiting.iter().all(|(mode, _)| *mode != Mode::Exclusive)
     }
 
     /// Those who have given up keep nobody waiting.
