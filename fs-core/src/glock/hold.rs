@@ -6,6 +6,9 @@
 //!   nothing from a deferral.
 //! * **Early upgrade.** If the node read and then made a change, as a lookup precedes a create, its next read requests
 //!   the glock exclusively. A shared grant would go back to the peer before the change.
+//!
+//! A program that polls for the peer's change looks busy too, and both rules would slow it. They therefore back off
+//! when they have not paid.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -29,6 +32,8 @@ const IDLE_MAX: Duration = Duration::from_millis(25);
 const UPGRADE_WITHIN: Duration = Duration::from_millis(250);
 /// Early upgrades end this long after the node's last change, because they invalidate the peers' caches.
 const UPGRADES_FOR: Duration = Duration::from_secs(2);
+/// After `n` misses in a row, neither rule applies to the next `2ⁿ⁻¹ - 1` demotions. The largest `n`.
+const MISSES_MAX: u32 = 7;
 
 /// The demotions from exclusive mode of one glock.
 #[derive(Debug, Clone, Copy, Default)]
@@ -48,11 +53,19 @@ struct History {
     upgraded_at: Option<Duration>,
     /// When a peer first glimpsed the latest change.
     glimpsed_at: Duration,
+    /// Deferrals that served at most one change, and early upgrades that served none.
+    misses: u32,
+    skips: u32,
 }
 
 impl History {
     fn upgrades_early(&self, now: Duration) -> bool {
-        self.upgraded_at.is_some_and(|at| now.saturating_sub(at) < UPGRADES_FOR)
+        self.skips == 0 && self.upgraded_at.is_some_and(|at| now.saturating_sub(at) < UPGRADES_FOR)
+    }
+
+    fn judge(&mut self, has_paid: bool) {
+        self.misses = if has_paid { 0 } else { (self.misses + 1).min(MISSES_MAX) };
+        self.skips = (1_u32 << self.misses >> 1).saturating_sub(1);
     }
 }
 
@@ -108,17 +121,17 @@ impl Holds {
         self.update(name, is_busy).unwrap_or(false)
     }
 
-    /// Records a demote request. Returns the earlier demotions, or `None` for the first request.
+    /// Records a demote request. Returns the earlier demotions, or `None` for the first request and during a back-off.
     fn requested(&self, name: Name) -> Option<Demotions> {
         let Histories { by_name, latest_cost } = &mut *self.0.lock();
         if by_name.len() >= HISTORIES_MAX && !by_name.contains_key(&name) {
             by_name.clear();
         }
         let is_known = by_name.contains_key(&name);
-        let own = by_name.entry(name).or_default().demotions;
+        let History { demotions: own, skips, .. } = *by_name.entry(name).or_default();
         // The rename glock covers no data, but directories change hands with it.
         let cost = if name == Name::RENAME || own.cost.is_zero() { *latest_cost } else { own.cost };
-        is_known.then_some(Demotions { cost, ..own })
+        (is_known && skips == 0).then_some(Demotions { cost, ..own })
     }
 
     /// Records a demotion from exclusive mode: its cost, and whether it was disruptive. `None`: the glock was upgraded
@@ -128,8 +141,9 @@ impl Holds {
         let Some(history) = by_name.get_mut(&name) else { return };
         history.grant = None;
         history.upgraded_at = (outcome.is_some() && history.upgrades_early(now)).then_some(now);
+        history.skips = history.skips.saturating_sub(1);
         match outcome {
-            None => history.demotions.was_disruptive = false,
+            None => history.judge(false),
             Some(_) if name == Name::RENAME => {}
             Some((cost, was_disruptive)) => {
                 let average = history.demotions.cost;
@@ -160,19 +174,23 @@ impl Glocks {
             let exclusive = grant.filter(|(mode, _)| *mode == Mode::Exclusive);
             exclusive.map_or(Duration::ZERO, |(_, at)| self.contention().now().saturating_sub(at))
         };
-        let mut waited = Duration::ZERO;
+        let (mut waited, mut changes) = (Duration::ZERO, 0_u32);
         loop {
             // A host need not have a monotonic clock.
             let held = since_grant().max(waited);
             if held >= HOLD_MAX || (held >= cost.saturating_mul(COST_FACTOR) && before >= USES_MIN) {
-                return;
+                break;
             }
             sleep(idle).await;
             let Some((uses, is_in_use)) = activity() else { return };
+            (waited, changes) = (waited + idle, changes.saturating_add(uses.saturating_sub(before)));
             if uses == before && !was_in_use {
-                return;
+                break;
             }
-            (before, was_in_use, waited) = (uses, is_in_use, waited + idle);
+            (before, was_in_use) = (uses, is_in_use);
+        }
+        if !waited.is_zero() {
+            self.holds.update(name, |history| history.judge(changes > 1));
         }
     }
 
@@ -299,8 +317,25 @@ mod tests {
         granted_for(&glocks, Mode::Exclusive).await;
         for is_disruptive in [false, false, true, true, false] {
             demote(&glocks, is_disruptive).await;
-            assert_eq!(deferral(&glocks, NAME, 0, 0).await.is_zero(), !is_disruptive);
+            assert_eq!(deferral(&glocks, NAME, 1, 2).await.is_zero(), !is_disruptive);
         }
+    }
+
+    #[tokio::test]
+    async fn deferrals_that_serve_one_change_back_off_and_a_useful_one_resets() {
+        let glocks = contended(MS).await;
+        let is_deferred = async |changes| {
+            let deferred = deferral(&glocks, NAME, 1, changes).await;
+            demote(&glocks, true).await;
+            !deferred.is_zero()
+        };
+        let mut tried = 0;
+        for _ in 0..250 {
+            tried += u32::from(is_deferred(1).await);
+        }
+        assert!((7..=12).contains(&tried), "{tried}");
+        while !is_deferred(2).await {}
+        assert!(is_deferred(2).await);
     }
 
     #[tokio::test]

@@ -36,6 +36,8 @@ pub enum Workload {
     Renames,
     /// The first appends, and the second calls stat.
     Watch,
+    /// In turns, each raises a counter in a file, which it polls for its turn.
+    Polling,
 }
 
 /// The result of a workload.
@@ -84,13 +86,21 @@ impl Node {
         self.fs.mknod(self.directories[0], name, 0o100_644, (0, 0), Caller::default()).await.unwrap().ino
     }
 
-    /// `pause` is the time between two requests of one system call.
-    async fn step(&self, workload: Workload, peer: &Self, step: u64, (world, pause): (&World, Micros)) {
+    /// `pause` is the time between two requests of one system call. False: it was the peer's turn.
+    async fn step(&self, workload: Workload, peer: &Self, step: u64, (world, pause): (&World, Micros)) -> bool {
         let (machine, block) = (self.process.machine as u64, vec![step as u8; BLOCK_BYTES as usize]);
         match workload {
             Workload::Handoff => {
                 self.write(self.file, Some(0), block.clone()).await;
                 assert!(*peer.fs.read(self.file, 0, BLOCK_BYTES as u32).await.unwrap() == *block);
+            }
+            Workload::Polling => {
+                let turn = self.fs.read(self.file, 0, 1).await.unwrap()[0];
+                if u64::from(turn) % 2 != machine {
+                    return false;
+                }
+                world.sleep(pause).await;
+                self.write(self.file, Some(0), vec![turn.wrapping_add(1)]).await;
             }
             Workload::DisjointWrites => {
                 self.write(self.file, Some((machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES), block).await;
@@ -116,6 +126,7 @@ impl Node {
                 self.fs.rename(from, &name, to, &name, RenameMode::Replace, Caller::default()).await.unwrap();
             }
         }
+        true
     }
 }
 
@@ -138,8 +149,9 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
         for machine in machines.iter().cycle().take_while(|_| world.now() < end) {
             let is_watcher = workload == Workload::Watch && *machine == 1;
             world.sleep(if is_watcher { 1 } else { operation_time }).await;
-            let (started, step) = (world.now(), operations[*machine].fetch_add(1, Ordering::Relaxed));
-            nodes[*machine].step(workload, &nodes[1 - machine], step, (world, operation_time)).await;
+            let (started, step) = (world.now(), operations[*machine].load(Ordering::Relaxed));
+            let is_done = nodes[*machine].step(workload, &nodes[1 - machine], step, (world, operation_time)).await;
+            operations[*machine].fetch_add(is_done.into(), Ordering::Relaxed);
             longest.fetch_max(world.now() - started, Ordering::Relaxed);
         }
     };

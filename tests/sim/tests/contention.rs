@@ -47,3 +47,11 @@ fn a_busy_file_is_watched_without_demotions() {
     let [writes, stats] = outcome.operations;
     assert!(stats > writes / 2 && outcome.flushes * 50 < writes, "{outcome:?}");
 }
+
+/// Both pay one demotion with I/O per turn. A deferral of each would double the time.
+#[test]
+fn polling_for_a_turn_is_about_as_fast_as_being_told() {
+    let turns = |workload| contend(workload, 1000, 100).operations.iter().sum::<u64>();
+    let (polling, told) = (turns(Workload::Polling), turns(Workload::Handoff));
+    assert!(polling * 4 > told * 3, "{polling} and {told} turns");
+}
