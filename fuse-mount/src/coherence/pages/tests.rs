@@ -150,7 +150,10 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     let mut write = pin!(pages.begin_write_through(7, 0, &data));
     assert!(poll!(&mut write).is_pending(), "the READ may return the old data");
     drop(refill);
-    drop(write.await);
+    // No timer fires while the runtime has no turn. The write would otherwise wait for a page from the pipe.
+    while poll!(&mut write).is_pending() {
+        std::thread::yield_now();
+    }
     let ranges = invalidated(&mut kernel);
     assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (PAGE, 2 * PAGE));
     drop(pages.begin_write_through(7, 0, &data).await);
