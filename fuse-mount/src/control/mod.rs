@@ -31,6 +31,7 @@ use crate::system::settings::Settings;
 pub mod activity;
 pub mod client;
 pub mod fence;
+pub mod loss;
 pub mod restart;
 pub mod sync;
 
