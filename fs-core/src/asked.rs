@@ -51,6 +51,10 @@ pub(crate) async fn answer(volume: &Volume, jid: u32, lock: GlockGuard<'_>, keep
                 );
                 return Ok(());
             }
+            Err(error) if error.is_unreadable() => {
+                tracing::warn!(error = %one_line(&error), "freeze requested by another node failed");
+                return Ok(());
+            }
             Err(error) => return Err(error),
         }
         volume.frozen_elsewhere.send_replace(true);

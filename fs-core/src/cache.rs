@@ -145,7 +145,7 @@ impl Cache {
     /// The cache as whoever holds a lock sees it that was granted at `since`.
     #[must_use]
     pub const fn since(&self, since: Age) -> Since<'_> {
-        Since { cache: self, since }
+        Since { cache: self, since, inode: None }
     }
 
     fn shard(&self, addr: BlockAddr) -> &Mutex<Shard> {
@@ -265,7 +265,10 @@ impl Cache {
     /// who asks for it by [`Blocks::meta`]. Their locks need not be held.
     pub async fn prefetch(&self, addrs: &[BlockAddr], kind: BlockKind) {
         use futures_util::StreamExt;
-        let missing = addrs.iter().copied().filter(|addr| self.begin_read_ahead(*addr));
+        let missing = addrs
+            .iter()
+            .copied()
+            .filter(|addr| !self.disk.unreadable.contains(*addr, 1) && self.begin_read_ahead(*addr));
         futures_util::stream::iter(missing)
             .for_each_concurrent(32, |addr| async move {
                 let image = self.disk.read_meta(addr, kind).await.ok();
@@ -316,9 +319,15 @@ impl Blocks for Cache {
 pub struct Since<'a> {
     cache: &'a Cache,
     since: Age,
+    /// The owner of the blocks, for the record of unreadable ones.
+    inode: Option<InodeNo>,
 }
 
 impl Since<'_> {
+    pub(crate) const fn of(self, inode: InodeNo) -> Self {
+        Self { inode: Some(inode), ..self }
+    }
+
     /// The block, if it is in memory.
     #[must_use]
     pub fn get(&self, addr: BlockAddr) -> Option<BlockImage> {
@@ -371,7 +380,7 @@ impl Blocks for Since<'_> {
             return Ok(image);
         }
         let begun = self.cache.ages.now();
-        let image = disk.read_meta(addr, kind).await?;
+        let image = disk.read_meta_for(self.inode, addr, kind).await?;
         Ok(self.keep(addr, image, begun))
     }
 
@@ -383,7 +392,7 @@ impl Blocks for Since<'_> {
         }
         disk.check_pointer(addr)?;
         let begun = self.cache.ages.now();
-        let block = disk.read(addr, 1).await?;
+        let block = disk.read_for(self.inode, addr, 1, |_| true).await?;
         Ok(self.keep(addr, Arc::from(&block[..]), begun))
     }
 }

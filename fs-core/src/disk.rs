@@ -1,5 +1,6 @@
-//! The device in units of filesystem blocks. Every error here makes the node withdraw, and a node that has withdrawn
-//! writes nothing: there is no other way to the device once a volume is mounted.
+//! The device in units of filesystem blocks. A failed read is recorded and fails only its request. Every other error
+//! makes the node withdraw, and a node that has withdrawn writes nothing: there is no other way to the device once a
+//! volume is mounted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -15,7 +16,8 @@ use crate::format::superblock::Superblock;
 use crate::health::Health;
 use crate::ranges::RangeLocks;
 use crate::stats::Meter;
-use crate::types::BlockAddr;
+use crate::types::{BlockAddr, InodeNo};
+use crate::unreadable::Unreadable;
 
 /// Largest transfer, in bytes.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
@@ -35,6 +37,7 @@ pub struct Disk {
     /// The highest block version that this node has seen; the next write uses one above it.
     version: AtomicU32,
     pub(crate) meter: Meter,
+    pub(crate) unreadable: Unreadable,
     /// Orders the transfers of file data that bypass the block cache.
     pub(crate) ranges: RangeLocks,
     /// The latest ctime in any attributes that an operation has returned, in milliseconds.
@@ -56,6 +59,7 @@ impl Disk {
             checksums: AtomicBool::new(false),
             version: AtomicU32::new(0),
             meter: Meter::default(),
+            unreadable: Unreadable::default(),
             ranges: RangeLocks::default(),
             ctime_reported_ms: AtomicI64::new(i64::MIN),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
@@ -158,10 +162,57 @@ impl Disk {
     /// # Errors
     /// `Device`, `Withdrawn`.
     pub async fn read(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
+        self.read_for(None, addr, count, |_| true).await
+    }
+
+    /// As [`Disk::read`], for blocks of `inode`. An unreadable block is no error unless its index `is_needed`.
+    pub(crate) async fn read_for(
+        &self,
+        inode: Option<InodeNo>,
+        addr: BlockAddr,
+        count: usize,
+        is_needed: impl Fn(usize) -> bool,
+    ) -> Result<IoBuf, FsError> {
+        let mut blocks = IoBuf::with_capacity(0);
+        // The device does not say which block has failed, so a failed request is repeated block by block.
+        let (mut done, mut step) = (0, count);
+        loop {
+            let (at, len) = (BlockAddr(addr.0.saturating_add(done as u64)), step.min(count - done));
+            match self.read_once(at, len).await {
+                Ok(all) if len == count => return Ok(all),
+                Ok(part) => blocks.extend_from_slice(&part),
+                Err(error) if !error.is_unreadable() => return Err(error),
+                Err(_) if len > 1 => {
+                    step = 1;
+                    continue;
+                }
+                Err(FsError::Device(error)) if is_needed(done) => {
+                    self.unreadable.record(at, inode, &error, self.meter.uptime());
+                    return Err(FsError::Device(error));
+                }
+                Err(_) => {
+                    blocks.extend_from_slice(&IoBuf::zeroed(self.block_size.bytes()));
+                    step = count;
+                }
+            }
+            done += len;
+            if done >= count {
+                return Ok(blocks);
+            }
+        }
+    }
+
+    async fn read_once(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
         self.health.check()?;
         let buf = IoBuf::zeroed(count * self.block_size.bytes());
         let read = self.meter.measure(&self.meter.reads, buf.len(), self.device.read(self.offset(addr), buf));
-        read.await.map_err(|error| self.fail(error))
+        let read = read.await.map_err(FsError::from);
+        match &read {
+            Ok(_) => self.unreadable.remove(addr, count as u64),
+            Err(error) if error.is_unreadable() => {}
+            Err(error) => self.health.withdraw(error),
+        }
+        read
     }
 
     /// Reads the metadata block at `addr` and checks pointer, type and checksum.
@@ -169,8 +220,19 @@ impl Disk {
     /// # Errors
     /// `Corrupt`, `Device`, `Withdrawn`.
     pub async fn read_meta(&self, addr: BlockAddr, kind: BlockKind) -> Result<BlockImage, FsError> {
+        self.read_meta_for(None, addr, kind).await
+    }
+
+    /// As [`Disk::read_meta`], for a block of `inode`.
+    pub(crate) async fn read_meta_for(
+        &self,
+        inode: Option<InodeNo>,
+        addr: BlockAddr,
+        kind: BlockKind,
+    ) -> Result<BlockImage, FsError> {
         self.check_pointer(addr)?;
-        let block = self.read(addr, 1).await?;
+        let inode = if kind == BlockKind::DINODE { InodeNo::new(addr.0) } else { inode };
+        let block = self.read_for(inode, addr, 1, |_| true).await?;
         self.check_meta(addr, &block, kind)?;
         Ok(Arc::from(&block[..]))
     }
@@ -194,9 +256,11 @@ impl Disk {
     /// `Device`, `Withdrawn`.
     pub async fn write(&self, addr: BlockAddr, data: IoBuf, durability: Durability) -> Result<(), FsError> {
         self.health.check()?;
-        let write =
-            self.meter.measure(&self.meter.writes, data.len(), self.device.write(self.offset(addr), data, durability));
-        write.await.map(drop).map_err(|error| self.fail(error))
+        let len_bytes = data.len();
+        let write = self.device.write(self.offset(addr), data, durability);
+        self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.fail(error))?;
+        self.unreadable.remove(addr, (len_bytes / self.block_size.bytes()) as u64);
+        Ok(())
     }
 
     /// Writes `count` blocks of zeroes from `addr` on.
@@ -205,7 +269,9 @@ impl Disk {
         let len_bytes = count.saturating_mul(self.block_size.bytes_u64());
         let write = self.device.write_zeroes(self.offset(addr), len_bytes);
         let written = self.meter.measure(&self.meter.writes, usize::try_from(len_bytes).unwrap_or(usize::MAX), write);
-        written.await.map_err(|error| self.fail(error))
+        written.await.map_err(|error| self.fail(error))?;
+        self.unreadable.remove(addr, count);
+        Ok(())
     }
 
     /// Makes durable what was written.

@@ -1,6 +1,6 @@
 //! Errors: each names the rule that broke, keeps its cause, and chooses its errno in one place.
 
-use block::device::DeviceError;
+use block::device::{DeviceError, Operation};
 
 use crate::types::block::{BlockKind, BlockState};
 use crate::types::lock::Name;
@@ -130,6 +130,12 @@ impl From<DeviceError> for FsError {
 }
 
 impl FsError {
+    /// Whether the device has failed a read. That fails one operation and does not make the node withdraw.
+    #[must_use]
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Device(error) if matches!(**error, DeviceError::Io { operation: Operation::Read, .. }))
+    }
+
     /// The errno that a caller of the system interface gets. Exhaustive on purpose: a new variant has to choose.
     #[must_use]
     pub const fn errno(&self) -> i32 {
@@ -166,6 +172,14 @@ impl FsError {
             | Self::ShutDown
             | Self::Withdrawn => 5, // EIO
         }
+    }
+}
+
+/// For work that can be left undone: `None` if it has met an unreadable block, which the disk has logged.
+pub(crate) fn unless_unreadable<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+    match result {
+        Err(error) if error.is_unreadable() => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -215,11 +215,12 @@ impl Fs {
         result
     }
 
-    /// An error of the device or of the format makes the node withdraw, whichever operation met it.
+    /// Corruption and device errors other than failed reads make the node withdraw, whichever operation met them.
     fn note<T>(&self, result: &Result<T, FsError>) {
         match result {
             // Nothing is written, so nothing can get worse; and what is found may be no damage at all.
             Err(FsError::Corrupt { .. }) if self.volume.options.replay == Replay::Never => {}
+            Err(error) if error.is_unreadable() => {}
             Err(error @ (FsError::Corrupt { .. } | FsError::Device(_))) => self.volume.disk.health.withdraw(error),
             Err(FsError::QuotaExceeded { id }) => self.volume.quotas.refused(*id),
             _ => {}

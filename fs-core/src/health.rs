@@ -1,6 +1,6 @@
 //! Whether this node still takes part in the volume.
 //!
-//! The first device error or broken rule makes the node withdraw: from then on nothing is written and every operation
+//! The first failed write or flush, or corruption, makes the node withdraw: nothing more is written and every operation
 //! fails. Its journal stays as it is, for the next mount to replay.
 
 use std::sync::OnceLock;

@@ -52,6 +52,7 @@ mod ranges;
 pub mod stage;
 pub mod stats;
 pub mod types;
+pub mod unreadable;
 pub mod volume;
 pub mod xattr;
 

@@ -20,7 +20,7 @@ use crate::cache::Cache;
 use crate::dir::{self, CookieKey};
 use crate::disk::Disk;
 use crate::env::Env;
-use crate::error::{CorruptKind, FsError, one_line};
+use crate::error::{CorruptKind, FsError, one_line, unless_unreadable};
 use crate::format::dinode::{self, Dinode};
 use crate::format::log::{StatfsDelta, Writer};
 use crate::format::meta::BlockKind;
@@ -410,7 +410,7 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
         tracing::warn!("cannot clean up after failed nodes; the next mount will do it: {}", one_line(&error));
     }
     volume.refs.drop_all();
-    patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await?;
+    unless_unreadable(patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await)?;
     settle(volume).await
 }
 
@@ -434,14 +434,14 @@ pub async fn settle(volume: &Volume) -> Result<(), FsError> {
     volume.journal.leave_orphans(is_given_up || !is_searched || volume.refs.has_unlinked());
     // What has been made read-only meanwhile is settled already. The node's own files keep what is not added to those of all.
     if !volume.is_read_only() {
-        patiently(&volume.env, SETTLE_MAX, quota::sync(volume)).await?;
+        unless_unreadable(patiently(&volume.env, SETTLE_MAX, quota::sync(volume)).await)?;
     }
     let local = volume.journal.local();
     if volume.glocks.is_shared() {
-        patiently(&volume.env, SETTLE_MAX, counts::fold(volume)).await?;
+        unless_unreadable(patiently(&volume.env, SETTLE_MAX, counts::fold(volume)).await)?;
     } else if local != StatfsDelta::default() {
         let truth = volume.counts();
-        counts::write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await?;
+        unless_unreadable(counts::write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await)?;
     }
     volume.journal.close().await
 }

@@ -129,7 +129,7 @@ impl Volume {
     #[must_use]
     pub fn blocks(&self, ino: InodeNo) -> Since<'_> {
         let lock = if self.quotas.is_file(ino) { Name::QUOTAS } else { Name::inode(ino) };
-        self.cache.since(self.glocks.since(lock))
+        self.cache.since(self.glocks.since(lock)).of(ino)
     }
 
     /// The lock that covers `ino`, as the log names it.
@@ -273,6 +273,10 @@ impl Volume {
             let is_free = loop {
                 match delete::delete(self, ino, was_used, patience).await {
                     Ok(is_free) => break is_free,
+                    Err(error) if error.is_unreadable() => {
+                        self.refs.abandon_orphans();
+                        break false;
+                    }
                     Err(error) => self.wait_for_lock(error).await.inspect_err(|error| {
                         // Nobody else knows that there is something to be freed; what is damaged stays so.
                         if !matches!(error, FsError::Corrupt { .. }) {

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::rgrps::{Group, GroupLock, Rgrps};
-use crate::error::FsError;
+use crate::error::{FsError, unless_unreadable};
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
 use crate::types::{BlockAddr, InodeNo};
@@ -43,6 +43,15 @@ enum Reach {
     Free,
     /// All, also if that means to wait for another node.
     All,
+    /// Those that could not be read, which the other kinds leave out.
+    Unreadable,
+}
+
+impl Reach {
+    /// An unreadable group fails an allocation only if no other has space.
+    fn skip_unreadable<T>(self, result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+        if self == Self::Unreadable { result.map(Some) } else { unless_unreadable(result) }
+    }
 }
 
 impl Rgrps {
@@ -61,9 +70,10 @@ impl Rgrps {
         held: &[GlockGuard<'_>],
     ) -> Result<(Promise, GroupLock<'_>), FsError> {
         for (reach, windows) in self.searches() {
-            for number in self.groups_with(goal, 1) {
+            for number in self.groups_with(reach, goal, 1) {
                 let Some(guard) = self.lock_within(reach, number, held).await? else { continue };
-                if let Some(promise) = self.promise_in(number, goal, want, owner, purpose, windows).await? {
+                let found = self.promise_in(number, goal, want, owner, purpose, windows).await;
+                if let Some(promise) = reach.skip_unreadable(found)?.flatten() {
                     return Ok((promise, guard));
                 }
             }
@@ -83,7 +93,7 @@ impl Rgrps {
         held: &[GlockGuard<'_>],
     ) -> Result<(Vec<Promise>, GroupLock<'_>), FsError> {
         for (reach, windows) in self.searches() {
-            for number in self.groups_with(goal, count) {
+            for number in self.groups_with(reach, goal, count) {
                 let Some(guard) = self.lock_within(reach, number, held).await? else { continue };
                 let (mut found, mut left, mut at) = (Vec::new(), count, goal);
                 let ended = loop {
@@ -101,7 +111,7 @@ impl Rgrps {
                     }
                 };
                 found.iter().for_each(|promise| self.withdraw_promise(promise));
-                ended?;
+                reach.skip_unreadable(ended)?;
             }
         }
         Err(FsError::NoSpace)
@@ -111,7 +121,10 @@ impl Rgrps {
     fn searches(&self) -> impl Iterator<Item = (Reach, bool)> + use<> {
         let reaches: &[Reach] =
             if self.glocks.is_shared() { &[Reach::Own, Reach::Free, Reach::All] } else { &[Reach::All] };
-        reaches.iter().flat_map(|reach| [true, false].map(|windows| (*reach, windows)))
+        reaches
+            .iter()
+            .flat_map(|reach| [true, false].map(|windows| (*reach, windows)))
+            .chain([(Reach::Unreadable, false)])
     }
 
     /// Locks a group for a transaction that has locked `held`. `None`: it is not within reach.
@@ -124,7 +137,7 @@ impl Rgrps {
         let name = self.name(number)?;
         let is_own = reach != Reach::All && self.glocks.has(name, Mode::Exclusive);
         match reach {
-            Reach::All => self.lock(number, held).await.map(Some),
+            Reach::All | Reach::Unreadable => self.lock(number, held).await.map(Some),
             _ if held.iter().any(|guard| guard.name() == name) => Ok((reach == Reach::Own).then_some(GroupLock::Held)),
             _ if is_own != (reach == Reach::Own) => Ok(None),
             _ => Ok(self.glocks.lock_for_node_at_once(name).await?.map(GroupLock::New)),
@@ -132,9 +145,12 @@ impl Rgrps {
     }
 
     /// Groups that may have `count` blocks available, from that of `goal` on.
-    fn groups_with(&self, goal: BlockAddr, count: u32) -> impl Iterator<Item = usize> {
+    fn groups_with(&self, reach: Reach, goal: BlockAddr, count: u32) -> impl Iterator<Item = usize> {
         let (first, len) = (self.near(goal), self.groups.count());
-        let has_some = move |group: &Group| group.available.load(Ordering::Relaxed) >= count;
+        let has_some = move |group: &Group| {
+            group.available.load(Ordering::Relaxed) >= count
+                && self.is_unreadable(group) == (reach == Reach::Unreadable)
+        };
         (0..len)
             .map(move |step| (first + step) % len)
             .filter(move |number| self.groups.get(*number).is_some_and(has_some))

@@ -200,7 +200,10 @@ impl Rgrps {
             return Ok(cached.into_iter().flatten().collect());
         }
         self.disk.check_pointer(place.addr)?;
-        let buf = self.disk.read(place.addr, length).await?;
+        let buf = self
+            .disk
+            .read_for(None, place.addr, length, |index| cached.get(index).is_some_and(Option::is_none))
+            .await?;
         let mut blocks = Vec::with_capacity(length);
         for ((block, addr), cached) in buf.chunks(self.block_size().bytes()).zip(place.addr.0..).zip(cached) {
             let kind = if blocks.is_empty() { BlockKind::RGRP } else { BlockKind::RGRP_BITMAP };
@@ -212,6 +215,11 @@ impl Rgrps {
             blocks.push(Arc::from(block));
         }
         Ok(blocks)
+    }
+
+    /// Whether the last attempt to read the group's header or bitmaps has failed.
+    pub(super) fn is_unreadable(&self, group: &Group) -> bool {
+        self.disk.unreadable.contains(group.place.addr, group.place.length.into())
     }
 
     fn group(&self, number: usize) -> Result<&Group, FsError> {
@@ -458,6 +466,7 @@ impl Rgrps {
                 header.flags &= !crate::format::rgrp::FLAG_TRIMMED;
                 loaded.frees_pending = loaded.frees_pending.saturating_add(run.len);
                 loaded.trim_is_whole = false;
+                self.disk.unreadable.remove(group.place.block_at(run.index), run.len.into());
             } else {
                 loaded.users = loaded.users.saturating_sub(1);
             }

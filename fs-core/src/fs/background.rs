@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, join3, select};
 
 use super::Fs;
-use crate::error::{FsError, one_line};
+use crate::error::{FsError, one_line, unless_unreadable};
 use crate::glock::service::Neighbours;
 use crate::interrupt::patiently;
 use crate::mount;
@@ -174,7 +174,7 @@ impl Fs {
         if self.volume.disk.health.cause().is_some() {
             return false;
         }
-        if let Err(error) = done {
+        if let Err(error) = unless_unreadable(done) {
             tracing::error!(error = %one_line(&error), "background work failed");
         }
         true

@@ -6,6 +6,7 @@ use super::Fs;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
 use crate::stats::{ContendedLock, PeerStats, Stats};
+use crate::unreadable::UnreadableBlock;
 
 /// How long a peer may take to send its statistics.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -14,6 +15,22 @@ impl Fs {
     /// The counters of this node.
     pub fn stats(&self) -> Stats {
         self.volume.stats()
+    }
+
+    /// The blocks whose last read on this node failed, by address. A block leaves the list when this node reads,
+    /// overwrites or frees it. The list has at most [`UNREADABLE_BLOCKS_MAX`](crate::unreadable::UNREADABLE_BLOCKS_MAX).
+    pub fn unreadable_blocks(&self) -> Vec<UnreadableBlock> {
+        self.volume.disk.unreadable.list()
+    }
+
+    /// The number of failed reads since the mount. It never decreases.
+    pub fn read_errors(&self) -> u64 {
+        self.volume.disk.unreadable.total()
+    }
+
+    /// Empties [`Fs::unreadable_blocks`].
+    pub fn clear_unreadable_blocks(&self) {
+        self.volume.disk.unreadable.clear();
     }
 
     /// Up to `count` of the glocks that `filter` accepts, the most contended first.

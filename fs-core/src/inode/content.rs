@@ -70,8 +70,12 @@ pub(super) async fn read_extent(volume: &Volume, ino: InodeNo, extent: &Extent) 
             cached.push((index, image));
         }
     }
-    let mut buf =
-        if cached.len() == count { IoBuf::zeroed(count * block_bytes) } else { volume.disk.read(addr, count).await? };
+    let mut buf = if cached.len() == count {
+        IoBuf::zeroed(count * block_bytes)
+    } else {
+        let is_needed = |index| cached.binary_search_by_key(&index, |(index, _)| *index).is_err();
+        volume.disk.read_for(Some(ino), addr, count, is_needed).await?
+    };
     for (index, image) in cached {
         if let Some(to) = buf.get_mut(index * block_bytes..(index + 1) * block_bytes) {
             to.copy_from_slice(&image);

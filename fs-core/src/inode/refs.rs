@@ -37,6 +37,8 @@ struct Inner {
     let_go: VecDeque<InodeNo>,
     /// The references outlast the unmount.
     are_kept: bool,
+    /// An unreadable block has left unlinked inodes to the next mount.
+    has_abandoned: bool,
 }
 
 impl Inner {
@@ -197,7 +199,12 @@ impl Refs {
     /// There are inodes without names that somebody uses, here or elsewhere.
     pub fn has_unlinked(&self) -> bool {
         let inner = self.inner.lock();
-        !inner.elsewhere.is_empty() || inner.held.values().any(|held| held.unlinked)
+        inner.has_abandoned || !inner.elsewhere.is_empty() || inner.held.values().any(|held| held.unlinked)
+    }
+
+    /// Unlinked inodes cannot be found or freed because of an unreadable block. The next mount tries again.
+    pub(crate) fn abandon_orphans(&self) {
+        self.inner.lock().has_abandoned = true;
     }
 
     /// How many inodes wait to be freed.

@@ -6,7 +6,7 @@ use zerocopy::FromBytes;
 
 use super::{SystemFiles, read_dinode};
 use crate::blocks::{Blocks, Edit};
-use crate::error::{CorruptKind, FsError};
+use crate::error::{CorruptKind, FsError, unless_unreadable};
 use crate::format::dinode;
 use crate::format::log::StatfsDelta;
 use crate::format::meta::BlockKind;
@@ -166,7 +166,7 @@ pub async fn look(volume: &Volume) -> Result<(), FsError> {
 /// # Errors
 /// Errors of reading.
 pub async fn glance(volume: &Volume) -> Result<(), FsError> {
-    let is_up_to_date = patiently(&volume.env, GLANCE_MAX, look(volume)).await?.is_some();
+    let is_up_to_date = unless_unreadable(patiently(&volume.env, GLANCE_MAX, look(volume)).await)?.flatten().is_some();
     if !is_up_to_date && *volume.statfs_master.lock() == StatfsDelta::default() {
         let on_disk = volume.cache.since(volume.cache.ages().next());
         // It may just be written there.

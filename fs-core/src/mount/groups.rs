@@ -43,7 +43,10 @@ pub(crate) async fn look_locked(volume: &Volume) -> Result<Dinode, FsError> {
     let blocks = volume.blocks(volume.rindex);
     let rindex = read_dinode(&blocks, volume.rindex).await?;
     if rindex.size / RINDEX_ENTRY_BYTES as u64 > volume.rgrps.count() as u64 {
-        let places = read(&blocks, &rindex, &volume.disk).await;
+        let places = match read(&blocks, &rindex, &volume.disk).await {
+            Err(error) if error.is_unreadable() => return Err(error),
+            places => places,
+        };
         // Some of what the disk says is out of reach here: it could not be told from damage.
         volume.rgrps.add(places.inspect_err(|error| volume.disk.health.withdraw(error))?);
     }

@@ -1,6 +1,6 @@
 //! The search for inodes without names that a crash has left, or a node that has gone while others used them.
 
-use crate::error::FsError;
+use crate::error::{FsError, unless_unreadable};
 use crate::glock::service::{Mode, Name};
 use crate::interrupt;
 use crate::mount::{groups, journals};
@@ -52,7 +52,11 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
         {
             // Nothing is freed meanwhile: an inode that is found without names has none until it is queued.
             let _turn = interrupt::unless_interrupted(volume.deleting.lock()).await?;
-            for ino in volume.rgrps.unlinked(number).await? {
+            let unlinked = unless_unreadable(volume.rgrps.unlinked(number).await)?;
+            if unlinked.is_none() {
+                volume.refs.abandon_orphans();
+            }
+            for ino in unlinked.unwrap_or_default() {
                 if volume.refs.unlinked(ino) {
                     // A kernel that only remembers it lets go of it.
                     drop(volume.glocks.recall(Name::iopen(ino), Mode::Unlocked));

@@ -204,19 +204,14 @@ pub(crate) async fn write_as(
         match write_piece(volume, ino, at, data.get(done..).unwrap_or_default(), how, caller).await {
             Ok(len) => done += len,
             // What follows may have its blocks already, and nobody will write it again.
-            Err(error @ (FsError::NoSpace | FsError::TooLarge | FsError::QuotaExceeded { .. })) if how.from_cache => {
+            Err(error) if how.from_cache && (is_local(&error) || matches!(error, FsError::TooLarge)) => {
                 failed.get_or_insert(error);
                 let block = volume.block_size().bytes();
                 done += block - usize::try_from(at % block as u64).unwrap_or(0);
             }
             // Whoever asks for the rest gets to hear it. Otherwise the whole operation might begin again.
-            Err(
-                FsError::NoSpace
-                | FsError::TooLarge
-                | FsError::QuotaExceeded { .. }
-                | FsError::Corrupt { .. }
-                | FsError::Stale,
-            ) if done > 0 => break,
+            Err(error) if done > 0 && is_local(&error) => break,
+            Err(FsError::TooLarge | FsError::Corrupt { .. } | FsError::Stale) if done > 0 => break,
             Err(error) => return Err(error),
         }
     }
@@ -233,6 +228,11 @@ pub(crate) async fn write_as(
     }
     let len = u32::try_from(if how.from_cache { given } else { done }).map_err(|_| FsError::TooLarge)?;
     Ok(Written { len, size_bytes })
+}
+
+/// Whether `error` concerns only some blocks of a write, so that others can succeed.
+fn is_local(error: &FsError) -> bool {
+    matches!(error, FsError::NoSpace | FsError::QuotaExceeded { .. }) || error.is_unreadable()
 }
 
 fn is_synchronous(dinode: &Dinode, how: WriteFlags) -> bool {

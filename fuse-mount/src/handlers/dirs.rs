@@ -42,8 +42,7 @@ impl Handlers {
         let (ino, ticket) = (self.inode(node)?, self.coherence.ticket());
         if (self.is_degraded)() {
             // A listing must not wait for an entry that a failed node holds.
-            let omitted = Entry::omitted(self.fs.getattr(ino).await.map_err(refused)?);
-            return self.readdir(node, after, &mut |name| add(name, &omitted)).await;
+            return self.list_without_attributes(node, after, add).await;
         }
         let mut found: Vec<(DirEntry, Attr)> = Vec::new();
         let mut gather = |name: &DirEntry, attr: &Attr| {
@@ -53,7 +52,11 @@ impl Handlers {
             }
             has_room
         };
-        self.fs.readdirplus(ino, after, &mut gather).await.map_err(refused)?;
+        match self.fs.readdirplus(ino, after, &mut gather).await {
+            // An unreadable dinode must not hide the other entries.
+            Err(error) if error.is_unreadable() => return self.list_without_attributes(node, after, add).await,
+            listed => listed.map_err(refused)?,
+        }
         for (_, attr) in &found {
             self.coherence.prepare_listed(attr).await;
         }
@@ -62,5 +65,15 @@ impl Handlers {
             has_room = self.coherence.listed(node, (&name, attr), ticket, |entry| has_room && add(&name, entry));
         }
         Ok(())
+    }
+
+    async fn list_without_attributes(
+        &self,
+        node: NodeId,
+        after: u64,
+        add: &mut (dyn FnMut(&DirEntry, &Entry) -> bool + Send),
+    ) -> Result<(), Errno> {
+        let omitted = Entry::omitted(self.fs.getattr(self.inode(node)?).await.map_err(refused)?);
+        self.readdir(node, after, &mut |name| add(name, &omitted)).await
     }
 }

@@ -1,0 +1,108 @@
+//! The blocks that this node has failed to read, for status and the log.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use block::device::DeviceError;
+use parking_lot::Mutex;
+
+use crate::error::one_line;
+use crate::types::{BlockAddr, InodeNo};
+
+/// The size of the record. Further blocks are only counted.
+pub const UNREADABLE_BLOCKS_MAX: usize = 1024;
+/// At most [`LOG_BURST`] messages are logged in this time.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_BURST: u32 = 10;
+
+/// A block whose last read failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnreadableBlock {
+    /// Its address, in filesystem blocks.
+    pub block: BlockAddr,
+    /// The inode that it belongs to. `None` for a resource group header or a bitmap, and if it is unknown.
+    pub inode: Option<InodeNo>,
+    /// The number of failed reads.
+    pub count: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Unreadable {
+    /// Spares every successful request the lock.
+    has_blocks: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    blocks: BTreeMap<BlockAddr, UnreadableBlock>,
+    total: u64,
+    interval_start: Duration,
+    logged: u32,
+    suppressed: u64,
+}
+
+impl Unreadable {
+    pub(crate) fn record(&self, block: BlockAddr, inode: Option<InodeNo>, error: &DeviceError, now: Duration) {
+        let mut state = self.state.lock();
+        state.total += 1;
+        let mut count = 1;
+        if state.blocks.len() < UNREADABLE_BLOCKS_MAX || state.blocks.contains_key(&block) {
+            let entry = state.blocks.entry(block).or_insert(UnreadableBlock { block, inode, count: 0 });
+            entry.inode = inode.or(entry.inode);
+            entry.count += 1;
+            count = entry.count;
+            self.has_blocks.store(true, Ordering::Relaxed);
+        }
+        if now.saturating_sub(state.interval_start) >= LOG_INTERVAL {
+            (state.interval_start, state.logged) = (now, 0);
+        }
+        if state.logged >= LOG_BURST || !count.is_power_of_two() {
+            state.suppressed += 1;
+            return;
+        }
+        state.logged += 1;
+        let suppressed = std::mem::take(&mut state.suppressed);
+        drop(state);
+        tracing::error!(
+            block = block.0, inode = inode.map(InodeNo::get), count, suppressed, error = %one_line(error),
+            "unreadable block; requests that need it fail with EIO. Check the device, and restore the file from a backup"
+        );
+    }
+
+    /// `count` blocks from `addr` on have been read, overwritten or freed.
+    pub(crate) fn remove(&self, addr: BlockAddr, count: u64) {
+        if !self.has_blocks.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut state = self.state.lock();
+        while let Some((&block, _)) = state.blocks.range(range(addr, count)).next() {
+            state.blocks.remove(&block);
+        }
+        self.has_blocks.store(!state.blocks.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Whether one of `count` blocks from `addr` on is recorded.
+    pub(crate) fn contains(&self, addr: BlockAddr, count: u64) -> bool {
+        self.has_blocks.load(Ordering::Relaxed) && self.state.lock().blocks.range(range(addr, count)).next().is_some()
+    }
+
+    pub(crate) fn list(&self) -> Vec<UnreadableBlock> {
+        self.state.lock().blocks.values().copied().collect()
+    }
+
+    pub(crate) fn total(&self) -> u64 {
+        self.state.lock().total
+    }
+
+    pub(crate) fn clear(&self) {
+        self.remove(BlockAddr(0), u64::MAX);
+    }
+}
+
+const fn range(addr: BlockAddr, count: u64) -> Range<BlockAddr> {
+    addr..BlockAddr(addr.0.saturating_add(count))
+}
