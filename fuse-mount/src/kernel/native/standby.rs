@@ -3,7 +3,7 @@
 //! Requests are deferred to the next daemon, and their processes wait. A standby replies only where waiting would keep
 //! a process from being killed, the kernel from dropping its caches, or an operator from unmounting.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -19,7 +19,7 @@ use super::super::{Errno, NodeId};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::opcode::Opcode;
 use super::channel::{Buffer, Channel, Received};
-use super::ledger::{Ledger, Slot, state};
+use super::ledger::{Ledger, Slot, Table, state};
 use super::notify::Notifier;
 use super::stoppable::Stoppable;
 use super::tracker::{has_unsynced, listed};
@@ -31,6 +31,12 @@ const POLL: Duration = Duration::from_millis(50);
 /// An invalidation that makes no progress for this long is waiting for a deferred request.
 const STUCK_AFTER: Duration = Duration::from_millis(200);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
+/// The position of the lock owner among the arguments of FLUSH.
+const FLUSH_OWNER: usize = 2;
+/// From the layout of the ledger's handle records: two words and a flag.
+const HANDLE_FLAGS: usize = 1;
+const HANDLE_NODE: usize = 2;
+const HANDLE_LOCKED: u64 = 2;
 const INVALIDATORS: usize = 8;
 const END: u64 = i64::MAX.unsigned_abs();
 /// During a restart, mount(8) and umount(8) wait for this long like other programs.
@@ -49,8 +55,11 @@ struct Shared {
     ledger: Arc<Ledger>,
     /// The requests that the kernel waits for.
     waiting: Mutex<Vec<Slot>>,
-    /// The next daemon restores the file locks, so it has to learn of each close(2).
+    /// The previous daemon writes all its changes.
     is_restart: bool,
+    /// The inodes that may have file locks, of whose close(2) calls the next daemon has to learn. For each, the lock
+    /// owners whose FLUSH is kept and has not been followed by a lock request.
+    locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
     /// The kernel may still have pages of the previous daemon.
     has_old_pages: AtomicBool,
     is_over: AtomicBool,
@@ -84,6 +93,7 @@ impl Standby {
         ledger.reload()?;
         let shared = Arc::new(Shared {
             channel: Arc::new(Channel::new(fuse)),
+            locked: Mutex::new(locked(&ledger).into_iter().map(|node| (node, HashSet::new())).collect()),
             ledger,
             waiting: Mutex::default(),
             is_restart,
@@ -182,6 +192,12 @@ impl Standby {
     }
 }
 
+/// The inodes that have a handle which may hold a file lock.
+fn locked(ledger: &Ledger) -> Vec<NodeId> {
+    let handles = ledger.records(Table::Handles).into_iter();
+    handles.filter(|it| it.get(HANDLE_FLAGS) & HANDLE_LOCKED != 0).map(|it| NodeId(it.get(HANDLE_NODE))).collect()
+}
+
 /// Releases the lock before the caller uses the value.
 fn pop(queue: &Mutex<Vec<NodeId>>) -> Option<NodeId> {
     queue.lock().pop()
@@ -211,6 +227,9 @@ impl Shared {
     fn hold(&self, slot: Slot) {
         // /proc/PID/exe may block while the process closes files in exec(2).
         let is_inspected = !matches!(slot.opcode(), Opcode::FLUSH | Opcode::WRITE) && !slot.locks_pages();
+        if matches!(slot.opcode(), Opcode::SETLK | Opcode::SETLKW) {
+            self.locked.lock().insert(slot.node(), HashSet::new());
+        }
         match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET => {}
             Opcode::NOTIFY_REPLY => self.ledger.finish(slot),
@@ -223,7 +242,8 @@ impl Shared {
                 self.answer_early(slot);
             }
             Opcode::RELEASE | Opcode::RELEASEDIR => self.answer_early(slot),
-            // There is no lock to release, and every exec(2) or exit(2) with a descriptor of the mount would wait.
+            // Every exec(2) or exit(2) with a descriptor of the mount would wait.
+            Opcode::FLUSH if !self.is_restart && self.may_release_locks(slot) => self.answer_early(slot),
             Opcode::FLUSH if !self.is_restart => self.answer(slot, 0),
             // There is nothing left to write, and sync(2) would wait on the whole host.
             Opcode::SYNCFS if !self.is_restart => {
@@ -239,6 +259,11 @@ impl Shared {
             _ if is_inspected && is_mount_command(slot.pid()) => self.administrative.lock().push(slot),
             _ => self.waiting.lock().push(slot),
         }
+    }
+
+    /// Whether the next daemon needs a FLUSH. It needs only one of a series by the same lock owner.
+    fn may_release_locks(&self, flush: Slot) -> bool {
+        self.locked.lock().get_mut(&flush.node()).is_some_and(|owners| owners.insert(flush.argument(FLUSH_OWNER)))
     }
 
     fn send(&self, slot: Slot, errno: i32) {
