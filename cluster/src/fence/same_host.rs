@@ -10,10 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-
 use super::machine::MachineId;
+use super::process::Process;
 use super::{FenceError, FenceMethod, Target};
 use crate::area::person::Host;
 
@@ -77,6 +75,10 @@ impl SameHostFence {
     /// # Errors
     /// It is not known, see [`FenceError::Unusable`].
     pub fn open(&self, host: &Host) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
+        Ok(self.process(host)?.map(Into::into))
+    }
+
+    fn process(&self, host: &Host) -> Result<Option<Process>, FenceError> {
         let failed = |doing| move |source: io::Error| FenceError::Io { method: NAME, doing, source };
         let refuse = |reason: &str| FenceError::Unusable { method: NAME, reason: reason.to_owned() };
         if !self.own.same_boot(host) {
@@ -88,12 +90,11 @@ impl SameHostFence {
         if host.pid == self.own.pid && host.start_time == self.own.start_time {
             return Err(refuse("the victim is this process"));
         }
-        let pid = i32::try_from(host.pid).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| refuse("the victim's PID is unknown"))?;
-        let process = match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(process) => process,
-            Err(rustix::io::Errno::SRCH) => return Ok(None),
-            Err(errno) => return Err(failed("cannot open the victim's process")(errno.into())),
+        if !i32::try_from(host.pid).is_ok_and(|pid| pid > 0) {
+            return Err(refuse("the victim's PID is unknown"));
+        }
+        let Some(process) = Process::open(host.pid).map_err(failed("cannot open the victim's process"))? else {
+            return Ok(None);
         };
         // From here on the number cannot be given to another process unseen.
         match start_time(host.pid) {
@@ -110,7 +111,7 @@ impl SameHostFence {
     /// # Errors
     /// It is not known, see [`FenceError::Unusable`].
     pub fn has_exited(&self, host: &Host) -> Result<bool, FenceError> {
-        match self.open(host)? {
+        match self.process(host)? {
             None => Ok(true),
             Some(process) => wait(&process, Duration::ZERO),
         }
@@ -131,20 +132,9 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 /// Whether the process exits within `timeout`.
-fn wait(process: &rustix::fd::OwnedFd, timeout: Duration) -> Result<bool, FenceError> {
+fn wait(process: &Process, timeout: Duration) -> Result<bool, FenceError> {
     let failed = |source| FenceError::Io { method: NAME, doing: "cannot wait for the victim to exit", source };
-    let span = Timespec {
-        tv_sec: i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX),
-        tv_nsec: i64::from(timeout.subsec_nanos()),
-    };
-    let mut fds = [PollFd::new(process, PollFlags::IN)];
-    loop {
-        match poll(&mut fds, Some(&span)) {
-            Ok(count) => return Ok(count > 0),
-            Err(rustix::io::Errno::INTR) => {}
-            Err(errno) => return Err(failed(errno.into())),
-        }
-    }
+    process.wait(Some(timeout)).map_err(failed)
 }
 
 impl FenceMethod for SameHostFence {
@@ -165,7 +155,7 @@ impl FenceMethod for SameHostFence {
 
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
         let host = &target.person.host;
-        let Some(process) = self.open(host)? else { return Ok(()) };
+        let Some(process) = self.process(host)? else { return Ok(()) };
         if wait(&process, Duration::ZERO)? {
             return Ok(());
         }
@@ -181,16 +171,11 @@ impl FenceMethod for SameHostFence {
                 return Err(FenceError::Io { method: NAME, doing: "cannot inspect the victim's process", source });
             }
         }
-        match pidfd_send_signal(&process, Signal::KILL) {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
-            Err(errno) => {
-                return Err(FenceError::Io {
-                    method: NAME,
-                    doing: "cannot kill the victim's process",
-                    source: errno.into(),
-                });
-            }
-        }
+        process.kill().map_err(|source| FenceError::Io {
+            method: NAME,
+            doing: "cannot kill the victim's process",
+            source,
+        })?;
         if wait(&process, self.timeout)? {
             return Ok(());
         }

@@ -7,14 +7,12 @@
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use block::ofd::{self, Lock};
+use cluster::fence::process::Process;
 use node::linux::folders;
-use rustix::event::{PollFd, PollFlags};
-use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::system::mountinfo::FsId;
@@ -146,7 +144,7 @@ pub struct Registered {
     file: File,
     path: PathBuf,
     /// Its process. Looked for while it lives: of one that is ending it can no longer be told which program it runs.
-    process: Option<OwnedFd>,
+    process: Option<Process>,
     /// What it said then.
     pub record: Record,
 }
@@ -295,8 +293,7 @@ impl Registered {
         // Shared, so that others who look meanwhile do not take this process for the daemon.
         ofd::wait_for(&self.file, Lock::Shared)?;
         if let Some(process) = &self.process {
-            let mut waited_for = [PollFd::new(process, PollFlags::IN)];
-            while rustix::event::poll(&mut waited_for, None) == Err(rustix::io::Errno::INTR) {}
+            process.wait(None)?;
         }
         Ok(self.refresh()?.clone())
     }
@@ -304,13 +301,12 @@ impl Registered {
 
 /// The process behind a file, if it is one that can be seen from here. The file's lock alone tells that the process has
 /// closed its files; the process tells when it is gone as a whole.
-fn process_of(record: &Record) -> Option<OwnedFd> {
-    let pid = Pid::from_raw(i32::try_from(record.pid).ok()?)?;
-    let pidfd = rustix::process::pidfd_open(pid, PidfdFlags::empty()).ok()?;
+fn process_of(record: &Record) -> Option<Process> {
+    let process = Process::open(record.pid).ok()??;
     // The number could belong to somebody else in this process's view of the system.
     let same = std::fs::read_link(format!("/proc/{}/exe", record.pid)).ok()?;
     let ours = std::env::current_exe().ok()?;
-    (same.file_name()? == ours.file_name()?).then_some(pidfd)
+    (same.file_name()? == ours.file_name()?).then_some(process)
 }
 
 fn read(file: &mut File) -> io::Result<Record> {

@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
 use anyhow::{Context, bail};
+use cluster::fence::process::Process;
 use fuse_mount::daemon::registry::Registered;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
-use rustix::process::{Pid, PidfdFlags, Signal};
 
 /// Space that has to be free below the temporary folder, in bytes.
 const SPACE_MIN_BYTES: u64 = 700 << 20;
@@ -137,15 +137,14 @@ impl Place {
     pub(super) fn kill(&self, node: usize) -> anyhow::Result<u32> {
         let daemon = self.daemon(node)?;
         let number = daemon.record.pid;
-        let pid = i32::try_from(number).ok().and_then(Pid::from_raw).context("the daemon has an invalid PID")?;
         let process =
-            rustix::process::pidfd_open(pid, PidfdFlags::empty()).context("cannot open the daemon's process")?;
+            Process::open(number).context("cannot open the daemon's process")?.context("the daemon has exited")?;
         // Nobody else may be hit, should the number have been given away meanwhile.
         let file = |path: &str| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
         if file(&format!("/proc/{number}/exe")) != file("/proc/self/exe") {
             bail!("process {number} is not the daemon of the volume");
         }
-        rustix::process::pidfd_send_signal(&process, Signal::KILL).context("cannot kill the daemon")?;
+        process.kill().context("cannot kill the daemon")?;
         daemon.wait().context("cannot wait for the daemon to exit")?;
         Ok(number)
     }
