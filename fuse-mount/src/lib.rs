@@ -17,6 +17,7 @@ mod host;
 pub mod kernel;
 pub mod log;
 pub mod mount;
+mod proxy;
 pub mod quota;
 mod system;
 

@@ -4,16 +4,20 @@
 
 use std::fs::{File, FileTimes};
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 use lunfs_tests::command::{bash, run, until};
+use lunfs_tests::detached::{self, Detached, wait_for_successor};
+
 use lunfs_tests::mount::{Mount, detach, mount_lunfs, process_state};
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
-use lunfs_tests::volume::{Kind, Volume, kind};
+use lunfs_tests::volume::{Kind, Volume, called, kind};
 use lunfs_tests::watchdog::Watchdog;
 
 /// Looks at a file that it has open, again and again. Once another node has changed it, what was there before is stale. Ends when it has
@@ -230,4 +234,216 @@ fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
     run(need::lunfs(), ["umount".as_ref(), dir.as_os_str()]).ok();
     volume.assert_clean();
     other.assert_clean();
+}
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A volume in a scratch folder.
+struct Setup {
+    volume: Volume,
+    scratch: Scratch,
+    _watchdog: Watchdog,
+}
+
+impl Setup {
+    fn new(name: &'static str) -> Self {
+        let watchdog = Watchdog::minutes(name, 15);
+        need::root_and_fuse();
+        need::tools(&["python3", "pgrep"]);
+        if kind() != Kind::Lunfs {
+            need::skip("needs lunfs");
+        }
+        let scratch = Scratch::new(name);
+        let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "3", "-J", "8"]);
+        Self { volume, scratch, _watchdog: watchdog }
+    }
+
+    fn mount(&self, node: &str) -> Detached {
+        Detached::mount(self.volume.image(), self.scratch.path(node), &format!("node={node}"))
+    }
+
+    /// Mounts under a seccomp filter, which all processes of the mount inherit. `rules` are its instructions.
+    fn mount_filtered(&self, node: &str, options: &str, rules: &str) -> (PathBuf, Guard) {
+        let dir = self.scratch.path(node);
+        std::fs::create_dir(&dir).unwrap();
+        let (mounted, program) = (Guard::new(Leftover::Mount(dir.clone())), called("mount.lunfs"));
+        let paths = [&program, self.volume.image(), &dir].map(|path| path.to_str().unwrap());
+        let options = format!("node={node},{options}");
+        run("python3", [&["-c", FILTERED, rules][..], &paths, &["-o", &options]].concat()).ok();
+        (dir, mounted)
+    }
+}
+
+const FILTERED: &str = r#"
+import ast, ctypes, os, struct, sys
+rules = ast.literal_eval(sys.argv[1]) + [(0x06, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+program = ctypes.create_string_buffer(struct.pack("HP", len(rules), ctypes.addressof(code)))
+assert ctypes.CDLL(None).prctl(22, 2, program, 0, 0) == 0
+os.execv(sys.argv[2], sys.argv[2:])
+"#;
+
+fn lunfs(command: &str, path: &Path) -> lunfs_tests::command::Outcome {
+    run(need::lunfs(), [command.as_ref(), path.as_os_str()])
+}
+
+fn write_durably(path: &Path, content: impl AsRef<[u8]>) {
+    std::fs::write(path, content).and_then(|()| File::open(path)?.sync_all()).unwrap();
+}
+
+fn signal(name: &str, pids: &[u32]) {
+    bash(&format!("kill -{name} \"$@\""), pids.iter().map(u32::to_string)).ok();
+}
+
+/// The child of a daemon that has `argument` on its command line.
+fn child_of(daemon: u32, argument: &str) -> u32 {
+    run("pgrep", ["-n", "-P", &daemon.to_string(), "-f", "--", argument]).ok().stdout.trim().parse().unwrap()
+}
+
+/// Whether all threads of a process have exited.
+fn has_exited(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+    threads <= 1 && matches!(process_state(pid), None | Some('Z'))
+}
+
+/// Threads that read a file on one node while one more writes it on another.
+#[derive(Default)]
+struct Contention {
+    reads: AtomicU64,
+    writes: AtomicU64,
+    errors: AtomicU64,
+    is_done: AtomicBool,
+}
+
+impl Contention {
+    /// Runs them during `work`, and returns the number of calls that have failed.
+    fn during(readers: &Path, writer: &Path, work: impl FnOnce(&Self)) -> u64 {
+        write_durably(&writer.join("busy"), vec![1; 1 << 20]);
+        write_durably(&writer.join("quiet"), "quiet");
+        let near = File::open(readers.join("busy")).unwrap();
+        let far = File::options().write(true).open(writer.join("busy")).unwrap();
+        let load = Self::default();
+        let pause = || std::thread::sleep(Duration::from_millis(1));
+        std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| load.repeat(&load.reads, || near.read_exact_at(&mut vec![0; 1 << 20], 0)));
+            }
+            scope.spawn(|| load.repeat(&load.reads, || std::fs::read(readers.join("quiet")).map(|_| pause())));
+            scope.spawn(|| load.repeat(&load.writes, || far.write_all_at(b"x", 0).map(|()| pause())));
+            let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&load)));
+            load.is_done.store(true, Ordering::Relaxed);
+            if worked.is_err() {
+                // The threads may be blocked on either mount.
+                [readers, writer].into_iter().for_each(|dir| drop(Guard::new(Leftover::Mount(dir.to_owned()))));
+            }
+            worked.unwrap();
+        });
+        load.errors.into_inner()
+    }
+
+    fn repeat(&self, count: &AtomicU64, call: impl Fn() -> std::io::Result<()>) {
+        while !self.is_done.load(Ordering::Relaxed) {
+            if call().is_ok() {
+                count.fetch_add(1, Ordering::Relaxed);
+            } else {
+                self.errors.fetch_add(1, Ordering::Relaxed);
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+    }
+
+    /// Waits until the glock has changed hands many times.
+    fn makes_progress(&self) {
+        let targets = [&self.reads, &self.writes].map(|count| (count, count.load(Ordering::Relaxed) + 50));
+        until("readers and writer go on", PATIENCE, || {
+            targets.iter().all(|(count, target)| count.load(Ordering::Relaxed) > *target)
+        });
+    }
+}
+
+/// `LUNFS_KILLS` sets the number of kills.
+#[test]
+fn a_daemon_killed_under_readers_of_a_contended_file_exits_and_readers_see_no_error() {
+    let setup = Setup::new("guardian-kills");
+    let kills = std::env::var("LUNFS_KILLS").map_or_else(|_| need::amount(8, 100), |count| count.parse().unwrap());
+    let (node, peer, mut slowest) = (setup.mount("node"), setup.mount("peer"), Duration::ZERO);
+    let errors = Contention::during(node.dir(), peer.dir(), |load| {
+        for kill in 1..=kills {
+            load.makes_progress();
+            let (began, old) = (Instant::now(), node.kill());
+            until(&format!("daemon {kill} has exited"), PATIENCE, || has_exited(old));
+            wait_for_successor(node.dir(), old);
+            slowest = slowest.max(began.elapsed());
+        }
+        load.makes_progress();
+    });
+    println!("{kills} kills, {errors} failed calls, slowest replacement {} ms", slowest.as_millis());
+    assert_eq!(errors, 0);
+    node.umount();
+    peer.umount();
+    setup.volume.assert_clean();
+}
+
+#[test]
+fn killing_daemon_and_guardian_ends_the_connection_and_leaves_no_process() {
+    let setup = Setup::new("guardian-both");
+    let peer = setup.mount("peer");
+    for round in 0..need::amount(4, 40) {
+        let node = setup.mount(&format!("node{round}"));
+        Contention::during(node.dir(), peer.dir(), |load| {
+            load.makes_progress();
+            let daemon = detached::daemon_at(node.dir());
+            let children = run("pgrep", ["-P", &daemon.to_string()]).ok().stdout;
+            signal("KILL", &[child_of(daemon, "--guard$"), daemon]);
+            let all: Vec<u32> = children.lines().map(|pid| pid.parse().unwrap()).chain([daemon]).collect();
+            until("all processes have exited", PATIENCE, || all.iter().copied().all(has_exited));
+            until("readers get errors", PATIENCE, || load.errors.load(Ordering::Relaxed) > 0);
+        });
+    }
+    peer.umount();
+}
+
+#[test]
+fn a_stopped_or_killed_proxy_costs_no_error_and_no_stale_read() {
+    let setup = Setup::new("guardian-proxy");
+    let (node, peer) = (setup.mount("node"), setup.mount("peer"));
+    let daemon = detached::daemon_at(node.dir());
+    write_durably(&peer.path("file"), "----");
+    let (file, mut content) = (File::open(node.path("file")).unwrap(), [0; 4]);
+    let errors = Contention::during(node.dir(), peer.dir(), |load| {
+        for name in ["STOP", "KILL", "TERM", "KILL"] {
+            load.makes_progress();
+            signal(name, &[child_of(daemon, "--proxy")]);
+            std::fs::write(peer.path("file"), name).unwrap();
+            file.read_exact_at(&mut content, 0).unwrap();
+            assert_eq!(content, name.as_bytes());
+        }
+        load.makes_progress();
+    });
+    assert_eq!((errors, detached::daemon_at(node.dir())), (0, daemon));
+    let proxy = child_of(daemon, "--proxy");
+    drop(file);
+    node.umount();
+    until("the proxy has exited", PATIENCE, || has_exited(proxy));
+    peer.umount();
+}
+
+#[test]
+fn a_killed_or_stopped_daemon_is_replaced_without_pidfd_open() {
+    let setup = Setup::new("guardian-pidfd");
+    // pidfd_open(2) fails with ENOSYS. For the second node, so does pidfd_send_signal(2).
+    let without = |call: u32| format!("(0x20, 0, 0, 0), (0x15, 0, 1, {call}), (0x06, 0, 0, 0x50026)");
+    let filters = [format!("[{}]", without(434)), format!("[{}, {}]", without(434), without(424))];
+    let nodes = [0, 1].map(|node| setup.mount_filtered(&format!("node{node}"), "dead_after=3", &filters[node]));
+    for (node, name) in [(0, "KILL"), (1, "STOP"), (0, "STOP")] {
+        let (dir, other) = (&nodes[node].0, &nodes[1 - node].0);
+        write_durably(&dir.join("file"), name);
+        let old = detached::daemon_at(dir);
+        signal(name, &[old]);
+        wait_for_successor(dir, old);
+        assert!(has_exited(old));
+        assert_eq!(std::fs::read_to_string(other.join("file")).unwrap(), name);
+    }
+    nodes.iter().for_each(|(dir, _)| drop(lunfs("umount", dir).ok()));
+    setup.volume.assert_clean();
 }

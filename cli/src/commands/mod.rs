@@ -141,6 +141,12 @@ pub(crate) fn lunfs() -> clap::Command {
 
 /// Runs the command that `arguments` (with the name of the program) ask for.
 pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
+    if let [program, first, rest @ ..] = &arguments[..]
+        && program == "lunfs"
+        && first == fuse_mount::daemon::proxy::ARGUMENT
+    {
+        return fuse_mount::daemon::proxy::run_as_proxy(rest).into();
+    }
     let called = arguments.first().and_then(|path| Path::new(path).file_name()?.to_str()).unwrap_or("lunfs");
     let called = match called {
         fsck::dispatch::NAME if fsck::dispatch::is_for_lunfs(&arguments) => "fsck.lunfs",

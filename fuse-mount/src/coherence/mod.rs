@@ -50,6 +50,7 @@ use failed_writes::FailedWrites;
 pub(crate) use guard_table::{GuardTable, InheritedTable};
 pub(crate) use mutant::Mutant;
 pub(crate) use pages::ALL;
+pub(crate) use probe::execute as execute_probe;
 
 /// Who else can change the volume, and so what the kernel may cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

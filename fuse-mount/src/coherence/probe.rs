@@ -1,28 +1,27 @@
 //! Probes: system calls that the daemon makes on its own mount, to refresh and inspect a kernel inode.
 //!
-//! FUSE never tells a server whether the kernel applied a reply. A thread that made the request itself can look.
-#![allow(unsafe_code)] // rustix has no `open_by_handle_at`, and closing descriptors by number is unsafe.
+//! FUSE never tells a server whether the kernel applied a reply. A thread that made the request itself can look. That
+//! thread is a worker of the [proxy](crate::proxy).
+#![allow(unsafe_code)] // rustix has no `open_by_handle_at`.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 
 use fs_core::attr::Ownership;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use crate::kernel::{NodeId, Notifier};
+use crate::proxy::{self, Kind};
 use crate::system::mountinfo::{self, FsId};
 
 /// Concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
 const RUNNING_MAX: usize = 256;
-/// Probe threads that are kept for reuse.
-const IDLE_MAX: usize = 4;
-const STACK_BYTES: usize = 256 << 10;
 /// The type of a FUSE file handle without a parent.
 const FILEID_INO64_GEN: i32 = 0x81;
 
@@ -37,7 +36,7 @@ pub(super) struct Target {
 }
 
 /// What a probe does before it reads the kernel's cached attributes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Action {
     Nothing,
     /// Makes the kernel send GETATTR and process the reply.
@@ -65,16 +64,29 @@ pub(super) enum Failure {
     Request(io::Error),
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+/// A probe as the proxy gets it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Call {
+    fs: (u32, u32),
+    /// The kernel's node ID.
+    node: u64,
+    ino: u64,
+    generation: u64,
+    requester: u32,
+    action: Action,
+}
+
+/// Size, user and group; or the error number of the probe's request.
+type Outcome = Result<(u64, u32, u32), i32>;
+
+/// In the proxy: where the mount was last found.
+static POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
 
 /// Runs probes.
 #[derive(Debug)]
 pub(super) struct Probes {
     fs: OnceLock<FsId>,
     kernel: OnceLock<Notifier>,
-    /// Where the mount was last found.
-    point: Mutex<PathBuf>,
-    idle: Mutex<Vec<Sender<Job>>>,
     /// The threads that are probing, each with the size that was reported to it.
     running: Mutex<Vec<(u32, Option<u64>)>>,
     permits: Arc<Semaphore>,
@@ -85,8 +97,6 @@ impl Default for Probes {
         Self {
             fs: OnceLock::new(),
             kernel: OnceLock::new(),
-            point: Mutex::default(),
-            idle: Mutex::default(),
             running: Mutex::default(),
             permits: Arc::new(Semaphore::new(RUNNING_MAX)),
         }
@@ -117,63 +127,69 @@ impl Probes {
     /// Runs one probe. It runs to its end even if the future is dropped.
     pub(super) async fn run(self: &Arc<Self>, target: Target, action: Action) -> Result<Finding, Failure> {
         let id = self.kernel.get().and_then(|kernel| kernel.id_of(target.node).ok());
-        let target = Target { node: id.map_or(target.node, NodeId), ..target };
+        let fs = self.fs.get().ok_or_else(|| Failure::Unreachable(io::ErrorKind::NotConnected.into()))?;
+        let Target { node, ino, generation, requester } = target;
+        let call = Call { fs: (fs.major, fs.minor), node: id.unwrap_or(node.0), ino, generation, requester, action };
         let lost = || Failure::Unreachable(io::Error::other("the probe thread ended"));
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| lost())?;
         let probes = Arc::clone(self);
-        // A probe thread cannot wake a task: that may write to a descriptor of the runtime.
         let relay = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            let idle = probes.idle.lock().pop();
-            let thread = idle.map_or_else(start_thread, Ok).map_err(Failure::Unreachable)?;
-            let ((sender, result), own) = (channel(), Arc::clone(&probes));
-            thread.send(Box::new(move || drop(sender.send(own.probe(target, action))))).map_err(|_| lost())?;
-            let result = result.recv().map_err(|_| lost())?;
-            let mut idle = probes.idle.lock();
-            if idle.len() < IDLE_MAX {
-                idle.push(thread);
-            }
-            result
+            probes.relay(call)
         });
         relay.await.map_err(|_| lost())?
     }
 
-    /// On a probe thread. Holds no reference to the mount on return.
-    fn probe(&self, target: Target, action: Action) -> Result<Finding, Failure> {
-        let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
-        self.running.lock().push((thread, None));
-        let cached = self.open(target).map_err(Failure::Unreachable).and_then(|inode| {
-            act(&inode, action).and_then(|()| stat(&inode, AtFlags::STATX_DONT_SYNC)).map_err(Failure::Request)
-        });
-        let reported = self.running.lock().extract_if(.., |(probe, _)| *probe == thread).find_map(|(_, size)| size);
-        cached.map(|stat| Finding {
-            size: stat.stx_size,
-            owner: Ownership { uid: stat.stx_uid, gid: stat.stx_gid },
-            reported,
-        })
-    }
-
-    fn open(&self, target: Target) -> io::Result<OwnedFd> {
-        let fs = *self.fs.get().ok_or(io::ErrorKind::NotConnected)?;
-        let by_handle = self.open_mount(fs).and_then(|mount| open_by_handle(&mount, target));
-        by_handle.or_else(|error| open_like_requester(fs, target).ok_or(error))
-    }
-
-    fn open_mount(&self, fs: FsId) -> io::Result<OwnedFd> {
-        let open = |point: &Path| {
-            let mount = open_path(point).ok()?;
-            stat(&mount, AtFlags::STATX_DONT_SYNC).is_ok_and(|stat| fs_of(&stat) == fs).then_some(mount)
+    fn relay(&self, call: Call) -> Result<Finding, Failure> {
+        let mut reported = None;
+        let observe = |thread, begins| {
+            let mut running = self.running.lock();
+            if begins {
+                running.push((thread, None));
+            } else {
+                reported = running.extract_if(.., |(probe, _)| *probe == thread).find_map(|(_, size)| size);
+            }
         };
-        let last = self.point.lock().clone();
-        if let Some(mount) = open(&last) {
-            return Ok(mount);
-        }
-        let mut mounts = mountinfo::read()?.into_iter().filter(|mount| mount.fs == fs);
-        let found = mounts.find_map(|mount| Some((open(&mount.point)?, mount.point)));
-        let (mount, point) = found.ok_or_else(|| io::Error::other("the mount is detached or covered"))?;
-        *self.point.lock() = point;
-        Ok(mount)
+        let request = serde_json::to_vec(&call).map_err(|error| Failure::Unreachable(error.into()))?;
+        let reply = proxy::call_observed(Kind::Probe, &[&request], observe);
+        let reply = reply.unwrap_or_else(|| Err(io::Error::other("the daemon has no proxy process")));
+        let outcome: Outcome =
+            reply.and_then(|reply| Ok(serde_json::from_slice(&reply)?)).map_err(Failure::Unreachable)?;
+        let (size, uid, gid) = outcome.map_err(|errno| Failure::Request(io::Error::from_raw_os_error(errno)))?;
+        Ok(Finding { size, owner: Ownership { uid, gid }, reported })
     }
+}
+
+/// The proxy's side of a probe, on a thread with its own working directory. Holds no reference to the mount on return.
+///
+/// # Errors
+/// The inode cannot be opened.
+pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
+    let target: Call = serde_json::from_slice(request)?;
+    let fs = FsId { major: target.fs.0, minor: target.fs.1 };
+    let by_handle = open_mount(fs).and_then(|mount| open_by_handle(&mount, target));
+    let inode = by_handle.or_else(|error| open_like_requester(fs, target).ok_or(error))?;
+    let outcome: Outcome = act(&inode, target.action)
+        .and_then(|()| stat(&inode, AtFlags::STATX_DONT_SYNC))
+        .map(|stat| (stat.stx_size, stat.stx_uid, stat.stx_gid))
+        .map_err(|error| error.raw_os_error().unwrap_or(libc::EIO));
+    Ok(serde_json::to_vec(&outcome)?)
+}
+
+fn open_mount(fs: FsId) -> io::Result<OwnedFd> {
+    let open = |point: &Path| {
+        let mount = open_path(point).ok()?;
+        stat(&mount, AtFlags::STATX_DONT_SYNC).is_ok_and(|stat| fs_of(&stat) == fs).then_some(mount)
+    };
+    let last = POINT.lock().clone();
+    if let Some(mount) = open(&last) {
+        return Ok(mount);
+    }
+    let mut mounts = mountinfo::read()?.into_iter().filter(|mount| mount.fs == fs);
+    let found = mounts.find_map(|mount| Some((open(&mount.point)?, mount.point)));
+    let (mount, point) = found.ok_or_else(|| io::Error::other("the mount is detached or covered"))?;
+    *POINT.lock() = point;
+    Ok(mount)
 }
 
 fn act(inode: &OwnedFd, action: Action) -> io::Result<()> {
@@ -205,7 +221,7 @@ fn open_path(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-fn open_by_handle(mount: &OwnedFd, target: Target) -> io::Result<OwnedFd> {
+fn open_by_handle(mount: &OwnedFd, target: Call) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Handle {
         len_bytes: u32,
@@ -213,7 +229,7 @@ fn open_by_handle(mount: &OwnedFd, target: Target) -> io::Result<OwnedFd> {
         words: [u32; 3],
     }
     let low = |number: u64| u32::try_from(number & u64::from(u32::MAX)).unwrap_or(0);
-    let words = [low(target.node.0 >> 32), low(target.node.0), low(target.generation)];
+    let words = [low(target.node >> 32), low(target.node), low(target.generation)];
     let mut handle = Handle { len_bytes: 12, kind: FILEID_INO64_GEN, words };
     // The call refuses an `O_PATH` descriptor as the mount, but accepts the working directory.
     rustix::process::fchdir(mount)?;
@@ -230,7 +246,7 @@ fn open_by_handle(mount: &OwnedFd, target: Target) -> io::Result<OwnedFd> {
 }
 
 /// Finds the inode among the requester's descriptors. This needs neither a visible mount nor `CAP_DAC_READ_SEARCH`.
-fn open_like_requester(fs: FsId, target: Target) -> Option<OwnedFd> {
+fn open_like_requester(fs: FsId, target: Call) -> Option<OwnedFd> {
     let is_target = |stat: Statx| fs_of(&stat) == fs && stat.stx_ino == target.ino;
     let links = std::fs::read_dir(format!("/proc/{}/fd", target.requester)).ok()?.flatten().map(|link| link.path());
     links
@@ -238,34 +254,4 @@ fn open_like_requester(fs: FsId, target: Target) -> Option<OwnedFd> {
         .filter_map(|link| open_path(&link).ok())
         // The requester may have reused the number meanwhile.
         .find(|inode| stat(inode, AtFlags::STATX_DONT_SYNC).is_ok_and(is_target))
-}
-
-/// Starts a thread with its own working directory and its own, empty descriptor table.
-///
-/// If the daemon is killed during a probe, the thread cannot exit until the guardian has replied. It must
-/// not keep the daemon's descriptors open meanwhile: the guardian and the peers detect the death by their closing.
-fn start_thread() -> io::Result<Sender<Job>> {
-    let ((jobs, queue), (started, start)) = (channel::<Job>(), channel());
-    std::thread::Builder::new().name("lunfs-probe".to_owned()).stack_size(STACK_BYTES).spawn(move || {
-        let isolated = isolate();
-        let is_isolated = isolated.is_ok();
-        if started.send(isolated).is_ok() && is_isolated {
-            queue.iter().for_each(|job| job());
-        }
-    })?;
-    start.recv().map_err(io::Error::other)?.map(|()| jobs)
-}
-
-fn isolate() -> io::Result<()> {
-    // SAFETY: this thread uses only the descriptors that it opens afterwards, and passes none to another thread.
-    if unsafe { libc::unshare(libc::CLONE_FILES | libc::CLONE_FS) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    let links = std::fs::read_dir("/proc/thread-self/fd")?.flatten();
-    let copies: Vec<i32> = links.filter_map(|link| link.file_name().to_str()?.parse().ok()).collect();
-    for fd in copies {
-        // SAFETY: the table is this thread's copy, and no value on this thread owns one of its descriptors.
-        unsafe { libc::close(fd) };
-    }
-    Ok(())
 }

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use crate::kernel::{NodeId, Notifier};
 use crate::system::mountinfo::FsId;
-use crate::system::syscall;
+use crate::system::own_mount::Call;
 
 /// Before Linux 6.18 the daemon can only evict all unused inodes, which is costly. It does so at most this often.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ impl Pruner {
 
     fn prune_all(&self, number: u64) -> std::io::Result<()> {
         match self.fs.get() {
-            Some(fs) if self.pauses.lock().are_over(number, Instant::now()) => syscall::forget_unused(*fs),
+            Some(fs) if self.pauses.lock().are_over(number, Instant::now()) => Call::ForgetUnused.on(*fs),
             _ => Ok(()),
         }
     }

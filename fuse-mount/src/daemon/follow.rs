@@ -22,7 +22,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 use crate::system::mountinfo::{self, FsId, Mount};
-use crate::system::syscall;
+use crate::system::own_mount::Call;
 
 /// How long other changes of mounts are left to gather: a machine that starts containers has many.
 const GATHER: Duration = Duration::from_millis(100);
@@ -137,9 +137,9 @@ async fn follow_read_only(volume: &Fs, mount: &Mount) {
             tracing::warn!(
                 "cannot remount read-write: the volume was mounted read-only; unmount it and mount it with -o rw"
             );
-            let mount = mount.clone();
+            let (call, fs) = (Call::SetReadOnly(mount.id), mount.fs);
             // The kernel asks the daemon to write what it has, and waits.
-            let set = tokio::task::spawn_blocking(move || syscall::set_fs_read_only(&mount)).await;
+            let set = tokio::task::spawn_blocking(move || call.on(fs)).await;
             if !set.is_ok_and(|set| set.is_ok()) {
                 tracing::warn!("cannot restore the read-only flag; the mount is listed as rw, but writes fail");
             }

@@ -11,18 +11,17 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
+use cluster::fence::process::Process;
 use cluster::id::Tick;
 use cluster::times::{DeadAfter, Lease};
 use node::linux::clock::now;
 use node::linux::under_way::Notes;
-use rustix::event::{PollFd, PollFlags};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::MountRequest;
@@ -88,15 +87,10 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
     }
     watch.end_connection();
     if remounts {
-        watch.daemon.iter().for_each(wait_for_exit);
+        watch.daemon.iter().for_each(|daemon| _ = daemon.wait(None));
         attempt().remount();
     }
     status::OK
-}
-
-fn wait_for_exit(daemon: &OwnedFd) {
-    let mut fds = [PollFd::new(daemon, PollFlags::IN)];
-    while rustix::event::poll(&mut fds, None) == Err(rustix::io::Errno::INTR) {}
 }
 
 /// How a daemon has ended.
@@ -133,7 +127,7 @@ struct Watch {
     kernel: Notifier,
     pid: u32,
     /// `None`: it has exited.
-    daemon: Option<OwnedFd>,
+    daemon: Option<Process>,
     /// Locked until the kernel has no pages any more.
     notes: Option<Notes>,
     fs: FsId,
@@ -168,12 +162,11 @@ impl Watch {
         };
         let notes = Notes::of(pid);
         notes.guard()?;
-        let process = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidData)?;
         Ok(Self {
             events,
             kernel: Notifier::over(kernel),
             pid,
-            daemon: pidfd_open(process, PidfdFlags::empty()).ok(),
+            daemon: Process::open(pid)?,
             notes: Some(notes),
             fs,
             table,
@@ -225,7 +218,7 @@ impl Watch {
             self.table.confirm();
         }
         self.notes = None;
-        self.daemon.iter().for_each(|daemon| vacancy.wait_for_exit(self.pid, daemon));
+        self.daemon.iter().for_each(|daemon| vacancy.wait_for_exit(daemon));
         vacancy.fill(attempt)
     }
 
@@ -275,7 +268,7 @@ impl Watch {
     fn hears_nothing(&mut self) -> Option<Duration> {
         let rest = self.until.since(now());
         match &self.step {
-            // One of its threads waits for a reply, and keeps the pipe open.
+            // One of its threads waits for the disk, and keeps the pipe open.
             _ if is_dead(self.pid) => return None,
             Step::Nothing if rest.0 > 0 => return Some(Duration::from_micros(rest.0)),
             Step::Nothing => {
@@ -293,7 +286,9 @@ impl Watch {
                 tracing::error!(
                     fs = %self.fs, pid = self.pid, "daemon is still not responding; killing it and starting a new one"
                 );
-                self.daemon.iter().for_each(|daemon| _ = pidfd_send_signal(daemon, Signal::KILL));
+                if let Some(Err(error)) = self.daemon.as_ref().map(Process::kill) {
+                    tracing::error!(pid = self.pid, %error, "cannot kill the daemon; no new one starts until it has exited");
+                }
                 return None;
             }
             // Somebody may be looking into it.

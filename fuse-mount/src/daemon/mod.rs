@@ -44,6 +44,7 @@ pub(crate) mod follow;
 pub mod guardian;
 mod memory;
 mod priority;
+pub mod proxy;
 mod restart;
 mod serve;
 pub mod services;

@@ -12,7 +12,6 @@ use fs_core::fs::Fs;
 use fs_core::glock::service::LockService;
 use futures_util::FutureExt;
 use node::runtime::{Alone, Neighbourhood, Sharing};
-use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -35,7 +34,8 @@ use crate::host::KernelHost;
 use crate::kernel::{Ended, NodeId, Notifier, Tracker};
 use crate::system::mountinfo::FsId;
 use crate::system::options::Options;
-use crate::system::{connection, settings, syscall, utab};
+use crate::system::own_mount::Call;
+use crate::system::{connection, settings, utab};
 
 /// How long the kernel may take to forget a file: it waits for requests that may wait for the disk.
 const FORGET_MAX: Duration = Duration::from_secs(5);
@@ -104,6 +104,7 @@ pub(super) fn serve(
         None => attach(volume, claim, places, options, reporter),
     };
     let served = attached.and_then(|mut attached| {
+        attached.session.notifier().iter().for_each(|kernel| super::proxy::start(kernel, attached.fs, options.single));
         guardian = guarded.and_then(|guarded| guard(runtime, &attached, guarded, options));
         takeover.iter().for_each(|takeover| takeover.commit());
         tracker.clone_from(&attached.tracker);
@@ -359,12 +360,12 @@ async fn forget(kernel: &Notifier, volume: &Fs) {
 /// Unmounts on behalf of a signal: also if somebody uses the volume. `answers`: it can be asked for something.
 async fn unmount(fs: FsId, answers: bool) {
     let unmounted = tokio::task::spawn_blocking(move || {
-        if let Err(error) = syscall::unmount_all(fs, UnmountFlags::empty()) {
+        if let Err(error) = Call::Unmount.on(fs) {
             tracing::warn!(%error, "mount is busy; forcing the unmount, after which open files fail");
             // Pages that were changed through mmap are only in the kernel yet.
             if !answers {
                 tracing::warn!("dirty mmap pages are lost because the node has no lease");
-            } else if let Err(error) = syscall::sync(fs) {
+            } else if let Err(error) = Call::Sync.on(fs) {
                 tracing::warn!(%error, "cannot write back dirty mmap pages; they may be lost");
             }
             detach_now(fs);
@@ -377,7 +378,7 @@ async fn unmount(fs: FsId, answers: bool) {
 
 /// Takes the volume out of the tree and ends the connection, whoever uses it.
 fn detach_now(fs: FsId) {
-    syscall::unmount_all(fs, UnmountFlags::DETACH | UnmountFlags::FORCE).ok();
+    Call::Detach.on(fs).ok();
     if let Err(error) = connection::abort(fs) {
         tracing::debug!(%error, "no FUSE connection to abort");
     }

@@ -17,6 +17,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cluster::fence::process::Process;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal};
@@ -24,7 +25,7 @@ use rustix::process::{Pid, Signal};
 use super::again::Attempt;
 use super::guardian::Ending;
 use super::restart::Note;
-use crate::kernel::{Blockers, Field, Ledger, Notifier, READER_NAME, Standby, state_of};
+use crate::kernel::{Field, Ledger, Notifier, READER_NAME, Standby, state_of};
 
 pub(super) const READY: u8 = b'r';
 pub(super) const GO: u8 = b'g';
@@ -35,8 +36,6 @@ const POLL: Duration = Duration::from_millis(20);
 /// A killed thread leaves read(2) or write(2) at once, unless it does not get to run.
 const READERS_EXIT_MAX: Duration = Duration::from_secs(1);
 const REMIND_EVERY: Duration = Duration::from_secs(30);
-/// The system calls in which a daemon waits for a kernel lock of its own mount.
-const LOCKING_CALLS: [libc::c_long; 3] = [libc::SYS_writev, libc::SYS_lseek, libc::SYS_removexattr];
 
 /// A connection without a daemon.
 pub(super) struct Vacancy<'a> {
@@ -108,18 +107,8 @@ impl<'a> Vacancy<'a> {
     }
 
     /// Waits for the exit of the old daemon, which the next one needs in order to fence it.
-    pub(super) fn wait_for_exit(&mut self, pid: u32, daemon: &OwnedFd) {
-        let is_locking = |thread: PathBuf| {
-            let call = text(thread.join("syscall"));
-            call.split(' ').next().and_then(|number| number.parse().ok()).is_some_and(|it| LOCKING_CALLS.contains(&it))
-        };
-        let mut blocked_since = None;
+    pub(super) fn wait_for_exit(&mut self, daemon: &Process) {
         while !is_readable(daemon, POLL) && !self.standby.is_over() {
-            let is_blocked = is_dead(pid) && threads(pid).any(is_locking);
-            blocked_since = is_blocked.then(|| blocked_since.unwrap_or_else(Instant::now));
-            if let Some(blockers) = blocked_since.and_then(|since| Blockers::after(since.elapsed())) {
-                self.standby.fail(blockers);
-            }
             self.remind();
         }
     }

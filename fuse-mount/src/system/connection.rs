@@ -10,10 +10,18 @@ const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 /// Bits of a device number within the kernel that hold the minor one.
 const MINOR_BITS: u32 = 20;
 
-/// The directory's name is the device number as one figure. Filesystems without a device have major number 0.
+/// The device number as one figure. Filesystems without a device have major number 0.
+pub(crate) const fn number(fs: FsId) -> u32 {
+    (fs.major << MINOR_BITS) | fs.minor
+}
+
+/// The inverse of [`number`].
+pub(crate) const fn with_number(number: u32) -> FsId {
+    FsId { major: number >> MINOR_BITS, minor: number & ((1 << MINOR_BITS) - 1) }
+}
+
 fn path(fs: FsId) -> PathBuf {
-    let number = (u64::from(fs.major) << MINOR_BITS) | u64::from(fs.minor);
-    Path::new(CONNECTIONS).join(number.to_string())
+    Path::new(CONNECTIONS).join(number(fs).to_string())
 }
 
 /// Whether the kernel still has this filesystem mounted somewhere. `None` if that cannot be seen here.

@@ -6,6 +6,7 @@ pub mod features;
 pub mod leftover;
 pub mod mountinfo;
 pub mod options;
+pub(crate) mod own_mount;
 pub mod registry;
 pub mod secret_option;
 pub mod settings;

@@ -50,7 +50,7 @@ pub use ledger::VERSION as LEDGER_VERSION;
 pub(crate) use ledger::{Field, Ledger};
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
-pub(crate) use standby::{Blockers, Standby};
+pub(crate) use standby::Standby;
 pub(crate) use tracker::{Tracker, listed};
 
 use answer::Reply;

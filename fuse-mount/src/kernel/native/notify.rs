@@ -1,7 +1,8 @@
 //! Notifications: what the filesystem tells the kernel without being asked.
 //!
 //! Most of them wait for locks that requests in flight may hold. Hence they are for threads of their own: never for one that
-//! answers requests, and never under a lock that a handler may need.
+//! answers requests, and never under a lock that a handler may need. A daemon sends those through its
+//! [proxy](crate::proxy).
 
 use std::collections::HashMap;
 use std::io;
@@ -24,6 +25,7 @@ use super::channel::Channel;
 use super::late_writes::LateWrites;
 use super::readers::Readers;
 use super::tracker::Tracker;
+use crate::proxy::{self, Kind};
 
 /// Notifications have no number of their own.
 const NO_REQUEST: u64 = 0;
@@ -92,7 +94,7 @@ impl Notifier {
         Ok(id.ok_or(rustix::io::Errno::NOENT)?.0)
     }
 
-    /// Whether a thread is sending a notification. The process cannot exit while one waits for a request.
+    /// Whether a notification is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.retrievals.sending.load(Ordering::SeqCst) > 0
     }
@@ -129,9 +131,33 @@ impl Notifier {
         self.channel.as_fd().try_clone_to_owned()
     }
 
+    /// A new open file description of the same connection. Closing it fails no request.
+    pub(crate) fn clone_connection(&self) -> io::Result<OwnedFd> {
+        self.channel.of_same_connection()?.as_fd().try_clone_to_owned()
+    }
+
+    /// Sends a notification that waits for no request.
     fn send(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
+        self.counted(|| self.channel.send(NO_REQUEST, kind, parts))
+    }
+
+    /// Sends a notification that takes a page or inode lock, which a request may hold.
+    fn send_locking(&self, kind: i32, parts: &[&[u8]]) -> io::Result<()> {
+        self.counted(|| match proxy::call(Kind::Notification, &[&[kind.as_bytes()], parts].concat()) {
+            Some(sent) => sent.map(drop),
+            None => self.channel.send(NO_REQUEST, kind, parts),
+        })
+    }
+
+    /// The proxy's side of a notification.
+    pub(crate) fn execute(fuse: OwnedFd, request: &[u8]) -> io::Result<()> {
+        let (kind, body) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;
+        Channel::new(fuse).send(NO_REQUEST, i32::from_ne_bytes(*kind), &[body])
+    }
+
+    fn counted(&self, send: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.retrievals.sending.fetch_add(1, Ordering::SeqCst);
-        let sent = self.channel.send(NO_REQUEST, kind, parts);
+        let sent = send();
         self.retrievals.sending.fetch_sub(1, Ordering::SeqCst);
         sent
     }
@@ -143,7 +169,7 @@ impl Notifier {
     pub fn invalidate_pages(&self, node: NodeId, offset_bytes: u64, len_bytes: u64) -> io::Result<()> {
         let number = |value| i64::try_from(value).map_err(|_| io::ErrorKind::InvalidInput);
         let (off, len) = (number(offset_bytes)?, number(len_bytes)?);
-        self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
+        self.send_locking(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
     }
 
     /// Returns when nothing is on its way any more of a range of a file that the kernel has forgotten.
@@ -203,7 +229,7 @@ impl Notifier {
 
     fn entry(&self, parent: NodeId, name: &[u8], flags: u32) -> io::Result<()> {
         let message = NotifyInvalEntryOut { parent: self.id_of(parent)?, namelen: len(name)?, flags };
-        self.send(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
+        self.send_locking(notify::INVAL_ENTRY, &[&joined(message.as_bytes(), name)])
     }
 
     /// Says that a name has been removed, so that who watches the directory is told. ENOENT as above; EBUSY if something is
@@ -211,13 +237,13 @@ impl Notifier {
     pub fn delete(&self, parent: NodeId, child: NodeId, name: &[u8]) -> io::Result<()> {
         let message =
             NotifyDeleteOut { parent: self.id_of(parent)?, child: self.id_of(child)?, namelen: len(name)?, padding: 0 };
-        self.send(notify::DELETE, &[&joined(message.as_bytes(), name)])
+        self.send_locking(notify::DELETE, &[&joined(message.as_bytes(), name)])
     }
 
     /// Puts data into the page cache. Data past the end is seen once the file is that long: the kernel asks for its size.
     pub fn store(&self, node: NodeId, offset_bytes: u64, data: &[u8]) -> io::Result<()> {
         let message = NotifyStoreOut { nodeid: self.id_of(node)?, offset: offset_bytes, size: len(data)?, padding: 0 };
-        self.send(notify::STORE, &[message.as_bytes(), data])
+        self.send_locking(notify::STORE, &[message.as_bytes(), data])
     }
 
     /// Asks for what is in the page cache. The pages arrive later, or the session ends. Only the native transport can
@@ -256,7 +282,7 @@ impl Notifier {
         let count = u32::try_from(nodes.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
         let message = NotifyPruneOut { count, padding: 0, spare: 0 };
         let numbers: Vec<u64> = nodes.iter().map(|node| self.id_of(*node).unwrap_or(0)).collect();
-        self.send(notify::PRUNE, &[message.as_bytes(), numbers.as_bytes()])
+        self.send_locking(notify::PRUNE, &[message.as_bytes(), numbers.as_bytes()])
     }
 }
 

@@ -70,7 +70,7 @@ struct Shared {
 
 /// Which deferred requests to fail, because a thread waits for a kernel lock that one of them may hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blockers {
+enum Blockers {
     /// Those that hold pages. The kernel repeats a failed readahead.
     Pages,
     All,
@@ -78,7 +78,7 @@ pub(crate) enum Blockers {
 
 impl Blockers {
     /// For a thread that has been blocked for `time`.
-    pub(crate) fn after(time: Duration) -> Option<Self> {
+    fn after(time: Duration) -> Option<Self> {
         (time >= STUCK_AFTER).then_some(if time < STUCK_AFTER * 2 { Self::Pages } else { Self::All })
     }
 }
@@ -142,10 +142,6 @@ impl Standby {
     }
 
     /// Fails deferred requests with EIO.
-    pub(crate) fn fail(&self, blockers: Blockers) {
-        self.fail_if(blockers, |_| true);
-    }
-
     fn fail_if(&self, blockers: Blockers, is_suspect: impl Fn(Slot) -> bool) {
         let blocks = |slot: &mut Slot| (blockers == Blockers::All || slot.locks_pages()) && is_suspect(*slot);
         let failed: Vec<Slot> = self.shared.waiting.lock().extract_if(.., blocks).collect();

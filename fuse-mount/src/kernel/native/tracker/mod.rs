@@ -220,7 +220,7 @@ impl Tracker {
         let is_needed = || match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET | Opcode::DESTROY => true,
             Opcode::READ if slot.locks_pages() => true,
-            _ => slot.is_writeback() || std::path::Path::new(&format!("/proc/self/task/{}", slot.pid())).exists(),
+            _ => slot.is_writeback() || crate::proxy::is_own(slot.pid()),
         };
         let defers = match *intake {
             _ if matches!(slot.opcode(), Opcode::INTERRUPT | Opcode::NOTIFY_REPLY) => false,

@@ -1,0 +1,58 @@
+//! Starts the daemon's [proxy](crate::proxy), and is the entry point of that process.
+
+#![allow(unsafe_code)] // signal(2)
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use crate::coherence::execute_probe;
+use crate::error::status;
+use crate::kernel::Notifier;
+pub use crate::proxy::ARGUMENT;
+use crate::proxy::{self, Kind, worker};
+use crate::system::mountinfo::FsId;
+use crate::system::{connection, own_mount};
+
+/// To be called before the daemon serves the connection `kernel` of `fs`. `is_lazy`: few calls are expected.
+pub(super) fn start(kernel: &Notifier, fs: FsId, is_lazy: bool) {
+    match kernel.descriptor().and_then(|served| Ok((served, kernel.clone_connection()?))) {
+        Ok((served, clone)) => proxy::enable(served.as_fd(), clone, connection::number(fs), is_lazy),
+        Err(error) => tracing::error!(
+            %error,
+            "cannot clone /dev/fuse for the proxy process; file sizes are not verified, and replacing the daemon may be slow"
+        ),
+    }
+}
+
+/// Runs as the proxy of the daemon that has started this process. `arguments` follow [`ARGUMENT`]. To be called before
+/// anything else in the process. Returns the exit status.
+#[must_use]
+pub fn run_as_proxy(arguments: &[OsString]) -> u8 {
+    // A service manager signals all processes of a unit, and the daemon still needs this one then.
+    for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+    let namespace = worker::pin_namespace();
+    super::detach::close_inherited(namespace.as_ref().map(AsRawFd::as_raw_fd).as_slice());
+    std::mem::forget(namespace);
+    rustix::thread::set_name(c"lunfs-proxy").ok();
+    super::memory::stay_beside_daemon();
+    let watched = arguments.first().and_then(|number| number.to_str()?.parse().ok());
+    let abort = || {
+        // The number of a connection that has ended may belong to another mount by now.
+        if io::stdout().as_fd().try_clone_to_owned().is_ok_and(|fuse| !Notifier::over(fuse).is_over()) {
+            watched.map(|number| connection::abort(connection::with_number(number)));
+        }
+    };
+    worker::serve(execute, watched, abort).map_or(status::SYSTEM, |()| status::OK)
+}
+
+fn execute(kind: Kind, request: &[u8], fuse: Option<OwnedFd>) -> io::Result<Vec<u8>> {
+    match kind {
+        Kind::Notification => Notifier::execute(fuse.ok_or(rustix::io::Errno::BADF)?, request).map(|()| Vec::new()),
+        Kind::Probe => execute_probe(request),
+        Kind::Mount => own_mount::execute(request),
+    }
+}

@@ -1,0 +1,221 @@
+//! The *proxy*: a child process that makes the daemon's calls on its own mount.
+//!
+//! A system call on the mount, or a notification that takes a page or inode lock, can wait uninterruptibly for a FUSE
+//! reply. A daemon thread in such a call would keep a killed daemon from exiting, and no other daemon can reply before
+//! that exit. So no daemon thread makes one: it sends the call to a *worker* thread of the proxy and waits on a socket.
+//!
+//! Invariants:
+//! * The proxy has neither the disk, nor its claim, nor the guardian's pipe.
+//! * Every call can be repeated, and can complete under a later daemon: it does nothing to the kernel's caches that
+//!   memory pressure or another program could not do.
+//! * The proxy does not keep a connection that nothing serves alive ([`worker::serve`]).
+
+mod socket;
+pub(crate) mod worker;
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use block::ofd::{self, Lock, Range};
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{Pid, Signal};
+
+use socket::{MESSAGE_MAX_BYTES, Socket};
+
+/// The first argument of a proxy. The second is the number of its connection, unless it is not to watch that.
+pub const ARGUMENT: &str = "--proxy";
+
+/// Workers that are kept for reuse.
+const IDLE_MAX: usize = 16;
+/// How often a call is sent, if proxies keep dying.
+const ATTEMPTS_MAX: usize = 3;
+/// After a failure to start a proxy, calls do without one for this long.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// A call that takes this long may be waiting for a proxy that has been stopped.
+const CONTINUE_AFTER: Duration = Duration::from_millis(500);
+
+static PROXY: Mutex<Option<Arc<Proxy>>> = Mutex::new(None);
+/// The IDs of the workers that are executing a call of this process.
+static WORKING: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+
+/// Selects the module that decodes a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// The worker also gets a descriptor of the connection.
+    Notification,
+    Probe,
+    Mount,
+}
+
+#[derive(Debug)]
+struct Proxy {
+    /// Another open file description than the one from which requests are read.
+    fuse: OwnedFd,
+    watched: Option<u32>,
+    idle: Mutex<Vec<Worker>>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    process: Option<Process>,
+    failed_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Process {
+    child: Child,
+    control: Socket,
+}
+
+#[derive(Debug)]
+struct Worker {
+    socket: Socket,
+    process: Pid,
+    thread: u32,
+}
+
+/// The byte of /dev/fuse that is locked for as long as a daemon or guardian holds the connection `number`.
+fn sign(number: u32) -> Range {
+    Range { start: number.into(), len: 1 }
+}
+
+/// Sends this process's calls to a proxy from now on. `served` is the descriptor from which the requests of the
+/// connection `number` are read, and `clone` another description of it. `is_lazy`: the first call starts the process.
+pub(crate) fn enable(served: BorrowedFd<'_>, clone: OwnedFd, number: u32, is_lazy: bool) {
+    // The proxy sees the lock only through the same device node.
+    let node = |fd: BorrowedFd<'_>| rustix::fs::fstat(fd).map(|stat| (stat.st_dev, stat.st_ino));
+    let is_signed = node(served) == node(clone.as_fd()) && ofd::try_lock(served, Lock::Shared, sign(number)).is_ok();
+    let watched = is_signed.then_some(number);
+    let proxy = Arc::new(Proxy { fuse: clone, watched, idle: Mutex::default(), state: Mutex::default() });
+    if !is_lazy {
+        proxy.state.lock().process = proxy.spawn().ok();
+    }
+    *PROXY.lock() = Some(proxy);
+}
+
+/// Whether a request of `thread` comes from this daemon: from a worker on its behalf, or from one of its threads.
+pub(crate) fn is_own(thread: u32) -> bool {
+    WORKING.lock().contains(&thread) || std::path::Path::new(&format!("/proc/self/task/{thread}")).exists()
+}
+
+/// Has a worker execute `request`, and returns its result. `None`: this process has no proxy. Blocks, killably.
+pub(crate) fn call(kind: Kind, request: &[&[u8]]) -> Option<io::Result<Vec<u8>>> {
+    call_observed(kind, request, |_, _| {})
+}
+
+/// The same. `observe` gets the worker's thread ID, with true before each attempt and with false after it.
+pub(crate) fn call_observed(
+    kind: Kind,
+    request: &[&[u8]],
+    mut observe: impl FnMut(u32, bool),
+) -> Option<io::Result<Vec<u8>>> {
+    let proxy = PROXY.lock().clone()?;
+    let mut message = vec![kind as u8];
+    request.iter().for_each(|part| message.extend_from_slice(part));
+    if message.len() > MESSAGE_MAX_BYTES {
+        return Some(Err(rustix::io::Errno::MSGSIZE.into()));
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        let worker = proxy.worker()?;
+        observe(worker.thread, true);
+        WORKING.lock().push(worker.thread);
+        let sent = worker.socket.send(&message, (kind == Kind::Notification).then(|| proxy.fuse.as_fd()));
+        let reply = sent.and_then(|()| receive(&worker.socket, worker.process));
+        WORKING.lock().retain(|thread| *thread != worker.thread);
+        observe(worker.thread, false);
+        let mut idle = proxy.idle.lock();
+        match reply.ok().as_deref().and_then(worker::decode_reply) {
+            Some(result) => {
+                if idle.len() < IDLE_MAX {
+                    idle.push(worker);
+                }
+                return Some(result);
+            }
+            None => idle.retain(|other| other.process != worker.process),
+        }
+    }
+    None
+}
+
+fn receive(socket: &Socket, process: Pid) -> io::Result<Vec<u8>> {
+    loop {
+        match socket.receive() {
+            // The open socket shows that the PID is still that of the proxy.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                rustix::process::kill_process(process, Signal::CONT).ok();
+            }
+            received => return received.map(|(message, _)| message),
+        }
+    }
+}
+
+impl Proxy {
+    fn worker(&self) -> Option<Worker> {
+        let idle = || self.idle.lock().pop();
+        idle().or_else(|| {
+            // In a burst of short calls, workers become idle while their callers queue here.
+            let mut state = self.state.lock();
+            idle().or_else(|| self.new_worker(&mut state))
+        })
+    }
+
+    fn new_worker(&self, state: &mut State) -> Option<Worker> {
+        if let Some(process) = &state.process {
+            match process.new_worker() {
+                Ok(worker) => return Some(worker),
+                Err(error) => tracing::warn!(%error, "proxy process has failed; starting a new one"),
+            }
+        }
+        state.process.take().into_iter().for_each(Process::retire);
+        if state.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+            return None;
+        }
+        let worker = self.spawn().and_then(|process| state.process.insert(process).new_worker());
+        if let Err(error) = &worker {
+            tracing::error!(%error, "cannot start the proxy process, will retry; until then file sizes are not verified, and replacing the daemon may be slow");
+            state.process.take().into_iter().for_each(Process::retire);
+            state.failed_at = Some(Instant::now());
+        }
+        worker.ok()
+    }
+
+    fn spawn(&self) -> io::Result<Process> {
+        let (control, theirs) = Socket::pair()?;
+        // Inherited; see `worker::pin_namespace`.
+        let _namespace = rustix::fs::open(worker::NAMESPACE, OFlags::RDONLY, Mode::empty());
+        let child = Command::new("/proc/self/exe")
+            .arg0("lunfs")
+            .arg(ARGUMENT)
+            .args(self.watched.map(|number| number.to_string()))
+            .current_dir("/")
+            .stdin(OwnedFd::from(theirs))
+            .stdout(self.fuse.try_clone()?)
+            .stderr(Stdio::null())
+            .process_group(0)
+            .spawn()?;
+        Ok(Process { child, control })
+    }
+}
+
+impl Process {
+    fn new_worker(&self) -> io::Result<Worker> {
+        let ((socket, theirs), process) = (Socket::pair()?, Pid::from_child(&self.child));
+        socket.set_timeout(CONTINUE_AFTER)?;
+        self.control.send(&[0], Some(theirs.as_fd()))?;
+        drop(theirs);
+        let thread = receive(&socket, process)?.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+        Ok(Worker { socket, process, thread: u32::from_ne_bytes(thread) })
+    }
+
+    /// The process exits when its workers have finished.
+    fn retire(self) {
+        let Self { mut child, .. } = self;
+        std::thread::Builder::new().spawn(move || child.wait()).ok();
+    }
+}

@@ -1,0 +1,116 @@
+//! The proxy process and its workers.
+
+#![allow(unsafe_code)] // unshare(2), and closing descriptors by number.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::mpsc::channel;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use block::ofd::{self, Lock};
+
+use super::socket::Socket;
+use super::{Kind, sign};
+
+pub(super) const NAMESPACE: &str = "/proc/thread-self/ns/mnt";
+const STACK_BYTES: usize = 256 << 10;
+/// How often a proxy without a daemon checks its workers and the connection.
+const POLL: Duration = Duration::from_millis(20);
+
+/// Executes a call. The descriptor is that of the connection, for a notification.
+pub(crate) type Execute = fn(Kind, &[u8], Option<OwnedFd>) -> io::Result<Vec<u8>>;
+
+/// Starts a worker for each socket that arrives on standard input. Returns when the daemon has gone and all workers
+/// have finished.
+///
+/// A blocked notification holds a descriptor of the connection. If the guardian is killed too, the kernel would
+/// therefore never end the connection, nor the request that the notification waits for. So this function calls `abort`
+/// as soon as no daemon or guardian holds the connection `watched`. Standard output is a descriptor of it.
+pub(crate) fn serve(execute: Execute, watched: Option<u32>, abort: impl FnOnce()) -> io::Result<()> {
+    let control = Socket::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut workers: Vec<JoinHandle<()>> = Vec::new();
+    while let Ok((_, socket)) = control.receive() {
+        workers.retain(|worker| !worker.is_finished());
+        // The daemon notices a failure by the closing of the socket.
+        workers.extend(socket.and_then(|socket| start(&socket, execute).ok()));
+    }
+    let Some(number) = watched else { return Ok(()) };
+    while workers.iter().any(|worker| !worker.is_finished()) {
+        if ofd::try_lock(io::stdout(), Lock::Exclusive, sign(number)).is_ok() {
+            abort();
+            break;
+        }
+        std::thread::sleep(POLL);
+    }
+    Ok(())
+}
+
+/// If the last thread of a mount namespace is killed, the kernel may unmount before it releases that thread's files,
+/// and wait forever for a reply to DESTROY. A descriptor of the namespace defers the unmount.
+pub(crate) fn pin_namespace() -> Option<File> {
+    File::open(NAMESPACE).ok()
+}
+
+/// Starts a thread with its own working directory and descriptor table, so that a blocked call holds only its own
+/// files.
+fn start(socket: &OwnedFd, execute: Execute) -> io::Result<JoinHandle<()>> {
+    let ((isolated, is_isolated), number) = (channel::<()>(), socket.as_raw_fd());
+    let thread = std::thread::Builder::new().name("lunfs-worker".to_owned()).stack_size(STACK_BYTES);
+    let worker = thread.spawn(move || {
+        let socket = isolate(number);
+        drop(isolated);
+        let _namespace = pin_namespace();
+        socket.and_then(|socket| work(&socket, execute)).ok();
+    })?;
+    is_isolated.recv().ok();
+    Ok(worker)
+}
+
+/// Returns this thread's copy of `kept`, and closes its other descriptors.
+fn isolate(kept: RawFd) -> io::Result<Socket> {
+    // SAFETY: this thread uses only `kept` and the descriptors that it gets afterwards, and passes none to another.
+    if unsafe { libc::unshare(libc::CLONE_FILES | libc::CLONE_FS) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let links = std::fs::read_dir("/proc/thread-self/fd")?.flatten();
+    let copies: Vec<RawFd> = links.filter_map(|link| link.file_name().to_str()?.parse().ok()).collect();
+    for fd in copies.into_iter().filter(|fd| ![kept, libc::STDERR_FILENO].contains(fd)) {
+        // SAFETY: the table is this thread's copy, and no value on this thread owns one of its descriptors.
+        unsafe { libc::close(fd) };
+    }
+    // SAFETY: the caller's descriptor was open when the table was copied, and nothing owns the copy.
+    Ok(Socket::from(unsafe { OwnedFd::from_raw_fd(kept) }))
+}
+
+fn work(socket: &Socket, execute: Execute) -> io::Result<()> {
+    socket.send(&rustix::thread::gettid().as_raw_pid().to_ne_bytes(), None)?;
+    loop {
+        let (message, fuse) = socket.receive()?;
+        let (&tag, request) = message.split_first().ok_or(io::ErrorKind::InvalidData)?;
+        let kind = [Kind::Notification, Kind::Probe, Kind::Mount].into_iter().find(|kind| *kind as u8 == tag);
+        socket.send(&encode_reply(execute(kind.ok_or(io::ErrorKind::InvalidData)?, request, fuse)), None)?;
+    }
+}
+
+/// Stands for the number of an error that has only a text.
+const TEXT: i32 = -1;
+
+/// An error number or 0, followed by the result or the error's text.
+fn encode_reply(result: io::Result<Vec<u8>>) -> Vec<u8> {
+    let (errno, rest) = match result {
+        Ok(bytes) => (0, bytes),
+        Err(error) => error.raw_os_error().map_or_else(|| (TEXT, error.to_string().into()), |it| (it, Vec::new())),
+    };
+    [&errno.to_ne_bytes()[..], &rest].concat()
+}
+
+pub(super) fn decode_reply(reply: &[u8]) -> Option<io::Result<Vec<u8>>> {
+    let (errno, rest) = reply.split_first_chunk()?;
+    Some(match i32::from_ne_bytes(*errno) {
+        0 => Ok(rest.to_vec()),
+        TEXT => Err(io::Error::other(String::from_utf8_lossy(rest))),
+        errno => Err(io::Error::from_raw_os_error(errno)),
+    })
+}
