@@ -31,6 +31,25 @@ pub struct GlimpseId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RangeId(pub u64);
 
+impl RangeId {
+    const HAS_FLAG: u64 = 1 << 63;
+
+    /// The ID of a node's request number `sequence`, which must be below 2⁶².
+    ///
+    /// A shared request that `yields` is not granted while an earlier, conflicting request waits, unless its owner or
+    /// process already holds a range of the resource. As a try-lock it is answered with
+    /// [`InTheWay`](crate::RangeAnswer::InTheWay) and that request. Deadlock detection does not see such a wait, so
+    /// the caller must limit it. The ID carries the flag because masters of earlier releases do not interpret it.
+    #[must_use]
+    pub const fn with_flag(sequence: u64, yields: bool) -> Self {
+        Self(Self::HAS_FLAG | sequence << 1 | yields as u64)
+    }
+
+    pub(crate) const fn yields(self) -> bool {
+        self.0 & Self::HAS_FLAG != 0 && self.0 & 1 != 0
+    }
+}
+
 /// What kind of thing a resource is. An open set: the users of the lock manager agree on the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Class(pub u8);

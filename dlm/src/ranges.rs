@@ -4,6 +4,7 @@
 //!   on both sides stays, and neighbours of the same kind are one.
 //! * Two owners' ranges overlap only if both are shared.
 //! * Who waits is served in the order in which it came, but nobody waits for somebody who only waits: as the kernel does it.
+//!   The exception is a shared request that [yields](RangeId::with_flag).
 //!
 //! One structure serves both ends, as in `table.rs`: the master's table is that of all nodes, another node's that of its own
 //! owners. Who sends what to whom is `lockspace/ranges.rs`, and who waits for itself `lockspace/circles.rs`.
@@ -192,6 +193,18 @@ impl RangeTable {
         self.held.iter().filter(move |held| held.conflicts(lock))
     }
 
+    /// The earlier request that `wishes[at]` yields to.
+    fn precedes(&self, at: usize) -> Option<RangeLock> {
+        let RangeWish { lock, .. } = self.wishes.get(at).filter(|wish| wish.id.yields() && !wish.lock.exclusive)?;
+        let mut earlier = self.wishes.iter().take(at);
+        let writer = earlier.find(|wish| wish.manner == RangeManner::Wait && wish.lock.conflicts(lock))?;
+        let is_own = |held: &RangeLock| {
+            held.owner == lock.owner
+                || held.owner.node == lock.owner.node && held.process == lock.process && lock.process != 0
+        };
+        (!self.held.iter().any(is_own)).then_some(writer.lock)
+    }
+
     /// The next wish that can be answered now, by the master. What an owner of another node than `me` has exclusively, it keeps
     /// so: until it hears that the shared lock is granted, it believes in the exclusive one.
     pub(crate) fn next_answer(&mut self, me: NodeId) -> Option<(RangeWish, RangeAnswer)> {
@@ -202,7 +215,9 @@ impl RangeTable {
                 (RangeManner::Test, None) => RangeAnswer::Free,
                 (RangeManner::Try, Some(_)) => RangeAnswer::Refused(Refusal::WouldWait),
                 (RangeManner::Wait, Some(_)) => return None,
-                (_, None) => RangeAnswer::Granted,
+                (RangeManner::Try, None) => self.precedes(at).map_or(RangeAnswer::Granted, RangeAnswer::InTheWay),
+                (RangeManner::Wait, None) if self.precedes(at).is_some() => return None,
+                (RangeManner::Wait, None) => RangeAnswer::Granted,
             };
             Some((at, answer))
         })?;

@@ -121,6 +121,15 @@ pub struct Manner {
     pub alternate: Option<Mode>,
 }
 
+impl Manner {
+    /// For a new lock in `mode` that is granted on arrival if no holder conflicts, even if other requests wait. It is
+    /// encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier releases.
+    #[must_use]
+    pub const fn overtaking(mode: Mode, try_only: bool) -> Self {
+        Self { try_only, alternate: Some(mode) }
+    }
+}
+
 /// A membership that all members agree on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EpochRecord {

@@ -104,13 +104,17 @@ impl Lockspace {
         let Some(wanted) = lock.wanted else { return };
         // Until it hears of it, the owner believes in what it holds.
         let alternate = lock.alternate.filter(|mode| lock.held.is_none_or(|held| mode.covers(held)));
+        let overtakes = !converts && alternate == Some(wanted);
         lock.queued = true;
         let (at, stands) = self.stands(resource, index);
         // NL allows nothing, so nobody has to be recovered for it.
         if !self.is_gated_for(resource, wanted) || wanted == Mode::Null {
             // A successor's anchor must pass the requests that wait for its predecessor.
             let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
-            if is_expedited && !mistake!(AnchorQueued) || queue::can_have(&stands, at, wanted) {
+            if is_expedited && !mistake!(AnchorQueued)
+                || overtakes && queue::fits(&stands, at, wanted)
+                || queue::can_have(&stands, at, wanted)
+            {
                 self.grant(index, wanted);
                 // What a conversion gives up may be what others wait for.
                 return if converts { self.settle(resource) } else { self.tell_blockers(resource) };

@@ -3,7 +3,7 @@
 //! * A conversion is granted once its mode is compatible with what all others hold. It may pass an earlier conversion
 //!   only where that one waits for it anyway.
 //! * A new lock is granted when nobody waits before it, no conversion waits, and its mode is compatible with what all
-//!   hold.
+//!   hold. One that [overtakes](super::Manner::overtaking) needs only the last of these, on its arrival.
 //! * A conversion that would close a circle of conversions waiting for each other is refused.
 
 use crate::mode::Mode;
@@ -22,7 +22,7 @@ impl Stand {
 }
 
 /// `mode` for `stands[at]` is compatible with what all others hold.
-fn fits(stands: &[Stand], at: usize, mode: Mode) -> bool {
+pub(super) fn fits(stands: &[Stand], at: usize, mode: Mode) -> bool {
     stands.iter().enumerate().all(|(other, stand)| {
         other == at || stand.held.is_none_or(|held| mode.compatible(held) || mistake!(OneHolderIgnored) && other == 0)
     })

@@ -51,6 +51,13 @@ impl Lockspace {
         }
     }
 
+    /// A request has been withdrawn: answers those that yielded to it.
+    pub(super) fn settle_yielding(&mut self, index: Index) {
+        if self.ranges.tables.get(&index).is_some_and(|table| table.wishes.iter().any(|wish| wish.id.yields())) {
+            self.settle_ranges(index);
+        }
+    }
+
     fn tell_range_answer(&mut self, wish: &RangeWish, answer: RangeAnswer) {
         let (node, clock) = (wish.lock.owner.node, self.ranges.clock);
         self.send(node, &Message::RangeAnswered { wish: wish.id, answer, round: wish.round, clock });
@@ -119,6 +126,7 @@ impl Lockspace {
         // Otherwise the answer is on its way.
         if let Some(wish) = self.ranges.table(index).take_wish(from, wish) {
             self.tell_range_answer(&wish, RangeAnswer::Refused(Refusal::Cancelled));
+            self.settle_yielding(index);
         }
     }
 

@@ -142,7 +142,11 @@ impl Lockspace {
                 self.end_wishes(index, |wish| wish.lock.owner == owner);
                 self.give_range(index, owner, ByteRange::WHOLE, false);
             }
-            RangeInput::Cancel { wish } => self.end_range_wish(wish, Refusal::Cancelled),
+            RangeInput::Cancel { wish } => {
+                let index = self.ranges.open.get(&wish).copied();
+                self.end_range_wish(wish, Refusal::Cancelled);
+                index.into_iter().for_each(|index| self.settle_yielding(index));
+            }
         }
         Ok(())
     }
