@@ -1,28 +1,17 @@
 //! The handlers as a transport calls them: each request has one.
 
-use std::pin::Pin;
 use std::sync::atomic::Ordering;
 
 use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::fs::ReadData;
-use fs_core::interrupt::{Interrupt, interruptible};
 use fs_core::quota;
 
 use super::{Handlers, refused};
 use crate::coherence::Mode;
 use crate::kernel::{
-    Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, LockKind, NodeId, Notifier, Opened,
-    Process, Reader, Service, StatfsAnswer,
+    Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, NodeId, Notifier, Opened, Process,
+    Reader, Service, StatfsAnswer,
 };
-
-/// Ends the waits of a blocking lock request, which any signal may interrupt.
-struct AnySignal(Interruption);
-
-impl Interrupt for AnySignal {
-    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(self.0.wait())
-    }
-}
 
 impl Service for Handlers {
     type Data = ReadData;
@@ -281,16 +270,8 @@ impl Service for Handlers {
     }
 
     async fn setlk(&self, node: NodeId, handle: u64, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
-        self.file_locks()?.set(node, handle, lock, wait.clone()).await?;
-        if lock.kind == LockKind::Unlock {
-            return Ok(());
-        }
-        // A process that is interrupted here keeps the lock until it unlocks or closes the file.
-        let locked = self.coherence.locked(node, self.inode(node)?);
-        match wait {
-            Some(interruption) => interruptible(Box::new(AnySignal(interruption)), locked).await,
-            None => locked.await,
-        }
+        let refresh = || async move { self.coherence.locked(node, self.inode(node)?).await };
+        self.file_locks()?.set_for_process(node, handle, lock, wait, refresh).await
     }
 
     async fn closed(&self, node: NodeId, owner: u64) {
@@ -299,10 +280,10 @@ impl Service for Handlers {
         }
     }
 
-    async fn released(&self, node: NodeId, handle: u64, flock: Option<u64>) {
+    async fn released(&self, node: NodeId, handle: u64, _flock: Option<u64>) {
         self.coherence.close(node, handle);
         if let Some(locks) = &self.file_locks {
-            locks.released(node, handle, flock).await;
+            locks.released(node, handle).await;
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dlm::Mode;
 use futures_util::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
@@ -44,11 +43,10 @@ impl FileLocks {
             held.extend(handles.into_iter().flatten().map(with));
         }
         for (node, file) in files.iter().map(|(node, file)| (*node, Arc::clone(file))).collect::<Vec<_>>() {
-            let owners = file.owners.lock();
-            for (&owner, &(handle, Lock { start, end, pid, .. })) in &owners.flock_requests {
-                if let Some((_, mode)) = owners.flocks.get(&owner).and_then(|flock| *flock.try_lock().ok()?) {
-                    let exclusive = mode == Mode::Exclusive;
-                    held.push(HeldLock { node, handle, owner, start, end, exclusive, pid, flock: true });
+            for (&handle, description) in &file.owners.lock().flocks {
+                if let Some((_, Lock { owner, start, end, kind, pid, flock })) = description.held {
+                    let exclusive = kind == LockKind::Exclusive;
+                    held.push(HeldLock { node, handle, owner, start, end, exclusive, pid, flock });
                 }
             }
         }

@@ -1,0 +1,354 @@
+//! fcntl(2) locks, both of processes and of open file descriptions.
+//!
+//! An owner's [`Record`] has the locks that were acknowledged to it. The lock manager holds at least those, and more
+//! only while a request is in flight. A failed request is undone by reducing its range to the record, which needs no
+//! reply. A downgrade could not be undone, so it comes last: a shared request first acquires only the bytes that its
+//! owner lacks.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+
+use dlm::{ByteRange, Input, RangeAnswer, RangeInput, RangeManner, Refusal};
+use tokio::time::{sleep, timeout};
+
+use super::range_set::RangeSet;
+use super::{File, FileLocks, HEARD_MAX, RANGES, Request, refused, resource};
+use crate::kernel::{Errno, Lock, LockKind, NodeId};
+
+/// How many nodes one refused request for a range asks to finish their releases.
+const HOLDERS_MAX: usize = 16;
+
+/// The locks and requests of one owner in one file.
+#[derive(Default)]
+pub(super) struct Record {
+    acknowledged: RangeSet,
+    /// Threads of one process share the owner.
+    in_flight: BTreeMap<u64, InFlight>,
+}
+
+struct InFlight {
+    handle: u64,
+    lock: Lock,
+    /// Another thread has reduced the owner's locks in this range, possibly after the grant.
+    is_undercut: bool,
+}
+
+impl Record {
+    fn undercut(&mut self, start: u64, end: u64) {
+        for request in self.in_flight.values_mut() {
+            request.is_undercut |= request.lock.start <= end && start <= request.lock.end;
+        }
+    }
+
+    fn holds_exclusive(&self, lock: Lock) -> bool {
+        self.acknowledged.parts(lock.start, lock.end).iter().any(|(.., kind)| *kind == LockKind::Exclusive)
+    }
+}
+
+/// A request in its owner's record. Dropping it undoes what was granted and not committed.
+struct Attempt<'a> {
+    locks: &'a FileLocks,
+    request: &'a Request<'a>,
+    number: u64,
+    /// The lock manager may hold more than the record.
+    is_dirty: bool,
+}
+
+impl<'a> Attempt<'a> {
+    fn begin(locks: &'a FileLocks, request: &'a Request<'a>) -> Self {
+        let (&Request { handle, lock, .. }, mut owners) = (request, request.entry.owners.lock());
+        owners.ranges.entry(lock.owner).or_default().insert(handle);
+        let in_flight = &mut owners.records.entry(lock.owner).or_default().in_flight;
+        let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
+        in_flight.insert(number, InFlight { handle, lock, is_undercut: false });
+        Self { locks, request, number, is_dirty: false }
+    }
+
+    fn with_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> Option<T> {
+        self.request.entry.owners.lock().records.get_mut(&self.request.lock.owner).map(change)
+    }
+
+    /// Starts a round, and returns the locks to acquire in it.
+    fn missing(&self) -> Vec<Lock> {
+        let lock = self.request.lock;
+        let missing = self.with_record(|record| {
+            record.in_flight.entry(self.number).and_modify(|request| request.is_undercut = false);
+            if lock.kind == LockKind::Exclusive || !record.holds_exclusive(lock) {
+                return vec![lock];
+            }
+            let gaps = record.acknowledged.parts(lock.start, lock.end).into_iter();
+            gaps.filter(|(.., kind)| *kind == LockKind::Unlock)
+                .map(|(start, end, _)| Lock { start, end, ..lock })
+                .collect()
+        });
+        missing.unwrap_or_default()
+    }
+
+    /// Acquires all of `missing`. It holds none of them while it waits for one.
+    async fn acquire(&mut self, missing: &[Lock]) -> Result<(), Errno> {
+        let (locks, request) = (self.locks, self.request);
+        let mut first = missing.first().copied();
+        while let Some(lock) = first.take() {
+            let was_dirty = std::mem::replace(&mut self.is_dirty, true);
+            if let Err(errno) = locks.acquire_range(request, lock, request.patience.is_blocking()).await {
+                self.is_dirty = was_dirty;
+                return Err(errno);
+            }
+            for other in missing.iter().filter(|other| **other != lock) {
+                match locks.acquire_range(request, *other, false).await {
+                    Err(Errno::AGAIN) if request.patience.is_blocking() => {
+                        self.undo();
+                        first = Some(*other);
+                        break;
+                    }
+                    result => result?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether another thread has taken an exclusive lock in `granted`, which that grant may have downgraded.
+    fn may_have_downgraded(&self, granted: &[Lock]) -> bool {
+        let is_shared = self.request.lock.kind == LockKind::Shared;
+        is_shared && self.with_record(|record| granted.iter().any(|lock| record.holds_exclusive(*lock))) == Some(true)
+    }
+
+    /// Records the lock. `false`: it has to be acquired again.
+    fn commit(&mut self) -> Result<bool, Errno> {
+        let &Request { file, lock, .. } = self.request;
+        let committed = self.with_record(|record| {
+            if record.in_flight.get(&self.number).is_none_or(|request| request.is_undercut) {
+                return Ok(false);
+            }
+            if lock.kind == LockKind::Shared {
+                if record.holds_exclusive(lock) {
+                    self.locks.downgrade(file, lock)?;
+                }
+                // The grant itself downgrades what another thread has just been granted.
+                let is_exclusive = |other: &&mut InFlight| other.lock.kind == LockKind::Exclusive;
+                for other in record.in_flight.values_mut().filter(is_exclusive) {
+                    other.is_undercut |= other.lock.start <= lock.end && lock.start <= other.lock.end;
+                }
+            }
+            record.acknowledged.set(lock.start, lock.end, lock.kind);
+            Ok(true)
+        });
+        let committed = committed.unwrap_or(Err(Errno::IO));
+        self.is_dirty &= committed != Ok(true);
+        committed
+    }
+
+    /// Reduces the owner's locks in the range to the record.
+    fn undo(&mut self) {
+        if !std::mem::take(&mut self.is_dirty) {
+            return;
+        }
+        let &Request { file, lock, .. } = self.request;
+        self.with_record(|record| {
+            let own = record.in_flight.remove(&self.number);
+            record.undercut(lock.start, lock.end);
+            record.in_flight.extend(own.map(|own| (self.number, own)));
+            for (start, end, kind) in record.acknowledged.parts(lock.start, lock.end) {
+                let part = Lock { start, end, kind, ..lock };
+                // An error: the node has left, or has so many ranges that the surplus stays until the file is closed.
+                match kind {
+                    LockKind::Unlock => _ = self.locks.give_range(file, part),
+                    LockKind::Shared => _ = self.locks.downgrade(file, part),
+                    LockKind::Exclusive => {}
+                }
+            }
+        });
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        self.undo();
+        self.with_record(|record| record.in_flight.remove(&self.number));
+    }
+}
+
+impl FileLocks {
+    pub(super) async fn lock_range<F: Future<Output = Result<(), Errno>>>(
+        &self,
+        request: &Request<'_>,
+        confirm: impl Fn() -> F,
+    ) -> Result<(), Errno> {
+        let &Request { file, entry, lock, patience, .. } = request;
+        ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
+        patience.limit(self.prepare(request)).await?;
+        patience.limit(self.anchor(&entry.anchor, resource(RANGES, file), false)).await?;
+        let mut attempt = Attempt::begin(self, request);
+        loop {
+            let missing = attempt.missing();
+            patience.limit(attempt.acquire(&missing)).await?;
+            let confirmed = confirm().await;
+            if (confirmed.is_ok() || attempt.may_have_downgraded(&missing)) && attempt.commit()? {
+                return Ok(());
+            }
+            if confirmed.is_err() {
+                drop(attempt);
+                self.ranges_heard(file, lock.owner).await;
+                return confirmed;
+            }
+        }
+    }
+
+    /// A new open file description can get the lock owner of a closed one whose RELEASE is still queued. It must not
+    /// inherit that one's locks.
+    async fn prepare(&self, request: &Request<'_>) -> Result<(), Errno> {
+        let is_known_by_other_handle = {
+            let owners = request.entry.owners.lock();
+            owners.ranges.get(&request.lock.owner).is_some_and(|handles| !handles.contains(&request.handle))
+        };
+        if is_known_by_other_handle && request.patience.is_of_process() {
+            self.releases.finish(vec![request.file]).await;
+        }
+        Ok(())
+    }
+
+    /// An error leaves the lock manager's ranges unchanged.
+    async fn acquire_range(&self, request: &Request<'_>, lock: Lock, waits: bool) -> Result<(), Errno> {
+        let &Request { file, entry, patience, .. } = request;
+        let mut yields = lock.kind == LockKind::Shared && patience.is_of_process();
+        let mut has_finished_releases = false;
+        loop {
+            let answer = if waits {
+                self.outside_grace(|| patience.is_signalled(), || self.wait_for_range(request, lock, yields)).await?
+            } else {
+                self.ask_at_once(file, lock, RangeManner::Try, yields).await?
+            };
+            match answer {
+                RangeAnswer::Granted => return Ok(()),
+                // A writer waits.
+                RangeAnswer::InTheWay(_) if yields => {
+                    sleep(patience.yield_time()).await;
+                    yields = false;
+                }
+                RangeAnswer::Refused(Refusal::Cancelled) if yields => yields = false,
+                RangeAnswer::Refused(Refusal::WouldWait) if !has_finished_releases => {
+                    if matches!(self.test_after_releases(file, entry, lock).await?, RangeAnswer::InTheWay(_)) {
+                        return Err(Errno::AGAIN);
+                    }
+                    has_finished_releases = true;
+                }
+                RangeAnswer::Refused(reason) => return Err(refused(reason)),
+                RangeAnswer::InTheWay(_) | RangeAnswer::Free => return Err(Errno::IO),
+            }
+        }
+    }
+
+    /// The caller holds a pass of the grace period. `Cancelled`: the request has yielded long enough.
+    async fn wait_for_range(&self, request: &Request<'_>, lock: Lock, yields: bool) -> Result<RangeAnswer, Errno> {
+        let mut sent = self.request_range(request.file, lock, RangeManner::Wait, yields)?;
+        let yielded = async { if yields { sleep(request.patience.yield_time()).await } else { pending().await } };
+        let is_interrupted = tokio::select! {
+            biased;
+            answer = sent.answer() => return answer,
+            () = request.patience.signal() => true,
+            () = self.grace.revoked() => true,
+            () = yielded => false,
+        };
+        sent.cancel();
+        match sent.answer().await? {
+            RangeAnswer::Refused(Refusal::Cancelled) if is_interrupted => Err(Errno::INTR),
+            answer => Ok(answer),
+        }
+    }
+
+    /// A test or a try-lock.
+    async fn ask_at_once(
+        &self,
+        file: NodeId,
+        lock: Lock,
+        manner: RangeManner,
+        yields: bool,
+    ) -> Result<RangeAnswer, Errno> {
+        self.outside_grace(|| false, || async move { self.request_range(file, lock, manner, yields)?.answer().await })
+            .await
+    }
+
+    /// Tests a range, disregarding locks whose open file description is already closed.
+    pub(super) async fn test_after_releases(
+        &self,
+        file: NodeId,
+        entry: &File,
+        lock: Lock,
+    ) -> Result<RangeAnswer, Errno> {
+        self.anchor(&entry.anchor, resource(RANGES, file), false).await?;
+        let mut finished = Vec::new();
+        loop {
+            match self.ask_at_once(file, lock, RangeManner::Test, false).await? {
+                RangeAnswer::InTheWay(found)
+                    if !finished.contains(&found.owner.node) && finished.len() < HOLDERS_MAX =>
+                {
+                    self.finish_releases(found.owner.node, file).await;
+                    finished.push(found.owner.node);
+                }
+                answer => return Ok(answer),
+            }
+        }
+    }
+
+    /// Makes a range shared that its owner holds completely. The lock manager does that within the call.
+    fn downgrade(&self, file: NodeId, shared: Lock) -> Result<(), Errno> {
+        self.request_range(file, shared, RangeManner::Try, false).map(drop)
+    }
+
+    fn give_range(&self, file: NodeId, lock: Lock) -> Result<(), Errno> {
+        let range = ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
+        let unlock = RangeInput::Unlock { name: resource(RANGES, file), owner: lock.owner, range };
+        self.member.lock(Input::Range(unlock)).map_err(|_| Errno::NOLCK)
+    }
+
+    pub(super) async fn unlock_range(&self, file: NodeId, entry: &File, lock: Lock) -> Result<(), Errno> {
+        {
+            let mut owners = entry.owners.lock();
+            let Some(record) = owners.records.get_mut(&lock.owner) else { return Ok(()) };
+            self.give_range(file, lock)?;
+            record.acknowledged.set(lock.start, lock.end, LockKind::Unlock);
+            record.undercut(lock.start, lock.end);
+        }
+        self.ranges_heard(file, lock.owner).await;
+        Ok(())
+    }
+
+    /// Releases all ranges of `owner`, and returns whether it had asked for any. As on Linux, its other threads
+    /// continue to wait.
+    pub(super) fn close_ranges(&self, file: NodeId, entry: &File, owner: u64) -> bool {
+        let owners = &mut *entry.owners.lock();
+        let Some(record) = owners.records.get_mut(&owner) else { return false };
+        let all = Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false };
+        self.give_range(file, all).ok();
+        if record.in_flight.is_empty() {
+            owners.records.remove(&owner);
+            owners.ranges.remove(&owner);
+        } else {
+            record.acknowledged = RangeSet::default();
+            record.undercut(all.start, all.end);
+            owners.ranges.insert(owner, record.in_flight.values().map(|request| request.handle).collect());
+        }
+        true
+    }
+
+    /// Releases the ranges of the owners that have asked only through `handle`, and returns one of them.
+    pub(super) fn release_ranges(&self, file: NodeId, entry: &File, handle: u64) -> Option<u64> {
+        let owners = &mut *entry.owners.lock();
+        let ended = owners.ranges.extract_if(|_, handles| handles.remove(&handle) && handles.is_empty());
+        let ended: Vec<u64> = ended.map(|(owner, _)| owner).collect();
+        for &owner in &ended {
+            owners.records.remove(&owner);
+            self.member.lock(Input::Range(RangeInput::Release { name: resource(RANGES, file), owner })).ok();
+        }
+        ended.last().copied()
+    }
+
+    /// Waits until the master has seen this node's earlier unlocks. It replies in order.
+    pub(super) async fn ranges_heard(&self, file: NodeId, owner: u64) {
+        let last = Lock { owner, start: u64::MAX, end: u64::MAX, kind: LockKind::Shared, pid: 0, flock: false };
+        if let Ok(mut test) = self.request_range(file, last, RangeManner::Test, false) {
+            timeout(HEARD_MAX, test.answer()).await.ok();
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Requests to the lock manager and their replies. Every future here may be dropped at any point.
+
+use std::collections::HashMap;
+
+use dlm::{
+    ByteRange, Input, LockId, Manner, Mode, Output, RangeAnswer, RangeId, RangeInput, RangeManner, Refusal,
+    ResourceName,
+};
+use tokio::sync::{OnceCell, oneshot};
+
+use super::{FileLocks, RANGES, refused, resource};
+use crate::kernel::{Errno, Lock, LockKind, NodeId};
+
+/// The requests that have no reply yet.
+#[derive(Default)]
+pub(super) struct Replies {
+    locks: HashMap<LockId, oneshot::Sender<Result<(), Refusal>>>,
+    ranges: HashMap<RangeId, oneshot::Sender<RangeAnswer>>,
+}
+
+/// A lock, or a request for one. Dropping it releases or cancels it.
+pub(super) struct Claim<'a> {
+    locks: &'a FileLocks,
+    lock: LockId,
+    reply: oneshot::Receiver<Result<(), Refusal>>,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Requested,
+    Granted,
+    /// Refused, or passed on by [`Claim::keep`].
+    Over,
+}
+
+impl Claim<'_> {
+    /// Waits for the reply. Not to be called again once it has returned.
+    pub(super) async fn granted(&mut self) -> Result<(), Errno> {
+        let reply = (&mut self.reply).await.map_err(|_| Errno::IO).and_then(|reply| reply.map_err(refused));
+        self.state = if reply.is_ok() { State::Granted } else { State::Over };
+        reply
+    }
+
+    /// The reply still comes, and may be a grant.
+    pub(super) fn cancel(&self) {
+        self.locks.member.lock(Input::Cancel { lock: self.lock }).ok();
+    }
+
+    /// Makes the caller responsible for unlocking the granted lock.
+    pub(super) fn keep(mut self) -> LockId {
+        self.state = State::Over;
+        self.lock
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        match self.state {
+            State::Granted => self.locks.unlock(self.lock),
+            State::Requested => {
+                // From here on, `handle_reply` releases a grant.
+                self.reply.close();
+                match self.reply.try_recv() {
+                    Ok(Ok(())) => self.locks.unlock(self.lock),
+                    Ok(Err(_)) => {}
+                    Err(_) => self.cancel(),
+                }
+            }
+            State::Over => {}
+        }
+    }
+}
+
+/// A request for a range. Dropping it cancels it, but does not undo a grant.
+pub(super) struct RangeRequest<'a> {
+    locks: &'a FileLocks,
+    wish: RangeId,
+    reply: oneshot::Receiver<RangeAnswer>,
+    is_answered: bool,
+}
+
+impl RangeRequest<'_> {
+    /// Waits for the reply. Not to be called again once it has returned.
+    pub(super) async fn answer(&mut self) -> Result<RangeAnswer, Errno> {
+        let answer = (&mut self.reply).await.map_err(|_| Errno::IO);
+        self.is_answered = true;
+        answer
+    }
+
+    /// The reply comes at once, and may be a grant.
+    pub(super) fn cancel(&self) {
+        self.locks.member.lock(Input::Range(RangeInput::Cancel { wish: self.wish })).ok();
+    }
+}
+
+impl Drop for RangeRequest<'_> {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            self.cancel();
+        }
+    }
+}
+
+impl FileLocks {
+    pub(super) fn handle_reply(&self, event: &Output) {
+        let (lock, reply) = match event {
+            Output::Granted { lock, .. } => (lock, Ok(())),
+            Output::Refused { lock, reason, .. } => (lock, Err(*reason)),
+            Output::Range { wish, answer } => {
+                let waiting = self.replies.lock().ranges.remove(wish);
+                waiting.into_iter().for_each(|waiting| _ = waiting.send(*answer));
+                return;
+            }
+            _ => return,
+        };
+        let waiting = self.replies.lock().locks.remove(lock);
+        if waiting.is_some_and(|waiting| waiting.send(reply).is_err()) && reply.is_ok() {
+            self.unlock(*lock);
+        }
+    }
+
+    /// Sends a request for a new lock.
+    pub(super) fn request(&self, name: ResourceName, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
+        let ((sender, reply), mut id) = (oneshot::channel(), None);
+        let sent = self.member.new_lock(|lock| {
+            self.replies.lock().locks.insert(lock, sender);
+            id = Some(lock);
+            Input::Request { lock, name, mode, manner }
+        });
+        let lock = id.ok_or(Errno::IO)?;
+        if sent.is_err() {
+            self.replies.lock().locks.remove(&lock);
+            return Err(Errno::IO);
+        }
+        Ok(Claim { locks: self, lock, reply, state: State::Requested })
+    }
+
+    /// Requests a new lock and waits for it.
+    pub(super) async fn acquire(&self, name: ResourceName, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
+        let mut claim = self.request(name, mode, manner)?;
+        claim.granted().await.map(|()| claim)
+    }
+
+    pub(super) fn unlock(&self, lock: LockId) {
+        // An error: this node is no longer a member, and has no locks.
+        self.member.lock(Input::Unlock { lock, value: None }).ok();
+    }
+
+    /// Takes the NL lock by which this node keeps a resource. Masters of earlier releases queue it behind waiting
+    /// requests, so concurrent callers each make their own request instead of waiting for the first.
+    pub(super) async fn anchor(
+        &self,
+        anchor: &OnceCell<LockId>,
+        name: ResourceName,
+        try_only: bool,
+    ) -> Result<(), Errno> {
+        if !anchor.initialized() {
+            let claim = self.acquire(name, Mode::Null, Manner::overtaking(Mode::Null, try_only)).await?;
+            anchor.get_or_init(|| async { claim.keep() }).await;
+        }
+        Ok(())
+    }
+
+    /// Sends a request for the range of `lock`. This node must hold the file's anchor.
+    pub(super) fn request_range(
+        &self,
+        file: NodeId,
+        lock: Lock,
+        manner: RangeManner,
+        yields: bool,
+    ) -> Result<RangeRequest<'_>, Errno> {
+        let range = ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
+        let (name, exclusive) = (resource(RANGES, file), lock.kind == LockKind::Exclusive);
+        let (sender, reply) = oneshot::channel();
+        let mut last = self.last_wish.lock();
+        *last += 1;
+        let wish = RangeId::with_flag(*last, yields);
+        self.replies.lock().ranges.insert(wish, sender);
+        let input = RangeInput::Lock { wish, name, owner: lock.owner, process: lock.pid, range, exclusive, manner };
+        if self.member.lock(Input::Range(input)).is_err() {
+            self.replies.lock().ranges.remove(&wish);
+            return Err(Errno::NOLCK);
+        }
+        Ok(RangeRequest { locks: self, wish, reply, is_answered: false })
+    }
+
+    /// Makes a request while no peer is restarting, and repeats it if a restart has cancelled it. `is_signalled` tells
+    /// whether a signal may have cancelled it instead.
+    pub(super) async fn outside_grace<T, F: Future<Output = Result<T, Errno>>>(
+        &self,
+        is_signalled: impl Fn() -> bool,
+        request: impl Fn() -> F,
+    ) -> Result<T, Errno> {
+        loop {
+            let _pass = self.grace.pass().await;
+            let periods = self.grace.periods();
+            match request().await {
+                Err(Errno::INTR) if self.grace.has_intervened(periods) && !is_signalled() => {}
+                result => return result,
+            }
+        }
+    }
+}
