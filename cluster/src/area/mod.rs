@@ -7,6 +7,7 @@ pub mod beat;
 pub mod claim;
 pub mod copy;
 pub mod device;
+pub mod faults;
 pub mod header;
 pub mod layout;
 pub mod person;

@@ -186,6 +186,11 @@ impl Engine {
         self.record(&format!("node {} {predicate}", self.own_label()));
     }
 
+    /// Adds "node NAME `predicate`" to the event log. It has no effect on membership.
+    pub fn log_event(&mut self, predicate: &str) {
+        self.record_own(&predicate.replace(char::is_control, ""));
+    }
+
     pub(super) fn record_joined(&mut self, node: NodeId) {
         self.record(&Event::joined(&self.name_of(node).unwrap_or_else(|| node.to_string()), node));
     }

@@ -13,6 +13,10 @@ pub const OFFSET_BYTES: u64 = 52 << 10;
 /// Space reserved for the record, in bytes. Its fields fit into one sector, so a write is atomic.
 pub const SIZE_BYTES: usize = 4096;
 
+/// The longest note, in bytes.
+pub const NOTE_BYTES_MAX: usize = SIZE_BYTES - NOTE_OFFSET - size_of::<RawNote>();
+
+const NOTE_OFFSET: usize = 512;
 const MAGIC: [u8; 8] = *b"lunfschk";
 const FLAG_NEEDS_CHECK: u32 = 1;
 
@@ -34,6 +38,19 @@ impl Raw {
     fn checksum(&self) -> u32 {
         crc32c::crc32c(self.as_bytes().split_at(size_of::<Self>() - size_of::<U32>()).0)
     }
+}
+
+/// Precedes the note, in which nodes describe the corruption. A torn note counts as none.
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RawNote {
+    len_bytes: U32,
+    crc32c: U32,
+}
+
+fn note_in(sector: &[u8]) -> Option<&[u8]> {
+    let (raw, rest) = RawNote::ref_from_prefix(sector.get(NOTE_OFFSET..)?).ok()?;
+    rest.get(..usize::try_from(raw.len_bytes.get()).ok()?).filter(|note| crc32c::crc32c(note) == raw.crc32c.get())
 }
 
 /// Location and checksum of a committed redo log.
@@ -69,12 +86,24 @@ impl RepairState {
     /// # Errors
     /// The device's.
     pub async fn read(device: &dyn BlockDevice) -> Result<Self, DeviceError> {
+        Ok(Self::read_with_note(device).await?.0)
+    }
+
+    /// As [`RepairState::read`], with the note, which is empty if there is none.
+    ///
+    /// # Errors
+    /// The device's.
+    pub async fn read_with_note(device: &dyn BlockDevice) -> Result<(Self, Vec<u8>), DeviceError> {
         let sector = device.read(OFFSET_BYTES, IoBuf::zeroed(SIZE_BYTES)).await?;
-        let Some((raw, _)) = Raw::ref_from_prefix(&sector).ok().filter(|(raw, _)| raw.magic == MAGIC) else {
-            return Ok(Self::default());
+        Ok((Self::decode(&sector), note_in(&sector).unwrap_or_default().to_vec()))
+    }
+
+    fn decode(sector: &[u8]) -> Self {
+        let Some((raw, _)) = Raw::ref_from_prefix(sector).ok().filter(|(raw, _)| raw.magic == MAGIC) else {
+            return Self::default();
         };
         if raw.crc32c.get() != raw.checksum() {
-            return Ok(Self::CORRUPT);
+            return Self::CORRUPT;
         }
         let log = RedoLog {
             block_bytes: raw.log_block_bytes.get(),
@@ -82,18 +111,26 @@ impl RepairState {
             blocks: raw.log_blocks.get(),
             crc32c: raw.log_crc32c.get(),
         };
-        Ok(Self {
+        Self {
             needs_check: raw.flags.get() & FLAG_NEEDS_CHECK != 0,
             log: (log.blocks != 0).then_some(log),
             undo_id: raw.undo_id.get(),
-        })
+        }
     }
 
-    /// Writes the record durably.
+    /// Writes the record durably, without a note.
     ///
     /// # Errors
     /// The device's.
     pub async fn write(self, device: &dyn BlockDevice) -> Result<(), DeviceError> {
+        self.write_with_note(device, &[]).await
+    }
+
+    /// Writes the record durably. A note longer than [`NOTE_BYTES_MAX`] is left out.
+    ///
+    /// # Errors
+    /// The device's.
+    pub async fn write_with_note(self, device: &dyn BlockDevice, note: &[u8]) -> Result<(), DeviceError> {
         let mut raw = Raw::new_zeroed();
         if self != Self::default() {
             raw.magic = MAGIC;
@@ -109,6 +146,11 @@ impl RepairState {
         }
         let mut sector = IoBuf::zeroed(SIZE_BYTES);
         let _ = raw.write_to_prefix(&mut sector);
+        if let Ok(len_bytes) = u32::try_from(note.len()) {
+            let head = RawNote { len_bytes: len_bytes.into(), crc32c: crc32c::crc32c(note).into() };
+            let bytes = [head.as_bytes(), note].concat();
+            let _ = bytes.as_slice().write_to_prefix(sector.get_mut(NOTE_OFFSET..).unwrap_or_default());
+        }
         device.write(OFFSET_BYTES, sector, Durability::Durable).await.map(drop)
     }
 }

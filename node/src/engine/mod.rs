@@ -181,6 +181,11 @@ impl Node {
         self.membership.note_journal(victim, journal);
     }
 
+    /// Adds an event about this node to the event log.
+    pub(crate) fn log_event(&mut self, predicate: &str) {
+        self.membership.log_event(predicate);
+    }
+
     /// Its locks, to look at; `None`: it is not a member.
     #[must_use]
     pub fn locks(&self) -> Option<&Lockspace> {

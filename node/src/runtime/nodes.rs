@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::area::Area;
 use cluster::engine::io as membership;
 use cluster::engine::standing::{Part, Standing};
 use fs_core::fs::Fs;
@@ -37,6 +38,35 @@ impl Neighbourhood {
     /// Whether this node was evicted or has withdrawn, and will not resume.
     pub fn has_ended(&self) -> bool {
         self.core.phase().has_failed()
+    }
+
+    /// The cluster area, behind the lease gate.
+    pub fn area(&self) -> Area {
+        self.member.cluster_area().clone().wrap_device(|_| Arc::clone(&self.core.device))
+    }
+
+    /// Adds "node NAME `predicate`" to the event log, with one of the next heartbeats.
+    pub fn log_event(&self, predicate: &str) {
+        self.member.log_event(predicate);
+    }
+
+    /// This node's name and ID; both are empty while it is not part of the membership.
+    pub fn identity(&self) -> (String, String) {
+        self.member.look(|node| {
+            let mut standings = node.membership().standings(self.member.now()).into_iter();
+            let own = standings.find(|standing| standing.node.nonce == node.membership().nonce());
+            own.map(|own| (own.person.name, own.node.to_string())).unwrap_or_default()
+        })
+    }
+
+    /// The IDs of the members.
+    pub fn member_ids(&self) -> Vec<String> {
+        self.member.look(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())
+    }
+
+    /// Whether a node has failed and is not recovered yet.
+    pub fn awaits_recovery(&self) -> bool {
+        self.member.look(|node| !node.membership().epoch().victims.is_empty())
     }
 
     /// How all of them are.

@@ -327,6 +327,15 @@ impl Member {
         self.0.state.lock().node.note_journal(victim, journal);
     }
 
+    /// Adds an event about this node to the event log.
+    pub(crate) fn log_event(&self, predicate: &str) {
+        self.0.state.lock().node.log_event(predicate);
+    }
+
+    pub(crate) fn cluster_area(&self) -> &Area {
+        &self.0.area
+    }
+
     /// The port that this node listens on.
     pub(crate) fn port(&self) -> u16 {
         self.0.network.port()

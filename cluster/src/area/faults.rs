@@ -1,0 +1,53 @@
+//! The fault table: sectors after the fencing policy, in which nodes publish their faults. The content of a record is
+//! the caller's. Membership does not depend on it.
+
+use block::device::DeviceError;
+
+use super::Area;
+use super::layout::{Layout, SECTOR_BYTES};
+use super::seal::SEAL_BYTES;
+use super::seal::later_kind::FAULT;
+use super::survey::range;
+
+/// The number of records.
+pub const RECORD_COUNT: u8 = 16;
+/// The longest content of a record.
+pub const CONTENT_BYTES_MAX: usize = 4096 - SEAL_BYTES;
+/// The second header and the sectors of the fencing policy come first.
+const FIRST_SECTOR: u64 = 4;
+
+const _: () = assert!(sector(&Layout::SMALL, RECORD_COUNT) <= Layout::SMALL.len);
+const _: () = assert!(sector(&Layout::LARGE, RECORD_COUNT) <= Layout::LARGE.len);
+
+const fn sector(layout: &Layout, index: u8) -> u64 {
+    layout.header_b + SECTOR_BYTES * (FIRST_SECTOR + index as u64)
+}
+
+impl Area {
+    /// The content of each fault record, without trailing zeroes. It is empty if the record is unused or invalid.
+    ///
+    /// # Errors
+    /// The read failed.
+    pub async fn fault_records(&self) -> Result<Vec<Vec<u8>>, DeviceError> {
+        let header = self.header();
+        let bytes = self.read_range(sector(&header.layout, 0), u64::from(RECORD_COUNT) * SECTOR_BYTES).await?;
+        let content = |index: u8| {
+            let record = bytes.get(range(u64::from(index) * SECTOR_BYTES, SECTOR_BYTES))?;
+            let body = header.seal.open_as(FAULT, sector(&header.layout, index), record).ok()?;
+            Some(body.get(..=body.iter().rposition(|byte| *byte != 0)?)?.to_vec())
+        };
+        Ok((0..RECORD_COUNT).map(|index| content(index).unwrap_or_default()).collect())
+    }
+
+    /// Writes a fault record. The index wraps around, and the content is cut at [`CONTENT_BYTES_MAX`].
+    ///
+    /// # Errors
+    /// The write failed.
+    pub async fn set_fault_record(&self, index: u8, content: &[u8]) -> Result<(), DeviceError> {
+        let (header, mut record) = (self.header(), [&[0; SEAL_BYTES], content].concat());
+        let place = sector(&header.layout, index % RECORD_COUNT);
+        record.resize(SEAL_BYTES + CONTENT_BYTES_MAX, 0);
+        header.seal.close_as(FAULT, place, &mut record);
+        self.write(place, &record).await
+    }
+}
