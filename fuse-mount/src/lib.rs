@@ -8,10 +8,12 @@
 //! * A request that waits holds no FUSE thread.
 //! * A mount appears only when the filesystem behind it can answer, and the daemon ends only when all is on disk.
 
+mod bounded;
 mod coherence;
 mod compat;
 pub mod control;
 pub mod daemon;
+pub mod faults;
 pub mod handlers;
 mod host;
 pub mod kernel;

@@ -6,9 +6,28 @@ use crate::mount::peers::Unreported;
 use crate::ops;
 use crate::ops::allocate::GoOn;
 use crate::ops::copy::Spot;
+use crate::types::Statfs;
 use crate::types::{Allocation, Caller, Capabilities, InodeNo};
 
 impl Fs {
+    /// The space as this node last knew it. Unlike [`Fs::statfs`], this never waits.
+    pub fn known_statfs(&self) -> Statfs {
+        let counts = self.volume.counts();
+        let number = |count: i64| u64::try_from(count).unwrap_or(0);
+        Statfs {
+            block_size_bytes: self.volume.block_size().bytes_u32(),
+            blocks_total: number(counts.total),
+            blocks_free: number(counts.free),
+            inodes_used: number(counts.dinodes),
+            name_max_bytes: 255,
+        }
+    }
+
+    /// The label at the time of the mount, or as this node has last set it.
+    pub fn known_label(&self) -> String {
+        self.volume.label.lock().clone()
+    }
+
     /// fallocate(2): does `how` with `len_bytes` from `offset_bytes` on. `go_on` is asked between steps.
     ///
     /// # Errors

@@ -3,20 +3,25 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    Command, ExtendedCommand, ExtendedRequest, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, VERSION,
-    Volume,
+    Command, ExtendedCommand, ExtendedRequest, LINE_MAX_BYTES, Locks, Nodes, Outcome, Request, Response, Space,
+    VERSION, Volume,
 };
 pub use crate::error::ControlError;
 use crate::error::MountError;
 use crate::system::mountinfo::FsId;
 use crate::system::registry::{Registered, State, awaits_daemon};
 use crate::system::{spec, target};
+
+/// How long the thread of a call outlives its time limit.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// What a name that a user typed stands for.
 #[derive(Debug)]
@@ -33,6 +38,8 @@ impl Place {
     /// # Errors
     /// Nothing of ours is mounted in a directory; there is no such device.
     pub fn find(spec: &Path) -> Result<Self, MountError> {
+        // With a trailing slash, resolving a mount point would wait for its daemon.
+        let spec = spec.components().as_path();
         let (registered, device) = match target::find_mount(spec) {
             Ok(mount) => (Registered::of(mount.fs), mount.source),
             Err(error) if spec.is_dir() => return Err(error),
@@ -42,7 +49,7 @@ impl Place {
             }
         };
         let serving = registered.filter(|found| found.record.state == State::Serving);
-        Ok(serving.map_or(Self::Device(device), |registered| Self::Mounted(Daemon { registered })))
+        Ok(serving.map_or(Self::Device(device), |registered| Self::Mounted(registered.into())))
     }
 }
 
@@ -50,11 +57,12 @@ impl Place {
 #[derive(Debug)]
 pub struct Daemon {
     registered: Registered,
+    deadline: Option<Instant>,
 }
 
 impl From<Registered> for Daemon {
     fn from(registered: Registered) -> Self {
-        Self { registered }
+        Self { registered, deadline: None }
     }
 }
 
@@ -91,14 +99,26 @@ impl Daemon {
     pub fn at(point: &Path) -> Option<Self> {
         let mounts = crate::system::mountinfo::read().ok()?;
         let registered = Registered::of(crate::system::mountinfo::at(&mounts, point)?.fs)?;
-        (registered.record.state == State::Serving).then_some(Self { registered })
+        (registered.record.state == State::Serving).then(|| registered.into())
     }
 
     /// All that can be seen from here.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let serving = Registered::all().into_iter().filter(|found| found.record.state == State::Serving);
-        serving.map(|registered| Self { registered }).collect()
+        serving.map(Self::from).collect()
+    }
+
+    /// Makes all calls fail once `limit` has passed; see [`Daemon::is_overdue`].
+    #[must_use]
+    pub fn with_time_limit(self, limit: Duration) -> Self {
+        Self { deadline: Instant::now().checked_add(limit), ..self }
+    }
+
+    /// Whether the time limit has passed.
+    #[must_use]
+    pub fn is_overdue(&self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
     /// Where the volume was mounted.
@@ -113,7 +133,7 @@ impl Daemon {
         &self.registered.record.device
     }
 
-    /// Has `command` carried out, however long that takes.
+    /// Has `command` carried out, however long that takes unless there is a time limit.
     ///
     /// # Errors
     /// `Unreachable`, `Foreign`, `Refused`.
@@ -150,6 +170,17 @@ impl Daemon {
         serde_json::from_value(value).map_err(|error| ControlError::Foreign { device, problem: error.to_string() })
     }
 
+    /// As [`Daemon::volume`]. A daemon of release 0.1.0 never reports stale figures.
+    ///
+    /// # Errors
+    /// As [`Daemon::call`].
+    pub fn space(&self) -> Result<Space, ControlError> {
+        match self.reply_to(ExtendedCommand::Space) {
+            Err(error) if error.is_unknown_command() => Ok(Space { volume: self.volume()?, is_stale: false }),
+            result => result,
+        }
+    }
+
     /// Who has the volume mounted; `None`: it has no place where nodes meet.
     ///
     /// # Errors
@@ -176,10 +207,20 @@ impl Daemon {
     }
 
     fn exchange(&self, request: &impl Serialize) -> io::Result<Vec<u8>> {
-        let mut stream = UnixStream::connect(self.registered.socket())?;
-        let mut line = serde_json::to_vec(request)?;
+        let (socket, mut line) = (self.registered.socket(), serde_json::to_vec(request)?);
         line.push(b'\n');
-        stream.write_all(&line)?;
+        let Some(deadline) = self.deadline else { return Self::converse(&socket, &line, None) };
+        // connect(2) blocks once the backlog of a hung daemon is full.
+        let (rest, (sender, receiver)) = (deadline.saturating_duration_since(Instant::now()), mpsc::channel());
+        std::thread::Builder::new().spawn(move || sender.send(Self::converse(&socket, &line, Some(rest + LINGER))))?;
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "the daemon did not reply in time");
+        receiver.recv_timeout(rest).map_err(late)?
+    }
+
+    fn converse(socket: &Path, line: &[u8], limit: Option<Duration>) -> io::Result<Vec<u8>> {
+        let mut stream = UnixStream::connect(socket)?;
+        stream.set_read_timeout(limit)?;
+        stream.write_all(line)?;
         let mut answer = Vec::new();
         BufReader::new(stream).take(LINE_MAX_BYTES).read_until(b'\n', &mut answer)?;
         if answer.is_empty() {

@@ -30,6 +30,7 @@ use crate::system::settings::Settings;
 
 pub mod activity;
 pub mod client;
+pub mod faults;
 pub mod fence;
 pub mod loss;
 pub mod restart;
@@ -156,6 +157,12 @@ pub enum ExtendedCommand {
     },
     /// How the daemon has taken over the mount: a [`restart::Takeover`], or null if it is the first one.
     Takeover,
+    /// The faults of all nodes: [`faults::Faults`]. Only root gets paths and processes.
+    Faults,
+    /// Clears faults, and ends this node's refusal of changes: a [`faults::Cleared`].
+    Clear,
+    /// As [`Command::Volume`]: a [`Space`].
+    Space,
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -189,10 +196,10 @@ impl ExtendedCommand {
     pub(crate) const fn needs_root(&self) -> bool {
         match self {
             Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
-            Self::Activity | Self::Contention { .. } | Self::Takeover => false,
+            Self::Activity | Self::Contention { .. } | Self::Takeover | Self::Faults | Self::Space => false,
             Self::Service { request } => !matches!(request, ServiceRequest::List),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
-            Self::Restart { .. } => true,
+            Self::Restart { .. } | Self::Clear => true,
         }
     }
 }
@@ -245,6 +252,16 @@ pub struct Volume {
     /// What a remount cannot change. Daemons before this field do not tell it.
     #[serde(default)]
     pub settings: Settings,
+}
+
+/// A mounted volume, and whether its figures are up to date.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Space {
+    /// The volume.
+    pub volume: Volume,
+    /// The figures are the last known ones, because a failed node is not recovered or the disk does not respond.
+    pub is_stale: bool,
 }
 
 /// The journals of a volume: one for each node that has it mounted.

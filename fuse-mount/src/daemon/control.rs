@@ -3,7 +3,7 @@
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use fs_core::attr::Capabilities;
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
-use fs_core::interrupt::{Interrupt, interruptible};
+use fs_core::interrupt::interruptible;
 use fs_core::mount::peers::Unreported;
 use futures_util::future::{Either, select};
 use node::runtime::Neighbourhood;
@@ -23,12 +23,14 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::bounded::{self, Unmounting};
 use crate::control::restart::Takeover;
 use crate::control::{
     Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
-    Trimmed, VERSION, Volume, Waiting,
+    Space, Trimmed, VERSION, Volume, Waiting,
 };
 use crate::daemon::activity;
+use crate::daemon::faults::Keeper;
 use crate::daemon::follow::Following;
 use crate::daemon::restart::Restart;
 use crate::daemon::services::Services;
@@ -44,6 +46,9 @@ const REQUEST_MAX: Duration = Duration::from_secs(10);
 const WORTH_TELLING: Duration = Duration::from_secs(1);
 /// How long nobody is let in after a connection could not be taken: what is missing comes back with time only.
 const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
+
+/// The share of a reply's line that one list of faults may take.
+const FAULTS_BYTES_MAX: usize = 30 << 10;
 
 /// How often `sync` checks whether page writeback has finished.
 const WRITEBACK_POLL: Duration = Duration::from_millis(5);
@@ -70,15 +75,7 @@ pub(crate) struct Served {
     /// `None`: the mount cannot outlive this daemon.
     pub(crate) restart: Option<Arc<Restart>>,
     pub(crate) takeover: Option<Takeover>,
-}
-
-/// Who unmounts waits for commands under way, which may wait for a node that is dead.
-struct Unmounting(Arc<Fs>);
-
-impl Interrupt for Unmounting {
-    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(self.0.until_unmounting())
-    }
+    pub(crate) faults: Keeper,
 }
 
 /// Who has made a request, while that is carried out.
@@ -241,6 +238,29 @@ impl Served {
                 reply(activity::contention(&self.fs, &nodes, inode, is_root.then_some(&self.mounted_on)).await)
             }
             ExtendedCommand::Takeover => reply(&self.takeover),
+            ExtendedCommand::Space => {
+                let space = self.until_unmounting(self.space()).await?;
+                let mut space = reply(space)?;
+                if let Some(volume) = space.get_mut("volume").filter(|_| !is_root) {
+                    *volume = without_secrets(volume.take());
+                }
+                Ok(space)
+            }
+            ExtendedCommand::Faults => {
+                let mut faults = self.faults.faults().await;
+                if !is_root {
+                    faults.hide_names();
+                }
+                faults.fit(2 * FAULTS_BYTES_MAX);
+                reply(faults)
+            }
+            ExtendedCommand::Clear => {
+                let late = "the disk does not respond, or this node has no lease; see 'lunfs status'";
+                let mut outcome = self.faults.clear().await.ok_or_else(|| refusal(Errno::TIMEDOUT, late.to_owned()))?;
+                outcome.cleared.fit(FAULTS_BYTES_MAX);
+                outcome.remaining.fit(FAULTS_BYTES_MAX);
+                reply(outcome)
+            }
             ExtendedCommand::Restart { program, ledger_versions } => {
                 let cannot =
                     "only a shared mount without 'foreground' can be restarted; unmount the volume and mount it again";
@@ -321,7 +341,7 @@ impl Served {
             Command::Nodes | Command::Locks | Command::Bury { .. } | Command::Thaw => {
                 return Err(FsError::Bug("a cluster command reached the filesystem dispatcher"));
             }
-            Command::Volume => return value(self.volume().await?),
+            Command::Volume => return value(self.space().await?.volume),
             Command::Journals { add } => return value(Journals::of(&self.fs, add).await?),
             Command::Grow => return value(Grown::by(&self.fs).await?),
             Command::Label { .. } if self.fs.is_frozen() => return Err(FsError::Frozen),
@@ -358,13 +378,15 @@ impl Served {
         }
     }
 
-    async fn volume(&self) -> Result<Volume, FsError> {
-        let space = self.fs.statfs().await?;
-        Ok(Volume {
+    async fn space(&self) -> Result<Space, FsError> {
+        let current = bounded::run(&self.fs, |fs| async move { Ok((fs.statfs().await?, fs.label().await?)) }).await?;
+        let is_stale = current.is_none() || self.nodes.as_ref().is_some_and(Neighbourhood::awaits_recovery);
+        let (space, label) = current.unwrap_or_else(|| (self.fs.known_statfs(), self.fs.known_label()));
+        let volume = Volume {
             device: self.device.clone(),
             mounted_on: self.mounted_on.clone(),
             pid: std::process::id(),
-            label: self.fs.label().await?,
+            label,
             block_size_bytes: space.block_size_bytes,
             blocks_total: space.blocks_total,
             blocks_free: space.blocks_free,
@@ -373,7 +395,8 @@ impl Served {
             frozen: self.fs.is_frozen(),
             frozen_by: self.freezer().await,
             settings: self.settings.clone(),
-        })
+        };
+        Ok(Space { volume, is_stale })
     }
 }
 

@@ -40,6 +40,7 @@ mod attach;
 mod control;
 mod corruption;
 pub mod detach;
+mod faults;
 pub(crate) mod follow;
 pub mod guardian;
 mod memory;
@@ -385,7 +386,8 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
     let (unseen, outdated) = is_unseen.then(|| runtime.block_on(linux::others_come(Arc::clone(&device)))).unzip();
     let alone = unseen.or_else(|| sharing.as_ref().filter(|_| options.single).map(share::Sharing::has_alone));
     let device = sharing.as_ref().map_or(device, share::Sharing::device);
-    let corruption = Arc::new(corruption::Flag::new(Arc::clone(&device), how.replay));
+    let nodes = sharing.as_ref().map(share::Sharing::neighbourhood);
+    let corruption = Arc::new(corruption::Flag::new(Arc::clone(&device), how.replay, nodes.clone()));
     let (flag, disk) = (Arc::clone(&corruption), Listed::of(&places.device));
     let remounts_after = async move |cause: FsError| {
         flag.record(Some(&cause)).await;
@@ -400,10 +402,11 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
         }
         let locks: Arc<dyn LockService> = alone.clone().map_or(Arc::new(LocalLocks), |alone| Arc::new(alone));
         tokio::select! {
-            mounted = Fs::mount_with(device, how, Arc::new(clock::Clock), locks) => mounted.map(Some),
+            mounted = Fs::mount_with(Arc::clone(&device), how, Arc::new(clock::Clock), locks) => mounted.map(Some),
             () = stop => Ok(None),
         }
     });
+    runtime.block_on(corruption.record(mounted.as_ref().err()));
     let fs = mounted.map_err(|source| not_mounted(&places.device, source))?.ok_or(MountError::Interrupted)?;
     runtime.block_on(corruption.warn_if_set());
     runtime.spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
@@ -420,7 +423,6 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
         sharing.as_ref().map(|sharing| (sharing, &*host)),
         options.allows_idmap(),
     ));
-    let nodes = sharing.as_ref().map(share::Sharing::neighbourhood);
     // Whoever stays in front is started anew by who started it.
     let replaced = sharing.as_ref().filter(|_| !options.foreground);
     let is_expelled = replaced.map(share::Sharing::lost).or_else(|| outdated.clone());
@@ -438,6 +440,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
     let volume = serve::Volume {
         runtime: &runtime,
         fs: Arc::clone(&fs),
+        device,
         handlers,
         fuse,
         nodes,

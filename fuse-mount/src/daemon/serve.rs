@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::claim::Claim;
+use block::device::BlockDevice;
 use fs_core::error::remedy;
 use fs_core::fs::Fs;
 use fs_core::glock::service::LockService;
@@ -20,6 +21,7 @@ use super::Places;
 use super::attach::{Attached, attach, log_start, start_tracking, take_over};
 use super::control::{Served, Socket};
 use super::detach::Reporter;
+use super::faults::{Keeper, Sources};
 use super::follow::{Following, Own, follow};
 use super::registry::{Record, Registration, State};
 use super::restart::Restart;
@@ -44,6 +46,8 @@ const FORGET_MAX: Duration = Duration::from_secs(5);
 pub(super) struct Volume<'a> {
     pub(super) runtime: &'a Runtime,
     pub(super) fs: Arc<Fs>,
+    /// Behind the lease gate.
+    pub(super) device: Arc<dyn BlockDevice>,
     pub(super) handlers: Arc<Handlers>,
     pub(super) fuse: OwnedFd,
     /// Who else has it.
@@ -97,6 +101,7 @@ pub(super) fn serve(
     let locks = host.as_ref().and_then(|host| host.file_locks.get().cloned()).filter(|_| !options.single);
     let (mut registration, mut socket, mut ended, mut follower, mut guardian) = (None, None, None, None, None);
     let (mut background, mut tracker, mut restart) = (None, None, None);
+    let (device, mut faults) = (Arc::clone(&volume.device), None);
     let following = Arc::new(Following::default());
     let (sharing, takeover, services) = (volume.sharing, volume.takeover, Arc::clone(&stops.services));
     let attached = match takeover.zip(locks.as_deref()) {
@@ -136,6 +141,8 @@ pub(super) fn serve(
             let _entered = runtime.enter();
             services.start(sharing, &fs, (attached.fs, &places.target), options);
         }
+        let sources = Sources { fs: Arc::clone(&fs), device, nodes: nodes.clone(), tracker: tracker.clone() };
+        let keeper = faults.insert(Keeper::start(runtime, sources, &places.target)).clone();
         registration = register(&attached, places, places.is_shareable, fs.uuid());
         if let Some(registration) = &registration {
             let served = Served {
@@ -150,6 +157,7 @@ pub(super) fn serve(
                 tracker: tracker.clone(),
                 restart: restart.clone(),
                 takeover: inheritance.as_ref().map(|inheritance| inheritance.report.clone()),
+                faults: keeper,
             };
             socket = listen(runtime, registration, served);
         }
@@ -179,6 +187,7 @@ pub(super) fn serve(
         }
     }
     runtime.block_on(std::mem::take(&mut stops.services).end());
+    faults.into_iter().for_each(|keeper| runtime.block_on(keeper.end()));
     following.end();
     if follower.is_some_and(|follower| runtime.block_on(follower).is_err()) {
         tracing::error!("internal error: the mount table watcher panicked; please report this bug");

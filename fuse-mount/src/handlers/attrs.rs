@@ -3,14 +3,15 @@
 use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
 
-use super::{Handlers, refused};
+use super::{Handlers, refused, statfs};
 use crate::kernel::{Attributes, Errno, NodeId, Process};
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
 impl Handlers {
     /// GETATTR.
     pub async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
-        self.coherence.attributes(node, self.inode(node)?).await
+        let attributes = self.coherence.attributes(node, self.inode(node)?);
+        if node == NodeId::ROOT { Box::pin(statfs::unless_df_waits(attributes)).await } else { attributes.await }
     }
 
     /// SETATTR.

@@ -1,15 +1,49 @@
 //! Space on the volume.
 
+use std::pin::{Pin, pin};
+
+use fs_core::interrupt::{self, Interrupt, interruptible};
+use tokio::sync::watch;
+
 use super::{Handlers, refused};
-use crate::kernel::{Errno, StatfsAnswer};
+use crate::bounded;
+use crate::kernel::{Errno, StatfsAnswer, requester};
+
+struct GivenUp(watch::Receiver<bool>);
+
+impl Interrupt for GivenUp {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async { drop(self.0.clone().wait_for(|is_given_up| *is_given_up).await) })
+    }
+}
+
+/// Runs a request for the attributes of the root directory, whose glock a failed node may hold. df(1) calls stat(2)
+/// before statfs(2), and gets ETIMEDOUT after a while. Every other program waits, as each of its paths needs the reply.
+pub(super) async fn unless_df_waits<T>(request: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+    let (give_up, given_up) = watch::channel(false);
+    let mut request = pin!(interruptible(Box::new(GivenUp(given_up)), request));
+    let is_late_df = async {
+        tokio::time::sleep(bounded::WAIT_MAX).await;
+        std::fs::read(format!("/proc/{}/comm", requester::thread())).is_ok_and(|name| name == b"df\n")
+    };
+    let is_timed_out = tokio::select! {
+        biased;
+        reply = &mut request => return reply,
+        () = interrupt::came() => false,
+        true = is_late_df => true,
+    };
+    give_up.send_replace(true);
+    request.await.map_err(|errno| if is_timed_out { Errno(libc::ETIMEDOUT) } else { errno })
+}
 
 impl Handlers {
-    /// STATFS.
+    /// STATFS. If current figures take too long, it returns the last known ones.
     ///
     /// # Errors
     /// What the operation's error says.
     pub async fn statfs(&self) -> Result<StatfsAnswer, Errno> {
-        let statfs = self.fs.statfs().await.map_err(refused)?;
+        let statfs = bounded::run(&self.fs, |fs| async move { fs.statfs().await }).await;
+        let statfs = statfs.map_err(refused)?.unwrap_or_else(|| self.fs.known_statfs());
         Ok(StatfsAnswer {
             block_size_bytes: statfs.block_size_bytes,
             blocks_total: statfs.blocks_total,

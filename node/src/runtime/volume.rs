@@ -11,6 +11,7 @@ use super::lifecycle::{Cause, Event};
 impl Sharing {
     /// Mounts the volume and starts to serve demote requests. The caller starts [`Fs::background`]. If the filesystem
     /// withdraws later, `remounts_after` gets the cause while the disk is still accessible, and the node then stops.
+    /// It also gets corruption that makes the mount fail; its result is then ignored.
     ///
     /// Returns `None` if `stop` becomes ready first. Unless it returns a filesystem, the node has left the cluster.
     ///
@@ -37,6 +38,10 @@ impl Sharing {
         match &mounted {
             Ok(Some(fs)) if fs.is_shared() => self.serve(Arc::clone(fs), remounts_after),
             Ok(Some(_)) => {}
+            Err(cause @ FsError::Corrupt { .. }) => {
+                remounts_after(cause.clone()).await;
+                self.depart(false).await;
+            }
             // In the other cases the journal may have been written.
             failed => self.depart(matches!(failed, Err(FsError::NotMountable(_)))).await,
         }

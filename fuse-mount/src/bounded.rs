@@ -1,0 +1,46 @@
+//! Queries of the filesystem whose caller waits only for a limited time.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_core::error::FsError;
+use fs_core::fs::Fs;
+use fs_core::interrupt::{Interrupt, interruptible};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+/// How long the caller waits.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Limits the queries that pile up while the volume is blocked.
+static RUNNING: Semaphore = Semaphore::const_new(64);
+
+/// Interrupts lock requests at an unmount, which must not wait for a failed node.
+pub(crate) struct Unmounting(pub(crate) Arc<Fs>);
+
+impl Interrupt for Unmounting {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(self.0.until_unmounting())
+    }
+}
+
+/// Returns `None` if `query` takes longer than [`WAIT_MAX`]. It then runs on, because an operation must not be dropped.
+pub(crate) async fn run<T, F>(fs: &Arc<Fs>, query: impl FnOnce(Arc<Fs>) -> F) -> Result<Option<T>, FsError>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, FsError>> + Send + 'static,
+{
+    let Ok(runtime) = Handle::try_current() else { return query(Arc::clone(fs)).await.map(Some) };
+    let Ok(permit) = RUNNING.try_acquire() else { return Ok(None) };
+    let query = interruptible(Box::new(Unmounting(Arc::clone(fs))), query(Arc::clone(fs)));
+    let task = runtime.spawn(async move {
+        let _permit = permit;
+        query.await
+    });
+    match tokio::time::timeout(WAIT_MAX, task).await {
+        Ok(Ok(result)) => result.map(Some),
+        Ok(Err(_)) => Err(FsError::Bug("a query of the filesystem did not finish")),
+        Err(_) => Ok(None),
+    }
+}

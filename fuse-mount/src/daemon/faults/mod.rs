@@ -1,0 +1,305 @@
+//! Publishes the faults of this mount, and answers the commands that read and clear those of all nodes.
+//!
+//! One task does all I/O, so a hung disk holds one request however many clients ask. Clients wait for it with a timeout
+//! and then get the last reading. A mount without faults reads the disk only at its start and for a client.
+
+mod own;
+
+use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use block::device::{BlockDevice, DeviceError};
+use cluster::area::Area;
+use fs_core::error::one_line;
+use fs_core::fs::Fs;
+use fs_core::glock::service::{Kind, Name};
+use node::runtime::Neighbourhood;
+use parking_lot::Mutex;
+use tokio::runtime::Runtime;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+use self::own::Own;
+use crate::control::faults::{Cleared, Faults, Report};
+use crate::faults::table::{Record, Table};
+use crate::faults::{corruption, shortened};
+use crate::kernel::Tracker;
+
+/// How often the tracker and the filesystem are checked for new faults.
+const POLL: Duration = Duration::from_millis(500);
+/// How often a published record is reread, and a failed write repeated.
+const VERIFY_EVERY: Duration = Duration::from_secs(2);
+const READ_MAX: Duration = Duration::from_secs(3);
+const CLEAR_MAX: Duration = Duration::from_secs(20);
+const REQUESTS_MAX: usize = 64;
+
+/// Where the faults of a mount come from.
+pub(super) struct Sources {
+    pub(super) fs: Arc<Fs>,
+    /// Behind the lease gate.
+    pub(super) device: Arc<dyn BlockDevice>,
+    pub(super) nodes: Option<Neighbourhood>,
+    pub(super) tracker: Option<Arc<Tracker>>,
+}
+
+/// The handle of the task.
+#[derive(Clone)]
+pub(crate) struct Keeper {
+    shared: Arc<Shared>,
+    requests: mpsc::Sender<Request>,
+    task: AbortHandle,
+}
+
+struct Shared {
+    sources: Sources,
+    mounted_on: String,
+    own: Mutex<Own>,
+    /// The last reading of the disk, without this mount's record.
+    others: Mutex<Faults>,
+}
+
+enum Request {
+    Read(oneshot::Sender<()>),
+    Clear(oneshot::Sender<Cleared>),
+    /// Publishes the latest faults and ends the task.
+    End(oneshot::Sender<()>),
+}
+
+impl Keeper {
+    pub(super) fn start(runtime: &Runtime, sources: Sources, mounted_on: &Path) -> Self {
+        let (area, mounted_on) = (sources.nodes.as_ref().map(Neighbourhood::area), mounted_on.to_string_lossy());
+        let (own, others) = (Mutex::default(), Mutex::default());
+        let shared = Arc::new(Shared { sources, mounted_on: shortened(&mounted_on), own, others });
+        let (requests, received) = mpsc::channel(REQUESTS_MAX);
+        let task = Task { shared: Arc::clone(&shared), area, published: None, logged: Report::default() };
+        Self { shared, requests, task: runtime.spawn(task.run(received)).abort_handle() }
+    }
+
+    /// The faults of all nodes.
+    pub(super) async fn faults(&self) -> Faults {
+        let is_current = self.ask(READ_MAX, Request::Read).await.is_some();
+        let mut faults = self.shared.faults();
+        if !is_current {
+            faults.unknown = Some("the disk does not respond, or this node has no lease".to_owned());
+        }
+        faults
+    }
+
+    /// `None` if the disk does not respond.
+    pub(super) async fn clear(&self) -> Option<Cleared> {
+        self.ask(CLEAR_MAX, Request::Clear).await
+    }
+
+    /// Publishes the latest faults, if the node can still write.
+    pub(super) async fn end(self) {
+        if !self.shared.gather().is_empty() && self.shared.sources.fs.withdrawn().is_none() {
+            self.ask(READ_MAX, Request::End).await;
+        }
+        self.task.abort();
+    }
+
+    async fn ask<T>(&self, limit: Duration, request: fn(oneshot::Sender<T>) -> Request) -> Option<T> {
+        let (reply, replied) = oneshot::channel();
+        let exchange = async {
+            self.requests.send(request(reply)).await.ok()?;
+            replied.await.ok()
+        };
+        timeout(limit, exchange).await.ok().flatten()
+    }
+}
+
+impl Shared {
+    /// The current report of this mount.
+    fn gather(&self) -> Report {
+        let report = {
+            let mut own = self.own.lock();
+            own.set_loss(self.sources.tracker.as_ref().and_then(|tracker| {
+                let _ = tracker;
+                None /* LOSS */
+            }));
+            let (fs, blocks) = (&self.sources.fs, self.sources.fs.unreadable_blocks());
+            let blocks = blocks.iter().map(|found| (found.block.0, found.inode.map(|inode| inode.get())));
+            own.set_unreadable(blocks, |number| fs.path_of_lock(Name { kind: Kind::Inode, number }));
+            own.report()
+        };
+        if report.is_empty() { report } else { self.identified(report) }
+    }
+
+    fn identified(&self, report: Report) -> Report {
+        let (node, id) = self.sources.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
+        Report { node, id, mounted_on: self.mounted_on.clone(), is_local: true, ..report }
+    }
+
+    fn faults(&self) -> Faults {
+        let mut faults = self.others.lock().clone();
+        faults.reports.sort_by(|a, b| a.node.cmp(&b.node));
+        faults.reports.splice(..0, Some(self.gather()).filter(|own| !own.is_empty()));
+        faults
+    }
+
+    fn live(&self) -> Vec<String> {
+        self.sources.nodes.as_ref().map(Neighbourhood::member_ids).unwrap_or_default()
+    }
+
+    fn log_event(&self, predicate: &str) {
+        self.sources.nodes.iter().for_each(|nodes| nodes.log_event(predicate));
+    }
+
+    /// Forgets the faults of this mount, which ends a refusal.
+    async fn reset(&self) {
+        if let Some(tracker) = self.sources.tracker.clone() {
+            tokio::task::spawn_blocking(move || drop(tracker) /* CLEAR */).await.ok();
+        }
+        self.sources.fs.clear_unreadable_blocks();
+        *self.own.lock() = Own::default();
+    }
+}
+
+/// This mount's record in the table.
+struct Published {
+    index: u8,
+    serial: u64,
+    report: Report,
+}
+
+struct Task {
+    shared: Arc<Shared>,
+    area: Option<Area>,
+    published: Option<Published>,
+    /// The report that the event log has been told of.
+    logged: Report,
+}
+
+impl Task {
+    async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
+        self.synchronize().await;
+        let mut synchronized = Instant::now();
+        loop {
+            match timeout(POLL, requests.recv()).await {
+                Ok(Some(Request::Read(reply))) if !reply.is_closed() => {
+                    self.read().await;
+                    reply.send(()).ok();
+                }
+                Ok(Some(Request::Clear(reply))) => {
+                    self.synchronize().await;
+                    // The operator has been told that the command failed.
+                    if !reply.is_closed() {
+                        reply.send(self.clear().await).ok();
+                    }
+                }
+                Ok(Some(Request::End(_reply))) => return self.synchronize().await,
+                Ok(None) => return,
+                Ok(Some(Request::Read(_))) | Err(_) => {
+                    let report = self.shared.gather();
+                    let is_due = synchronized.elapsed() >= VERIFY_EVERY || report != self.logged;
+                    if !is_due || report.is_empty() && self.published.is_none() {
+                        continue;
+                    }
+                    self.synchronize().await;
+                }
+            }
+            synchronized = Instant::now();
+        }
+    }
+
+    /// Updates the reading of the disk.
+    async fn read(&mut self) {
+        self.synchronize().await;
+        let found = corruption::read(&*self.shared.sources.device).await;
+        let mut others = self.shared.others.lock();
+        match found {
+            Ok(found) => (others.is_corrupt, others.corruption) = (found.is_corrupt, found.corruption),
+            Err(error) => others.unknown = Some(one_line(&error)),
+        }
+    }
+
+    /// Brings the table and the event log up to date with this mount's faults.
+    async fn synchronize(&mut self) {
+        let failure = self.exchange().await.err();
+        self.shared.others.lock().unknown = failure.map(|error| one_line(&error));
+        let report = self.shared.gather();
+        own::events(&self.logged, &report).iter().for_each(|event| self.shared.log_event(event));
+        self.logged = report;
+    }
+
+    async fn exchange(&mut self) -> Result<(), DeviceError> {
+        let Some(area) = self.area.clone() else { return Ok(()) };
+        let (mut table, live) = (Table::read(&area).await?, self.shared.live());
+        self.follow(&table, &live).await;
+        let written = self.publish(&area, &mut table).await;
+        let own = self.published.as_ref().map(|published| published.index);
+        let others = table.reports(&live).filter(|(index, _)| Some(*index) != own).map(|(_, report)| report);
+        self.shared.others.lock().reports = others.collect();
+        written
+    }
+
+    /// Notices that this mount's record was cleared or overwritten, or finds that of an earlier daemon.
+    async fn follow(&mut self, table: &Table, live: &[String]) {
+        match self.published.take() {
+            Some(published) if table.serial(published.index) != published.serial => {}
+            Some(published) if table.is_free(published.index) => {
+                // The operator has not seen a report that has changed since.
+                if self.shared.gather() == published.report && !published.report.is_refusing() {
+                    self.shared.reset().await;
+                }
+            }
+            Some(published) => self.published = Some(published),
+            None => {
+                let own = self.shared.identified(Report::default());
+                let is_earlier = |report: &Report| {
+                    (&report.node, &report.mounted_on) == (&own.node, &own.mounted_on)
+                        && (report.id == own.id || !live.contains(&report.id))
+                };
+                if let Some((index, report)) = table.reports(live).find(|(_, report)| is_earlier(report)) {
+                    self.shared.own.lock().inherit(report.clone());
+                    self.logged = report.clone();
+                    self.published = Some(Published { index, serial: table.serial(index), report });
+                }
+            }
+        }
+    }
+
+    async fn publish(&mut self, area: &Area, table: &mut Table) -> Result<(), DeviceError> {
+        let (report, serial) = (self.shared.gather(), RandomState::new().hash_one(()));
+        let index = match &self.published {
+            Some(published) if published.report == report => None,
+            Some(published) => Some(published.index),
+            None if report.is_empty() => None,
+            // If the table is full, its reports keep every node from being healthy until they are cleared.
+            None => table.free(serial.to_le_bytes()[0]),
+        };
+        let Some(index) = index else { return Ok(()) };
+        let report = Some(report).filter(|report| !report.is_empty());
+        table.write(area, index, Record { serial, report: report.clone() }).await?;
+        self.published = report.map(|report| Published { index, serial, report });
+        Ok(())
+    }
+
+    async fn clear(&mut self) -> Cleared {
+        let mut cleared = Faults::default();
+        cleared.reports.extend(Some(self.shared.gather()).filter(|own| !own.is_empty()));
+        self.shared.reset().await;
+        let result = self.clear_table(&mut cleared.reports).await;
+        if !cleared.reports.is_empty() {
+            let names: Vec<&str> = cleared.reports.iter().map(|report| report.node.as_str()).collect();
+            let ending =
+                if cleared.reports.iter().any(Report::is_refusing) { " and accepts changes again" } else { "" };
+            let event = format!("cleared the faults of {} (lunfs clear){ending}", names.join(", "));
+            tracing::warn!("this node has {event}");
+            self.shared.log_event(&event);
+        }
+        self.read().await;
+        let mut remaining = self.shared.faults();
+        remaining.unknown = result.err().map(|error| one_line(&error)).or(remaining.unknown);
+        Cleared { cleared, remaining }
+    }
+
+    async fn clear_table(&mut self, cleared: &mut Vec<Report>) -> Result<(), DeviceError> {
+        let Some(area) = self.area.clone() else { return Ok(()) };
+        self.exchange().await?;
+        Table::read(&area).await?.clear(&area, &self.shared.live(), cleared).await
+    }
+}

@@ -1,0 +1,98 @@
+//! The faults of this mount: those of its daemon, and those that earlier daemons on its mount point have left on record.
+
+use std::collections::BTreeMap;
+
+use crate::control::faults::{Report, Unreadable, UnreadableBlock};
+use crate::control::loss::Loss;
+use crate::faults::{now_s, shortened};
+
+/// Further unreadable blocks are only counted.
+const LISTED_MAX: usize = 100;
+
+#[derive(Debug, Default)]
+pub(super) struct Own {
+    /// As the tracker last reported it.
+    loss: Option<Loss>,
+    unreadable: BTreeMap<u64, UnreadableBlock>,
+    unreadable_time_s: u64,
+    /// The record of an earlier daemon.
+    earlier: Report,
+}
+
+impl Own {
+    pub(super) fn set_loss(&mut self, mut loss: Option<Loss>) {
+        loss.iter_mut().flat_map(|loss| &mut loss.files).for_each(|file| file.path = shortened(&file.path));
+        self.loss = loss;
+    }
+
+    /// Replaces the blocks that this daemon cannot read. A path stays known after the kernel has evicted its inode.
+    pub(super) fn set_unreadable(
+        &mut self,
+        blocks: impl Iterator<Item = (u64, Option<u64>)>,
+        path_of: impl Fn(u64) -> Option<Vec<u8>>,
+    ) {
+        let mut old = std::mem::take(&mut self.unreadable);
+        for (block, inode) in blocks {
+            let known = old.remove(&block);
+            if known.is_none() {
+                self.unreadable_time_s = now_s();
+            }
+            let path = known.and_then(|known| known.path);
+            let path = path.or_else(|| Some(shortened(&String::from_utf8_lossy(&path_of(inode?)?))));
+            self.unreadable.insert(block, UnreadableBlock { block, inode, path });
+        }
+    }
+
+    /// Continues the report of an earlier daemon.
+    pub(super) fn inherit(&mut self, mut earlier: Report) {
+        earlier.mark_unmounted();
+        self.earlier = earlier;
+    }
+
+    /// The report, without the node's identity.
+    pub(super) fn report(&self) -> Report {
+        let loss = match (self.loss.clone(), &self.earlier.loss) {
+            (Some(mut loss), Some(earlier)) => {
+                for file in &earlier.files {
+                    if loss.files.iter().all(|known| known.path != file.path) {
+                        loss.files.push(file.clone());
+                        loss.file_count = loss.file_count.saturating_add(1);
+                    }
+                }
+                loss.file_count = loss.file_count.max(earlier.file_count);
+                Some(loss)
+            }
+            (loss, earlier) => loss.or_else(|| earlier.clone()),
+        };
+        let earlier = self.earlier.unreadable.clone().unwrap_or_default();
+        let others = earlier.blocks.iter().filter(|known| !self.unreadable.contains_key(&known.block));
+        let blocks = self.unreadable.values().chain(others);
+        let unreadable = Unreadable {
+            time_s: self.unreadable_time_s.max(earlier.time_s),
+            block_count: blocks.clone().count().max(earlier.block_count),
+            blocks: blocks.take(LISTED_MAX).cloned().collect(),
+        };
+        Report { loss, unreadable: Some(unreadable).filter(|it| it.block_count > 0), ..Report::default() }
+    }
+}
+
+/// The events that lead from one report to the next, as predicates of the node. Every client may read events, so they
+/// have no paths and no process names.
+pub(super) fn events(old: &Report, new: &Report) -> Vec<String> {
+    let mut events = Vec::new();
+    if let Some(loss) = &new.loss {
+        let is_known = |old: &Loss| old.time_s == loss.time_s && old.file_count >= loss.file_count;
+        if !old.loss.as_ref().is_some_and(is_known) {
+            let consequence = if loss.is_refusing { " and refuses changes" } else { "" };
+            events.push(format!("lost changes or locks of {} file(s){consequence}", loss.file_count));
+        } else if old.is_refusing() && !loss.is_refusing {
+            events.push("accepts changes again".to_owned());
+        }
+    }
+    // A failing disk must not flood the log.
+    let count = |report: &Report| report.unreadable.as_ref().map_or(0, |it| it.block_count);
+    if count(new).checked_ilog2() > count(old).checked_ilog2() {
+        events.push(format!("has found {} unreadable block(s)", count(new)));
+    }
+    events
+}
