@@ -21,6 +21,40 @@ groups:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} serves no I/O"
           description: "The node has lost the disk, or its daemon has failed or hangs. Run lunfs status on it."
 
+      - alert: LunfsCorrupt
+        expr: lunfs_corrupt == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The volume on {{ $labels.mountpoint }} is corrupt"
+          description: "lunfs status names the blocks. Unmount the volume on all nodes and run fsck.lunfs."
+
+      - alert: LunfsRefusingChanges
+        expr: lunfs_refusing_changes > 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.node }} refuses changes after a loss"
+          description: "Restart the programs that lunfs status {{ $labels.mountpoint }} lists."
+
+      - alert: LunfsChangesLost
+        expr: lunfs_lost_files >= 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.node }} has lost changes or locks of {{ $value }} files"
+          description: "Check the files that lunfs status lists, then run: lunfs clear {{ $labels.mountpoint }}"
+
+      - alert: LunfsUnreadableBlocks
+        expr: lunfs_unreadable_blocks > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.node }} could not read {{ $value }} blocks of the disk"
+          description: >-
+            Check the disk and restore the files that lunfs status lists, then run: lunfs clear {{ $labels.mountpoint }}
+
       - alert: LunfsMonitorDown
         expr: up{job="lunfs"} == 0
         for: 1m
@@ -37,7 +71,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} is degraded"
-          description: "A node, a service or fencing has a problem. lunfs status gives the remedy."
+          description: "A node, a service or fencing has a problem, or a fault is on record. lunfs status gives the remedy."
 
       - alert: LunfsFrozen
         expr: lunfs_health{state="frozen"} == 1

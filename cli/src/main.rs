@@ -4,6 +4,7 @@
 //! else is in [`commands`], one file each.
 
 mod commands;
+mod concurrently;
 mod disk_state;
 mod output;
 

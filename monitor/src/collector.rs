@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use fuse_mount::control::activity::{Activity, ContendedLock, NodeCounters};
+use fuse_mount::control::faults::Faults;
 use parking_lot::Mutex;
 
 use crate::probe::Probe;
@@ -32,6 +33,7 @@ pub struct Collector {
     activity: Probe<Option<(Instant, Activity)>>,
     contention: Probe<Option<(Vec<ContendedLock>, Vec<NodeRates>)>>,
     events: Probe<Option<Vec<Event>>>,
+    faults: Probe<Option<Faults>>,
     history: Mutex<VecDeque<Sample>>,
 }
 
@@ -43,7 +45,7 @@ impl Collector {
     pub fn start(source: impl Source) -> io::Result<Arc<Self>> {
         let mount_point = source.mount_point();
         let source = Arc::new(source);
-        let [status, space, activity, contention, events] = [(); 5].map(|()| Arc::clone(&source));
+        let [status, space, activity, contention, events, faults] = [(); 6].map(|()| Arc::clone(&source));
         let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
         let collector = Arc::new(Self {
             mount_point,
@@ -58,6 +60,7 @@ impl Collector {
                 Some((now.locks, rates.unwrap_or_default()))
             }),
             events: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
+            faults: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
             history: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);
@@ -90,6 +93,12 @@ impl Collector {
 
     pub(crate) fn status(&self) -> Status {
         self.status.get().unwrap_or_else(Status::unresponsive)
+    }
+
+    /// Runs `query` while the faults are read, so that a hung daemon delays the caller only once.
+    pub(crate) fn with_faults<T>(&self, query: fn(&Self) -> T) -> (T, Option<Faults>) {
+        self.faults.refresh();
+        (query(self), self.faults.get().flatten())
     }
 
     /// The data behind `/metrics`.

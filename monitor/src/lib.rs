@@ -12,6 +12,7 @@
 //! * Names stay text. The [`Source`] escapes control characters, and the page only ever sets `textContent`.
 
 mod collector;
+mod faults;
 pub mod http;
 mod metrics;
 mod probe;
@@ -22,6 +23,7 @@ mod test_source;
 pub mod top;
 
 pub use collector::Collector;
+pub use faults::FaultRow;
 pub use probe::Probe;
 pub use rates::{NodeRates, Sample};
 pub use snapshot::{Event, FenceMethod, Health, Node, Service, Snapshot, Source, Space, Status};

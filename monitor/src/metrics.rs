@@ -1,8 +1,10 @@
 //! The Prometheus metrics. docs/manual/monitoring.md lists them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use fuse_mount::control::activity::{Activity, DiskIo, LATENCY_BOUNDS_US};
+use fuse_mount::control::faults::{Faults, Report};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType::{self, Counter, Gauge, Histogram};
@@ -16,10 +18,11 @@ pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8"
 pub(crate) fn render(
     mount_point: &str,
     (status, space, activity): (Status, Option<Space>, Option<Activity>),
+    faults: Option<Faults>,
 ) -> String {
     let labels = [("mountpoint".into(), mount_point.to_owned().into())];
     let mut registry = Registry::with_prefix_and_labels("lunfs", labels.into_iter());
-    registry.register_collector(Box::new(Metrics { status, space, activity }));
+    registry.register_collector(Box::new(Metrics { status, space, activity, faults }));
     let mut text = String::new();
     // Writing to a string cannot fail.
     prometheus_text::encode(&mut text, &registry).ok();
@@ -31,6 +34,7 @@ struct Metrics {
     status: Status,
     space: Option<Space>,
     activity: Option<Activity>,
+    faults: Option<Faults>,
 }
 
 struct Writer<'a>(DescriptorEncoder<'a>);
@@ -107,6 +111,29 @@ impl Writer<'_> {
         )
     }
 
+    fn faults(&mut self, faults: &Faults) -> fmt::Result {
+        if faults.is_corrupt || faults.unknown.is_none() {
+            self.single(Gauge, "corrupt", "Whether corruption is on record.", faults.is_corrupt.into())?;
+        }
+        let mut by_node = |name, help, of: fn(&Report) -> Option<usize>| {
+            // Two mounts can have one node name.
+            let mut sums = BTreeMap::<&str, f64>::new();
+            for (node, value) in faults.reports.iter().filter_map(|report| Some((&report.node, of(report)?))) {
+                *sums.entry(node).or_default() += value as f64;
+            }
+            self.family((Gauge, name, help), ["node"], sums.into_iter().map(|(node, sum)| ([node], sum)))
+        };
+        by_node("unreadable_blocks", "Blocks that the node could not read.", |report| {
+            Some(report.unreadable.as_ref()?.block_count)
+        })?;
+        by_node("lost_files", "Files of which the node has lost changes or locks.", |report| {
+            Some(report.loss.as_ref()?.file_count)
+        })?;
+        by_node("refusing_changes", "Whether the node refuses changes after a loss.", |report| {
+            Some(report.loss.as_ref()?.is_refusing.into())
+        })
+    }
+
     fn space(&mut self, space: &Space) -> fmt::Result {
         self.single(Gauge, "size_bytes", "Space for data and metadata.", space.size_bytes as f64)?;
         self.single(Gauge, "free_bytes", "Free space.", space.free_bytes as f64)?;
@@ -158,6 +185,7 @@ impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut writer = Writer(encoder);
         writer.status(&self.status)?;
+        self.faults.iter().try_for_each(|faults| writer.faults(faults))?;
         self.space.iter().try_for_each(|space| writer.space(space))?;
         self.activity.iter().try_for_each(|activity| writer.activity(activity))
     }
@@ -171,7 +199,7 @@ mod tests {
 
     fn text(mount_point: &str) -> String {
         let source = TestSource::default();
-        render(mount_point, (source.status(), source.space(), source.activity()))
+        render(mount_point, (source.status(), source.space(), source.activity()), Some(Faults::default()))
     }
 
     #[test]

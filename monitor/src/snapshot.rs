@@ -1,6 +1,7 @@
 //! The data behind all views, and its source.
 
 use fuse_mount::control::activity::{Activity, ContendedLock, Contention};
+use fuse_mount::control::faults::Faults;
 use serde::Serialize;
 
 use crate::rates::{NodeRates, Sample};
@@ -19,6 +20,10 @@ pub trait Source: Send + Sync + 'static {
     fn contention(&self) -> Option<Contention>;
     /// The latest events of the cluster, oldest first.
     fn events(&self) -> Option<Vec<Event>>;
+    /// The faults on record, with their paths and processes.
+    fn faults(&self) -> Option<Faults> {
+        None
+    }
 }
 
 /// The health of a volume as one node sees it, from best to worst.
@@ -27,7 +32,7 @@ pub trait Source: Send + Sync + 'static {
 pub enum Health {
     /// There is no problem.
     Healthy,
-    /// A node, a service or fencing has a problem.
+    /// A node, a service or fencing has a problem, or unreadable blocks or lost changes are on record.
     Degraded,
     /// `lunfs freeze` blocks writes.
     Frozen,
@@ -37,7 +42,7 @@ pub enum Health {
     Suspended,
     /// Every access to the mount fails.
     Failed,
-    /// The cluster area or a journal needs repair.
+    /// The volume needs repair. A mount has this health only while nothing blocks its I/O.
     Corrupt,
     /// The daemon does not report its status.
     #[default]

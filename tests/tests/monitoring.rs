@@ -3,6 +3,8 @@
 
 #[path = "monitoring/browser.rs"]
 mod browser;
+#[path = "monitoring/faults.rs"]
+mod faults;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -6,6 +6,7 @@
 //!   user typed.
 
 mod adopt;
+mod clear;
 mod completion;
 mod debug;
 mod demo;
@@ -13,6 +14,7 @@ mod df;
 mod doctor;
 mod events;
 mod evict;
+mod faults;
 mod fence;
 mod freeze;
 mod fsck;
@@ -55,6 +57,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     restart::COMMAND,
     fsck::COMMAND,
     status::COMMAND,
+    clear::COMMAND,
     doctor::COMMAND,
     top::COMMAND,
     locks::COMMAND,

@@ -43,6 +43,11 @@ impl Node {
     }
 }
 
+/// The IDs of the nodes whose heartbeats advance.
+pub(crate) fn live_ids(nodes: &[Node]) -> Vec<String> {
+    nodes.iter().filter(|node| node.is_live()).map(|node| node.id.to_string()).collect()
+}
+
 /// Watches the heartbeats until each has advanced, or for one lease. Returns the last reading and the nodes in it.
 pub(crate) async fn observe(area: &Area) -> anyhow::Result<(Survey, Vec<Node>)> {
     let first = cluster_area::survey(area).await?;

@@ -6,15 +6,26 @@ use std::sync::Arc;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
+use serde::Serialize;
 
 use super::access::{Token, may_see_paths};
 use crate::collector::Collector;
+use crate::faults::FaultRow;
 use crate::metrics;
+use crate::snapshot::{Health, Snapshot};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// The page can load nothing from another origin, run no inline script and parse no string as HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+/// The content of `/status.json`.
+#[derive(Serialize)]
+struct Page {
+    #[serde(flatten)]
+    snapshot: Snapshot,
+    faults: Vec<FaultRow>,
+}
 
 pub(super) struct Routes {
     pub(super) collector: Arc<Collector>,
@@ -35,19 +46,24 @@ impl Routes {
             "/page.css" => response(ok, "text/css; charset=utf-8", include_str!("../page/page.css")),
             "/page.js" => response(ok, "text/javascript; charset=utf-8", include_str!("../page/page.js")),
             "/metrics" => {
-                response(ok, metrics::CONTENT_TYPE, metrics::render(collector.mount_point(), collector.measurements()))
+                let (measurements, faults) = collector.with_faults(Collector::measurements);
+                response(ok, metrics::CONTENT_TYPE, metrics::render(collector.mount_point(), measurements, faults))
             }
             "/healthz" => {
                 let status = collector.status();
-                let code = if status.health.is_usable() { ok } else { StatusCode::SERVICE_UNAVAILABLE };
+                // Every node reports corruption, and still serves the other files.
+                let serves = status.health.is_usable() || status.health == Health::Corrupt;
+                let code = if serves { ok } else { StatusCode::SERVICE_UNAVAILABLE };
                 response(code, TEXT, format!("{}: {}\n", status.health.word(), status.summary))
             }
             "/status.json" => {
-                let mut snapshot = collector.snapshot();
+                let (mut snapshot, faults) = collector.with_faults(Collector::snapshot);
+                let mut faults = faults.unwrap_or_default();
                 if !may_see_paths(&request.headers, peer, self.token.as_ref()) {
                     snapshot.hide_paths();
+                    faults.hide_names();
                 }
-                match serde_json::to_string(&snapshot) {
+                match serde_json::to_string(&Page { snapshot, faults: FaultRow::all(&faults) }) {
                     Ok(json) => response(ok, "application/json", json),
                     Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
                 }

@@ -41,9 +41,13 @@ fn get(server: SocketAddr, path: &str, headers: &str) -> String {
 
 #[test]
 fn healthz_fails_only_if_the_mount_is_unusable() {
-    for (health, code) in
-        [(Health::Healthy, 200), (Health::Degraded, 200), (Health::Blocked, 503), (Health::Failed, 503)]
-    {
+    for (health, code) in [
+        (Health::Healthy, 200),
+        (Health::Degraded, 200),
+        (Health::Corrupt, 200),
+        (Health::Blocked, 503),
+        (Health::Failed, 503),
+    ] {
         let reply = get(start(TestSource { health, ..TestSource::default() }), "/healthz", "");
         assert!(reply.starts_with(&format!("HTTP/1.1 {code}")), "{reply}");
         assert!(reply.ends_with(&format!("{}: 1 node\n", health.word())), "{reply}");

@@ -11,6 +11,7 @@ const TONES = {
   healthy: "good", member: "good", running: "good", available: "good",
   degraded: "warn", frozen: "warn", leaving: "warn", recovering: "warn", evicted: "warn", unreachable: "warn",
   waiting: "warn", starting: "warn", restarting: "warn", stopping: "warn",
+  "process to restart": "warn", "processes to restart": "warn",
   disabled: "", unavailable: "",
 };
 
@@ -144,6 +145,13 @@ function showLocks(locks, pathsHidden) {
   byId("hidden").hidden = !pathsHidden;
 }
 
+function showFaults(faults, pathsHidden) {
+  const rows = faults.map(({ node, fault, detail, file }) => [keep(node), badge(fault), detail, file && element("span", "path", file)]);
+  fill("faults", table(["Node", "Fault", "Detail", "File"], rows, ""));
+  byId("faults-card").hidden = !faults.length;
+  byId("faults-hidden").hidden = !pathsHidden;
+}
+
 function showSpace(space) {
   if (!space) return fill("space", note("Not available."));
   const used = space.size_bytes - space.free_bytes;
@@ -166,6 +174,7 @@ function show(snapshot) {
   const origin = [space?.label && `volume ${space.label}`, local && `seen from ${local.name}`, status.epoch && `epoch ${status.epoch}`];
   fill("origin", origin.filter(Boolean).join(" · "));
   showHealth(status.health, status.summary, status.problems);
+  showFaults(snapshot.faults, snapshot.paths_hidden);
   showNodes(status.nodes, snapshot.node_rates);
   showGraphs(snapshot.history);
   showLocks(snapshot.locks, snapshot.paths_hidden);

@@ -1,5 +1,6 @@
 //! `lunfs doctor`: checks a volume's environment for common faults.
 
+mod faults;
 mod fencing;
 mod identity;
 mod kernel;
@@ -14,7 +15,9 @@ use std::sync::Arc;
 use anyhow::Context;
 use block::device::BlockDevice;
 use clap::Args;
+use cluster::area::Area;
 use fuse_mount::control::client::{Daemon, Place};
+use fuse_mount::control::faults::Faults;
 
 use super::debug::device;
 use super::debug::volume::Volume;
@@ -26,7 +29,7 @@ use crate::output::{Format, Printer, escape};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Doctor>("doctor");
 
-/// Check network, disk, fencing, identities, clocks and kernel for common faults
+/// Check network, disk, fencing, identities, clocks and kernel, and list the faults on record
 ///
 /// The volume may be mounted on this host or not. The command changes nothing and contacts only the addresses that the
 /// volume's nodes have published on the disk. It needs root. Run it on each host, because it sees only this host's
@@ -70,11 +73,13 @@ struct Finding {
     verdict: Verdict,
     detail: String,
     remedy: Option<String>,
+    /// The files, blocks and processes that the findings of this check concern.
+    items: Vec<String>,
 }
 
 impl Finding {
     fn ok(check: &'static str, detail: impl Into<String>) -> Self {
-        Self { check, verdict: Verdict::Ok, detail: detail.into(), remedy: None }
+        Self { check, verdict: Verdict::Ok, detail: detail.into(), remedy: None, items: Vec::new() }
     }
 
     fn skipped(check: &'static str, detail: impl Into<String>) -> Self {
@@ -82,7 +87,7 @@ impl Finding {
     }
 
     fn warning(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { check, verdict: Verdict::Warning, detail: detail.into(), remedy: Some(remedy.into()) }
+        Self { verdict: Verdict::Warning, remedy: Some(remedy.into()), ..Self::ok(check, detail) }
     }
 
     fn problem(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
@@ -128,17 +133,39 @@ async fn examine_cluster(
         Err(error) => {
             let is_absent = cluster_area::is_absent(&error);
             let detail = format!("The volume cannot be shared: {:#}.", anyhow::Error::from(error));
-            return Ok(vec![match is_absent {
+            let finding = match is_absent {
                 true => Finding::warning("disk", detail, "Mount it with -o single, or run lunfs adopt."),
                 false => Finding::problem("disk", detail, format!("Unmount it and run: lunfs fsck {}", text(path))),
-            }]);
+            };
+            return Ok(std::iter::once(finding)
+                .chain(recorded_faults(&*device, None, &[], path, daemon).await)
+                .collect());
         }
     };
     let (survey, nodes) = presence::observe(&area).await?;
-    let mut findings = network::check(&area, &survey, &nodes).await?;
+    let mut findings = recorded_faults(&*device, Some(&area), &nodes, path, daemon).await;
+    findings.extend(network::check(&area, &survey, &nodes).await?);
     findings.extend(fencing::check(&area, path, &nodes, daemon).await?);
     findings.extend(identity::check(&nodes));
     Ok(findings)
+}
+
+/// A daemon also knows the faults that it could not write to the disk.
+async fn recorded_faults(
+    device: &dyn BlockDevice,
+    area: Option<&Area>,
+    nodes: &[Node],
+    path: &Path,
+    daemon: Option<&Daemon>,
+) -> Vec<Finding> {
+    let found = match daemon.and_then(super::faults::of_daemon) {
+        Some(found) => found,
+        None => {
+            let read = fuse_mount::faults::read(device, area, &presence::live_ids(nodes)).await;
+            read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape)
+        }
+    };
+    faults::check(&found, &text(daemon.map_or(path, Daemon::mounted_on)), &text(path))
 }
 
 fn show(out: &mut Printer<impl Write>, path: &Path, is_mounted: bool, findings: &[Finding]) -> io::Result<()> {
@@ -148,16 +175,16 @@ fn show(out: &mut Printer<impl Write>, path: &Path, is_mounted: bool, findings: 
     out.field("problems", count(Verdict::Problem))?;
     out.field("warnings", count(Verdict::Warning))?;
     if out.is_json() {
-        out.table("findings", &[("result", 0), ("check", 0), ("detail", 0), ("remedy", 0)])?;
-        for Finding { check, verdict, detail, remedy } in findings {
-            out.row(&[&verdict.word(), check, detail, remedy])?;
+        out.table("findings", &[("result", 0), ("check", 0), ("detail", 0), ("remedy", 0), ("items", 0)])?;
+        for Finding { check, verdict, detail, remedy, items } in findings {
+            out.row(&[&verdict.word(), check, detail, remedy, items])?;
         }
         return out.end();
     }
-    let lines = findings.iter().flat_map(|Finding { check, verdict, detail, remedy }| {
+    let lines = findings.iter().flat_map(|Finding { check, verdict, detail, remedy, items }| {
         let word = if remedy.is_some() { verdict.word().to_uppercase() } else { verdict.word().to_owned() };
-        let remedy = remedy.as_ref().map(|remedy| format!("{:19}{remedy}", ""));
-        std::iter::once(format!("{word:8} {check:9} {detail}")).chain(remedy)
+        let rest = remedy.iter().chain(items).map(|line| format!("{:19}{line}", ""));
+        std::iter::once(format!("{word:8} {check:9} {detail}")).chain(rest)
     });
     out.lines("findings", lines)
 }

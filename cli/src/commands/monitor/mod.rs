@@ -24,7 +24,8 @@ pub(crate) const COMMAND: Command = Command::new::<Monitor>("monitor");
 /// a volume without mounting it again; it then serves until it is interrupted.
 ///
 /// The server is read-only and uses plain HTTP. It shows file names only to clients on loopback and to clients that
-/// present the token. /healthz returns 200 while the volume is HEALTHY, DEGRADED or FROZEN, and 503 otherwise.
+/// present the token. /healthz returns 200 while the volume is HEALTHY, DEGRADED, CORRUPT or FROZEN, and 503
+/// otherwise.
 #[derive(Debug, Args)]
 pub(crate) struct Monitor {
     /// Mount point or device [default: the only mounted volume]

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 use fuse_mount::control::activity::{Activity, Contention};
 use fuse_mount::control::client::{ControlError, Daemon};
+use fuse_mount::control::faults::Faults;
 use fuse_mount::mount::{mountinfo, target};
 use monitor::{Event, Source, Space, Status};
 
-use crate::commands::{events, status};
+use crate::commands::{events, faults, status};
 use crate::output::escape;
 
 const EVENTS_MAX: usize = 100;
@@ -58,6 +59,10 @@ impl Source for MountSource {
 
     fn contention(&self) -> Option<Contention> {
         contention(&Daemon::at(&self.0)?, None).ok()
+    }
+
+    fn faults(&self) -> Option<Faults> {
+        faults::of_daemon(&Daemon::at(&self.0)?)
     }
 
     fn events(&self) -> Option<Vec<Event>> {

@@ -8,12 +8,13 @@ use anyhow::Context;
 use block::device::BlockDevice;
 use cluster::area::survey::Survey;
 use fs_core::format::log::{LogHeader, Writer};
-use fs_core::format::repair_state::RepairState;
 use fs_core::journal::head;
+use fuse_mount::control::faults::Faults;
 
-use super::{Health, Problem, headline};
+use super::{Health, Problem, add_faults, headline};
 use crate::commands::debug::device;
 use crate::commands::debug::volume::Volume;
+use crate::commands::faults;
 use crate::disk_state::cluster_area;
 use crate::disk_state::presence::{self, Node, Presence};
 use crate::output::{Explained, Printer, Worded, escape};
@@ -27,6 +28,7 @@ pub(super) struct DiskStatus {
     nodes: Vec<Node>,
     /// The head of each journal; `None` if it cannot be read.
     journals: Vec<Option<LogHeader>>,
+    faults: Faults,
     /// Worst first.
     problems: Vec<Problem>,
 }
@@ -37,7 +39,14 @@ impl DiskStatus {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let opened = device::open(path)?;
         let device = escape(path.as_os_str().as_encoded_bytes());
-        let mut status = Self { device, survey: None, nodes: Vec::new(), journals: Vec::new(), problems: Vec::new() };
+        let mut status = Self {
+            device,
+            survey: None,
+            nodes: Vec::new(),
+            journals: Vec::new(),
+            faults: Faults::default(),
+            problems: Vec::new(),
+        };
         runtime.block_on(status.examine(opened)).with_context(|| status.device.clone())?;
         status.problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
         Ok(status)
@@ -52,9 +61,8 @@ impl DiskStatus {
         if volume.superblock.is_being_repaired() {
             let detail = "A repair is running or was interrupted, so the volume cannot be mounted.";
             self.corrupt("a repair has not finished", detail);
-        } else if RepairState::read(&*device).await.is_ok_and(|state| state.needs_check) {
-            self.corrupt("a node has detected corruption", "A node has detected corruption since the last check.");
         }
+        let mut usable_area = None;
         match cluster_area::find(&device).await {
             Ok(area) => {
                 let (survey, nodes) = presence::observe(&area).await?;
@@ -63,7 +71,7 @@ impl DiskStatus {
                     let detail = format!("Both copies of the register of slot {} are corrupt.", slot.number.0);
                     self.corrupt(&summary, &detail);
                 }
-                (self.survey, self.nodes) = (Some(survey), nodes);
+                (self.survey, self.nodes, usable_area) = (Some(survey), nodes, Some(area));
             }
             Err(error) if cluster_area::is_absent(&error) => {}
             Err(error) => {
@@ -74,6 +82,11 @@ impl DiskStatus {
         let problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.node_problem(node)).collect();
         self.problems.extend(problems);
         self.read_journals(&volume).await;
+        let read = fuse_mount::faults::read(&*device, usable_area.as_ref(), &presence::live_ids(&self.nodes)).await;
+        self.faults = read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape);
+        // A repair sets the flag as well.
+        self.faults.is_corrupt &= !volume.superblock.is_being_repaired();
+        add_faults(&mut self.problems, &self.faults, &self.device, &self.device);
         Ok(())
     }
 
@@ -185,6 +198,7 @@ impl DiskStatus {
             count => format!("mounted on {count} nodes"),
         };
         headline(out, &self.device, &self.problems, &healthy)?;
+        faults::show(out, "faults", &self.faults)?;
         out.field("device", self.device.as_str())?;
         out.field("mounted_here", false)?;
         match &self.survey {

@@ -8,9 +8,11 @@ mod watch;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use fuse_mount::control::client::{Daemon, Place};
+use fuse_mount::control::faults::Faults;
 use fuse_mount::control::fence::FenceReport;
 use fuse_mount::control::{ExtendedCommand, Fencing, NodeState, NodeStatus, Nodes};
 use fuse_mount::mount::mountinfo::Mount;
@@ -21,30 +23,36 @@ use serde_json::Value;
 use self::disk::DiskStatus;
 use self::services::Services;
 pub(super) use self::view::of_mount;
-use super::{Command, Run};
+use super::{Command, Run, faults};
+use crate::concurrently::concurrently;
 use crate::output::{Explained, Format, Printer, Show, Worded, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Status>("status");
 
+/// How long a daemon may take to answer all questions. It gives up on its peers and on the disk before that.
+const DAEMON_MAX: Duration = Duration::from_secs(9);
+
 /// Show the health of a volume, its nodes, fencing methods and services
 ///
 /// The first line gives the health. Each problem is listed below it with its remedy.
 ///
-/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, a service has failed, or a
-/// node could not be fenced if it failed. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot
+/// HEALTHY: no problems. DEGRADED: a node is unreachable, suspended or being recovered, a service has failed, a
+/// node could not be fenced if it failed, or unreadable blocks or lost changes are on record (see 'lunfs clear').
+/// CORRUPT: the volume needs fsck.lunfs. FROZEN: writes are blocked by 'lunfs freeze'. BLOCKED: a failed node cannot
 /// be fenced and keeps its locks until an operator acts. SUSPENDED: this node cannot renew its lease, so all its I/O is
 /// blocked. FAILED: the daemon has died, or the node was evicted or has withdrawn, and the volume is not mounted again
-/// yet. UNKNOWN: the daemon did not report its status.
+/// yet. UNKNOWN: the daemon did not report its status within 9 s.
+///
+/// The faults of all nodes are listed with their blocks, files and processes. Only root sees the names.
 ///
 /// For a device that is not mounted on this host, the status is read from the disk: the nodes that have the volume
-/// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease. CORRUPT: the cluster area
-/// or a journal needs repair.
+/// mounted, the nodes that did not unmount it, and the journals. This takes up to one lease.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Status {
     /// Mount points or devices [default: all volumes mounted on this host]
     spec: Vec<PathBuf>,
-    /// Exit with status 1 unless there is a volume and every volume is HEALTHY; give up on a hung daemon after 10 s
+    /// Exit with status 1 unless there is a volume and every volume is HEALTHY; give up after 10 s
     #[arg(long)]
     check: bool,
     /// Refresh every second until interrupted; without a terminal, print each report after the previous one
@@ -59,7 +67,7 @@ impl Run for Status {
         match (self.check, self.watch) {
             (true, _) => watch::check(self),
             (_, true) => watch::repeat(self),
-            _ => watch::once(&self),
+            _ => watch::once(self),
         }
     }
 }
@@ -69,9 +77,9 @@ impl Status {
     fn report(&self, mut out: Printer<impl Write>) -> anyhow::Result<(ExitCode, Option<Health>)> {
         let sources: Vec<Source> = if self.spec.is_empty() {
             let failed = leftover::failing().into_iter().map(Source::Failed);
-            Daemon::all().into_iter().map(Source::Daemon).chain(failed).collect()
+            concurrently(Daemon::all(), Source::ask).into_iter().chain(failed).collect()
         } else {
-            self.spec.iter().map(|spec| Source::of(spec)).collect::<Result<_, _>>()?
+            concurrently(&self.spec, |spec| Source::of(spec)).into_iter().collect::<Result<_, _>>()?
         };
         if sources.is_empty() {
             out.field("volumes", Nothing)?;
@@ -87,14 +95,20 @@ impl Status {
         if self.format.json {
             out.end()?;
         }
-        let has_failed = !self.spec.is_empty() && sources.iter().any(|source| matches!(source, Source::Failed(_)));
+        let has_failed = sources.iter().any(|source| match source {
+            Source::Failed(_) => !self.spec.is_empty(),
+            source => matches!(source, Source::Hung(_)),
+        });
         out.finish().map(|status| (if has_failed { ExitCode::FAILURE } else { status }, worst))
     }
 }
 
 /// Where the status of a volume comes from.
 enum Source {
-    Daemon(Daemon),
+    /// The error is that of [`ask`].
+    Daemon(Daemon, Result<Box<Replies>, String>),
+    /// A daemon that has not replied in time.
+    Hung(Daemon),
     Disk(Box<DiskStatus>),
     /// A mount without a daemon.
     Failed(Mount),
@@ -103,7 +117,7 @@ enum Source {
 impl Source {
     fn of(spec: &Path) -> anyhow::Result<Self> {
         Ok(match Place::find(spec) {
-            Ok(Place::Mounted(daemon)) => Self::Daemon(daemon),
+            Ok(Place::Mounted(daemon)) => Self::ask(daemon),
             Ok(Place::Device(device)) => {
                 let point = target::resolve(spec).unwrap_or_else(|_| spec.to_owned());
                 match leftover::failing().into_iter().find(|mount| mount.point == point) {
@@ -112,26 +126,42 @@ impl Source {
                 }
             }
             // Fails with the message that all commands use.
-            Err(_) => Self::Daemon(Daemon::of(spec)?),
+            Err(_) => Self::ask(Daemon::of(spec)?),
         })
+    }
+
+    fn ask(daemon: Daemon) -> Self {
+        let daemon = daemon.with_time_limit(DAEMON_MAX);
+        match ask(&daemon) {
+            Ok(Replies { report: Err(_), .. }) if daemon.is_overdue() => Self::Hung(daemon),
+            replies => Self::Daemon(daemon, replies.map(Box::new)),
+        }
     }
 
     fn show(&self, out: &mut Printer<impl Write>) -> io::Result<Health> {
         match self {
             Self::Disk(status) => status.show(out).map(|()| status.health()),
             Self::Failed(mount) => show_failed(out, &mount.point, &mount.source, |place| no_daemon(place, mount)),
-            Self::Daemon(daemon) => match ask(daemon) {
-                Ok((report, services, fencing)) => {
-                    show(out, daemon.mounted_on(), daemon.device(), &report, &services, &fencing)
-                }
-                Err(cause) => show_failed(out, daemon.mounted_on(), daemon.device(), |place| failure(place, &cause)),
-            },
+            Self::Hung(daemon) => show_failed(out, daemon.mounted_on(), daemon.device(), |_| hung()),
+            Self::Daemon(daemon, Ok(replies)) => show(out, daemon.mounted_on(), daemon.device(), replies),
+            Self::Daemon(daemon, Err(cause)) => {
+                show_failed(out, daemon.mounted_on(), daemon.device(), |place| failure(place, cause))
+            }
         }
     }
 }
 
+/// What a daemon has replied.
+struct Replies {
+    report: Report,
+    services: Services,
+    fencing: FenceReport,
+    /// Escaped. `None` from a daemon of release 0.1.0.
+    faults: Option<Faults>,
+}
+
 /// The error says why every access to the mount fails.
-fn ask(daemon: &Daemon) -> Result<(Report, Services, FenceReport), String> {
+fn ask(daemon: &Daemon) -> Result<Replies, String> {
     if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
         return Err(escape(cause.as_bytes()));
     }
@@ -139,7 +169,9 @@ fn ask(daemon: &Daemon) -> Result<(Report, Services, FenceReport), String> {
     let report = daemon.nodes().map_err(|error| format!("{:#}", anyhow::Error::from(error)));
     // An older daemon does not report on fencing.
     let fencing = daemon.fencing().unwrap_or_default();
-    Ok((report, Services::of(daemon), fencing))
+    let services = Services::of(daemon);
+    let faults = report.as_ref().ok().and_then(|_| faults::of_daemon(daemon));
+    Ok(Replies { report, services, fencing, faults })
 }
 
 /// A daemon's reply: its nodes, `None` if the volume has no cluster area, or the text of an error.
@@ -155,7 +187,8 @@ struct Problem {
 }
 
 /// The problems of a mount, and its summary if there are none.
-fn assess(place: &str, report: &Report, services: &Services, fencing: &FenceReport) -> (Vec<Problem>, String) {
+fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, String) {
+    let Replies { report, services, fencing, faults } = replies;
     let mut problems = match report {
         Ok(Some(nodes)) => problems(nodes, place),
         Ok(None) => Vec::new(),
@@ -170,6 +203,14 @@ fn assess(place: &str, report: &Report, services: &Services, fencing: &FenceRepo
         summary: "fencing is incomplete".to_owned(),
         detail: escape(detail.as_bytes()),
     }));
+    if let Some(faults) = faults {
+        add_faults(&mut problems, faults, place, &escape(device.as_os_str().as_encoded_bytes()));
+    }
+    // Corruption lasts until the next unmount, and must not hide what blocks programs now.
+    problems.sort_by_key(|problem| match problem.health {
+        Health::Corrupt => std::cmp::Reverse((Health::Degraded, true)),
+        health => std::cmp::Reverse((health, false)),
+    });
     let healthy = match report {
         Ok(Some(nodes)) if !nodes.is_sole => {
             let count = nodes.nodes.len();
@@ -180,17 +221,22 @@ fn assess(place: &str, report: &Report, services: &Services, fencing: &FenceRepo
     (problems, healthy)
 }
 
-fn show(
-    out: &mut Printer<impl Write>,
-    mounted_on: &Path,
-    device: &Path,
-    report: &Report,
-    services: &Services,
-    fencing: &FenceReport,
-) -> io::Result<Health> {
+/// Adds the urgent faults before the other problems, and the rest after them.
+fn add_faults(problems: &mut Vec<Problem>, faults: &Faults, place: &str, device: &str) {
+    let mut urgent = 0;
+    for faults::Description { health, summary, detail, remedy, is_urgent } in faults::describe(faults, place, device) {
+        let index = if is_urgent { urgent } else { problems.len() };
+        problems.insert(index, Problem { health, summary, detail: format!("{detail} {remedy}") });
+        urgent += usize::from(is_urgent);
+    }
+}
+
+fn show(out: &mut Printer<impl Write>, mounted_on: &Path, device: &Path, replies: &Replies) -> io::Result<Health> {
+    let Replies { report, services, fencing, faults } = replies;
     let place = escape(mounted_on.as_os_str().as_encoded_bytes());
-    let (problems, healthy) = assess(&place, report, services, fencing);
+    let (problems, healthy) = assess(&place, device, replies);
     headline(out, &place, &problems, &healthy)?;
+    faults.iter().try_for_each(|faults| faults::show(out, "faults", faults))?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
     match report {
         Ok(Some(nodes)) => show_nodes(out, nodes, fencing.dead_after_ms)?,
@@ -209,9 +255,17 @@ fn show_failed(
     problem: impl FnOnce(&str) -> Problem,
 ) -> io::Result<Health> {
     let [place, device] = [mounted_on, device].map(|path| escape(path.as_os_str().as_encoded_bytes()));
-    headline(out, &place, &[problem(&place)], "")?;
+    let problem = problem(&place);
+    let health = problem.health;
+    headline(out, &place, &[problem], "")?;
     out.field("device", device)?;
-    out.end().map(|()| Health::Failed)
+    out.end().map(|()| health)
+}
+
+fn hung() -> Problem {
+    let monitor::Status { health, summary, problems, .. } = monitor::Status::unresponsive();
+    let detail = format!("The nodes, services and faults are unknown. {}", problems.concat());
+    Problem { health, summary, detail }
 }
 
 fn failure(place: &str, cause: &str) -> Problem {
@@ -417,8 +471,9 @@ mod tests {
     fn printed(json: bool, report: &Report) -> String {
         let mut bytes = Vec::new();
         let mut out = Printer::on(&mut bytes, Format { json });
-        show(&mut out, Path::new("/m"), Path::new("/dev/x"), report, &Services::default(), &FenceReport::default())
-            .unwrap();
+        let (services, fencing) = Default::default();
+        let replies = Replies { report: report.clone(), services, fencing, faults: None };
+        show(&mut out, Path::new("/m"), Path::new("/dev/x"), &replies).unwrap();
         out.finish().unwrap();
         String::from_utf8(bytes).unwrap()
     }

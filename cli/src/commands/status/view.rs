@@ -14,14 +14,14 @@ use crate::output::escape;
 pub(crate) fn of_mount(point: &Path) -> Status {
     let place = escape(point.as_os_str().as_encoded_bytes());
     let Some(daemon) = Daemon::at(point) else { return headline(&[without_daemon(point, &place)], "") };
-    let (report, mut services, fencing) = match ask(&daemon) {
+    let mut replies = match ask(&daemon) {
         Ok(replies) => replies,
         Err(cause) => return headline(&[failure(&place, &cause)], ""),
     };
-    services.redact();
-    let (problems, healthy) = assess(&place, &report, &services, &fencing);
-    let mut status = Status { services: services.view(), ..headline(&problems, &healthy) };
-    if let Ok(Some(nodes)) = report {
+    replies.services.redact();
+    let (problems, healthy) = assess(&place, daemon.device(), &replies);
+    let mut status = Status { services: replies.services.view(), ..headline(&problems, &healthy) };
+    if let Ok(Some(nodes)) = replies.report {
         status.epoch = Some(nodes.epoch);
         status.nodes = nodes.nodes.iter().map(node).collect();
         status.nodes.sort_by(|a, b| a.name.cmp(&b.name));

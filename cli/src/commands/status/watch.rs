@@ -1,4 +1,4 @@
-//! The ways to run `lunfs status`. With a hung daemon, a plain report says that it waits; `--check` and `--watch` give up.
+//! The ways to run `lunfs status`. None waits without limit for a daemon or a disk.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -13,30 +13,31 @@ use super::Status;
 use crate::output::Printer;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Reading the status from a device takes up to one lease.
+/// Reading the status from a device takes up to one lease, and that up to a minute.
+const PLAIN_TIMEOUT: Duration = Duration::from_secs(75);
 const SILENT_FOR: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 
-/// The output and the worst health, or an error message.
-type Outcome = Result<(Vec<u8>, Option<Health>), String>;
+/// The output, the exit status without `--check` and the worst health, or an error message.
+type Outcome = Result<(Vec<u8>, ExitCode, Option<Health>), String>;
 
-fn reporter(status: Status) -> impl Fn() -> Outcome {
-    let probe = Probe::new(Duration::ZERO, TIMEOUT, move || -> Outcome {
+fn reporter(status: Status, timeout: Duration) -> impl Fn() -> Outcome {
+    let probe = Probe::new(Duration::ZERO, timeout, move || -> Outcome {
         let mut output = Vec::new();
-        let (_, worst) =
+        let (code, worst) =
             status.report(Printer::on(&mut output, status.format)).map_err(|error| format!("{error:#}"))?;
-        Ok((output, worst))
+        Ok((output, code, worst))
     });
     move || {
         probe.get().unwrap_or_else(|| {
-            let seconds = TIMEOUT.as_secs();
+            let seconds = timeout.as_secs();
             Err(format!("no status within {seconds} s: the daemon or the disk hangs; see journalctl -t lunfs"))
         })
     }
 }
 
-pub(super) fn once(status: &Status) -> anyhow::Result<ExitCode> {
+pub(super) fn once(status: Status) -> anyhow::Result<ExitCode> {
     let (_running, finished) = mpsc::channel::<()>();
     std::thread::Builder::new().spawn(move || {
         if finished.recv_timeout(SILENT_FOR) == Err(RecvTimeoutError::Timeout) {
@@ -45,18 +46,20 @@ pub(super) fn once(status: &Status) -> anyhow::Result<ExitCode> {
             );
         }
     })?;
-    status.report(Printer::new(status.format)).map(|(status, _)| status)
+    let (output, code, _) = reporter(status, PLAIN_TIMEOUT)().map_err(|error| anyhow!(error))?;
+    io::stdout().write_all(&output)?;
+    Ok(code)
 }
 
 pub(super) fn check(status: Status) -> anyhow::Result<ExitCode> {
-    let (output, worst) = reporter(status)().map_err(|error| anyhow!(error))?;
+    let (output, _, worst) = reporter(status, TIMEOUT)().map_err(|error| anyhow!(error))?;
     io::stdout().write_all(&output)?;
     Ok(if worst == Some(Health::Healthy) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// An error does not end it: the volume may be mounted again.
 pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
-    let (format, report, mut stdout) = (status.format, reporter(status), io::stdout());
+    let (format, report, mut stdout) = (status.format, reporter(status, TIMEOUT), io::stdout());
     loop {
         let outcome = report();
         let screen = rustix::termios::tcgetwinsize(&stdout).ok().filter(|_| !format.json);
@@ -64,7 +67,7 @@ pub(super) fn repeat(status: Status) -> anyhow::Result<ExitCode> {
             stdout.write_all(CLEAR_SCREEN)?;
         }
         match outcome {
-            Ok((output, _)) => match screen.filter(|size| size.ws_col > 0 && size.ws_row > 1) {
+            Ok((output, ..)) => match screen.filter(|size| size.ws_col > 0 && size.ws_row > 1) {
                 Some(size) => write!(stdout, "{}", clip(&String::from_utf8_lossy(&output), size.ws_col, size.ws_row))?,
                 None => stdout.write_all(&output)?,
             },

@@ -1,0 +1,121 @@
+//! `lunfs clear`: acknowledges unreadable blocks and lost changes.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use block::claim::{Claim, Sharing};
+use clap::Args;
+use fuse_mount::control::client::{Daemon, Place};
+use fuse_mount::control::faults::{Cleared, Faults};
+use fuse_mount::mount::{leftover, target};
+
+use super::debug::volume::Volume;
+use super::{Command, Run, faults};
+use crate::disk_state::{cluster_area, presence};
+use crate::output::{Format, Printer, escape};
+
+/// The table's entry.
+pub(crate) const COMMAND: Command = Command::new::<Clear>("clear");
+
+/// Clear the recorded unreadable blocks and lost changes, and let this node accept changes again
+///
+/// 'lunfs status' reports these faults on every node until they are cleared. This command clears those of all nodes,
+/// except nodes other than this one that still refuse changes. It repairs nothing. Corruption stays on record until
+/// fsck.lunfs has repaired the volume.
+///
+/// After a daemon failure that lost changes or file locks, a node refuses changes until the processes that were using
+/// the mount have exited. This command ends the refusal at once. Processes that still run then continue without their
+/// changes and locks, and can corrupt their data, so restart them instead if you can.
+///
+/// Exit status: 0 if the faults were cleared, there were none, or the rest needs another command; 1 on an error.
+#[derive(Debug, Args)]
+pub(crate) struct Clear {
+    /// Mount point or device
+    spec: PathBuf,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl Run for Clear {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
+        let (device, outcome) = match Place::find(&self.spec)? {
+            Place::Mounted(daemon) => (daemon.device().to_owned(), through_daemon(&daemon)?),
+            Place::Device(device) => {
+                let point = target::resolve(&self.spec).unwrap_or_else(|_| self.spec.clone());
+                if leftover::failing().iter().any(|mount| mount.point == point) {
+                    bail!("{}: the mount has no daemon; see 'lunfs status'", self.spec.display());
+                }
+                let outcome = on_disk(&device).with_context(|| device.display().to_string())?;
+                (device, outcome)
+            }
+        };
+        let (cleared, remaining) = (outcome.cleared.escaped(escape), outcome.remaining.escaped(escape));
+        let mut out = Printer::new(self.format);
+        match cleared.reports.is_empty() && !out.is_json() {
+            true => out.field("cleared", "nothing")?,
+            false => faults::show(&mut out, "cleared", &cleared)?,
+        }
+        if out.is_json() {
+            faults::show(&mut out, "remaining", &remaining)?;
+        }
+        let notes = notes(&cleared, &remaining, &escape(device.as_os_str().as_encoded_bytes()));
+        if !notes.is_empty() || out.is_json() {
+            out.lines("notes", notes.into_iter())?;
+        }
+        out.complete(match remaining.unknown {
+            Some(reason) => Err(anyhow!("cannot clear the records on the disk: {reason}")),
+            None => Ok(ExitCode::SUCCESS),
+        })
+    }
+}
+
+fn through_daemon(daemon: &Daemon) -> anyhow::Result<Cleared> {
+    daemon.clear().map_err(|error| match error.is_unknown_command() {
+        true => anyhow!("the daemon of this mount is too old to record faults; run lunfs restart, or use another node"),
+        false => error.into(),
+    })
+}
+
+fn on_disk(path: &Path) -> anyhow::Result<Cleared> {
+    let _claim = Claim::take(path, Sharing::Shared)?;
+    let device = block::open(path, block::OpenOptions::default())?;
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        Volume::open(device.clone()).await?;
+        let (area, live) = match cluster_area::find(&device).await {
+            Ok(area) => (Some(area.clone()), presence::live_ids(&presence::observe(&area).await?.1)),
+            Err(error) if cluster_area::is_absent(&error) => (None, Vec::new()),
+            Err(error) => return Err(error.into()),
+        };
+        let hint = "cannot clear the records; if other nodes have reserved the disk, run the command on one of them";
+        fuse_mount::faults::clear(&*device, area.as_ref(), &live).await.context(hint)
+    })
+}
+
+/// The dangers of what was cleared, and the commands for what was not.
+fn notes(cleared: &Faults, remaining: &Faults, device: &str) -> Vec<String> {
+    let mut notes = Vec::new();
+    for report in &cleared.reports {
+        let node = faults::subject(&report.node);
+        if report.is_refusing() {
+            notes.push(format!("{node} accepts changes again."));
+        }
+        if report.loss.as_ref().is_some_and(|loss| loss.process_count > 0) {
+            notes.push(format!(
+                "{node} still runs the listed processes. They may rely on changes or locks that are lost, and can \
+                 corrupt their data. Restart them now."
+            ));
+        }
+    }
+    for report in remaining.reports.iter().filter(|report| report.is_refusing()) {
+        let (node, point) = (&report.node, &report.mounted_on);
+        notes.push(format!(
+            "Not cleared: node {node} refuses changes. Restart its programs, or run on {node}: lunfs clear {point}"
+        ));
+    }
+    if remaining.is_corrupt {
+        notes.push(format!("Not cleared: the volume is corrupt. Unmount it on all nodes and run: lunfs fsck {device}"));
+    }
+    notes
+}

@@ -1,0 +1,124 @@
+//! Faults stay visible on every node until they are repaired or cleared, and status commands do not wait without limit.
+
+use lunfs_tests::detached::{Detached, daemon_at, wait_for_successor};
+use lunfs_tests::volume::called;
+
+use super::*;
+
+fn json(args: &[&dyn AsRef<OsStr>]) -> Value {
+    serde_json::from_str(&lunfs(args).stdout).unwrap()
+}
+
+/// The output of `lunfs status --check`, which must fail.
+#[track_caller]
+fn unhealthy(spec: &Path) -> String {
+    lunfs(&[&"status", &"--check", &spec]).status_is(&[1]).stdout
+}
+
+#[track_caller]
+fn await_event(spec: &Path, text: &str) {
+    eventually(&format!("the event '{text}'"), || lunfs(&[&"events", &spec]).ok().stdout.contains(text));
+}
+
+fn zero_block(site: &Site, block: u64) {
+    File::options().write(true).open(site.volume.image()).unwrap().write_all_at(&[0; 4096], block * 4096).unwrap();
+}
+
+fn preen(site: &Site) -> Outcome {
+    run(called("fsck.lunfs"), ["-p".as_ref(), site.volume.image().as_os_str()])
+}
+
+#[test]
+fn corruption_shows_on_every_node_until_it_is_repaired() {
+    let (site, port) = (Site::new("faults-corrupt"), free_port());
+    let (image, first) = (site.volume.image(), site.mount("first", "rw"));
+    fs::create_dir(first.path("docs")).unwrap();
+    let inode = rustix::fs::stat(first.path("docs")).unwrap().st_ino;
+    first.umount();
+    zero_block(&site, inode);
+
+    let a = Detached::mount(image, site.scratch.path("a"), "node=a");
+    let (b, old) = (site.mount("b", &format!("metrics=127.0.0.1:{port}")), daemon_at(a.dir()));
+    assert_eq!(metric(port, "lunfs_corrupt", ""), Some(0.0));
+    assert!(fs::read_dir(a.path("docs")).is_err());
+    wait_for_successor(a.dir(), old);
+    let names_it = |text: &str| text.contains("Node a detected corruption") && text.contains(&format!("block {inode}"));
+    for dir in [a.dir(), b.dir()] {
+        eventually("the node is back", || lunfs(&[&"status", &dir]).stdout.contains(": CORRUPT"));
+        assert!(names_it(&unhealthy(dir)));
+        assert!(names_it(&lunfs(&[&"doctor", &dir]).status_is(&[1]).stdout));
+    }
+    await_event(b.dir(), &format!("node a detected corruption: block {inode}"));
+    await_health(port, 200, "corrupt");
+    eventually("the metric is set", || metric(port, "lunfs_corrupt", "") == Some(1.0));
+    assert!(lunfs(&[&"clear", &b.dir()]).ok().stdout.contains("Not cleared: the volume is corrupt"));
+    assert!(names_it(&unhealthy(b.dir())));
+    a.umount();
+    b.umount();
+
+    assert!(names_it(&unhealthy(image)));
+    run(called("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
+    let b = site.mount("b", "rw");
+    lunfs(&[&"status", &"--check", &b.dir()]).ok();
+    assert!(lunfs(&[&"clear", &b.dir()]).ok().stdout.contains("nothing"));
+    b.umount();
+}
+
+#[test]
+fn a_mount_that_fails_on_corruption_makes_preen_check_the_volume() {
+    for options in ["node=a", "single"] {
+        let site = Site::new("faults-mount");
+        let (image, first) = (site.volume.image(), site.mount("a", "rw"));
+        let root = rustix::fs::stat(first.dir()).unwrap().st_ino;
+        first.umount();
+        zero_block(&site, root);
+        mount_lunfs(image, &site.scratch.path("a"), options).status_is(&[32]);
+        assert!(unhealthy(image).contains(&format!("block {root}")));
+        preen(&site).status_is(&[1, 4]);
+    }
+}
+
+#[test]
+fn status_and_df_answer_while_the_daemon_hangs() {
+    let site = Site::new("faults-hung");
+    let other = Volume::make(site.scratch.path("other.img"), "256M", &["-j", "1", "-J", "8"]);
+    let (hung, well) = (site.mount("a", "rw"), Mount::foreground(&other, &site.scratch.path("well"), "rw"));
+    signal(hung.pid().unwrap(), Signal::STOP);
+    let ask = |command: &str| {
+        let script = r#"timeout 60 "$1" "$2" "$3/" "$4""#;
+        bash(script, [need::lunfs(), Path::new(command), hung.dir(), well.dir()]).status_is(&[1]).stdout
+    };
+    std::thread::scope(|scope| {
+        let df = scope.spawn(|| ask("df"));
+        let status = ask("status");
+        assert!(status.contains("/a: UNKNOWN") && status.contains("/well: HEALTHY"), "{status}");
+        let df = df.join().unwrap();
+        assert!(df.contains("unknown") && df.contains("writable"), "{df}");
+    });
+    hung.kill();
+    well.umount();
+}
+
+#[test]
+fn df_answers_while_a_failed_node_holds_the_root_directory() {
+    let site = Site::new("faults-unfenced");
+    let (a, far) = (site.mount("a", "rw"), site.mount_far("c", free_port()));
+    fs::write(a.path("far"), "").unwrap();
+    eventually("the far node has written", || site.scratch.path("written").exists());
+    let namespace = format!("/proc/{}/ns/mnt", far.0.id());
+    bash(r#"nsenter --mount="$1" touch "$2/c/new""#, [Path::new(&namespace), site.scratch.dir()]).ok();
+    drop(far);
+    eventually("the node is unfenced", || lunfs(&[&"status", &a.dir()]).stdout.contains("BLOCKED"));
+
+    let bounded = |script: &str| bash(&format!("timeout -s KILL 60 {script}"), [need::lunfs(), a.dir()]);
+    let space = &serde_json::from_str::<Value>(&bounded(r#""$1" df --json "$2""#).ok().stdout).unwrap()["volumes"][0];
+    assert!(space["stale"] == true && space["free"].as_u64() > Some(0), "{space}");
+    bounded(r#"stat -f "$2""#).ok();
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(bounded(r#"df "$2""#).status_is(&[1]).stderr.contains("timed out")));
+        assert!(bounded("df").status_is(&[0, 1]).stdout.contains(a.dir().to_str().unwrap()));
+    });
+    lunfs(&[&"evict", &a.dir(), &"c", &"--confirm-dead"]).ok();
+    assert_eq!(json(&[&"df", &"--json", &a.dir()])["volumes"][0]["stale"], false);
+    a.umount();
+}
