@@ -191,6 +191,12 @@ impl Engine {
         self.record_own(&predicate.replace(char::is_control, ""));
     }
 
+    /// Whether events wait to be written to the log.
+    #[must_use]
+    pub fn has_unwritten_events(&self) -> bool {
+        !self.recorder.pending.is_empty() || self.recorder.token.is_some()
+    }
+
     pub(super) fn record_joined(&mut self, node: NodeId) {
         self.record(&Event::joined(&self.name_of(node).unwrap_or_else(|| node.to_string()), node));
     }

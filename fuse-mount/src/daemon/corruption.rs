@@ -9,6 +9,7 @@ use fs_core::error::{FsError, one_line};
 use fs_core::format::repair_state::RepairState;
 use fs_core::fs::{Fs, Replay};
 use fs_core::glock::service::{Kind, Name};
+use futures_util::future::OptionFuture;
 use node::runtime::Neighbourhood;
 use tokio::sync::OnceCell;
 
@@ -66,6 +67,7 @@ impl Flag {
                 }
                 Err(_) => tracing::warn!("timed out flagging the volume as corrupt; run fsck.lunfs -f"),
             }
+            OptionFuture::from(self.nodes.as_ref().map(Neighbourhood::flush_events)).await;
         };
         self.written.get_or_init(write).await;
     }

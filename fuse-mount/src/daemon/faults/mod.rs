@@ -15,6 +15,7 @@ use cluster::area::Area;
 use fs_core::error::one_line;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
+use futures_util::future::OptionFuture;
 use node::runtime::Neighbourhood;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -148,6 +149,10 @@ impl Shared {
         self.sources.nodes.iter().for_each(|nodes| nodes.log_event(predicate));
     }
 
+    async fn flush_events(&self) {
+        OptionFuture::from(self.sources.nodes.as_ref().map(Neighbourhood::flush_events)).await;
+    }
+
     /// Forgets the faults of this mount, which ends a refusal.
     async fn reset(&self) {
         if let Some(tracker) = self.sources.tracker.clone() {
@@ -190,7 +195,10 @@ impl Task {
                         reply.send(self.clear().await).ok();
                     }
                 }
-                Ok(Some(Request::End(_reply))) => return self.synchronize().await,
+                Ok(Some(Request::End(_reply))) => {
+                    self.synchronize().await;
+                    return self.shared.flush_events().await;
+                }
                 Ok(None) => return,
                 Ok(Some(Request::Read(_))) | Err(_) => {
                     let report = self.shared.gather();
@@ -290,6 +298,7 @@ impl Task {
             let event = format!("cleared the faults of {} (lunfs clear){ending}", names.join(", "));
             tracing::warn!("this node has {event}");
             self.shared.log_event(&event);
+            self.shared.flush_events().await;
         }
         self.read().await;
         let mut remaining = self.shared.faults();
