@@ -383,3 +383,45 @@ fn a_journal_that_is_heard_of_before_its_node_is_not_taken_for_replayed() {
     }
     assert!(matches!(net.run(None)[..], [(0, Output::Granted { lock: LockId(1), .. })]));
 }
+
+#[test]
+fn a_request_that_overtakes_waits_only_for_holders() {
+    let (mut net, name) = (Net::new(), ResourceName { class: Class(6), number: 1, generation: 0 });
+    for (node, mode) in [(0, Mode::ProtectedRead), (1, Mode::Exclusive)] {
+        net.ask(node, 1, name, mode, false);
+        net.run(None);
+    }
+    let mut is_granted = |lock, mode, manner| {
+        net.input(2, Input::Request { lock: LockId(lock), name, mode, manner });
+        net.run(None).iter().any(|(_, output)| matches!(output, Output::Granted { .. }))
+    };
+    assert!(!is_granted(1, Mode::ProtectedRead, Manner { try_only: true, alternate: None }));
+    assert!(is_granted(2, Mode::ProtectedRead, Manner::overtaking(Mode::ProtectedRead, true)));
+    assert!(!is_granted(3, Mode::Exclusive, Manner::overtaking(Mode::Exclusive, true)));
+}
+
+#[test]
+fn a_reader_yields_until_the_writer_withdraws() {
+    for writer in [0, 1] {
+        let (mut net, name) = (Net::new(), ResourceName { class: Class(7), number: 1, generation: 0 });
+        for node in 0..3 {
+            net.ask(node, 1, name, Mode::Null, false);
+            net.run(None);
+        }
+        let ask = |net: &mut Net, node, wish, process: u32, manner| {
+            let (owner, range, exclusive) = (process.into(), ByteRange::WHOLE, node == writer);
+            net.input(node, Input::Range(RangeInput::Lock { wish, name, owner, process, range, exclusive, manner }));
+            net.run(None).pop().map(|(_, output)| output)
+        };
+        let granted = |wish| Output::Range { wish, answer: RangeAnswer::Granted };
+        let [holder, write, tried, again, waiting] = [1, 2, 3, 4, 5].map(|number| RangeId::with_flag(number, true));
+        assert_eq!(ask(&mut net, 2, holder, 1, RangeManner::Wait), Some(granted(holder)));
+        assert_eq!(ask(&mut net, writer, write, 2, RangeManner::Wait), None);
+        let answer = ask(&mut net, 2, tried, 3, RangeManner::Try);
+        assert!(matches!(answer, Some(Output::Range { answer: RangeAnswer::InTheWay(lock), .. }) if lock.exclusive));
+        assert_eq!(ask(&mut net, 2, again, 1, RangeManner::Wait), Some(granted(again)));
+        assert_eq!(ask(&mut net, 2, waiting, 3, RangeManner::Wait), None);
+        net.input(writer, Input::Range(RangeInput::Cancel { wish: write }));
+        assert!(net.run(None).contains(&(2, granted(waiting))));
+    }
+}

@@ -13,8 +13,11 @@ use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::detach;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
+use lunfs_tests::nodes::{Cut, Io};
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use rustix::io::Errno;
+use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 /// A program that takes a lock and says so, waits for a line, and ends.
 const LOCKER: &str = r#"
@@ -191,5 +194,97 @@ fn a_waiting_flock_is_listed_with_its_mode_and_process() {
     drop(held);
     assert!(waiter.wait().unwrap().success());
     assert_eq!((listed["mode"].as_str(), &listed["process"]), (Some("exclusive"), &waiter.id().into()), "{listed}");
+    nodes.end();
+}
+
+/// Runs a function of `file_locks/scenarios.py` on two nodes.
+fn scenario(name: &'static str) {
+    need::tools(&["python3"]);
+    let _watchdog = Watchdog::minutes(name, 5);
+    let Some(nodes) = Mounts::new(&format!("locks-{name}"), 2) else { return };
+    let mut python = Command::new("python3");
+    python.args(["-c", include_str!("file_locks/scenarios.py"), name]).args([nodes.dir(0), nodes.dir(1)]);
+    assert!(python.arg(nodes.mounts[1].pid().unwrap().to_string()).arg(need::lunfs()).status().unwrap().success());
+    nodes.end();
+}
+
+#[test]
+fn a_request_interrupted_after_its_grant_leaves_the_locks_unchanged() {
+    scenario("interrupted");
+}
+
+#[test]
+fn requests_with_timeouts_leave_no_lock_after_close() {
+    scenario("timeouts");
+}
+
+#[test]
+fn overlapping_readers_do_not_starve_a_writer() {
+    scenario("starvation");
+}
+
+#[test]
+fn nested_shared_locks_pass_a_waiting_writer() {
+    scenario("nested");
+}
+
+#[test]
+fn a_downgrade_lets_no_waiting_writer_in() {
+    scenario("downgrade");
+}
+
+#[test]
+fn closing_another_descriptor_does_not_end_a_wait() {
+    scenario("close_while_waiting");
+}
+
+#[test]
+fn a_new_description_shares_no_lock_with_a_closed_one() {
+    scenario("reopened");
+}
+
+#[test]
+fn non_blocking_requests_fail_with_eagain_while_a_node_is_unfenced() {
+    let _watchdog = Watchdog::minutes("non-blocking locks", 3);
+    let Some(nodes) = Mounts::apart("locks-unfenced", 2) else { return };
+    let open = |node: usize, name: &str| {
+        File::options().read(true).append(true).create(true).open(nodes.dir(node).join(name)).unwrap()
+    };
+    // Node 1 masters the ranges of one file. Of the other, node 0 masters the locks and node 1 holds the glock.
+    let (held, ranges, sized) = (open(1, "ranges"), open(0, "ranges"), open(0, "sized"));
+    fcntl_lock(&held, FlockOperation::LockExclusive).unwrap();
+    assert_eq!(fcntl_lock(&ranges, FlockOperation::NonBlockingLockShared), Err(Errno::AGAIN));
+    for operation in [FlockOperation::LockExclusive, FlockOperation::Unlock] {
+        flock(&sized, operation).unwrap();
+        fcntl_lock(&sized, operation).unwrap();
+    }
+    std::fs::write(nodes.dir(1).join("sized"), "x").unwrap();
+
+    nodes.hosts()[1].disk().set(Io::Held);
+    nodes.hosts().cut(Cut::Node(1));
+    thread::scope(|scope| {
+        let requests = [
+            scope.spawn(|| fcntl_lock(&ranges, FlockOperation::NonBlockingLockShared)),
+            scope.spawn(|| fcntl_getlk(&ranges, &Flock::from(FlockType::WriteLock)).map(drop)),
+            scope.spawn(|| fcntl_lock(&sized, FlockOperation::NonBlockingLockExclusive)),
+            scope.spawn(|| flock(&sized, FlockOperation::NonBlockingLockExclusive)),
+        ];
+        let has_ended = || requests.iter().all(|request| request.is_finished());
+        let limit = std::time::Instant::now() + Duration::from_secs(60);
+        while !has_ended() && std::time::Instant::now() < limit {
+            thread::sleep(Duration::from_millis(50));
+        }
+        let ended_in_time = has_ended();
+        nodes.hosts().heal_all();
+        assert!(ended_in_time, "non-blocking requests wait for the failed node");
+        assert_eq!(requests.map(|request| request.join().unwrap()), [Err(Errno::AGAIN); 4]);
+    });
+
+    let other = open(1, "sized");
+    until("the failed requests have left no lock", Duration::from_secs(60), || {
+        flock(&other, FlockOperation::NonBlockingLockExclusive).is_ok()
+            && fcntl_lock(&other, FlockOperation::NonBlockingLockExclusive).is_ok()
+    });
+    drop((held, ranges, sized, other));
     nodes.end();
 }
