@@ -50,3 +50,76 @@ fn the_message_in_the_journal_includes_the_fields() {
     let entry = reader.join().unwrap();
     assert!(entry.contains("joined the cluster node=") && entry.contains(" members=1"), "{entry}");
 }
+
+/// Two nodes, of which `a` logs every failed request to a reader that the script can stop.
+const STALLED: &str = r#"
+cd "$1"; image=$2 lunfs=$3
+mount -t tmpfs none /run
+mkdir -p /run/systemd/journal a b
+: > kmsg; mount --bind kmsg /dev/kmsg
+trap 'echo "failed at line $LINENO: $BASH_COMMAND"; tail -n 20 log' ERR; set -E
+eventually() { local end=$((SECONDS + 60)); until "$@" > /dev/null 2>&1; do test $SECONDS -lt $end; sleep 0.05; done; }
+# A process that waits for a blocked daemon cannot be killed, so the reader is resumed for it.
+promptly() { rm -f done; ("$@" && touch done) & (eventually test -e done) || { kill -CONT $reader; false; }; }
+LUNFS_LOG=off "$lunfs" mount -o node=b,addr=127.0.0.1 "$image" b
+export LUNFS_LOG=trace
+if [ "$4" = journal ]; then
+    python3 -u -c '
+import socket, sys
+journal = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+journal.bind("/run/systemd/journal/socket")
+while True: sys.stdout.buffer.write(journal.recv(1 << 17))' > log & reader=$!
+    eventually test -S /run/systemd/journal/socket
+    start() { "$lunfs" mount -o node=a,addr=127.0.0.1 "$image" a; }
+else
+    mkfifo pipe; cat < pipe > log & reader=$!
+    exec 3> pipe
+    start() { "$lunfs" mount -o node=a,addr=127.0.0.1,foreground "$image" a 2>&3 & eventually mountpoint a; }
+fi
+flood() { python3 -c '
+import contextlib, os
+os.makedirs("a/full/entry", exist_ok=True)
+for _ in range(2000):
+    with contextlib.suppress(OSError): os.rmdir("a/full")'; echo x >> a/file; echo y >> b/file; }
+has_exited() { ! pgrep -f "^[^ ]*lunfs .*node=a,"; }
+
+start
+kill -STOP $reader
+promptly flood
+kill -CONT $reader
+"$lunfs" umount a
+eventually has_exited
+eventually grep -aq 'unmounted; writing back' log
+test "$(grep -ac 'refused error=' log)" -ge 2000
+
+# A mount also starts and ends while the reader is stalled.
+kill -STOP $reader
+promptly start
+promptly flood
+promptly "$lunfs" umount a
+eventually has_exited
+grep -q 'log messages were dropped.* count=[1-9]' kmsg
+"$lunfs" umount b
+"#;
+
+fn stalled(reader: &'static str) {
+    let _watchdog = Watchdog::minutes(reader, 5);
+    need::root_and_fuse();
+    need::tools(&["python3", "pgrep", "unshare"]);
+    let scratch = Scratch::new(&format!("stalled-{reader}"));
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let shell = ["-m", "-p", "-f", "--mount-proc", "--kill-child", "bash", "-euc", STALLED, "bash"];
+    let arguments = [scratch.dir(), volume.image(), need::lunfs(), reader.as_ref()].map(std::path::Path::as_os_str);
+    run("unshare", shell.map(std::ffi::OsStr::new).into_iter().chain(arguments)).ok();
+    volume.assert_clean();
+}
+
+#[test]
+fn a_stalled_journal_blocks_nothing_and_drops_are_reported() {
+    stalled("journal");
+}
+
+#[test]
+fn a_stalled_standard_error_blocks_nothing_and_drops_are_reported() {
+    stalled("pipe");
+}

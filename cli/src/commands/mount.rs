@@ -186,7 +186,9 @@ impl Run for Mount {
             }
         };
         if request.options.foreground {
-            return Ok(daemon::run_in_front(&request).map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
+            let ended = daemon::run_in_front(&request);
+            fuse_mount::log::finish();
+            return Ok(ended.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
         if let Err(error) = daemon::start(&request, &detach::arguments_with(DETACHED)) {
             return Ok(failed(&error));

@@ -9,6 +9,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// A mount that completes within this time prints nothing.
 const SILENT_FOR: Duration = Duration::from_secs(3);
@@ -24,7 +25,9 @@ pub fn use_terminal() {
 }
 
 fn print(message: &str) {
-    if TERMINAL.get().is_some() {
+    let (stderr, limit) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
+    // The log has the message too, so a stalled reader may miss it.
+    if TERMINAL.get().is_some() && poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&limit)) != Ok(0) {
         // mount(8) may have been interrupted.
         std::io::stderr().write_all(format!("mount.lunfs: {message}\n").as_bytes()).ok();
     }

@@ -1,0 +1,168 @@
+//! Where log lines go: standard error in front, else the journal, else the kernel's log, where other filesystems write.
+//!
+//! `LUNFS_LOG` chooses what is logged, in the syntax of tracing's filters (`debug`, `fuse_mount=trace,info`).
+//!
+//! Logging never waits for the reader; see `queue.rs`.
+
+// For atexit(3) and send(2).
+#![allow(unsafe_code)]
+
+mod queue;
+mod sinks;
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::sync::{Arc, OnceLock};
+
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+
+use queue::Queue;
+use sinks::{Journal, StandardError};
+
+/// The variable that chooses what is logged.
+const FILTER_VARIABLE: &str = "LUNFS_LOG";
+/// Longer messages are truncated. A datagram of this size fits the default socket buffer.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
+
+/// Starts logging. What happens before goes nowhere, and a second call does nothing.
+pub fn start(foreground: bool) {
+    if foreground {
+        let (terminal, queue) = (io::stderr().is_terminal(), queue_for(StandardError::open()));
+        let layer = tracing_subscriber::fmt::layer().with_writer(|| Lines(queue));
+        let layer = layer.with_ansi(terminal).with_target(false);
+        tracing_subscriber::registry().with(filter("info")).with(layer).try_init().ok();
+    } else if let Ok(journal) = Journal::open() {
+        tracing_subscriber::registry().with(filter("info")).with(Entries(queue_for(journal))).try_init().ok();
+    } else {
+        let layer = tracing_subscriber::fmt::layer()
+            .with_writer(KernelLog)
+            .with_ansi(false)
+            .without_time()
+            .with_level(false)
+            .with_target(false);
+        tracing_subscriber::registry().with(filter("warn")).with(layer).try_init().ok();
+    }
+    std::panic::set_hook(Box::new(|panic| tracing::error!("internal error, please report this bug: {panic}")));
+}
+
+/// Ends logging in the foreground. The caller can then print an error without waiting for a stalled reader.
+pub fn finish() {
+    if !flush() || !StandardError::is_writable() {
+        File::options().write(true).open("/dev/null").map(rustix::stdio::dup2_stderr).ok();
+    }
+}
+
+/// Waits for the queued messages, unless the reader has stalled. Returns whether all were written.
+fn flush() -> bool {
+    let lost = QUEUE.get().map_or(0, |queue| queue.flush());
+    if lost > 0 {
+        Line { priority: 4 }.write_all(format!("{}\n", sinks::dropped_text(lost)).as_bytes()).ok();
+    }
+    lost == 0
+}
+
+extern "C" fn flush_at_exit() {
+    flush();
+}
+
+fn queue_for(sink: impl queue::Sink + 'static) -> &'static Arc<Queue> {
+    QUEUE.get_or_init(|| {
+        // SAFETY: the function takes no argument, does not unwind and does not call exit.
+        unsafe { libc::atexit(flush_at_exit) };
+        Queue::new(Box::new(sink))
+    })
+}
+
+fn filter(default: &str) -> EnvFilter {
+    EnvFilter::try_from_env(FILTER_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default))
+}
+
+/// Queues the lines of the formatter, which writes each in one call.
+struct Lines(&'static Arc<Queue>);
+
+impl Write for Lines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let truncated = line.get(..MESSAGE_BYTES_MAX).map(|start| [start, b"\n"].concat());
+        self.0.submit(truncated.unwrap_or_else(|| line.to_vec()));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Queues an entry of the journal for each event. The fields are part of the message, because journalctl shows only
+/// that by default.
+struct Entries(&'static Arc<Queue>);
+
+impl<S: Subscriber> Layer<S> for Entries {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let (metadata, mut text) = (event.metadata(), String::new());
+        DefaultFields::new().format_fields(Writer::new(&mut text), event).ok();
+        let priority = match *metadata.level() {
+            Level::ERROR => "3",
+            Level::WARN => "4",
+            Level::INFO => "5",
+            Level::DEBUG => "6",
+            Level::TRACE => "7",
+        };
+        let line = metadata.line().unwrap_or_default().to_string();
+        self.0.submit(Journal::entry(&[
+            ("PRIORITY", priority),
+            ("TARGET", metadata.target()),
+            ("CODE_FILE", metadata.file().unwrap_or_default()),
+            ("CODE_LINE", &line),
+            ("MESSAGE", &text),
+        ]));
+    }
+}
+
+/// Writes lines to /dev/kmsg.
+struct KernelLog;
+
+/// One line for the kernel's log.
+struct Line {
+    /// The number of syslog.
+    priority: u8,
+}
+
+impl<'a> MakeWriter<'a> for KernelLog {
+    type Writer = Line;
+
+    fn make_writer(&'a self) -> Line {
+        Line { priority: 6 }
+    }
+
+    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> Line {
+        let priority = match *metadata.level() {
+            Level::ERROR => 3,
+            Level::WARN => 4,
+            Level::INFO => 6,
+            Level::DEBUG | Level::TRACE => 7,
+        };
+        Line { priority }
+    }
+}
+
+impl Write for Line {
+    /// The formatter hands over whole lines. A log that cannot be written must not disturb anybody.
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        if let Ok(mut log) = File::options().append(true).open("/dev/kmsg") {
+            let line = [format!("<{}>lunfs: ", self.priority).as_bytes(), text].concat();
+            log.write_all(&line).ok();
+        }
+        Ok(text.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
