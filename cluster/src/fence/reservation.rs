@@ -185,6 +185,8 @@ pub struct ReservationFence<R> {
     key: u64,
     /// Keys that the disk has listed. Only for these does absence mean that the owner cannot write.
     verified: BTreeSet<u64>,
+    /// Keys of this machine that the next registration removes from all paths.
+    earlier: BTreeSet<u64>,
     drain: Duration,
 }
 
@@ -192,7 +194,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// For a node whose nonce is `key`.
     pub fn new(paths: Vec<R>, key: u64) -> Self {
         let drain = Duration::from_micros(Lease::DEFAULT.times().drain().0);
-        Self { paths, key, verified: BTreeSet::new(), drain }
+        Self { paths, key, verified: BTreeSet::new(), earlier: BTreeSet::new(), drain }
     }
 
     /// Sets how long [`FenceMethod::fence`] waits for writes that the target did not abort.
@@ -221,6 +223,20 @@ impl<R: Reservations> ReservationFence<R> {
         self.reserve()
     }
 
+    /// Makes the next [`register`](Self::register) remove the keys of this machine's earlier mounts, which a failed path
+    /// would keep: those in `known`, and those that a working path has now. `kept` are keys of nodes that may be alive.
+    ///
+    /// # Errors
+    /// The disk's.
+    pub fn note_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
+        // Without this type of reservation, a path's key may belong to other software.
+        let listed: BTreeSet<u64> = if self.is_reserved()? { self.keys()? } else { Vec::new() }.into_iter().collect();
+        let unknown: Vec<u64> = listed.into_iter().filter(|key| !kept.contains(key)).collect();
+        self.earlier.extend(self.paths.iter_mut().filter_map(|path| foreign_key(path, &unknown)));
+        self.earlier.extend(known.iter().filter(|key| !kept.contains(key)));
+        Ok(())
+    }
+
     /// Registers `key` on every working path, in place of this node's previous key. Does not reserve.
     ///
     /// # Errors
@@ -228,7 +244,7 @@ impl<R: Reservations> ReservationFence<R> {
     pub fn register(&mut self, key: u64) -> Result<(), FenceError> {
         self.keys()?;
         each(&mut self.paths, |path| path.register(key))?;
-        let previous = std::mem::replace(&mut self.key, key);
+        self.earlier.insert(std::mem::replace(&mut self.key, key));
         let keys = self.keys()?;
         if !keys.contains(&key) {
             return Err(unusable("the disk accepted this node's registration but does not list its key"));
@@ -237,12 +253,13 @@ impl<R: Reservations> ReservationFence<R> {
         if !any(&mut self.paths, |path| path.can_preempt(key, unused.unwrap_or(u64::MAX)))? {
             return Err(unusable("the disk supports neither PREEMPT nor PREEMPT AND ABORT"));
         }
-        // A failed path keeps the previous key, and could write after the new key has been preempted.
-        if previous != key && previous != 0 && keys.contains(&previous) && !mistake!(PreviousKeyKept) {
+        // A failed path keeps an earlier key, and could write after the new key has been preempted.
+        self.earlier.retain(|earlier| *earlier != key && *earlier != 0 && keys.contains(earlier));
+        for previous in self.earlier.clone().into_iter().filter(|_| !mistake!(PreviousKeyKept)) {
             let removed = any(&mut self.paths, |path| path.preempt(key, previous));
             let keys = self.keys()?;
             if keys.contains(&previous) {
-                removed?;
+                return removed.and(Err(unusable("the disk keeps a key of an earlier mount of this machine")));
             }
             // LIO refuses the writes of all sessions of an initiator from the removal of one registration until the
             // next new one. The other keys keep the reservation meanwhile.

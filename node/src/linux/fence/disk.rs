@@ -45,6 +45,18 @@ impl Disk {
         has_write_cache(top) == Some(false) && self.paths.iter().any(|path| has_write_cache(path) == Some(true))
     }
 
+    /// The problem and its remedy, if `device` does not flush this disk's write cache.
+    pub(super) fn lost_flushes(&self, device: &Path) -> Option<String> {
+        self.loses_flushes_of(&sysfs_directory(device).ok()?).then(|| {
+            format!(
+                "The disk has a write cache, but {} does not flush it, so a power loss of the storage can lose synced \
+                 data. Reload the device and those below it, from the bottom: multipath -r, kpartx -u, lvchange \
+                 --refresh",
+                device.display()
+            )
+        })
+    }
+
     fn in_sysfs(device: &Path) -> Result<Self, String> {
         let mut stack = Stack::default();
         stack.descend(device, DEPTH_MAX);

@@ -19,12 +19,13 @@ use cluster::area::Area;
 use cluster::area::beat::Beat;
 use cluster::area::person::{Host, Person};
 use cluster::fence::reservation::{Preempted, without_registration};
+use cluster::fence::same_host::SameHostFence;
 use cluster::fence::{FenceError, Target};
 use cluster::id::Nonce;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::disk::{self, Disk, Kind};
+use super::disk::{Disk, Kind};
 use super::in_words;
 use super::registration::{Registration, Users};
 use roster::Roster;
@@ -130,15 +131,7 @@ impl Reserver {
 
     /// The problem and its remedy, if the volume's device does not flush the disk's write cache.
     pub(in crate::linux) fn lost_flushes(&self) -> Option<String> {
-        let (disk, device) = (self.disk.as_ref().ok()?, self.device.as_ref()?);
-        disk.loses_flushes_of(&disk::sysfs_directory(device).ok()?).then(|| {
-            format!(
-                "The disk has a write cache, but {} does not flush it, so a power loss of the storage can lose synced \
-                 data. Reload the device and those below it, from the bottom: multipath -r, kpartx -u, lvchange \
-                 --refresh",
-                device.display()
-            )
-        })
+        self.disk.as_ref().ok()?.lost_flushes(self.device.as_ref()?)
     }
 
     /// `Ok` confirms that no write of the victim can reach the disk any more.
@@ -178,10 +171,17 @@ impl Reserver {
         loop {
             let is_reserved = self.at_disk(|registration| registration.fence.is_reserved()).await?;
             let reserves = !is_reserved && self.may_reserve(mode).await?;
-            self.refuse_shared_initiator().await?;
+            let roster = Roster::read(&self.area).await.map_err(unreadable)?;
+            self.refuse_shared_initiator(&roster).await?;
             let reserver = Arc::clone(self);
             let answer = self.at_disk(move |Registration { fence, .. }| {
-                let answer = fence.register(key).and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
+                let own = reserver.host;
+                let processes = SameHostFence { own, executable: PathBuf::new(), timeout: Duration::ZERO };
+                let earlier = roster.earlier_mounts(&own, |host| processes.has_exited(host).unwrap_or(false));
+                let answer = fence
+                    .note_earlier_keys(&earlier, &roster.peers(&own))
+                    .and_then(|()| fence.register(key))
+                    .and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
                 // Another node may have reserved the disk meanwhile.
                 let keeps_key = answer.is_ok() || !matches!(fence.is_reserved(), Ok(false));
                 if !keeps_key {
@@ -207,8 +207,7 @@ impl Reserver {
 
     /// Registering would replace the key of a node that shares the initiator, which could then write after it was
     /// fenced.
-    async fn refuse_shared_initiator(self: &Arc<Self>) -> Result<(), FenceError> {
-        let roster = Roster::read(&self.area).await.map_err(unreadable)?;
+    async fn refuse_shared_initiator(self: &Arc<Self>, roster: &Roster) -> Result<(), FenceError> {
         let peers = roster.peers(&self.host);
         match self.at_disk(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
             Some(peer) => {

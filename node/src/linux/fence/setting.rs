@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use cluster::fence::agent::AgentFence;
 
+use super::disk::Disk;
+use crate::error::MountError;
+
 /// Default limit for one action of a fence agent. Cloud agents wait up to 150 s for a machine to stop.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The option of an agent that says what it calls each node's machine, as Pacemaker has it: `web:3;db:4`.
@@ -22,6 +25,19 @@ pub struct Fencing {
     pub watchdog: Option<Timer>,
     /// The block device that the volume is opened by. Without it there are no reservations.
     pub device: Option<PathBuf>,
+}
+
+impl Fencing {
+    /// Verifies that the device passes flushes on to the disk. A reserved disk may reveal its write cache only after
+    /// this node has joined, and a device-mapper device does not notice that.
+    ///
+    /// # Errors
+    /// It does not. The error has the remedy.
+    pub fn check_flushes(&self) -> Result<(), MountError> {
+        let problem = self.device.as_deref().and_then(|device| Disk::below(device).ok()?.lost_flushes(device));
+        let refusal = |problem| MountError::system("mounting for writing")(std::io::Error::other(problem));
+        problem.map(refusal).map_or(Ok(()), Err)
+    }
 }
 
 /// A fencing method against nodes on other hosts, in addition to those of the volume's policy.

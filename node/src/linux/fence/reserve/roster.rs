@@ -53,6 +53,16 @@ impl Roster {
         keys.filter(|key| !self.person(*key).is_some_and(is_local)).collect()
     }
 
+    /// The keys of the earlier mounts on the machine of `host`, as far as their slots have not been reused.
+    pub(super) fn earlier_mounts(&self, host: &Host, has_exited: impl Fn(&Host) -> bool) -> Vec<u64> {
+        let others = || self.records.iter().filter(|record| record.person.host != *host);
+        let in_this_boot = |record: &&Record| record.person.host.same_boot(host);
+        // A running node may reach the disk as another initiator, with the key of a mount that has ended.
+        let is_alone = others().filter(in_this_boot).all(|record| has_exited(&record.person.host));
+        let is_earlier = |record: &&Record| record.person.host.rebooted(host) || is_alone && in_this_boot(record);
+        others().filter(is_earlier).map(|record| record.nonce.0).collect()
+    }
+
     fn person(&self, key: u64) -> Option<&Person> {
         self.records.iter().find(|record| record.nonce.0 == key).map(|record| &record.person)
     }

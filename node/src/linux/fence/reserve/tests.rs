@@ -185,7 +185,11 @@ impl Cluster {
 
     /// Writes the register of node `n`.
     async fn record(&self, n: u8, decided: Epoch, accepted: Option<Epoch>) {
-        let mut record = Record { sequence: 1, nonce: Nonce(n.into()), person: person(n), ..Record::empty() };
+        self.record_as(n, person(n), decided, accepted).await;
+    }
+
+    async fn record_as(&self, n: u8, person: Person, decided: Epoch, accepted: Option<Epoch>) {
+        let mut record = Record { sequence: 1, nonce: Nonce(n.into()), person, ..Record::empty() };
         (record.paxos.instance, record.paxos.promised) = (decided.number + 1, 1);
         (record.decided, record.paxos.accepted) = (decided, accepted.map(|epoch| (1, epoch)));
         let header = self.area.header();
@@ -342,4 +346,34 @@ async fn a_disk_with_other_data_is_reserved_only_on_request() {
     assert!(cluster.keys().is_empty());
     three.reserver.register(Nonce(3), ReserveMode::Scsi).await.unwrap();
     assert!(cluster.unit.lock().is_reserved);
+}
+
+/// Nexus 5 is a path of machine 2 that is down while that machine mounts again.
+async fn keys_after_remount(cluster: &Cluster, earlier: Host, working_nexus: u64) -> Vec<u64> {
+    cluster.unit.lock().keys.insert(5, 2);
+    cluster.record_as(2, Person { host: earlier, ..person(2) }, epoch(2, &[1]), None).await;
+    cluster.machine(2, working_nexus, None).reserver.register(Nonce(4), ReserveMode::Auto).await.unwrap();
+    cluster.keys()
+}
+
+#[tokio::test]
+async fn a_mount_after_a_reboot_removes_the_earlier_key_from_failed_paths() {
+    let (cluster, one, _two) = Cluster::of_two().await;
+    assert_eq!(keys_after_remount(&cluster, Host { boot: [9; 16], ..person(2).host }, 6).await, [1, 4]);
+    one.reserver.fence(target(4)).await.unwrap();
+    assert!(cluster.machine(2, 5, None).write().await.is_err(), "the returning path escapes fencing");
+}
+
+#[tokio::test]
+async fn an_earlier_key_whose_slot_was_reused_is_found_on_a_working_path() {
+    let (cluster, _one, _two) = Cluster::of_two().await;
+    assert_eq!(keys_after_remount(&cluster, person(7).host, 2).await, [1, 4]);
+}
+
+#[tokio::test]
+async fn keys_of_other_machines_and_of_nodes_that_may_be_running_stay() {
+    for earlier in [person(7).host, Host { pid: 1, ..person(2).host }] {
+        let (cluster, _one, _two) = Cluster::of_two().await;
+        assert_eq!(keys_after_remount(&cluster, earlier, 6).await, [1, 2, 2, 4]);
+    }
 }
