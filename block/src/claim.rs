@@ -313,14 +313,14 @@ fn has_shared_claim(path: &Path) -> bool {
 
 /// What a loop device, or a partition of one, stands on.
 #[derive(Debug, PartialEq, Eq)]
-struct Backing {
-    path: PathBuf,
+pub(crate) struct Backing {
+    pub(crate) path: PathBuf,
     range: Range,
 }
 
 impl Backing {
     /// `None` for other devices, and where the kernel does not tell.
-    fn of(disk: BorrowedFd<'_>) -> Option<Self> {
+    pub(crate) fn of(disk: BorrowedFd<'_>) -> Option<Self> {
         let number = rustix::fs::fstat(disk).ok()?.st_rdev;
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
         Self::in_sysfs(Path::new(&format!("/sys/dev/block/{major}:{minor}")))

@@ -21,6 +21,7 @@ mod sys;
 mod uring;
 pub mod vhdx;
 mod window;
+mod writeback;
 
 pub use open::{OpenError, OpenOptions, open, open_to_fill, refuse_vhd_set};
 pub use uring::check_io_uring;

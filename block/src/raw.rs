@@ -11,6 +11,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation, write_zero_buffers};
@@ -18,6 +19,7 @@ use crate::pool::{Gone, Pool};
 use crate::sys;
 use crate::uring::Ring;
 use crate::window::BlockingWindow;
+use crate::writeback::WritebackErrors;
 
 /// Threads that write, flush and discard. Enough to keep a disk busy; a disk that hangs holds no more than these.
 const WRITERS_MAX: usize = 16;
@@ -58,6 +60,10 @@ pub(crate) struct RawFile {
     /// For durable writes. Where `fd` goes through a page cache the kernel tells each open file description once that something written before
     /// is lost: then this is another one, so that the next flush of `fd` hears it as well.
     durable: Arc<OwnedFd>,
+    /// Of a loop device.
+    writeback_errors: Option<WritebackErrors>,
+    /// How many of them a flush has reported.
+    reported_errors: Mutex<u64>,
     medium: Medium,
     /// Everything but the size, which `size_bytes` holds.
     fixed: Geometry,
@@ -71,6 +77,10 @@ impl RawFile {
         let fd = Arc::new(fd);
         Self {
             durable: Arc::clone(&fd),
+            writeback_errors: (medium == Medium::Device && !geometry.read_only)
+                .then(|| WritebackErrors::of(&fd))
+                .flatten(),
+            reported_errors: Mutex::new(0),
             fd,
             direct: None,
             medium,
@@ -105,10 +115,22 @@ impl RawFile {
         match self.medium {
             // For `RWF_DSYNC` the kernel sends a forced write and then a flush as well.
             Medium::Device => {
-                sys::write_full(&self.durable, data, offset_bytes).and_then(|()| sys::flush(&self.durable))
+                let mut count = self.writeback_errors.as_ref().map_or(0, WritebackErrors::count);
+                sys::write_full(&self.durable, data, offset_bytes)?;
+                let flushed = sys::flush(&self.durable);
+                flushed.and(self.check_writeback(&mut count))
             }
             Medium::File => sys::write_durable(&self.durable, data, offset_bytes),
         }
+    }
+
+    fn flush(&self) -> Result<(), Errno> {
+        let flushed = sys::flush(&self.fd);
+        flushed.and(self.check_writeback(&mut self.reported_errors.lock()))
+    }
+
+    fn check_writeback(&self, count: &mut u64) -> Result<(), Errno> {
+        self.writeback_errors.as_ref().map_or(Ok(()), |errors| errors.check(count))
     }
 
     /// The geometry with the size that was seen last.
@@ -323,8 +345,8 @@ impl BlockDevice for RawDevice {
 
     fn flush(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
-            let fd = Arc::clone(&self.file.fd);
-            finish(self.writers.call(move || sys::flush(&fd)).await, Operation::Flush, 0, 0)
+            let file = Arc::clone(&self.file);
+            finish(self.writers.call(move || file.flush()).await, Operation::Flush, 0, 0)
         })
     }
 

@@ -96,6 +96,16 @@ pub(crate) fn flush(fd: &OwnedFd) -> Result<(), Errno> {
     rustix::io::retry_on_intr(|| rustix::fs::fdatasync(fd))
 }
 
+/// Returns the writeback error that this open of a file has not reported yet, and starts no I/O.
+pub(crate) fn take_writeback_error(fd: &OwnedFd) -> Result<(), Errno> {
+    // The errors are those of the whole file. The range is beyond its end, so there is no page to wait for.
+    // SAFETY: the call takes no pointers.
+    match unsafe { libc::sync_file_range(fd.as_raw_fd(), 1 << 62, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) } {
+        0 => Ok(()),
+        _ => Err(Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO)),
+    }
+}
+
 /// Gives a range of a file back to its filesystem; it reads as zeroes afterwards.
 pub(crate) fn punch_hole(fd: &OwnedFd, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
     let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
