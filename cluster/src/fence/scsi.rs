@@ -9,6 +9,7 @@ mod sense;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use super::FenceError;
 use super::reservation::Reservations;
@@ -34,7 +35,8 @@ const INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
 const TGT_VENDOR: &[u8] = b"IET     ";
 /// Room for answers: 1023 keys.
 const ANSWER_BYTES: u16 = 8192;
-const TIMEOUT_MS: u32 = 5000;
+/// The kernel's default timeout for the I/O of a SCSI disk.
+const TIMEOUT_DEFAULT_MS: u32 = 30_000;
 const MODE_SENSE: u8 = 0x5a;
 const CONTROL_PAGE: u8 = 0x0a;
 /// In byte 5 of the control mode page: who loses commands by somebody else's doing is told.
@@ -354,7 +356,26 @@ const FROM_DEVICE: libc::c_int = -3;
 /// A SCSI device of this host: one path. Opened for writing.
 pub struct SgDevice(pub File);
 
+/// The timeout in a device's `timeout` attribute, which counts seconds.
+fn timeout_ms(attribute: &str) -> Option<u32> {
+    attribute.trim().parse::<u32>().ok().filter(|seconds| *seconds > 0)?.checked_mul(1000)
+}
+
 impl SgDevice {
+    /// The timeout of the device's ordinary I/O. A shorter one would start SCSI error recovery, which can reset the
+    /// logical unit for all nodes, during a stall that this I/O waits out.
+    fn timeout_ms(&self) -> u32 {
+        let configured = self.0.metadata().ok().and_then(|metadata| {
+            let class = if metadata.file_type().is_char_device() { "char" } else { "block" };
+            let (major, minor) = (libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
+            // A partition has the attribute in its parent.
+            ["device", "../device"].iter().find_map(|device| {
+                timeout_ms(&std::fs::read_to_string(format!("/sys/dev/{class}/{major}:{minor}/{device}/timeout")).ok()?)
+            })
+        });
+        configured.unwrap_or(TIMEOUT_DEFAULT_MS)
+    }
+
     fn run(&mut self, command: &[u8], data: *mut u8, len: usize, direction: libc::c_int) -> io::Result<usize> {
         let invalid = |_| io::Error::from(io::ErrorKind::InvalidInput);
         let mut sense = [0_u8; 32];
@@ -368,7 +389,7 @@ impl SgDevice {
             data,
             command: command.as_ptr(),
             sense: sense.as_mut_ptr(),
-            timeout_ms: TIMEOUT_MS,
+            timeout_ms: self.timeout_ms(),
             flags: 0,
             pack_id: 0,
             user: std::ptr::null_mut(),
