@@ -89,7 +89,8 @@ fn the_parts_of_a_large_append_keep_their_order() {
     nodes.end();
 }
 
-/// The kernel reports a short asynchronous write as EIO, and then truncates the file to the size that it last knew.
+/// The kernel would report a short asynchronous write as EIO. After an error it truncates the file to the size that it
+/// last knew.
 #[test]
 fn an_append_that_fills_the_volume_keeps_the_appends_of_a_peer() {
     let _watchdog = Watchdog::minutes("an AIO append on a full volume", 3);
@@ -103,10 +104,14 @@ fn an_append_that_fills_the_volume_keeps_the_appends_of_a_peer() {
     File::create(room).unwrap().sync_all().unwrap();
     // From here on, the first node's kernel has an outdated size.
     File::options().append(true).open(&theirs).unwrap().write_all(&[2; BLOCK]).unwrap();
-    assert!(aio::write(&file, &[(0, &vec![3; MIB - BLOCK])], || ()).remove(0).is_err());
-    let log = std::fs::read(&theirs).unwrap();
-    assert!(log.starts_with(&[[1; BLOCK], [2; BLOCK]].concat()), "{} bytes are left", log.len());
-    assert!(log.len() > 2 * BLOCK, "the write was not short");
+    // The short last part of the second append would fit.
+    for len in [MIB - BLOCK, 8 * MIB + 2 * BLOCK] {
+        let error = aio::write(&file, &[(0, &vec![3; len])], || ()).remove(0).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        let log = std::fs::read(&theirs).unwrap();
+        assert!(log == [[1; BLOCK], [2; BLOCK]].concat(), "{} bytes are left", log.len());
+    }
+    assert_complete(aio::write(&file, &[(0, &[4; BLOCK])], || ()), BLOCK);
     drop((file, filler));
     nodes.end();
 }
@@ -145,6 +150,59 @@ fn readers_on_both_nodes_see_each_completed_overwrite_and_no_torn_one() {
         rounds.unwrap();
     });
     drop((readers, writer));
+    nodes.end();
+}
+
+#[test]
+fn writes_into_holes_fail_with_the_error_of_a_full_volume_or_quota() {
+    let _watchdog = Watchdog::minutes("AIO without space", 3);
+    let Some(mut nodes) = Mounts::sized("aio-holes", 1, "128M") else { return };
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.push(nodes.mount_with(0, "quota=on"));
+    let (file, data) = (open_direct(&nodes.dir(0).join("image"), 0), vec![1; MIB]);
+    file.set_len(1 << 30).unwrap();
+    std::os::unix::fs::fchown(&file, Some(4711), None).unwrap();
+    lunfs_tests::quota::quota(&nodes.dir(0), "set --user 4711 --limit 2500K").ok();
+    let fill = |wanted: i32| {
+        let writes: Vec<_> = (0..160).map(|index| (index * 2 * MIB as u64, &data[..])).collect();
+        let errors: Vec<_> = aio::write(&file, &writes, || ()).into_iter().filter_map(Result::err).collect();
+        assert!(!errors.is_empty() && errors.iter().all(|error| error.raw_os_error() == Some(wanted)), "{errors:?}");
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(4711)).unwrap();
+            fill(libc::EDQUOT);
+        });
+    });
+    fill(libc::ENOSPC);
+    drop(file);
+    nodes.end();
+}
+
+#[test]
+fn blocked_writes_do_not_grow_the_daemon() {
+    const COUNT: usize = 400;
+    let _watchdog = Watchdog::minutes("a deep AIO queue on a frozen volume", 3);
+    let Some(nodes) = Mounts::new("aio-blocked", 1) else { return };
+    let (dir, content) = (nodes.dir(0), data::bytes(1, 0, 4 * MIB));
+    let file = open_direct(&dir.join("file"), 0);
+    file.write_all_at(&vec![0; 8 * MIB], 0).unwrap();
+    let lunfs = |command: &str| drop(run(need::lunfs(), [command.as_ref(), dir.as_os_str()]).ok());
+    // Only the last writes reach the second half.
+    let offset = |index: usize| (index % 4 + if index < COUNT - 4 { 0 } else { 4 }) * MIB;
+    let writes: Vec<_> = (0..COUNT).map(|index| (offset(index) as u64, &content[index % 4 * MIB..][..MIB])).collect();
+    let before = nodes.mounts[0].peak_memory().unwrap();
+    lunfs("freeze");
+    let results = aio::write(&file, &writes, || {
+        // The daemon reads this request after all the writes.
+        rustix::fs::statfs(&dir).unwrap();
+        lunfs("thaw");
+    });
+    assert_complete(results, MIB);
+    assert!(std::fs::read(dir.join("file")).unwrap() == content.repeat(2));
+    let grown = nodes.mounts[0].peak_memory().unwrap() - before;
+    assert!(grown < 256 << 20, "the daemon grew by {} MiB", grown >> 20);
+    drop(file);
     nodes.end();
 }
 

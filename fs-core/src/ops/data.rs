@@ -136,7 +136,8 @@ pub struct Written {
 }
 
 /// Writes: fewer bytes than given only where space, or a quota, ran out on the way, and not if they come from the
-/// kernel's cache: it takes all of them for written unless it gets an error.
+/// kernel's cache: it takes all of them for written unless it gets an error. A direct write fails instead, and leaves the
+/// size as it was.
 ///
 /// # Errors
 /// `NoSpace` or `QuotaExceeded` when not a byte could be written, `TooLarge`, `NotPermitted`, `ReadOnly`; errors of reading and of the
@@ -210,6 +211,11 @@ pub(crate) async fn write_as(
                 done += block - usize::try_from(at % block as u64).unwrap_or(0);
             }
             // Whoever asks for the rest gets to hear it. Otherwise the whole operation might begin again.
+            // The kernel would turn a short direct write into EIO.
+            Err(error) if how.direct && done > 0 && is_local(&error) => {
+                restore_size(volume, ino, dinode.size).await?;
+                return Err(error);
+            }
             Err(error) if done > 0 && is_local(&error) => break,
             Err(FsError::TooLarge | FsError::Corrupt { .. } | FsError::Stale) if done > 0 => break,
             Err(error) => return Err(error),
@@ -228,6 +234,19 @@ pub(crate) async fn write_as(
     }
     let len = u32::try_from(if how.from_cache { given } else { done }).map_err(|_| FsError::TooLarge)?;
     Ok(Written { len, size_bytes })
+}
+
+/// Removes what a failed write has added beyond `size`. The glock has been held since that was the file's size.
+async fn restore_size(volume: &Volume, ino: InodeNo, size: u64) -> Result<(), FsError> {
+    let mut dinode = volume.dinode(ino).await?;
+    if dinode.size <= size {
+        return Ok(());
+    }
+    let mut stage = Stage::new(volume, ino);
+    truncate::shrink(&mut stage, &mut dinode, size).await?;
+    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    stage.commit().await?;
+    truncate::finish(volume, ino).await
 }
 
 /// Whether `error` concerns only some blocks of a write, so that others can succeed.

@@ -38,6 +38,7 @@ mod polling;
 mod readers;
 mod request;
 mod serve;
+mod spill;
 mod standby;
 mod stoppable;
 mod tracker;

@@ -26,7 +26,7 @@ use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request, Write};
 use super::tracker::{Tracked, Tracker};
 use super::turns::Turn;
-use super::writes::{Running, Writes};
+use super::writes::{Part, Position, Running, Writes};
 
 /// What all threads of a session share.
 #[derive(Debug)]
@@ -101,6 +101,10 @@ impl<S: Service> Shared<S> {
         };
         let running = match &decoded {
             Ok(Request::Write(write)) => Some(self.begin_write(&header, write, buffer, turn.is_some())),
+            Ok(Request::Setattr(_)) => {
+                self.writes.end_call(header.node);
+                None
+            }
             _ => None,
         };
         drop(turn);
@@ -189,14 +193,20 @@ impl<S: Service> Shared<S> {
 
     /// `is_new`: the request comes from the kernel, and not from the ledger.
     fn begin_write(&self, header: &Header, request: &Write, buffer: &Buffer, is_new: bool) -> Running {
-        let is_append = self.appends
-            && request.write_flags & write::CACHE == 0
-            && linux::write_flags(request.flags, false, false).append;
+        let flags = linux::write_flags(request.flags, request.write_flags & write::CACHE != 0, false);
+        let is_append = self.appends && !flags.from_cache && flags.append;
         if let Some(tracker) = self.tracker.as_ref().filter(|_| is_append && is_new) {
             // Earlier parts may have been deferred.
             tracker.await_replay();
         }
-        self.writes.begin(buffer.data_capacity(), is_append.then_some((header.node, header.unique)))
+        self.writes.begin(Part {
+            start: Position { node: header.node, pid: header.pid, offset_bytes: request.offset_bytes },
+            unique: header.unique,
+            len_bytes: buffer.data_len(),
+            memory_bytes: buffer.data_capacity(),
+            is_direct: flags.direct,
+            is_append,
+        })
     }
 
     fn write(&self, header: &Header, request: Write, data: Vec<u8>, mut running: Running, reply: Reply) {
@@ -210,15 +220,14 @@ impl<S: Service> Shared<S> {
             is_data_sync: linux::is_data_sync(request.flags),
             ..Intent::default()
         };
+        let data = running.hold(data);
         self.drive(header, intent, async move {
             let Some(reply) = reply.admitted().await else { return };
-            let len = data.len();
-            let written = if running.may_write().await {
-                service.write(node, request.offset_bytes, data, flags, process).await
-            } else {
-                Ok(0)
+            let written = match running.admit(data).await {
+                Ok(data) => service.write(node, request.offset_bytes, data, flags, process).await,
+                Err(errno) => Err(errno),
             };
-            running.end(written.is_ok_and(|written| written as usize == len));
+            running.end(written);
             reply.result(written, Reply::written);
             drop(late);
         });

@@ -1,103 +1,240 @@
-//! What the kernel does not do for asynchronous direct writes: order the parts of an append, and limit their number.
+//! What the kernel does not do for asynchronous direct writes: order the parts of an append, and limit their memory.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::super::NodeId;
+use super::super::{Errno, NodeId};
+use super::spill::{Data, Spill};
 
 /// While running WRITEs hold more memory than this, the daemon reads no request.
 const MEMORY_MAX_BYTES: usize = 32 << 20;
-/// They may be waiting for a request that is still unread. If none ends for this long, they no longer count.
+/// They may be waiting for a request that is still unread. If none ends for this long, they have *stalled* and no
+/// longer count. Further direct writes to their files are *parked* outside the daemon's memory until they have ended.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// The memory of the parked writes that have resumed.
+const RESUMED_MAX_BYTES: u32 = 32 << 20;
+/// The next part follows at once, so this only has to exceed the number of appends that fail together.
+const FAILED_APPENDS_MAX: usize = 256;
 
 /// The running WRITEs of a connection.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Writes {
     state: Mutex<State>,
     ended: Condvar,
+    resumed: Arc<Semaphore>,
+}
+
+impl Default for Writes {
+    fn default() -> Self {
+        let resumed = Arc::new(Semaphore::new(RESUMED_MAX_BYTES as usize));
+        Self { state: Mutex::default(), ended: Condvar::new(), resumed }
+    }
 }
 
 #[derive(Debug, Default)]
 struct State {
+    /// The memory of the writes that are neither stalled nor parked, and their number for each file.
     memory_bytes: usize,
-    /// The part of that which does not count.
-    stalled_bytes: usize,
-    /// The last append of each file, and its success.
-    appends: HashMap<NodeId, (u64, oneshot::Receiver<()>)>,
+    counted: HashMap<NodeId, usize>,
+    /// The number of stalls so far. A write that began before the last one has stalled.
+    stalls: u64,
+    stalled: HashMap<NodeId, (usize, Arc<Stall>)>,
+    /// The last append of each file, and its outcome.
+    appends: HashMap<NodeId, (u64, oneshot::Receiver<Outcome>)>,
+    /// The parts that would continue a failed direct append.
+    failed_appends: VecDeque<(Position, Errno)>,
+}
+
+/// The stalled writes of one file.
+#[derive(Debug)]
+struct Stall {
+    /// Has no permits, and is closed when they have ended.
+    end: Semaphore,
+    spill: Spill,
+}
+
+type Outcome = Result<(), Errno>;
+
+/// Where a thread writes, by the kernel's offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Position {
+    pub(super) node: NodeId,
+    pub(super) pid: u32,
+    pub(super) offset_bytes: u64,
+}
+
+/// A WRITE request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Part {
+    pub(super) start: Position,
+    pub(super) unique: u64,
+    pub(super) len_bytes: usize,
+    pub(super) memory_bytes: usize,
+    pub(super) is_direct: bool,
+    /// The daemon chooses the offset.
+    pub(super) is_append: bool,
 }
 
 /// A running WRITE. To be dropped before its reply.
 #[derive(Debug)]
 pub(super) struct Running {
     writes: Arc<Writes>,
-    memory_bytes: usize,
+    part: Part,
+    memory: Memory,
     append: Option<Append>,
-    is_complete: bool,
+    outcome: Outcome,
+}
+
+#[derive(Debug)]
+enum Memory {
+    Counted { stalls: u64 },
+    Parked(Arc<Stall>),
+    Resumed { _permit: Option<OwnedSemaphorePermit> },
 }
 
 #[derive(Debug)]
 struct Append {
-    node: NodeId,
-    unique: u64,
-    previous: Option<oneshot::Receiver<()>>,
-    succeeded: oneshot::Sender<()>,
+    previous: Option<oneshot::Receiver<Outcome>>,
+    /// Of a previous part that had ended when this one arrived.
+    inherited: Outcome,
+    ended: oneshot::Sender<Outcome>,
 }
 
 impl Writes {
-    /// Registers a WRITE. `append` has the file and the request's number if the daemon chooses the offset. The kernel
-    /// locks the inode for an append, so concurrent ones are parts of one call. They must be registered in its order.
-    pub(super) fn begin(self: &Arc<Self>, memory_bytes: usize, append: Option<(NodeId, u64)>) -> Running {
-        let mut state = self.state.lock();
-        state.memory_bytes += memory_bytes;
-        let append = append.map(|(node, unique)| {
-            let (succeeded, success) = oneshot::channel();
-            let previous = state.appends.insert(node, (unique, success)).map(|(_, success)| success);
-            Append { node, unique, previous, succeeded }
+    /// Registers a WRITE. The kernel locks the inode for an append, so concurrent ones are parts of one call. They must
+    /// be registered in its order.
+    pub(super) fn begin(self: &Arc<Self>, part: Part) -> Running {
+        let (mut state, node) = (self.state.lock(), part.start.node);
+        let memory = if let Some((_, stall)) = state.stalled.get(&node).filter(|_| part.is_direct) {
+            Memory::Parked(Arc::clone(stall))
+        } else {
+            state.memory_bytes += part.memory_bytes;
+            *state.counted.entry(node).or_default() += 1;
+            Memory::Counted { stalls: state.stalls }
+        };
+        let append = part.is_append.then(|| {
+            let (ended, outcome) = oneshot::channel();
+            let previous = state.appends.insert(node, (part.unique, outcome)).map(|(_, outcome)| outcome);
+            let failed = state.failed_appends.iter().find(|(next, _)| *next == part.start);
+            let inherited = failed.map_or(Ok(()), |(_, errno)| Err(*errno));
+            state.failed_appends.retain(|(next, _)| next.node != node);
+            Append { previous, inherited, ended }
         });
-        Running { writes: Arc::clone(self), memory_bytes, append, is_complete: false }
+        Running { writes: Arc::clone(self), part, memory, append, outcome: Err(Errno::IO) }
+    }
+
+    /// A SETATTR has arrived. It needs the inode lock, and the kernel ends a failed asynchronous append with one.
+    pub(super) fn end_call(&self, node: NodeId) {
+        self.state.lock().failed_appends.retain(|(next, _)| next.node != node);
     }
 
     /// Blocks until another request may be read.
     pub(super) fn throttle(&self) {
         let mut state = self.state.lock();
-        while state.memory_bytes - state.stalled_bytes > MEMORY_MAX_BYTES {
+        while state.memory_bytes > MEMORY_MAX_BYTES {
             if self.ended.wait_for(&mut state, STALLED_AFTER).timed_out() {
-                state.stalled_bytes = state.memory_bytes;
+                state.stall();
+            }
+        }
+    }
+}
+
+impl State {
+    fn stall(&mut self) {
+        (self.stalls, self.memory_bytes) = (self.stalls + 1, 0);
+        let new = || (0, Arc::new(Stall { end: Semaphore::new(0), spill: Spill::default() }));
+        self.counted.drain().for_each(|(node, count)| self.stalled.entry(node).or_insert_with(new).0 += count);
+    }
+
+    fn uncount(&mut self, part: &Part, stalls: u64) {
+        let node = part.start.node;
+        if stalls == self.stalls {
+            self.memory_bytes -= part.memory_bytes;
+            if let Some(count) = self.counted.get_mut(&node) {
+                *count -= 1;
+                if *count == 0 {
+                    self.counted.remove(&node);
+                }
+            }
+        } else if let Some((count, stall)) = self.stalled.get_mut(&node) {
+            *count -= 1;
+            if *count == 0 {
+                stall.end.close();
+                self.stalled.remove(&node);
             }
         }
     }
 }
 
 impl Running {
-    /// Waits for the earlier parts of an append. False: one of them is incomplete, so this one must write nothing.
-    pub(super) async fn may_write(&mut self) -> bool {
-        match self.append.as_mut().and_then(|append| append.previous.take()) {
-            Some(previous) => previous.await.is_ok(),
-            None => true,
+    /// Takes the write's data until [`Running::admit`].
+    pub(super) fn hold(&self, data: Vec<u8>) -> Data {
+        match &self.memory {
+            Memory::Parked(stall) => stall.spill.store(data),
+            Memory::Counted { .. } | Memory::Resumed { .. } => Data::InMemory(data),
         }
     }
 
-    /// `is_complete`: all data has been written.
-    pub(super) fn end(mut self, is_complete: bool) {
-        self.is_complete = is_complete;
+    /// Waits for the earlier parts of an append, and for the end of a stall. Returns the data to write.
+    ///
+    /// # Errors
+    /// That of an earlier part; EINTR if the process of a parked write is dying.
+    pub(super) async fn admit(&mut self, data: Data) -> Result<Vec<u8>, Errno> {
+        if let Some(append) = &mut self.append {
+            append.inherited?;
+            if let Some(previous) = append.previous.take() {
+                previous.await.unwrap_or(Err(Errno::IO))?;
+            }
+        }
+        if let Memory::Parked(stall) = &self.memory {
+            let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX).min(RESUMED_MAX_BYTES);
+            let resume = async {
+                stall.end.acquire().await.ok();
+                Arc::clone(&self.writes.resumed).acquire_many_owned(bytes).await.ok()
+            };
+            let permit = tokio::select! {
+                biased;
+                permit = resume => permit,
+                () = fs_core::interrupt::came() => return Err(Errno::INTR),
+            };
+            self.memory = Memory::Resumed { _permit: permit };
+        }
+        data.load().map_err(|error| {
+            tracing::error!(%error, inode = self.part.start.node.0, "cannot read a blocked write back from its temporary file");
+            Errno::IO
+        })
+    }
+
+    pub(super) fn end(mut self, written: Result<u32, Errno>) {
+        // The kernel reports a short part as EIO.
+        self.outcome =
+            written.and_then(|len| if len as usize == self.part.len_bytes { Ok(()) } else { Err(Errno::IO) });
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let mut state = self.writes.state.lock();
-        state.memory_bytes -= self.memory_bytes;
-        state.stalled_bytes = state.stalled_bytes.min(state.memory_bytes);
-        self.writes.ended.notify_all();
+        let (mut state, Part { start, unique, len_bytes, is_direct, .. }) = (self.writes.state.lock(), self.part);
+        if let Memory::Counted { stalls } = self.memory {
+            state.uncount(&self.part, stalls);
+            self.writes.ended.notify_all();
+        }
         let Some(append) = self.append.take() else { return };
-        if state.appends.get(&append.node).is_some_and(|(last, _)| *last == append.unique) {
-            state.appends.remove(&append.node);
-        } else if self.is_complete {
-            append.succeeded.send(()).ok();
+        if state.appends.get(&start.node).is_none_or(|(last, _)| *last != unique) {
+            append.ended.send(self.outcome).ok();
+            return;
+        }
+        state.appends.remove(&start.node);
+        if let (Err(errno), true) = (self.outcome, is_direct) {
+            if state.failed_appends.len() >= FAILED_APPENDS_MAX {
+                state.failed_appends.pop_front();
+            }
+            let offset_bytes = start.offset_bytes.saturating_add(len_bytes as u64);
+            state.failed_appends.push_back((Position { offset_bytes, ..start }, errno));
         }
     }
 }
@@ -110,32 +247,62 @@ mod tests {
 
     use super::*;
 
+    const NOSPC: Errno = Errno(libc::ENOSPC);
+
+    /// One byte of a direct append.
+    const fn part(node: u64, offset_bytes: u64) -> Part {
+        let start = Position { node: NodeId(node), pid: 1, offset_bytes };
+        Part { start, unique: offset_bytes, len_bytes: 1, memory_bytes: 1, is_direct: true, is_append: true }
+    }
+
+    fn admit(running: &mut Running) -> Option<Outcome> {
+        running.admit(Data::InMemory(vec![0])).now_or_never().map(|admitted| admitted.map(drop))
+    }
+
     #[test]
     fn the_parts_of_an_append_run_in_order_and_end_with_the_first_failure() {
         let writes = Arc::new(Writes::default());
-        let [mut first, mut second, mut third] = [2, 4, 6].map(|unique| writes.begin(1, Some((NodeId(7), unique))));
-        assert_eq!(writes.begin(1, Some((NodeId(8), 8))).may_write().now_or_never(), Some(true));
-        assert_eq!(first.may_write().now_or_never(), Some(true));
-        let mut waits = Box::pin(second.may_write());
+        let [mut first, mut second, mut third] = [0, 1, 2].map(|offset| writes.begin(part(7, offset)));
+        assert_eq!(admit(&mut writes.begin(part(8, 0))), Some(Ok(())));
+        assert_eq!(admit(&mut first), Some(Ok(())));
+        let mut waits = Box::pin(second.admit(Data::InMemory(vec![5])));
         assert_eq!((&mut waits).now_or_never(), None);
-        first.end(true);
-        assert_eq!(waits.now_or_never(), Some(true));
-        second.end(false);
-        assert_eq!(third.may_write().now_or_never(), Some(false));
-        drop(third);
-        assert_eq!(writes.begin(1, Some((NodeId(7), 10))).may_write().now_or_never(), Some(true), "another call");
+        first.end(Ok(1));
+        assert_eq!(waits.now_or_never(), Some(Ok(vec![5])));
+        second.end(Err(NOSPC));
+        assert_eq!(admit(&mut third), Some(Err(NOSPC)));
+        third.end(Err(NOSPC));
+        assert_eq!(admit(&mut writes.begin(part(7, 0))), Some(Ok(())), "another call");
         assert!(writes.state.lock().appends.is_empty());
     }
 
     #[test]
-    fn reading_pauses_above_the_memory_limit_until_the_writes_stall() {
+    fn a_part_that_arrives_after_a_failure_fails_too() {
         let writes = Arc::new(Writes::default());
-        let (large, small) = (writes.begin(MEMORY_MAX_BYTES, None), writes.begin(1, None));
-        let began = Instant::now();
+        writes.begin(part(7, 0)).end(Err(NOSPC));
+        let mut late = writes.begin(part(7, 1));
+        assert_eq!(admit(&mut late), Some(Err(NOSPC)));
+        late.end(Err(NOSPC));
+        writes.end_call(NodeId(7));
+        assert_eq!(admit(&mut writes.begin(part(7, 2))), Some(Ok(())));
+    }
+
+    #[test]
+    fn reading_pauses_until_the_writes_stall_and_later_writes_to_their_file_are_parked() {
+        let writes = Arc::new(Writes::default());
+        let large = |node| Part { memory_bytes: MEMORY_MAX_BYTES + 1, is_append: false, ..part(node, 0) };
+        let (stalled, began) = (writes.begin(large(7)), Instant::now());
         writes.throttle();
         assert!(began.elapsed() >= STALLED_AFTER);
-        assert_eq!(writes.state.lock().stalled_bytes, MEMORY_MAX_BYTES + 1);
-        drop((large, small));
-        assert_eq!(writes.state.lock().stalled_bytes, 0);
+        let mut parked = writes.begin(large(7));
+        assert_eq!(writes.state.lock().memory_bytes, 0);
+        assert_eq!(admit(&mut writes.begin(large(8))), Some(Ok(())));
+        let data = parked.hold(vec![1, 2, 3]);
+        let mut waits = Box::pin(parked.admit(data));
+        assert_eq!((&mut waits).now_or_never(), None);
+        drop(stalled);
+        assert_eq!(waits.now_or_never(), Some(Ok(vec![1, 2, 3])));
+        let state = writes.state.lock();
+        assert!(state.counted.is_empty() && state.stalled.is_empty());
     }
 }

@@ -1,0 +1,80 @@
+//! An unnamed temporary file for the data of blocked WRITEs. The daemon's own memory is locked and cannot be reclaimed.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+
+const DIRECTORY: &str = "/var/tmp";
+/// Filesystems that cannot wait for this daemon.
+const LOCAL_TYPES: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "tmpfs"];
+
+/// The file is created at the first use, and disappears with the last [`Data`] in it.
+#[derive(Debug, Default)]
+pub(super) struct Spill {
+    file: OnceLock<Option<Arc<File>>>,
+    end: AtomicU64,
+}
+
+/// The data of a WRITE.
+#[derive(Debug)]
+pub(super) enum Data {
+    InMemory(Vec<u8>),
+    Spilled { file: Arc<File>, offset: u64, len: usize },
+}
+
+impl Spill {
+    /// The data stays in memory if the file cannot take it.
+    pub(super) fn store(&self, data: Vec<u8>) -> Data {
+        let file = self.file.get_or_init(|| {
+            let failed = |error: &io::Error| {
+                tracing::warn!(%error, "cannot create a file in {DIRECTORY}; blocked writes stay in the daemon's memory");
+            };
+            create().inspect_err(failed).ok().map(Arc::new)
+        });
+        let offset = self.end.fetch_add(data.len() as u64, Ordering::Relaxed);
+        match file.as_ref().filter(|file| file.write_all_at(&data, offset).is_ok()) {
+            Some(file) => Data::Spilled { file: Arc::clone(file), offset, len: data.len() },
+            None => Data::InMemory(data),
+        }
+    }
+}
+
+impl Data {
+    pub(super) const fn len(&self) -> usize {
+        match self {
+            Self::InMemory(data) => data.len(),
+            Self::Spilled { len, .. } => *len,
+        }
+    }
+
+    pub(super) fn load(self) -> io::Result<Vec<u8>> {
+        match self {
+            Self::InMemory(data) => Ok(data),
+            Self::Spilled { file, offset, len } => {
+                let mut data = vec![0; len];
+                file.read_exact_at(&mut data, offset).map(|()| data)
+            }
+        }
+    }
+}
+
+fn create() -> io::Result<File> {
+    // Not statfs(2): the directory may be on this daemon's own mount.
+    let mounts = String::from_utf8_lossy(&std::fs::read("/proc/self/mounts")?).into_owned();
+    let type_at = |point: &Path| {
+        mounts.lines().rev().find_map(|line| {
+            let mut fields = line.split(' ').skip(1);
+            fields.next().filter(|found| Path::new(found) == point).and(fields.next())
+        })
+    };
+    if !Path::new(DIRECTORY).ancestors().filter_map(type_at).all(|kind| LOCAL_TYPES.contains(&kind)) {
+        return Err(io::Error::other("not on a local filesystem"));
+    }
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat2(CWD, DIRECTORY, flags, Mode::RUSR | Mode::WUSR, ResolveFlags::NO_SYMLINKS)?.into())
+}
