@@ -1,6 +1,6 @@
-//! Devices that fail: whichever request it is, the node withdraws, nobody is told something wrong, nothing is written
-//! afterwards, and on the healthy device everything is there that was promised. `LUNFS_DEVICE_ERRORS=200` tries more
-//! requests of each kind.
+//! Devices that fail. A failed read fails one operation. After a failed write or flush the node withdraws and writes
+//! nothing more. No result is wrong, and the healthy device has everything that was synced. `LUNFS_DEVICE_ERRORS=200`
+//! tries more requests of each kind.
 
 // A test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -11,17 +11,19 @@ mod common;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use block::device::Operation;
+use block::device::{BlockDevice, IoBuf, Operation};
 use block::faulty::FaultyDevice;
 use common::{
     ForkDisk, Maker, ROOT, Step, checker, fsck_objects, mount, new_volume, pattern, read_whole, run, write_all,
 };
-use fs_core::addr::InodeNo;
+use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::{Allocation, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SetAttr};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
+use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
 use fs_core::ops::copy::Spot;
+use test_kit::disk::ScratchedDisk;
 
 /// So small that the workload reads from the device.
 const CACHE_BYTES: u64 = 128 << 10;
@@ -182,9 +184,19 @@ async fn fail(disk: &Arc<ForkDisk>, fault: &Fault) -> (Promises, bool) {
     if let Err(error) = &result {
         assert!(met(&device), "without a fault: {error}");
         assert_eq!(error.errno(), EIO, "{error}");
-        assert!(fs.withdrawn().is_some(), "{error}, and nothing follows");
     }
-    if met(&device) {
+    if fault.operation == Operation::Read {
+        // An unmount works around reads that fail. Otherwise the operations continue when the device is healthy.
+        if !fault.for_ever && met(&device) {
+            if let Ok(kept) = fs.lookup(fs.root(), b"kept").await {
+                churn(&fs, kept.ino, 100).await.unwrap();
+                read_all_of(&fs, kept.ino).await.unwrap();
+            }
+            fs.sync().await.unwrap();
+        }
+        fs.unmount().await.unwrap();
+        assert!(fs.withdrawn().is_none());
+    } else if met(&device) {
         assert!(fs.withdrawn().is_some(), "nobody was told of a device error");
         let before = device.counts();
         device.heal();
@@ -329,7 +341,90 @@ async fn replay_fails(cut_off: &Arc<ForkDisk>, promised: &Promises) {
 }
 
 #[test]
-fn a_device_error_makes_the_node_withdraw_and_breaks_no_promise() {
+fn an_unreadable_block_is_listed_until_it_is_overwritten_or_freed() {
+    run(async {
+        let disk = Arc::new(ScratchedDisk::new(new_volume(Maker::Lunfs, BlockSize::MAX).await, []));
+        let (fs, content) = (mount(disk.clone(), CACHE_BYTES, false).await.unwrap(), pattern(1, 40 * 4096));
+        let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        write_all(&fs, ino, 0, &content).await.unwrap();
+        let bad = [fs.place(ino, 5 * 4096).await, fs.place(ino, 30 * 4096).await].map(|at| at.unwrap().unwrap());
+        fs.unmount().await.unwrap();
+        disk.bad.lock().extend(bad);
+
+        let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
+        fs.lookup(fs.root(), b"file").await.unwrap();
+        let listed =
+            || fs.unreadable_blocks().iter().map(|it| (it.block.0 * 4096, it.inode, it.count)).collect::<Vec<_>>();
+        for first in [0, 5, 6] {
+            assert!(fs.read(ino, first * 4096, 1 << 20).await.unwrap_err().is_unreadable());
+        }
+        assert_eq!(listed(), [(bad[0], Some(ino), 2), (bad[1], Some(ino), 1)]);
+        fs.clear_unreadable_blocks();
+        assert_eq!((listed(), fs.read_errors()), (Vec::new(), 3));
+        for block in [5, 30] {
+            fs.read(ino, block * 4096, 1).await.unwrap_err();
+        }
+        write_all(&fs, ino, 5 * 4096, &content[5 * 4096..6 * 4096]).await.unwrap();
+        assert!(*fs.read(ino, 0, 30 * 4096).await.unwrap() == content[..30 * 4096], "the new block is in memory");
+        fs.fsync(ino).await.unwrap();
+        assert_eq!(listed(), [(bad[1], Some(ino), 1)]);
+        fs.setattr(ino, &SetAttr { size_bytes: Some(0), ..SetAttr::default() }, ROOT).await.unwrap();
+        assert_eq!(listed(), []);
+        fs.unmount().await.unwrap();
+    });
+}
+
+#[test]
+fn an_orphan_with_an_unreadable_block_is_left_to_the_next_mount() {
+    run(async {
+        let disk = Arc::new(ScratchedDisk::new(new_volume(Maker::Lunfs, BlockSize::MAX).await, []));
+        let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
+        let empty = fs.statfs().await.unwrap().blocks_free;
+        let ino = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        write_all(&fs, ino, 0, &pattern(1, 4 << 20)).await.unwrap();
+        fs.unmount().await.unwrap();
+        // Its indirect blocks are among these.
+        disk.bad.lock().extend((1..1100).map(|block| (ino.get() + block) * 4096));
+
+        let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
+        fs.unlink(fs.root(), b"file").await.unwrap();
+        for _ in 0..3 {
+            assert!(fs.statfs().await.unwrap().blocks_free < empty);
+        }
+        fs.unmount().await.unwrap();
+        assert_eq!((fs.read_errors(), fs.unreadable_blocks()[0].inode), (1, Some(ino)));
+
+        disk.bad.lock().clear();
+        mount(disk.clone(), CACHE_BYTES, false).await.unwrap().unmount().await.unwrap();
+        assert_eq!(mount(disk, CACHE_BYTES, false).await.unwrap().statfs().await.unwrap().blocks_free, empty);
+    });
+}
+
+#[test]
+fn allocation_passes_over_an_unreadable_resource_group() {
+    run(async {
+        let disk = Arc::new(ScratchedDisk::new(common::new_volume_of(256 << 20, BlockSize::MAX, 1).await, []));
+        let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
+        let dir = fs.mkdir(fs.root(), b"dir", 0o755, ROOT).await.unwrap().ino;
+        fs.unmount().await.unwrap();
+        let fs = mount(disk.clone(), CACHE_BYTES, false).await.unwrap();
+        // The header of the directory's group is among these.
+        for addr in 0..dir.get() {
+            let block = disk.read(addr * 4096, IoBuf::zeroed(4096)).await.unwrap();
+            disk.bad.lock().extend(meta::check(BlockAddr(addr), &block, BlockKind::RGRP).ok().map(|()| addr * 4096));
+        }
+        fs.lookup(fs.root(), b"dir").await.unwrap();
+        for name in [b"a", b"b"] {
+            let ino = fs.mknod(dir, name, 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+            write_all(&fs, ino, 0, &pattern(1, 100_000)).await.unwrap();
+        }
+        assert_eq!(fs.read_errors(), 1);
+        fs.unmount().await.unwrap();
+    });
+}
+
+#[test]
+fn a_device_error_breaks_no_guarantee() {
     let rounds = std::env::var("LUNFS_DEVICE_ERRORS").map_or(15, |text| text.parse().unwrap());
     for (maker, bytes) in [(Maker::Lunfs, 4096), (Maker::Gfs2, 1024), (Maker::Lunfs, 512)] {
         run(all_faults_of(maker, bytes, rounds));
