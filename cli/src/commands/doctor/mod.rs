@@ -4,6 +4,7 @@ mod faults;
 mod fencing;
 mod identity;
 mod kernel;
+mod multipath;
 mod network;
 mod storage;
 

@@ -31,6 +31,7 @@ fn check_stack(root: &Path, top: &Path) -> Vec<Finding> {
     if findings.is_empty() {
         findings.push(Finding::ok(CHECK, "No caching or replicating layer is visible under the device."));
     }
+    findings.extend(disks.iter().filter_map(|disk| super::multipath::check(disk)));
     findings
 }
 
