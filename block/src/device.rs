@@ -19,34 +19,37 @@ pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, DeviceError>> +
 /// An aligned buffer that travels to the device and back.
 ///
 /// A request owns its buffer until it is complete, so a caller that goes away cannot free memory that the kernel
-/// still writes to.
+/// still writes to. Clones share the memory until one of them is changed.
 #[derive(Debug, Clone)]
-pub struct IoBuf(AVec<u8, ConstAlign<BUFFER_ALIGN_BYTES>>);
+pub struct IoBuf(Arc<AVec<u8, ConstAlign<BUFFER_ALIGN_BYTES>>>);
 
 impl IoBuf {
     /// A buffer of `len_bytes` zeroes.
     pub fn zeroed(len_bytes: usize) -> Self {
-        Self(AVec::__from_elem(BUFFER_ALIGN_BYTES, 0, len_bytes))
+        Self(Arc::new(AVec::__from_elem(BUFFER_ALIGN_BYTES, 0, len_bytes)))
     }
 
     /// A buffer with a copy of `bytes`.
     pub fn copied_from(bytes: &[u8]) -> Self {
-        Self(AVec::from_slice(BUFFER_ALIGN_BYTES, bytes))
+        Self(Arc::new(AVec::from_slice(BUFFER_ALIGN_BYTES, bytes)))
     }
 
     /// An empty buffer with room for `len_bytes`.
     pub fn with_capacity(len_bytes: usize) -> Self {
-        Self(AVec::with_capacity(BUFFER_ALIGN_BYTES, len_bytes))
+        Self(Arc::new(AVec::with_capacity(BUFFER_ALIGN_BYTES, len_bytes)))
     }
 
     /// Empties the buffer and keeps its memory.
     pub fn clear(&mut self) {
-        self.0.clear();
+        match Arc::get_mut(&mut self.0) {
+            Some(bytes) => bytes.clear(),
+            None => *self = Self::with_capacity(self.0.capacity()),
+        }
     }
 
     /// Appends a copy of `bytes`.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        Arc::make_mut(&mut self.0).extend_from_slice(bytes);
     }
 }
 
@@ -59,7 +62,7 @@ impl Deref for IoBuf {
 
 impl DerefMut for IoBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.0
+        Arc::make_mut(&mut self.0).as_mut_slice()
     }
 }
 
@@ -204,6 +207,15 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// # Errors
     /// `OutOfRange`, `ReadOnly`, `Io`, `Closed`. After an error any part of the range may have been written.
     fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf>;
+
+    /// A [`Durability::Cached`] write that may be lost without harm. It is never repeated after it has returned, so
+    /// another node may write to the range without a flush in between.
+    ///
+    /// # Errors
+    /// As [`BlockDevice::write`].
+    fn write_expendable(&self, offset_bytes: u64, data: IoBuf) -> IoFuture<'_, IoBuf> {
+        self.write(offset_bytes, data, Durability::Cached)
+    }
 
     /// Writes `len_bytes` zeroes, as [`Durability::Cached`]. The range stays allocated on a thin device.
     ///

@@ -44,6 +44,9 @@ pub struct Disk {
     pub(crate) ctime_reported_ms: AtomicI64,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
+    /// The calls of [`Disk::note_staged_write`], and how many of them a flush has covered.
+    staged_written: AtomicU64,
+    staged_flushed: AtomicU64,
 }
 
 impl Disk {
@@ -63,6 +66,8 @@ impl Disk {
             ranges: RangeLocks::default(),
             ctime_reported_ms: AtomicI64::new(i64::MIN),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
+            staged_written: AtomicU64::new(0),
+            staged_flushed: AtomicU64::new(0),
         }
     }
 
@@ -263,6 +268,27 @@ impl Disk {
         Ok(())
     }
 
+    /// See [`BlockDevice::write_expendable`].
+    pub(crate) async fn write_expendable(&self, addr: BlockAddr, data: IoBuf) -> Result<(), FsError> {
+        self.health.check()?;
+        let write =
+            self.meter.measure(&self.meter.writes, data.len(), self.device.write_expendable(self.offset(addr), data));
+        write.await.map(drop).map_err(|error| self.fail(error))
+    }
+
+    /// A write to blocks whose allocation is only staged has completed.
+    pub(crate) fn note_staged_write(&self) {
+        self.staged_written.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Flushes those writes. If their transaction was dropped, a peer may allocate the blocks next.
+    pub(crate) async fn flush_staged_writes(&self) -> Result<(), FsError> {
+        if self.staged_flushed.load(Ordering::Acquire) < self.staged_written.load(Ordering::Acquire) {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
     /// Writes `count` blocks of zeroes from `addr` on.
     pub(crate) async fn write_zeroes(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
         self.health.check()?;
@@ -280,7 +306,10 @@ impl Disk {
     /// `Device`, `Withdrawn`.
     pub async fn flush(&self) -> Result<(), FsError> {
         self.health.check()?;
-        self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.fail(error))
+        let staged = self.staged_written.load(Ordering::Acquire);
+        self.meter.measure(&self.meter.flushes, 0, self.device.flush()).await.map_err(|error| self.fail(error))?;
+        self.staged_flushed.fetch_max(staged, Ordering::AcqRel);
+        Ok(())
     }
 
     /// Tells the device that nobody needs the content of `count` blocks from `addr` on.

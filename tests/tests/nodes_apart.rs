@@ -22,7 +22,7 @@ use lunfs_tests::watchdog::Watchdog;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
-fn a_node_whose_disk_fails_comes_back_when_it_works() {
+fn a_node_whose_disk_fails_beyond_the_stall_limit_comes_back_when_it_works() {
     let _watchdog = Watchdog::minutes("a disk that fails for a while", 5);
     let Some(nodes) = Mounts::apart("apart-disk", 3) else { return };
     let [lost, other] = [0, 1].map(|node| nodes.mounts[node].dir());

@@ -75,7 +75,8 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn hand_over(&self, owner: Owner) -> Result<(), FsError> {
-        self.release(owner, None).await
+        self.release(owner, None).await?;
+        self.disk.flush_staged_writes().await
     }
 
     async fn release(&self, owner: Owner, ino: Option<InodeNo>) -> Result<(), FsError> {

@@ -69,7 +69,7 @@ impl Journal {
         write(unchecked(&image, after)).await?;
         self.flush_data().await?;
         if after.meta.version.get() != 0 {
-            self.disk.write(ino.addr(), IoBuf::copied_from(&image), Durability::Cached).await?;
+            self.disk.write_expendable(ino.addr(), IoBuf::copied_from(&image)).await?;
         }
 
         // Only now: a concurrent fsync has had to commit it.

@@ -26,6 +26,7 @@ impl Journal {
     /// Zeroes `count` blocks that a transaction is about to allocate. The flush before its commit makes them durable.
     pub(crate) async fn zero_new_blocks(&self, addr: BlockAddr, count: u64) -> Result<(), FsError> {
         self.disk.write_zeroes(addr, count).await?;
+        self.disk.note_staged_write();
         // The cache may have images from before a peer freed the blocks.
         (addr.0..addr.0.saturating_add(count)).for_each(|block| self.cache.forget(BlockAddr(block)));
         Ok(())

@@ -243,6 +243,7 @@ async fn write_headers(volume: &Volume, journal: InodeNo, jid: u32, extent: &Ext
             write(block, &header);
         }
         volume.disk.write(BlockAddr(start.0 + done), image, Durability::Cached).await?;
+        volume.disk.note_staged_write();
         done += count;
     }
     Ok(())

@@ -25,6 +25,12 @@ impl Client for Core {
         Some(&self.services.interlock)
     }
 
+    fn on_area_failure(&self, member: &Member) {
+        if self.gate.note_heartbeat_failure() && self.phase().is_serving() {
+            self.handle(member, Event::Failed(Cause::DeviceFailing));
+        }
+    }
+
     fn hear(&self, member: &Member, event: Output) {
         if self.services.on_event(&event) {
             return;
@@ -61,7 +67,14 @@ impl Core {
             }
             membership::Output::EpochChanged { epoch } => return self.on_epoch(member, &epoch),
             membership::Output::Thawed => return tracing::info!("lease renewed; I/O resumed"),
-            membership::Output::LeaseUntil { until } => Event::LeaseUntil(until),
+            membership::Output::LeaseUntil { until } => {
+                let stall = member.look(|node| {
+                    let times = node.membership().epoch().lease.times();
+                    node.membership().dead_after().disk_stall().max(times.single_evidence())
+                });
+                self.gate.set_limits(member.drain_time(), Duration::from_micros(stall.0));
+                Event::LeaseUntil(until)
+            }
             membership::Output::Frozen => Event::LeaseExpired,
             membership::Output::Expelled { node, reason } => {
                 let may_resume = member.look(|node| node.membership().may_resume()) && self.fs().is_some();
@@ -239,6 +252,7 @@ fn log_stop(cause: Cause) {
         Cause::Evicted(reason) => reason.to_string(),
         Cause::StreamLost(peer) => format!("messages to or from node {peer} were lost"),
         Cause::DeviceRemoved => "the device was removed".to_owned(),
+        Cause::DeviceFailing => "the device has failed for the whole disk stall limit".to_owned(),
         Cause::Withdrawn { remounts: true } => {
             return tracing::info!(
                 "node withdrew after a device failure; a new daemon will take over when the device works again"

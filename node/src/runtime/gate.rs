@@ -1,6 +1,7 @@
 //! The gate before the disk: without a lease nothing of the volume is read or written.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
@@ -13,6 +14,9 @@ use super::platform::Clock;
 /// The end of a lease may come earlier than it was: it can be shortened, and a machine that sleeps does not notice how time goes by.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
+/// Failures that are fewer renewals apart are logged as one outage.
+const QUIET_RENEWALS: u64 = 20;
+
 /// Opens and closes with the lease of this node.
 #[derive(Debug)]
 pub struct Gate {
@@ -20,6 +24,10 @@ pub struct Gate {
     state: Mutex<State>,
     changed: Notify,
     ended: Notify,
+    /// Failed reads and writes of the cluster area.
+    heartbeat_failures: AtomicU64,
+    /// The tasks that wait for a lease.
+    waiters: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -31,18 +39,74 @@ struct State {
     under_way: usize,
     /// When the disk last answered one of them with an error: it may land all the same.
     failed_at: Option<Tick>,
+    renewals: u64,
+    /// The first failed heartbeat since the last renewal.
+    failing_since: Option<Tick>,
+    /// `renewals` when a request was last retried.
+    retried_at: Option<u64>,
+    /// See [`Gate::limits`].
+    limits: (Duration, Duration),
 }
 
 impl Gate {
     /// A gate that is closed until the first lease.
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, state: Mutex::default(), changed: Notify::new(), ended: Notify::new() }
+        Self {
+            clock,
+            state: Mutex::default(),
+            changed: Notify::new(),
+            ended: Notify::new(),
+            heartbeat_failures: AtomicU64::new(0),
+            waiters: AtomicUsize::new(0),
+        }
     }
 
     /// The lease allows requests until then.
     pub(crate) fn open_until(&self, until: Tick) {
-        self.state.lock().open_until = until;
+        {
+            let mut state = self.state.lock();
+            state.open_until = until;
+            if until > self.clock.now() {
+                state.renewals += 1;
+                state.failing_since = None;
+            }
+        }
         self.changed.notify_waiters();
+    }
+
+    pub(super) fn set_limits(&self, drain: Duration, stall: Duration) {
+        self.state.lock().limits = (drain, stall);
+    }
+
+    /// How long a failed write may still reach the disk, and the disk stall limit.
+    pub(super) fn limits(&self) -> (Duration, Duration) {
+        self.state.lock().limits
+    }
+
+    /// Counts a failed heartbeat. Returns whether heartbeats have failed for the stall limit while tasks wait.
+    pub(super) fn note_heartbeat_failure(&self) -> bool {
+        self.heartbeat_failures.fetch_add(1, Ordering::SeqCst);
+        let mut state = self.state.lock();
+        let since = *state.failing_since.get_or_insert(self.clock.now());
+        state.renewals > 0 && self.clock.elapsed(since) >= state.limits.1 && self.waiters.load(Ordering::Relaxed) > 0
+    }
+
+    pub(super) fn heartbeat_failures(&self) -> u64 {
+        self.heartbeat_failures.load(Ordering::SeqCst)
+    }
+
+    /// A request is about to be retried. Returns whether it is the first for a while.
+    pub(super) fn begin_outage(&self) -> bool {
+        let mut state = self.state.lock();
+        let renewals = state.renewals;
+        state.retried_at.replace(renewals).is_none_or(|last| renewals > last + QUIET_RENEWALS)
+    }
+
+    /// Returns when a heartbeat that began after this call has renewed the lease.
+    pub(super) async fn renewed(&self) -> Result<(), DeviceError> {
+        // The next renewal may be that of a heartbeat in flight.
+        let wanted = self.state.lock().renewals + 2;
+        self.pass(Operation::Read, |state| state.renewals >= wanted).await
     }
 
     /// The lease allows requests.
@@ -85,11 +149,12 @@ impl Gate {
     /// # Errors
     /// It will not have one any more.
     pub async fn in_force(&self) -> Result<(), DeviceError> {
-        self.pass(Operation::Read, |_| ()).await
+        self.pass(Operation::Read, |_| true).await
     }
 
-    /// Waits until the gate is open, and does `enter` before it can close.
-    async fn pass(&self, operation: Operation, enter: impl Fn(&mut State) + Send) -> Result<(), DeviceError> {
+    /// Waits until the gate is open, and `enter`, which runs before it can close, returns true.
+    async fn pass(&self, operation: Operation, enter: impl Fn(&mut State) -> bool + Send) -> Result<(), DeviceError> {
+        let mut waiter = None;
         loop {
             let changed = self.changed.notified();
             {
@@ -97,11 +162,11 @@ impl Gate {
                 if state.is_over {
                     return Err(DeviceError::Closed { operation });
                 }
-                if self.clock.now() < state.open_until {
-                    enter(&mut state);
+                if self.clock.now() < state.open_until && enter(&mut state) {
                     return Ok(());
                 }
             }
+            waiter.get_or_insert_with(|| Waiter::new(&self.waiters));
             changed.await;
         }
     }
@@ -128,11 +193,30 @@ impl Gate {
         request: impl Future<Output = Result<T, DeviceError>>,
     ) -> Result<T, DeviceError> {
         // Counted at once: whoever closes the gate waits for it.
-        self.pass(operation, |state| state.under_way += 1).await?;
+        self.pass(operation, |state| {
+            state.under_way += 1;
+            true
+        })
+        .await?;
         let mut under_way = UnderWay { gate: self, is_done: false };
         let result = request.await;
         under_way.is_done = result.is_ok();
         result
+    }
+}
+
+struct Waiter<'a>(&'a AtomicUsize);
+
+impl<'a> Waiter<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -48,7 +48,7 @@ impl Phase {
         matches!(self, Self::Joining | Self::Blocked(_))
     }
 
-    const fn is_serving(&self) -> bool {
+    pub(super) const fn is_serving(&self) -> bool {
         matches!(self, Self::Active | Self::Resuming(_))
     }
 }
@@ -68,6 +68,8 @@ pub(super) enum Cause {
     Evicted(ExpelReason),
     StreamLost(dlm::NodeId),
     DeviceRemoved,
+    /// Heartbeats have failed for the disk stall limit.
+    DeviceFailing,
     Withdrawn {
         remounts: bool,
     },

@@ -24,7 +24,9 @@ mod nodes;
 pub mod platform;
 mod questions;
 mod recovery;
+mod retry;
 mod services;
+mod unflushed;
 mod volume;
 
 use std::sync::{Arc, OnceLock, Weak};
@@ -43,7 +45,6 @@ use crate::engine::io::Input;
 pub use admission::JoinError;
 pub use alone::Alone;
 pub use gate::Gate;
-use gate::Leased;
 pub use host::Host;
 use host::NoHost;
 use lifecycle::{Cause, Event, Lifecycle, Phase};
@@ -51,6 +52,7 @@ use locks::Locks;
 use member::{Member, Settings};
 pub use nodes::Neighbourhood;
 use platform::{Clock, Platform};
+use retry::Retrying;
 pub use volume::unmount;
 
 /// How long a leaving node waits for its peers to acknowledge. They evict it afterwards.
@@ -123,7 +125,7 @@ impl Sharing {
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
         let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
         let core = Arc::new(Core {
-            device: Arc::new(Leased { device, gate: Arc::clone(&gate) }),
+            device: Arc::new(Retrying::new(device, Arc::clone(&gate), Arc::clone(&clock))),
             locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host), Arc::clone(&clock))),
             clock,
             gate,

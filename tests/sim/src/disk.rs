@@ -84,8 +84,13 @@ impl Path {
             process.requests_in_flight.fetch_sub(1, Ordering::Relaxed);
             reply.send(result).ok();
         });
-        let failed =
-            || DeviceError::Io { operation, offset_bytes, len_bytes, source: std::io::Error::from_raw_os_error(5) };
+        let failed = || {
+            // In a third of the failures the node must withdraw at once, as after EREMOTEIO. It retries after EIO.
+            let until = self.process.world.machines.lock()[self.process.machine].disk_fails_until;
+            let is_final = operation != Operation::Read && until.is_multiple_of(3);
+            let source = std::io::Error::from_raw_os_error(if is_final { 121 } else { 5 });
+            DeviceError::Io { operation, offset_bytes, len_bytes, source }
+        };
         replied.await.ok().flatten().ok_or_else(failed)
     }
 }

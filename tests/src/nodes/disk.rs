@@ -93,6 +93,18 @@ impl Request {
         matches!(self, Self::Read { .. })
     }
 
+    fn covers(&self, offset: u64) -> bool {
+        match self {
+            Self::Read { offset_bytes, len_bytes, .. } => {
+                (*offset_bytes..offset_bytes + u64::from(*len_bytes)).contains(&offset)
+            }
+            Self::Write { offset_bytes, data, .. } => {
+                (*offset_bytes..offset_bytes + data.len() as u64).contains(&offset)
+            }
+            Self::Flush { .. } => false,
+        }
+    }
+
     fn perform(self, image: &Image) {
         match self {
             Self::Read { offset_bytes, len_bytes, reply } => match image.read(offset_bytes, len_bytes) {
@@ -127,6 +139,10 @@ struct Waiting {
 struct State {
     reads: Io,
     writes: Io,
+    /// A read that covers one of these offsets fails.
+    bad_sectors: Vec<u64>,
+    /// A write that covers one of these fails.
+    unwritable: Vec<u64>,
     waiting: Vec<Waiting>,
     /// Offset and data of writes whose process is gone.
     late: Vec<(u64, Vec<u8>)>,
@@ -146,7 +162,15 @@ pub struct Disk {
 
 impl Disk {
     pub(super) fn new(who: String, path: PathBuf, image: Arc<Image>, story: Arc<Story>) -> Arc<Self> {
-        let state = State { reads: Io::Works, writes: Io::Works, waiting: Vec::new(), late: Vec::new(), ended: false };
+        let state = State {
+            reads: Io::Works,
+            writes: Io::Works,
+            bad_sectors: Vec::new(),
+            unwritable: Vec::new(),
+            waiting: Vec::new(),
+            late: Vec::new(),
+            ended: false,
+        };
         let disk = Arc::new(Self { who, path, image, state: Mutex::new(state), changed: Condvar::new(), story });
         let slow = disk.clone();
         std::thread::spawn(move || slow.perform_when_due());
@@ -176,6 +200,16 @@ impl Disk {
     /// The same for writes and flushes only.
     pub fn set_writes(&self, io: Io) {
         self.change(None, Some(io));
+    }
+
+    /// From now on a read that covers one of these byte offsets fails with EIO.
+    pub fn set_bad_sectors(&self, offsets: &[u64]) {
+        self.state.lock().bad_sectors = offsets.to_vec();
+    }
+
+    /// The same for writes.
+    pub fn set_unwritable_sectors(&self, offsets: &[u64]) {
+        self.state.lock().unwritable = offsets.to_vec();
     }
 
     fn change(&self, reads: Option<Io>, writes: Option<Io>) {
@@ -220,8 +254,9 @@ impl Disk {
     }
 
     fn treat(&self, state: &mut State, pid: u32, request: Request) {
+        let bad = if request.is_read() { &state.bad_sectors } else { &state.unwritable };
         let due = match if request.is_read() { state.reads } else { state.writes } {
-            _ if state.ended => return request.fail(),
+            _ if state.ended || bad.iter().any(|offset| request.covers(*offset)) => return request.fail(),
             Io::Works => return request.perform(&self.image),
             Io::Fails => return request.fail(),
             Io::Slow(delay) => Some(Instant::now() + delay),

@@ -33,6 +33,8 @@ mod control;
 mod dead_nodes;
 #[path = "../demo.rs"]
 mod demo;
+#[path = "../device_faults.rs"]
+mod device_faults;
 #[path = "../device_protection.rs"]
 mod device_protection;
 #[path = "../diagnosis.rs"]

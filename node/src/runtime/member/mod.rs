@@ -64,6 +64,9 @@ pub trait Client: Send + Sync + 'static {
     /// recovered. In order, one at a time; may call the member, and must not block.
     fn hear(&self, member: &Member, news: Output);
 
+    /// A read or a write of the cluster area has failed. May call the member, and must not block.
+    fn on_area_failure(&self, _member: &Member) {}
+
     /// The services that must be gone before this node reports `Drained` or `Leave`, which release its locks at once.
     fn services(&self) -> Option<&service::Interlock> {
         None

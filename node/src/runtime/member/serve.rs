@@ -31,7 +31,7 @@ impl Member {
                     member.0.fencer.resumed().await;
                     let result = member.0.area.write(place, &bytes).await;
                     let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot write the cluster area"));
-                    let result = failed.map_err(|_| membership::IoFailed);
+                    let result = failed.map_err(|_| member.area_failed());
                     if is_register {
                         member.clock().spawn(member.clone().register_written(result.is_ok()));
                     }
@@ -42,7 +42,7 @@ impl Member {
                 member.0.fencer.resumed().await;
                 let result = member.0.area.read(&pieces).await;
                 let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
-                Some(membership::Input::Read { token, result: failed.map_err(|_| membership::IoFailed) })
+                Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
             }),
             membership::Output::Send { .. } if self.0.fencer.is_hanging() => {}
             membership::Output::Send { to, message } => {
@@ -114,8 +114,13 @@ impl Member {
             let result: Result<Vec<Vec<u8>>, block::device::DeviceError> =
                 join_all(reads).await.into_iter().map(|read| read.map(|it| it.to_vec())).collect();
             let failed = result.inspect_err(|error| tracing::warn!(%error, "cannot read the cluster area"));
-            Some(membership::Input::Read { token, result: failed.map_err(|_| membership::IoFailed) })
+            Some(membership::Input::Read { token, result: failed.map_err(|_| member.area_failed()) })
         });
+    }
+
+    fn area_failed(&self) -> membership::IoFailed {
+        self.0.client.on_area_failure(self);
+        membership::IoFailed
     }
 
     /// Does something that takes time, and tells the node what came of it.

@@ -1,0 +1,442 @@
+//! The volume's device as the filesystem sees it: requests that fail during a path outage are retried.
+//!
+//! Any failure may mean that a volatile cache has dropped writes, which a later flush would not report. The unflushed
+//! writes are therefore kept, and *restored* after a failure: compared with the device, written again and flushed.
+//!
+//! Invariants
+//! * Every attempt passes the lease gate.
+//! * A failed write can reach the disk for `drain`, so its request does not end successfully before then.
+//! * After a failure, no read, write or flush begins before a restore has succeeded.
+//! * A restore never changes what the device returns, except in the range of a write that has not ended. If the device
+//!   has other content, a reader may have seen it, and the restore fails.
+//! * The filesystem flushes its writes before it demotes their glock, or marks them as expendable.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
+use cluster::id::Tick;
+use fs_core::error::one_line;
+use futures_util::StreamExt;
+use parking_lot::Mutex;
+use tokio::sync::{RwLock, oneshot};
+
+use super::gate::{Gate, Leased};
+use super::platform::Clock;
+use super::unflushed::{Piece, Unflushed};
+
+/// A request fails for good after this many failures that no failed heartbeat explains. The earlier ones may be outages
+/// that fell between two heartbeats.
+const FAILURES_MAX: u32 = 3;
+/// The same for a read, if the device has answered another read right after each failure.
+const READ_FAILURES_MAX: u32 = 2;
+const PROBE_BYTES: usize = 4096;
+/// With this much unflushed data a flush begins in the background.
+const UNFLUSHED_HIGH_BYTES: u64 = 16 << 20;
+/// With this much, writes wait for it.
+const UNFLUSHED_MAX_BYTES: u64 = 32 << 20;
+const RESTORE_PART_BYTES: usize = 1 << 20;
+const RESTORE_DEPTH: usize = 8;
+
+pub(super) struct Retrying(Arc<Path>);
+
+struct Path {
+    device: Leased,
+    gate: Arc<Gate>,
+    clock: Arc<dyn Clock>,
+    unflushed: Mutex<Unflushed>,
+    /// The failed attempts, except reads of bad sectors.
+    failures: AtomicU64,
+    /// [`Path::faults`] when the last successful restore began.
+    restored: AtomicU64,
+    /// Shared by each attempt that changes the device, exclusive for a restore. Has the time of its last failed write.
+    changes: RwLock<Option<Tick>>,
+    /// Serializes flushes, because a device may report a lost write to only one of them. Has the number of the last
+    /// successful one.
+    flushing: tokio::sync::Mutex<u64>,
+    flushes_begun: AtomicU64,
+    is_flushing_ahead: AtomicBool,
+}
+
+/// What a successful write leaves to restore.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Cached,
+    Durable,
+    Expendable,
+}
+
+/// Whether a path that is down or busy can cause `error`. The other errors are the answer of a working target, such as
+/// ENODATA for a bad sector, ENOSPC for full thin storage and EBADE for a reservation conflict.
+fn is_transient(error: &DeviceError) -> bool {
+    use libc::{EAGAIN, EBUSY, EHOSTUNREACH, EIO, ENETUNREACH, ENODEV, ENOLINK, ENOMEM, ENXIO, ETIMEDOUT};
+    let DeviceError::Io { source, .. } = error else { return false };
+    matches!(
+        source.raw_os_error(),
+        Some(EIO | ENOLINK | ETIMEDOUT | ENXIO | ENODEV | EAGAIN | EBUSY | ENOMEM | EHOSTUNREACH | ENETUNREACH)
+    )
+}
+
+fn range(offset_bytes: u64, len_bytes: u64) -> Range<u64> {
+    offset_bytes..offset_bytes.saturating_add(len_bytes)
+}
+
+impl Retrying {
+    pub(super) fn new(device: Arc<dyn BlockDevice>, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Self {
+        Self(Arc::new(Path {
+            device: Leased { device, gate: Arc::clone(&gate) },
+            gate,
+            clock,
+            unflushed: Mutex::default(),
+            failures: AtomicU64::new(0),
+            restored: AtomicU64::new(0),
+            changes: RwLock::default(),
+            flushing: tokio::sync::Mutex::default(),
+            flushes_begun: AtomicU64::new(0),
+            is_flushing_ahead: AtomicBool::new(false),
+        }))
+    }
+}
+
+impl Path {
+    /// Counts the events after which the device's cache is not trusted.
+    fn faults(&self) -> u64 {
+        self.failures.load(SeqCst) + self.gate.heartbeat_failures()
+    }
+
+    /// Repeats `attempt` until it succeeds or fails for good. It gets the [`Path::faults`] that a restore has covered,
+    /// and returns `None` if a later fault has voided its result.
+    async fn retry<T, F>(self: &Arc<Self>, attempt: impl Fn(u64) -> F + Send) -> Result<T, DeviceError>
+    where
+        T: Send,
+        F: Future<Output = Result<Option<T>, DeviceError>> + Send,
+    {
+        let (mut unexplained, mut first_failure) = (0, None);
+        loop {
+            let heartbeat_failures = self.gate.heartbeat_failures();
+            let attempted = match self.trusted().await {
+                Ok(faults) => attempt(faults).await,
+                Err(error) => Err(error),
+            };
+            let error = match attempted {
+                Ok(Some(done)) => return Ok(done),
+                Ok(None) => continue,
+                Err(error) => error,
+            };
+            let (failed_at, (drain, stall)) = (self.clock.now(), self.gate.limits());
+            if !is_transient(&error) || self.clock.elapsed(*first_failure.get_or_insert(failed_at)) > stall {
+                return Err(error);
+            }
+            let is_read = matches!(error, DeviceError::Io { operation: Operation::Read, .. });
+            let is_answering = is_read && self.device.read(0, IoBuf::zeroed(PROBE_BYTES)).await.is_ok();
+            if !is_answering {
+                self.failures.fetch_add(u64::from(is_read), SeqCst);
+                if self.gate.begin_outage() {
+                    tracing::warn!(error = %one_line(&error), "device request failed; retrying. Check the storage path (dmesg)");
+                }
+                self.gate.renewed().await?;
+            }
+            unexplained += u32::from(self.gate.heartbeat_failures() == heartbeat_failures);
+            if unexplained >= if is_answering { READ_FAILURES_MAX } else { FAILURES_MAX } {
+                return Err(error);
+            }
+            if !is_read {
+                self.clock.sleep(drain.saturating_sub(self.clock.elapsed(failed_at))).await;
+            }
+        }
+    }
+
+    /// Waits for a lease, and restores the unflushed writes if needed. Returns the faults that this has covered.
+    async fn trusted(self: &Arc<Self>) -> Result<u64, DeviceError> {
+        loop {
+            self.gate.in_force().await?;
+            let faults = self.faults();
+            if self.restored.load(SeqCst) == faults {
+                return Ok(faults);
+            }
+            // In a task, because the caller may be dropped or stop polling.
+            let (path, (reply, replied)) = (Arc::clone(self), oneshot::channel());
+            self.clock.spawn(async move { drop(reply.send(path.restore().await)) });
+            replied.await.unwrap_or(Err(DeviceError::Closed { operation: Operation::Flush }))?;
+        }
+    }
+
+    async fn restore(&self) -> Result<(), DeviceError> {
+        let mut write_failed_at = self.changes.write().await;
+        let faults = self.faults();
+        if self.restored.load(SeqCst) == faults {
+            return Ok(());
+        }
+        let (pieces, mark) = {
+            let unflushed = self.unflushed.lock();
+            (unflushed.pieces(), unflushed.mark())
+        };
+        let parts: Vec<Piece> = pieces.into_iter().flat_map(|piece| piece.parts(RESTORE_PART_BYTES)).collect();
+        if !parts.is_empty() {
+            for_all(&parts, |part| Box::pin(self.compare(part))).await?;
+            // A page cache keeps the pages whose writeback has failed, and treats them as clean.
+            let rewritten = for_all(&parts, |part| self.rewrite(part)).await;
+            rewritten.inspect_err(|_| *write_failed_at = Some(self.clock.now()))?;
+            self.device.flush().await?;
+        }
+        if let Some(failed_at) = write_failed_at.take() {
+            self.clock.sleep(self.gate.limits().0.saturating_sub(self.clock.elapsed(failed_at))).await;
+        }
+        if self.faults() == faults {
+            self.unflushed.lock().retire(mark);
+            self.restored.store(faults, SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Its errors are those of a flush, so that they are not taken for a bad sector of the caller's.
+    async fn compare(&self, part: &Piece) -> Result<(), DeviceError> {
+        if part.is_torn {
+            return Ok(());
+        }
+        let (offset_bytes, len_bytes) = (part.range.start, part.range.end - part.range.start);
+        let buf = IoBuf::zeroed(usize::try_from(len_bytes).unwrap_or(RESTORE_PART_BYTES));
+        let is_same =
+            |found: &[u8]| part.data().map_or_else(|| found.iter().all(|byte| *byte == 0), |data| data == found);
+        let source = match self.device.read(offset_bytes, buf).await {
+            Ok(found) if is_same(&found) => return Ok(()),
+            Ok(_) => io::Error::other("the device has lost a write that it had acknowledged"),
+            Err(DeviceError::Io { source, .. }) => source,
+            Err(error) => return Err(error),
+        };
+        Err(DeviceError::Io { operation: Operation::Flush, offset_bytes, len_bytes, source })
+    }
+
+    fn rewrite<'a>(&'a self, part: &'a Piece) -> IoFuture<'a, ()> {
+        let Range { start, end } = part.range;
+        let Some(data) = part.data() else { return self.device.write_zeroes(start, end - start) };
+        Box::pin(async move { self.device.write(start, IoBuf::copied_from(data), Durability::Cached).await.map(drop) })
+    }
+
+    fn note_failure(&self, range: &Range<u64>) {
+        self.unflushed.lock().tear(range);
+        self.failures.fetch_add(1, SeqCst);
+    }
+
+    /// `data` is `None` for zeroes.
+    async fn write(self: &Arc<Self>, range: Range<u64>, data: Option<&IoBuf>, kind: Kind) -> Result<(), DeviceError> {
+        self.limit_unflushed().await?;
+        let range = &range;
+        let durability = if kind == Kind::Durable { Durability::Durable } else { Durability::Cached };
+        self.retry(|faults| async move {
+            let _changing = self.changes.read().await;
+            let written = match data {
+                Some(data) => self.device.write(range.start, data.clone(), durability).await.map(drop),
+                None => self.device.write_zeroes(range.start, range.end - range.start).await,
+            };
+            written.inspect_err(|_| self.note_failure(range))?;
+            match kind {
+                Kind::Cached => self.unflushed.lock().insert(range.clone(), data.cloned()),
+                Kind::Durable | Kind::Expendable => self.unflushed.lock().remove(range),
+            }
+            Ok((kind != Kind::Durable || self.faults() == faults).then_some(()))
+        })
+        .await
+    }
+
+    async fn limit_unflushed(self: &Arc<Self>) -> Result<(), DeviceError> {
+        let bytes = || self.unflushed.lock().bytes();
+        if bytes() >= UNFLUSHED_MAX_BYTES {
+            drop(self.flushing.lock().await);
+            if bytes() >= UNFLUSHED_MAX_BYTES {
+                self.flush().await?;
+            }
+        }
+        if bytes() >= UNFLUSHED_HIGH_BYTES && !self.is_flushing_ahead.swap(true, SeqCst) {
+            let path = Arc::clone(self);
+            self.clock.spawn(async move {
+                // After an error the writes stay recorded, and the next request has to restore them.
+                path.flush().await.ok();
+                path.is_flushing_ahead.store(false, SeqCst);
+            });
+        }
+        Ok(())
+    }
+
+    async fn flush(self: &Arc<Self>) -> Result<(), DeviceError> {
+        let earlier = self.flushes_begun.load(SeqCst);
+        self.retry(|faults| async move {
+            let mut succeeded = self.flushing.lock().await;
+            if *succeeded > earlier {
+                return Ok(Some(()));
+            }
+            let _changing = self.changes.read().await;
+            let (number, mark) = (self.flushes_begun.fetch_add(1, SeqCst) + 1, self.unflushed.lock().mark());
+            self.device.flush().await.inspect_err(|_| self.note_failure(&(0..0)))?;
+            if self.faults() != faults {
+                return Ok(None);
+            }
+            self.unflushed.lock().retire(mark);
+            *succeeded = number;
+            Ok(Some(()))
+        })
+        .await
+    }
+
+    async fn write_buffer(self: &Arc<Self>, offset_bytes: u64, data: IoBuf, kind: Kind) -> Result<IoBuf, DeviceError> {
+        self.write(range(offset_bytes, data.len() as u64), Some(&data), kind).await.map(|()| data)
+    }
+}
+
+/// Runs a request for each part, several at once. After an error it begins no more, but awaits those in flight.
+async fn for_all<'a>(
+    parts: &'a [Piece],
+    request: impl Fn(&'a Piece) -> IoFuture<'a, ()> + Send,
+) -> Result<(), DeviceError> {
+    let (mut parts, mut in_flight, mut result) = (parts.iter(), futures_util::stream::FuturesUnordered::new(), Ok(()));
+    loop {
+        while result.is_ok()
+            && in_flight.len() < RESTORE_DEPTH
+            && let Some(part) = parts.next()
+        {
+            in_flight.push(request(part));
+        }
+        let Some(done) = in_flight.next().await else { return result };
+        result = result.and(done);
+    }
+}
+
+impl BlockDevice for Retrying {
+    fn geometry(&self) -> Geometry {
+        self.0.device.geometry()
+    }
+
+    fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
+        Box::pin(async move {
+            // A failed read does not return its buffer.
+            let (len, first) = (buf.len(), Mutex::new(Some(buf)));
+            let attempt = |faults| {
+                let buf = first.lock().take().unwrap_or_else(|| IoBuf::zeroed(len));
+                async move {
+                    let buf = self.0.device.read(offset_bytes, buf).await?;
+                    Ok((self.0.faults() == faults).then_some(buf))
+                }
+            };
+            self.0.retry(attempt).await
+        })
+    }
+
+    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+        let kind = if durability == Durability::Durable { Kind::Durable } else { Kind::Cached };
+        Box::pin(self.0.write_buffer(offset_bytes, data, kind))
+    }
+
+    fn write_expendable(&self, offset_bytes: u64, data: IoBuf) -> IoFuture<'_, IoBuf> {
+        Box::pin(self.0.write_buffer(offset_bytes, data, Kind::Expendable))
+    }
+
+    fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        Box::pin(self.0.write(range(offset_bytes, len_bytes), None, Kind::Cached))
+    }
+
+    fn flush(&self) -> IoFuture<'_, ()> {
+        Box::pin(self.0.flush())
+    }
+
+    /// Not retried: no guarantee depends on a discard.
+    fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
+        Box::pin(async move {
+            let _changing = self.0.changes.read().await;
+            self.0.unflushed.lock().remove(&range(offset_bytes, len_bytes));
+            self.0.device.discard(offset_bytes, len_bytes).await
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use block::faulty::FaultyDevice;
+    use block::mem::MemDevice;
+    use cluster::id::Span;
+
+    use super::*;
+    use crate::linux::clock::{self, now};
+
+    const DRAIN: Duration = Duration::from_millis(40);
+
+    /// A device of a node whose heartbeats succeed.
+    fn devices() -> (Arc<MemDevice>, FaultyDevice, Retrying) {
+        let (disk, gate) = (Arc::new(MemDevice::new(128 << 20)), Arc::new(Gate::new(clock::current())));
+        let faulty = FaultyDevice::new(Arc::<MemDevice>::clone(&disk));
+        let device = Retrying::new(Arc::new(faulty.clone()), Arc::clone(&gate), clock::current());
+        gate.set_limits(DRAIN, Duration::from_secs(600));
+        tokio::spawn(async move {
+            loop {
+                gate.open_until(now().after(Span::ms(60_000)));
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        });
+        (disk, faulty, device)
+    }
+
+    async fn write(device: &dyn BlockDevice, block: u64, byte: u8) -> Result<(), DeviceError> {
+        device.write(block * 4096, IoBuf::copied_from(&[byte; 4096]), Durability::Cached).await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn a_write_that_fails_once_ends_only_after_the_drain() {
+        let (disk, faulty, device) = devices();
+        write(&device, 1, 1).await.unwrap();
+        faulty.fail_nth(Operation::Write, 0);
+        let began = Instant::now();
+        write(&device, 1, 2).await.unwrap();
+        assert!(began.elapsed() + Duration::from_millis(1) >= DRAIN);
+        assert_eq!(disk.read(4096, IoBuf::zeroed(4096)).await.unwrap()[0], 2);
+    }
+
+    #[tokio::test]
+    async fn requests_that_keep_failing_beside_heartbeats_fail() {
+        let (_, faulty, device) = devices();
+        faulty.fail_from(Operation::Write, 0);
+        write(&device, 1, 1).await.unwrap_err();
+        faulty.fail_from(Operation::Read, 0);
+        device.read(4096, IoBuf::zeroed(4096)).await.unwrap_err();
+        assert_eq!(faulty.counts().writes.faults, u64::from(FAILURES_MAX));
+    }
+
+    #[tokio::test]
+    async fn a_failed_flush_repeats_the_unflushed_writes_but_no_others() {
+        let (disk, faulty, device) = devices();
+        write(&device, 1, 1).await.unwrap();
+        device.flush().await.unwrap();
+        write(&device, 2, 2).await.unwrap();
+        device.write_expendable(3 * 4096, IoBuf::zeroed(4096)).await.unwrap();
+        // A peer has got the glocks of these.
+        write(&*disk, 1, 9).await.unwrap();
+        write(&*disk, 3, 9).await.unwrap();
+        faulty.reset_counts();
+        faulty.fail_nth(Operation::Flush, 0);
+        device.flush().await.unwrap();
+        assert_eq!(faulty.counts().writes.requests, 1);
+    }
+
+    #[tokio::test]
+    async fn a_write_that_the_cache_has_dropped_fails_every_later_request() {
+        let (disk, faulty, device) = devices();
+        write(&device, 1, 1).await.unwrap();
+        write(&*disk, 1, 0).await.unwrap();
+        faulty.fail_nth(Operation::Flush, 0);
+        assert!(one_line(&device.flush().await.unwrap_err()).contains("has lost a write"));
+        device.flush().await.unwrap_err();
+        let read = device.read(4096, IoBuf::zeroed(4096)).await;
+        assert!(matches!(read, Err(DeviceError::Io { operation: Operation::Flush, .. })));
+    }
+
+    #[tokio::test]
+    async fn the_unflushed_data_is_bounded() {
+        let (_, _, device) = devices();
+        for index in 0..100 {
+            device.write(index << 20, IoBuf::zeroed(1 << 20), Durability::Cached).await.unwrap();
+            assert!(device.0.unflushed.lock().pieces().len() as u64 <= UNFLUSHED_MAX_BYTES >> 20);
+        }
+    }
+}
