@@ -230,3 +230,24 @@ fn a_killed_daemon_exits_although_it_is_the_last_process_of_its_mount_namespace(
         "#,
     );
 }
+
+/// In this namespace, sysfs shows the device as a write-through map on a SCSI path that has a write cache.
+#[test]
+fn a_device_that_drops_flushes_is_mounted_only_for_reading() {
+    scenario(
+        "drops-flushes",
+        r#"
+        sysfs=/sys/block/${device##*/}
+        mkdir -p slaves sdmock/queue; ln -s "$PWD/sdmock" slaves/; mount --bind slaves "$sysfs/slaves"
+        echo "write back" > sdmock/queue/write_cache
+        echo "write through" > mode; mount --bind mode "$sysfs/queue/write_cache"
+        if node a "$device" 2> said; then umount.lunfs a; false; fi
+        grep -q "does not flush it.*multipath -r" said
+        mount.lunfs "$device" "$PWD/a" -o ro,addr=127.0.0.1
+        umount.lunfs a
+        echo "write back" > mode
+        node a "$device"
+        umount.lunfs a
+        "#,
+    );
+}

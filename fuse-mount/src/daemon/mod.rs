@@ -503,11 +503,22 @@ async fn take_part(
     // A lease in the identity would set `dead_after` as well.
     let times = identity.lease.zip(options.dead_after());
     let identity = linux::Identity { lease: identity.lease.filter(|_| times.is_none()), ..identity };
+    // A daemon that replaces another one only reports the problem, because programs depend on the mount.
+    let needs_flushes = !how.read_only && !again::is_asked_for();
+    let check_flushes = || if needs_flushes { identity.fencing.check_flushes() } else { Ok(()) };
+    check_flushes()?;
     let sharing = if options.single {
         keep_out(device, &identity, how, Some(host)).await?
     } else {
         Some(share::Sharing::join_as(Arc::clone(device), &identity, Some(host)).await?)
     };
+    // Registering with the disk may have revealed its write cache.
+    if let Err(error) = check_flushes() {
+        if let Some(sharing) = sharing {
+            sharing.leave(true).await;
+        }
+        return Err(error);
+    }
     if let (Some(sharing), Some((lease, dead_after))) = (&sharing, times) {
         sharing.set_times(lease, dead_after);
     }

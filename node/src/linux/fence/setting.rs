@@ -35,7 +35,7 @@ impl Fencing {
     /// It does not. The error has the remedy.
     pub fn check_flushes(&self) -> Result<(), MountError> {
         let problem = self.device.as_deref().and_then(|device| Disk::below(device).ok()?.lost_flushes(device));
-        let refusal = |problem| MountError::system("mounting for writing")(std::io::Error::other(problem));
+        let refusal = |problem| MountError::failed(format!("cannot mount for writing. {problem}"));
         problem.map(refusal).map_or(Ok(()), Err)
     }
 }
