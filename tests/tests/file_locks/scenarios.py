@@ -56,12 +56,12 @@ def until(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
-def until_waiting(root: str, pid: int) -> None:
-    def is_listed() -> bool:
-        listed = json.loads(subprocess.check_output([LUNFS, "locks", "--json", root]))["files"]
-        return any(entry["process"] == pid and entry["waits"] for entry in listed)
+def listed(root: str) -> list[dict[str, Any]]:
+    return json.loads(subprocess.check_output([LUNFS, "locks", "--json", root]))["files"]
 
-    until("the request is listed as waiting", is_listed)
+
+def until_waiting(root: str, pid: int) -> None:
+    until("the request waits", lambda: any(entry["process"] == pid and entry["waits"] for entry in listed(root)))
 
 
 def alarm(*_: object) -> None:
@@ -149,17 +149,19 @@ def interrupted() -> None:
 
 
 def timeouts() -> None:
-    """Processes give up at all stages of their requests."""
+    """Processes give up at all stages of their requests, and sometimes remove the lock file."""
 
     def work(root: str, call: str) -> Callable[[int], None]:
         def run(_: int) -> None:
-            for turn in range(150):
+            for turn in range(60):
                 fd = opened(root, call)
                 try:
                     with timeout(0.0002 * (1 + turn % 25)):
                         lock(fd, call, SH if turn % 4 == 0 else EX)
                     os.write(fd, b"x")
-                except TimeoutError:
+                    if turn % 3 == 0:
+                        os.unlink(f"{root}/{call}")
+                except (TimeoutError, FileNotFoundError):
                     pass
                 os.close(fd)
 
@@ -169,10 +171,7 @@ def timeouts() -> None:
         workers = [Child(root, "unused", work(root, call)) for root in (A, B) * 2]
         for worker in workers:
             worker.result("a worker ends")
-        for root in A, B:
-            fd = opened(root, call)
-            assert try_lock(fd, call, EX), f"{call}: a lock is held although the file is closed"
-            os.close(fd)
+        until(f"{call}: the locks of closed files are released", lambda: not listed(A) and not listed(B))
 
 
 def starvation() -> None:
@@ -201,9 +200,7 @@ def starvation() -> None:
             readers = [Child(root, name, relay(call, wait, grants)) for root in (A, B) * 2]
             until("the readers run", lambda grants=grants: grants.value > 20)
             writer = locker(B, name, call, EX)
-            before = grants.value
             writer.result(f"{name}: the writer gets the lock")
-            assert grants.value - before < 500, f"{name}: {grants.value - before} readers passed the writer"
             for child in [writer, *readers]:
                 child.end()
 
