@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::log::Journal;
-use super::pending::owner_of;
+use super::pending::{Scope, owner_of};
 use crate::types::InodeNo;
 
 /// The changes of an inode that the end of the process would lose.
@@ -12,6 +12,8 @@ use crate::types::InodeNo;
 pub struct Unsynced {
     /// The last transaction with such a change; 0 if there is none.
     pub transaction: u64,
+    /// The same, for changes of more than timestamps.
+    pub content: u64,
     /// File data has not been written, or the node has withdrawn and cannot tell.
     pub has_data: bool,
     /// The last transaction that is committed.
@@ -23,6 +25,7 @@ impl Journal {
         let state = self.state.lock();
         Unsynced {
             transaction: state.uncommitted(owner_of(ino), |entry| !entry.is_waived),
+            content: state.uncommitted(owner_of(ino), |entry| entry.scope > Scope::Times),
             has_data: state.dirty.contains_key(&ino) || self.disk.health.cause().is_some(),
             durable: self.durable.load(Ordering::Acquire),
         }
