@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ExtendedCommand;
 use super::client::{ControlError, Daemon};
-use crate::kernel::LEDGER_VERSION;
+use crate::kernel::{LEDGER_VERSION, Ledger};
 use crate::system::connection;
 use crate::system::registry::Registered;
 
@@ -68,7 +68,8 @@ pub enum RestartError {
 /// [`RestartError`]
 pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
     let (old, program) = (Daemon::of(spec)?, std::env::current_exe().map_err(RestartError::Program)?);
-    let request = ExtendedCommand::Restart { program: program.clone(), ledger_versions: vec![LEDGER_VERSION] };
+    let request =
+        ExtendedCommand::Restart { program: program.clone(), ledger_versions: vec![LEDGER_VERSION, Ledger::EXTENSION] };
     let _reporting = progress::report(|| Some("for the daemon to restart; see 'journalctl -t lunfs'".to_owned()));
     match old.call_extended(request) {
         Err(error) if error.is_unknown_command() => return Err(RestartError::OldDaemon),

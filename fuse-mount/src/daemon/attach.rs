@@ -1,5 +1,6 @@
 //! Connects a mounted volume to the kernel: by a new mount, or by taking over that of an earlier daemon.
 
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
@@ -14,8 +15,10 @@ use tokio::sync::oneshot;
 use super::detach::Reporter;
 use super::registry::Record;
 use super::serve::Volume;
+use super::takeover::reclaim::follow_epochs;
 use super::takeover::{Description, Inheritance, Takeover};
 use super::{Places, again, superblock};
+use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::handlers::Handlers;
 use crate::host::FileLocks;
@@ -24,6 +27,9 @@ use crate::system::leftover;
 use crate::system::mountinfo::FsId;
 use crate::system::options::{Options, flags_of};
 use crate::system::syscall::{self, FsType};
+
+/// How many lost files, and how many processes, the log names.
+const LOGGED_MAX: usize = 10;
 
 /// A volume that is attached to its mount point.
 pub(super) struct Attached {
@@ -54,13 +60,28 @@ pub(super) fn take_over(
         filesystem.enable_idle_commit();
     }
     handlers.mounted_as(fs);
-    let attached =
-        takeover.claim(runtime, (&handlers, locks), is_superseded).and_then(|(fuse, tracker, inheritance)| {
+    let attached = takeover.claim(runtime, (&filesystem, &handlers, locks), is_superseded).and_then(
+        |(fuse, tracker, mut inheritance)| {
+            inheritance.loss = apply_policy(&tracker, fs, options);
             let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(options));
             let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
             Ok(Attached { session, fs, mount_id: found.mount_id, kind, tracker, inheritance })
-        });
+        },
+    );
     attached.map_err(MountError::system("taking over the mount"))
+}
+
+/// Applies `on_loss=` to what the previous daemon of `fs` has lost, and returns that. Blocks.
+fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, options: &Options) -> Option<Loss> {
+    if !tracker.has_new_loss() {
+        return None;
+    }
+    if options.continues_on_loss() {
+        tracker.end_refusal()
+    } else {
+        tracker.enforce((fs.major, fs.minor))
+    }
+    tracker.loss()
 }
 
 /// Makes a new mount.
@@ -85,7 +106,7 @@ pub(super) fn attach(
         options.flags = flags_of(dead);
     }
     let kind = superblock::create(&fuse, claim, &filesystem, places, &options)?;
-    if let Some(dead) = dead {
+    if let Some(dead) = &dead {
         syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
         Record::forget(dead.fs);
     }
@@ -105,8 +126,14 @@ pub(super) fn attach(
                 is_fuseblk,
                 volume: filesystem.uuid(),
             })?)?;
-            let service = handlers.successor(&ledger, is_superseded, Tick(0));
-            io::Result::Ok(Arc::new(Tracker::new(ledger, service)))
+            let service = handlers.successor(&ledger, is_superseded, Tick(0), HashSet::new());
+            let tracker = Arc::new(Tracker::new(ledger, service));
+            // Programs that still use the dead mount can reach this one by name.
+            if let Some(dead) = dead.as_ref().filter(|_| !options.fs.read_only) {
+                tracker.assume_loss();
+                apply_policy(&tracker, dead.fs, &options);
+            }
+            io::Result::Ok(tracker)
         };
         let (tracker, options) = ((!options.single).then(track).transpose()?, transport_options(&options));
         let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
@@ -131,6 +158,9 @@ pub(super) fn start_tracking(
     let (fs, tracker, locks) = parts.clone();
     let inherited = inheritance.map(|inheritance| inheritance.complete(parts, protected));
     let is_inherited = inherited.is_some();
+    runtime.spawn(follow_epochs(Arc::clone(&tracker), Arc::clone(&locks.witness)));
+    runtime.spawn(Arc::clone(&locks.witness).testify());
+    runtime.spawn(Arc::clone(&tracker).follow_users());
     runtime.spawn(async move { tracker.follow_commits().await });
     runtime.spawn(async move {
         OptionFuture::from(inherited).await;
@@ -143,13 +173,27 @@ pub(super) fn start_tracking(
 
 pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inheritance>) {
     let (device, mount_point) = (places.device.display(), places.target.display());
-    match inheritance.map(|inheritance| &inheritance.report) {
-        Some(report) if report.is_intact => {
+    match inheritance.map(|inheritance| (&inheritance.report, &inheritance.loss)) {
+        Some((_, Some(loss))) => {
+            let files: Vec<String> = loss.files.iter().take(LOGGED_MAX).map(|file| file.path.clone()).collect();
+            let processes = loss.processes.iter().take(LOGGED_MAX).map(|it| format!("{}[{}]", it.name, it.pid));
+            let next = if loss.process_count > 0 {
+                "the node refuses changes until the processes that were using the mount have exited. Restart them; see 'lunfs status'"
+            } else {
+                "see 'lunfs status'"
+            };
+            tracing::error!(
+                %device, %mount_point, file_count = loss.file_count, files = %files.join(" ").escape_debug(),
+                processes = %processes.collect::<Vec<_>>().join(" ").escape_debug(),
+                "a new daemon has taken over the mount, and changes or file locks were lost; {next}"
+            );
+        }
+        Some((report, None)) if report.is_intact => {
             tracing::info!(%device, %mount_point, pause_ms = report.pause_ms, "daemon restarted");
         }
-        Some(report) => tracing::warn!(
+        Some((report, None)) => tracing::warn!(
             %device, %mount_point, open_files = report.open_files, revoked_files = report.revoked_files,
-            "a new daemon has taken over the mount; revoked files may have lost writes or locks, and fail with EIO until reopened"
+            file_locks = report.file_locks, "a new daemon has taken over the mount; no acknowledged change or file lock was lost"
         ),
         None if again::is_asked_for() => {
             tracing::warn!(%device, %mount_point, %fs, "remounted automatically; programs must reopen their files");

@@ -70,6 +70,9 @@ impl Restart {
                 "this program cannot take over from the running daemon; unmount the volume and mount it again".into()
             );
         }
+        if self.tracker.is_refusing() && !ledger_versions.contains(&Ledger::EXTENSION) {
+            return Err("this program would let processes go on over lost changes or locks; see 'lunfs status'".into());
+        }
         let _turn =
             self.turn.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;
         self.check()?;

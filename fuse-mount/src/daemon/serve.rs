@@ -197,6 +197,9 @@ pub(super) fn serve(
     }
     let stopped = stop(runtime, &fs, sharing.filter(|_| !is_handed_over), places);
     let restart = restart.filter(|restart| restart.is_committed());
+    if let Some(tracker) = tracker.as_ref().filter(|_| is_handed_over && restart.is_none() && stopped.is_ok()) {
+        super::takeover::reclaim::release_early(tracker.ledger());
+    }
     restart.iter().filter(|_| stopped.is_ok()).for_each(|restart| restart.leave_note());
     if background.is_some_and(|background| runtime.block_on(background).is_err()) {
         tracing::error!("internal error: the background task panicked; please report this bug");

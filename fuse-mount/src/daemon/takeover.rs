@@ -2,6 +2,8 @@
 
 #![allow(unsafe_code)] // Inherited descriptors are known only by their numbers.
 
+pub(super) mod reclaim;
+
 use std::fs::File;
 use std::io::{self, BufRead, Read, Write};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
@@ -21,11 +23,13 @@ use tokio::sync::oneshot;
 use super::restart::Note;
 use super::standby::{GO, READY, STOPPED};
 use crate::coherence::until_expiry;
+use crate::control::loss::Loss;
 use crate::control::restart::Takeover as Report;
 use crate::handlers::{Handlers, IsSuperseded};
 use crate::host::FileLocks;
 use crate::kernel::{Field, Ledger, Tracker};
 use crate::system::mountinfo::FsId;
+use reclaim::{Reclaim, Reclaimed};
 
 /// What the first daemon of a mount records for all later ones. Part of the ledger's version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -88,29 +92,29 @@ impl Takeover {
     pub(super) fn claim(
         &self,
         runtime: &Runtime,
-        (handlers, locks): (&Arc<Handlers>, &FileLocks),
+        (fs, handlers, locks): (&Arc<Fs>, &Arc<Handlers>, &FileLocks),
         is_superseded: IsSuperseded,
     ) -> io::Result<(OwnedFd, Arc<Tracker>, Inheritance)> {
         let ledger = &self.ledger;
         let note = Note::of(ledger);
+        ledger.map_new_chunks()?;
+        let reclaim = Reclaim { fs, locks };
+        let Reclaimed { locks: kept, pinned } = runtime.block_on(reclaim.run(ledger, note.as_ref()));
         let protection = note.as_ref().and_then(|note| note.protection).filter(|it| locks.grace.covers(*it));
-        let held = note.as_ref().map_or(&[][..], |note| &note.locks);
-        let restored = protection.and_then(|protection| {
-            let restore = async { tokio::time::timeout(time_until(protection.until()), locks.restore(held)).await };
-            runtime.block_on(restore).ok().flatten().filter(|_| locks.grace.covers(protection))
-        });
         std::thread::sleep(until_expiry(ledger));
-        let (mut guardian, mut reply) = (&self.guardian, [0]);
-        guardian.write_all(&[READY]).and_then(|()| guardian.read_exact(&mut reply))?;
-        if reply != [GO] {
-            return Err(io::ErrorKind::InvalidData.into());
+        if let Err(error) = self.await_go() {
+            // Peers would otherwise keep their file locks waiting for the rest of the period.
+            runtime.block_on(locks.grace.end());
+            return Err(error);
         }
         ledger.reload()?;
-        ledger.set(Field::Incarnation, ledger.get(Field::Incarnation) + 1);
+        let is_recorded = ledger.is_extended();
+        ledger.begin_incarnation();
         let orphans_until = protection.map_or(Tick(0), |protection| protection.until());
-        let service = handlers.successor(ledger, is_superseded, orphans_until);
+        let service = handlers.successor(ledger, is_superseded, orphans_until, pinned);
         let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, note.is_some()));
-        tracker.settle_locks(restored.as_deref());
+        let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
+        let lost_locks = tracker.settle_locks(&restored, is_recorded);
         let (open_files, revoked_files) = tracker.count_handles();
         let report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -119,10 +123,16 @@ impl Takeover {
             pause_ms: note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms()),
             open_files,
             revoked_files,
-            file_locks: restored.as_ref().map_or(0, Vec::len),
-            is_intact: note.as_ref().is_some_and(|note| restored.is_some() || held.is_empty() && !note.has_orphans),
+            file_locks: kept.len(),
+            is_intact: note.as_ref().is_some_and(|note| lost_locks == 0 && (protection.is_some() || !note.has_orphans)),
         };
-        Ok((self.fuse.try_clone()?, tracker, Inheritance { orphans_until, report }))
+        Ok((self.fuse.try_clone()?, tracker, Inheritance { orphans_until, loss: None, report }))
+    }
+
+    fn await_go(&self) -> io::Result<()> {
+        let (mut guardian, mut reply) = (&self.guardian, [0]);
+        guardian.write_all(&[READY]).and_then(|()| guardian.read_exact(&mut reply))?;
+        if reply == [GO] { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 
     /// This process has a guardian of its own, and the old one can exit.
@@ -135,6 +145,8 @@ impl Takeover {
 /// What a takeover has found.
 pub(super) struct Inheritance {
     orphans_until: Tick,
+    /// Present if this daemon has found a loss.
+    pub(super) loss: Option<Loss>,
     pub(super) report: Report,
 }
 

@@ -266,12 +266,16 @@ impl Service for Handlers {
     }
 
     async fn getlk(&self, node: NodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
-        self.file_locks()?.get(node, lock).await
+        let locks = self.file_locks()?;
+        locks.witness.test((node, lock), locks.get(node, lock)).await
     }
 
     async fn setlk(&self, node: NodeId, handle: u64, lock: Lock, wait: Option<Interruption>) -> Result<(), Errno> {
         let refresh = || async move { self.coherence.locked(node, self.inode(node)?).await };
-        self.file_locks()?.set_for_process(node, handle, lock, wait, refresh).await
+        let locks = self.file_locks()?;
+        locks.set_for_process(node, handle, lock, wait, refresh).await?;
+        locks.witness.granted(node, lock);
+        Ok(())
     }
 
     async fn closed(&self, node: NodeId, owner: u64) {

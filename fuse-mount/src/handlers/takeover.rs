@@ -1,11 +1,17 @@
 //! The handlers as the tracker of a ledger sees them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
+use block::device::DeviceError;
 use cluster::id::Tick;
+use fs_core::addr::InodeNo;
+use fs_core::error::FsError;
+use fs_core::glock::service::Name;
 use fs_core::ops::handle::Orphan;
 use futures_util::future::BoxFuture;
 use node::linux::clock::now;
+use parking_lot::Mutex;
 
 use super::Handlers;
 use crate::kernel::takeover::{Inherited, Successor, Unsynced};
@@ -18,30 +24,40 @@ struct Continuation {
     handlers: Arc<Handlers>,
     is_superseded: IsSuperseded,
     orphans_until: Tick,
+    pinned: Mutex<HashSet<InodeNo>>,
 }
 
 impl Handlers {
     /// Prepares for a connection with a ledger. Until `orphans_until`, no peer can have begun to deallocate an unlinked
-    /// file that is open here; later it could be half gone.
+    /// file that is open here; later it could be half gone. Each of `pinned` has a reference until its adoption.
     pub(crate) fn successor(
         self: &Arc<Self>,
         ledger: &Arc<Ledger>,
         is_superseded: IsSuperseded,
         orphans_until: Tick,
+        pinned: HashSet<InodeNo>,
     ) -> Arc<dyn Successor> {
         self.coherence.record_in(ledger);
-        Arc::new(Continuation { handlers: Arc::clone(self), is_superseded, orphans_until })
+        Arc::new(Continuation { handlers: Arc::clone(self), is_superseded, orphans_until, pinned: Mutex::new(pinned) })
     }
 }
 
 impl Successor for Continuation {
     fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>> {
-        let orphan = match inode.is_linkable {
-            _ if inode.handles.is_empty() || now() >= self.orphans_until => Orphan::Stale,
-            true => Orphan::Linkable,
-            false => Orphan::Open,
-        };
-        Box::pin(async move { self.handlers.coherence.adopt(self.handlers.inode(inode.node)?, inode, orphan).await })
+        Box::pin(async move {
+            let ino = self.handlers.inode(inode.node)?;
+            let orphan = match inode.is_linkable {
+                _ if self.pinned.lock().contains(&ino) => Orphan::Open,
+                _ if inode.handles.is_empty() || now() >= self.orphans_until => Orphan::Stale,
+                true => Orphan::Linkable,
+                false => Orphan::Open,
+            };
+            self.handlers.coherence.adopt(ino, inode, orphan).await?;
+            if self.pinned.lock().remove(&ino) {
+                self.handlers.fs.forget(ino, 1);
+            }
+            Ok(())
+        })
     }
 
     fn release(&self, node: NodeId) {
@@ -51,7 +67,24 @@ impl Successor for Continuation {
     fn unsynced(&self, node: NodeId) -> Unsynced {
         let fs = &self.handlers.fs;
         let found = fs.unsynced(self.handlers.inode(node).unwrap_or_else(|_| fs.root()));
-        Unsynced { transaction: found.transaction, has_data: found.has_data, durable: found.durable }
+        Unsynced {
+            transaction: found.transaction,
+            content: found.content,
+            has_data: found.has_data,
+            durable: found.durable,
+        }
+    }
+
+    fn path(&self, node: NodeId) -> Vec<u8> {
+        self.handlers
+            .inode(node)
+            .ok()
+            .and_then(|ino| self.handlers.fs.path_of_lock(Name::inode(ino)))
+            .unwrap_or_default()
+    }
+
+    fn has_device_failed(&self) -> bool {
+        matches!(self.handlers.fs.withdrawn(), Some(FsError::Device(error)) if matches!(*error, DeviceError::Io { .. }))
     }
 
     fn progress(&self) -> BoxFuture<'_, ()> {

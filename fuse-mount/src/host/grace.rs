@@ -9,20 +9,20 @@
 //! | End | Every node, PR | "End the grace period" |
 //! | Turn | The restarting node, EX | |
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cluster::id::{Span, Tick};
-use dlm::{Class, Input, LockId, Manner, Mode, Output, ResourceName};
+use dlm::{Class, Mode, Output, ResourceName};
 use fs_core::fs::Fs;
 use futures_util::future::join_all;
 use node::linux::clock::now;
 use node::runtime::member::Member;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{RwLock, RwLockReadGuard, mpsc, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, watch};
 use tokio::time::timeout;
+
+use super::node_locks::{Event, Held, NodeLocks, resource_of};
 
 const CLASS: Class = Class(11);
 /// No node has these numbers.
@@ -39,61 +39,14 @@ const TURN_MAX: Duration = Duration::from_secs(20);
 const SUBSCRIBE_MAX: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-fn subscription(node: dlm::NodeId) -> ResourceName {
-    ResourceName { class: CLASS, number: u64::from(node.slot) << 32 | u64::from(node.generation), generation: 0 }
-}
-
 /// This node's part in grace periods.
 pub(crate) struct Grace {
     member: Member,
-    /// `None`: the node has left.
-    locks: Mutex<Option<HashMap<LockId, Entry>>>,
+    locks: NodeLocks,
     /// Write-locked during a peer's grace period.
     passes: RwLock<()>,
     is_suspended: watch::Sender<bool>,
     periods: AtomicU64,
-}
-
-struct Entry {
-    events: mpsc::UnboundedSender<Event>,
-    is_granted: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Event {
-    Granted,
-    Blocking,
-}
-
-/// A lock, or a request for one. Dropping it releases or cancels it.
-struct Held<'a> {
-    grace: &'a Grace,
-    lock: LockId,
-    events: mpsc::UnboundedReceiver<Event>,
-}
-
-impl Held<'_> {
-    /// Waits for `event`. `None`: the request was refused, or the node has left.
-    async fn until(&mut self, event: Event) -> Option<()> {
-        while self.events.recv().await? != event {}
-        Some(())
-    }
-}
-
-impl Drop for Held<'_> {
-    fn drop(&mut self) {
-        self.events.close();
-        let (lock, mut locks) = (self.lock, self.grace.locks.lock());
-        let Some(is_granted) = locks.as_ref().and_then(|locks| locks.get(&lock)).map(|entry| entry.is_granted) else {
-            return;
-        };
-        locks.iter_mut().filter(|_| is_granted).for_each(|locks| _ = locks.remove(&lock));
-        drop(locks);
-        self.grace
-            .member
-            .lock(if is_granted { Input::Unlock { lock, value: None } } else { Input::Cancel { lock } })
-            .ok();
-    }
 }
 
 /// What the next daemon needs to verify that a grace period has covered the whole restart.
@@ -128,7 +81,7 @@ impl Announcement<'_> {
 impl Grace {
     pub(super) fn new(member: Member) -> Self {
         let (passes, is_suspended) = (RwLock::default(), watch::Sender::new(false));
-        Self { member, locks: Mutex::new(Some(HashMap::new())), passes, is_suspended, periods: AtomicU64::new(0) }
+        Self { locks: NodeLocks::new(member.clone()), member, passes, is_suspended, periods: AtomicU64::new(0) }
     }
 
     /// Waits for the end of a grace period. A file lock may be requested while the result is held.
@@ -155,51 +108,13 @@ impl Grace {
         self.is_suspended.subscribe().wait_for(|is_suspended| *is_suspended).await.ok();
     }
 
-    /// Handles an event of the lock manager. Returns whether it concerned one of these locks.
+    /// See [`NodeLocks::on_event`].
     pub(super) fn on_event(&self, event: &Output) -> bool {
-        let (Output::Granted { lock, .. } | Output::Refused { lock, .. } | Output::Blocking { lock, .. }) = *event
-        else {
-            return false;
-        };
-        let mut guard = self.locks.lock();
-        let Some(locks) = guard.as_mut() else { return false };
-        let Some(entry) = locks.get_mut(&lock) else { return false };
-        match event {
-            Output::Blocking { .. } => _ = entry.events.send(Event::Blocking),
-            Output::Granted { .. } if entry.events.send(Event::Granted).is_ok() => entry.is_granted = true,
-            _ => {
-                locks.remove(&lock);
-                drop(guard);
-                if matches!(event, Output::Granted { .. }) {
-                    self.member.lock(Input::Unlock { lock, value: None }).ok();
-                }
-            }
-        }
-        true
+        self.locks.on_event(event)
     }
 
-    /// Releases all locks, and takes no more.
     pub(super) fn close(&self) {
-        let mut locks: Vec<_> = self.locks.lock().take().into_iter().flatten().collect();
-        locks.sort_unstable_by_key(|(lock, _)| *lock);
-        for (lock, entry) in locks {
-            self.member
-                .lock(if entry.is_granted { Input::Unlock { lock, value: None } } else { Input::Cancel { lock } })
-                .ok();
-        }
-    }
-
-    async fn acquire(&self, name: ResourceName, mode: Mode, try_only: bool) -> Option<Held<'_>> {
-        self.locks.lock().as_ref()?;
-        let ((sender, events), mut id) = (mpsc::unbounded_channel(), None);
-        let requested = self.member.new_lock(|lock| {
-            self.locks.lock().as_mut().map(|locks| locks.insert(lock, Entry { events: sender, is_granted: false }));
-            id = Some(lock);
-            Input::Request { lock, name, mode, manner: Manner { try_only, alternate: None } }
-        });
-        let mut held = Held { grace: self, lock: id?, events };
-        requested.ok()?;
-        held.until(Event::Granted).await.map(|()| held)
+        self.locks.close();
     }
 
     /// Observes the grace periods of peers, until the node leaves.
@@ -208,9 +123,9 @@ impl Grace {
     }
 
     async fn observe_one(&self, fs: &Fs) -> Option<()> {
-        let mut end = self.acquire(END, Mode::ProtectedRead, false).await?;
-        let me = self.member.look(|node| node.locks().map(|locks| locks.me()))?;
-        let mut subscribed = self.acquire(subscription(me), Mode::Exclusive, false).await?;
+        let mut end = self.locks.acquire(END, Mode::ProtectedRead, false).await?;
+        let me = self.locks.me()?;
+        let mut subscribed = self.locks.acquire(resource_of(CLASS, me), Mode::Exclusive, false).await?;
         tokio::select! {
             ended = end.until(Event::Blocking) => return ended,
             begun = subscribed.until(Event::Blocking) => begun?,
@@ -254,7 +169,7 @@ impl Grace {
     /// Why this is not possible now.
     pub(crate) async fn begin(&self) -> Result<Announcement<'_>, &'static str> {
         let turn = async {
-            let turn = self.acquire(TURN, Mode::Exclusive, false).await?;
+            let turn = self.locks.acquire(TURN, Mode::Exclusive, false).await?;
             self.is_suspended.subscribe().wait_for(|is_suspended| !is_suspended).await.ok().map(|_| turn)
         };
         let mut locks =
@@ -280,14 +195,14 @@ impl Grace {
 
     /// `None`: the peer has no subscription.
     async fn suspend(&self, peer: dlm::NodeId) -> Option<Held<'_>> {
-        let name = subscription(peer);
+        let name = resource_of(CLASS, peer);
         let subscribed = async {
-            while self.acquire(name, Mode::ProtectedRead, true).await.is_some() {
+            while self.locks.acquire(name, Mode::ProtectedRead, true).await.is_some() {
                 tokio::time::sleep(RETRY_AFTER).await;
             }
         };
         timeout(SUBSCRIBE_MAX, subscribed).await.ok()?;
-        self.acquire(name, Mode::ProtectedRead, false).await
+        self.locks.acquire(name, Mode::ProtectedRead, false).await
     }
 
     /// Whether no other node can have taken a file lock since the previous daemon of this mount left.
@@ -299,6 +214,6 @@ impl Grace {
 
     /// Ends the grace period that this mount has begun.
     pub(crate) async fn end(&self) {
-        timeout(CONFIRM_MAX, self.acquire(END, Mode::Exclusive, false)).await.ok();
+        timeout(CONFIRM_MAX, self.locks.acquire(END, Mode::Exclusive, false)).await.ok();
     }
 }

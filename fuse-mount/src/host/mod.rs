@@ -3,6 +3,8 @@
 mod file_locks;
 mod grace;
 mod lock_releases;
+mod node_locks;
+mod witness;
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -16,6 +18,7 @@ use crate::coherence::{ALL, KernelCache};
 use crate::error::MountError;
 pub(crate) use file_locks::{FileLocks, HeldLock};
 pub(crate) use grace::Protection;
+pub(crate) use witness::{Census, Witness};
 
 /// The kernel's side of one mount.
 pub(crate) struct KernelHost {
@@ -76,7 +79,7 @@ impl Host for KernelHost {
     }
 
     fn on_lock_event(&self, event: &dlm::Output) -> bool {
-        self.file_locks.get().is_some_and(|locks| locks.hear(event, &self.runtime))
+        self.file_locks.get().is_some_and(|locks| locks.witness.on_event(event) || locks.hear(event, &self.runtime))
     }
 
     fn file_locks(&self) -> Vec<node::status::FileLock> {
@@ -84,10 +87,10 @@ impl Host for KernelHost {
     }
 
     fn release_file_locks(&self) {
-        self.file_locks.get().inspect(|locks| locks.give_all_back());
+        self.file_locks.get().inspect(|locks| locks.witness.close()).inspect(|locks| locks.give_all_back());
     }
 
     fn end_file_locks(&self) {
-        self.file_locks.get().inspect(|locks| locks.end());
+        self.file_locks.get().inspect(|locks| locks.witness.close()).inspect(|locks| locks.end());
     }
 }

@@ -2,7 +2,17 @@
 
 use futures_util::future::BoxFuture;
 
-use super::{Errno, NodeId};
+use super::{Errno, Lock, NodeId};
+
+/// A file lock that an earlier daemon has granted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Granted {
+    pub(crate) node: NodeId,
+    pub(crate) handle: u64,
+    pub(crate) lock: Lock,
+    /// `None`: the file may be gone, or its creation may not be on the disk.
+    pub(crate) generation: Option<u64>,
+}
 
 /// An inode that an earlier daemon gave to the kernel.
 #[derive(Debug)]
@@ -18,10 +28,12 @@ pub(crate) struct Inherited {
 }
 
 /// The changes of an inode that a crash would lose.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Unsynced {
     /// The last transaction with such a change; 0 if there is none.
     pub(crate) transaction: u64,
+    /// The same, for changes of more than timestamps.
+    pub(crate) content: u64,
     pub(crate) has_data: bool,
     /// The last transaction that is on the disk.
     pub(crate) durable: u64,
@@ -37,6 +49,12 @@ pub(crate) trait Successor: Send + Sync {
     fn release(&self, node: NodeId);
 
     fn unsynced(&self, node: NodeId) -> Unsynced;
+
+    /// The path from the root by which this node has reached an inode; empty if it is unknown.
+    fn path(&self, node: NodeId) -> Vec<u8>;
+
+    /// Whether the node has withdrawn after an error of its disk.
+    fn has_device_failed(&self) -> bool;
 
     /// Ready when changes have reached the disk since the previous call.
     fn progress(&self) -> BoxFuture<'_, ()>;

@@ -33,7 +33,7 @@ pub struct Options {
     pub single: bool,
     /// How other nodes know this one.
     pub identity: Identity,
-    /// The options for leases, fencing, coherence and metrics, as they were written.
+    /// The options for leases, fencing, coherence, losses and metrics, as they were written.
     pub terms: Vec<String>,
     /// Reads may go through io_uring.
     pub io_uring: bool,
@@ -184,7 +184,10 @@ impl Options {
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
         self.mentioned.extend(settings::of_option(name));
-        if matches!(name, "lease" | "dead_after" | "fence" | "watchdog" | "coherence" | "metrics" | "metrics_token") {
+        if matches!(
+            name,
+            "lease" | "dead_after" | "fence" | "watchdog" | "coherence" | "on_loss" | "metrics" | "metrics_token"
+        ) {
             self.terms.push(option.to_owned());
         }
         match (name, value) {
@@ -225,6 +228,13 @@ impl Options {
             ("coherence", Some("cached" | "strict")) => {}
             ("coherence", _) => {
                 return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cached or strict" });
+            }
+            ("on_loss", Some("refuse" | "continue")) => {}
+            ("on_loss", _) => {
+                return Err(MountError::BadValue {
+                    option: option.to_owned(),
+                    expected: "expected refuse or continue",
+                });
             }
             ("metrics", value) => _ = metrics_address(option, value.unwrap_or_default())?,
             ("metrics_token", Some(value)) if value.starts_with('/') => {}
@@ -269,6 +279,11 @@ impl Options {
     /// Whether the kernel caches nothing but mapped pages on a shared mount.
     pub(crate) fn is_strict(&self) -> bool {
         self.terms.iter().rev().find_map(|option| option.strip_prefix("coherence=")) == Some("strict")
+    }
+
+    /// Whether programs may go on after a daemon has lost changes or locks.
+    pub(crate) fn continues_on_loss(&self) -> bool {
+        self.terms.iter().rev().find_map(|option| option.strip_prefix("on_loss=")) == Some("continue")
     }
 
     /// Whether idmapped mounts of the volume are allowed.

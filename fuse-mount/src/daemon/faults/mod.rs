@@ -117,10 +117,7 @@ impl Shared {
     fn gather(&self) -> Report {
         let report = {
             let mut own = self.own.lock();
-            own.set_loss(self.sources.tracker.as_ref().and_then(|tracker| {
-                let _ = tracker;
-                None /* LOSS */
-            }));
+            own.set_loss(self.sources.tracker.as_ref().and_then(|tracker| tracker.loss()));
             let (fs, blocks) = (&self.sources.fs, self.sources.fs.unreadable_blocks());
             let blocks = blocks.iter().map(|found| (found.block.0, found.inode.map(|inode| inode.get())));
             own.set_unreadable(blocks, |number| fs.path_of_lock(Name { kind: Kind::Inode, number }));
@@ -156,7 +153,7 @@ impl Shared {
     /// Forgets the faults of this mount, which ends a refusal.
     async fn reset(&self) {
         if let Some(tracker) = self.sources.tracker.clone() {
-            tokio::task::spawn_blocking(move || drop(tracker) /* CLEAR */).await.ok();
+            tokio::task::spawn_blocking(move || tracker.clear_loss()).await.ok();
         }
         self.sources.fs.clear_unreadable_blocks();
         *self.own.lock() = Own::default();

@@ -28,6 +28,7 @@ use tokio::sync::OnceCell;
 
 use super::grace::Grace;
 use super::lock_releases::{self, Releases};
+use super::witness::Witness;
 use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId, Notifier};
 use patience::Patience;
 pub(crate) use transfer::HeldLock;
@@ -52,6 +53,7 @@ pub(crate) struct FileLocks {
     /// The lock through which other nodes reach [`Releases`].
     beacon: OnceCell<LockId>,
     pub(crate) grace: Grace,
+    pub(crate) witness: Arc<Witness>,
 }
 
 #[derive(Default)]
@@ -110,6 +112,7 @@ impl FileLocks {
     pub(super) fn new(member: Member, gate: Arc<Gate>) -> Self {
         let (releases, grace) = (Releases::new(member.clone()), Grace::new(member.clone()));
         Self {
+            witness: Arc::new(Witness::new(member.clone(), Arc::clone(&gate))),
             member,
             gate,
             last_wish: Mutex::new(0),

@@ -1,14 +1,12 @@
-//! Passes a node's file locks from one daemon to the next.
+//! The file locks in a restart note, through which daemons of version 0.1.0 pass them on.
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
 use super::{FileLocks, RANGES};
+use crate::kernel::takeover::Granted;
 use crate::kernel::{Lock, LockKind, NodeId};
-
-const RESTORED_AT_ONCE: usize = 64;
 
 /// A lock, with one of the descriptions through which its owner has locked the file.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -21,6 +19,14 @@ pub(crate) struct HeldLock {
     exclusive: bool,
     pid: u32,
     flock: bool,
+}
+
+impl HeldLock {
+    pub(crate) const fn granted(self) -> Granted {
+        let Self { node, handle, owner, start, end, exclusive, pid, flock } = self;
+        let kind = if exclusive { LockKind::Exclusive } else { LockKind::Shared };
+        Granted { node: NodeId(node), handle, lock: Lock { owner, start, end, kind, pid, flock }, generation: None }
+    }
 }
 
 impl FileLocks {
@@ -51,16 +57,5 @@ impl FileLocks {
             }
         }
         held
-    }
-
-    /// Takes the locks again, and returns each with its handle. `None`: one of them was refused.
-    pub(crate) async fn restore(&self, held: &[HeldLock]) -> Option<Vec<(u64, Lock)>> {
-        let restore = async |HeldLock { node, handle, owner, start, end, exclusive, pid, flock }| {
-            let kind = if exclusive { LockKind::Exclusive } else { LockKind::Shared };
-            let lock = Lock { owner, start, end, kind, pid, flock };
-            self.set(NodeId(node), handle, lock, None).await.map(|()| (handle, lock))
-        };
-        let restored = futures_util::stream::iter(held).map(|lock| restore(*lock)).buffered(RESTORED_AT_ONCE);
-        restored.try_collect().await.ok()
     }
 }

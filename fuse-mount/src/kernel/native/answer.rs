@@ -98,6 +98,7 @@ impl Reply {
 
     /// There is no such name, and the kernel may believe it for a while.
     pub(super) fn no_entry(self, valid: Duration) {
+        let valid = self.tracked.as_ref().map_or(valid, |tracked| tracked.limit(valid));
         let nothing = Attr {
             ino: 0,
             size: 0,

@@ -8,7 +8,7 @@
 //!   and cleared first.
 //! * A record is written before the reply that it describes. A crash in between leaks a reference, and never loses one.
 //! * The layout is an interface between releases, because `lunfs restart` passes the ledger to a newer daemon. A change
-//!   needs a new [`VERSION`].
+//!   needs a new [`VERSION`], unless older daemons can ignore it, as they do the [`Ledger::EXTENSION`].
 //!
 //! The file is a sequence of chunks. The first is the header; each of the others holds records of one [`Table`].
 
@@ -59,6 +59,25 @@ pub(crate) enum Field {
     DescriptionBytes,
     /// The end of the spill file. The guardian appends requests while the exiting daemon appends its note.
     SpilledBytes,
+    /// One more than the incarnation of the last daemon that has maintained the [`Ledger::EXTENSION`].
+    ExtendedUntil,
+    /// When the latest loss was found, in seconds since 1970; 0 if none is on record.
+    LostAt,
+    /// The incarnation that has found it.
+    LostBefore,
+    /// The number of lost files that are no longer listed.
+    LostUnlisted,
+    /// Nonzero while the node refuses changes.
+    Refusal,
+    /// The highest ID of a control group that had a process at the loss; 0 until it is known.
+    NewestGroup,
+    /// Nonzero: the disk has failed a request, so even completed writes count as lost unless they were flushed.
+    HasDeviceFailed,
+    /// The last epoch in which the node certainly held its file locks; 0 while the next fields change.
+    Epoch,
+    /// The number of incarnations that the cluster had admitted by that epoch, and of its other members.
+    Admissions,
+    Peers,
 }
 
 /// The kinds of records.
@@ -67,14 +86,19 @@ pub(super) enum Table {
     Inodes,
     Handles,
     Requests,
+    Locks,
+    Subjects,
+    Processes,
 }
 
 impl Table {
-    const ALL: [Self; 3] = [Self::Inodes, Self::Handles, Self::Requests];
+    const ALL: [Self; 6] = [Self::Inodes, Self::Handles, Self::Requests, Self::Locks, Self::Subjects, Self::Processes];
 
     const fn words(self) -> usize {
         match self {
-            Self::Inodes | Self::Handles => 4,
+            Self::Inodes | Self::Handles | Self::Processes => 4,
+            Self::Locks => 8,
+            Self::Subjects => 32,
             Self::Requests => requests::SLOT_WORDS,
         }
     }
@@ -82,8 +106,8 @@ impl Table {
     /// The word that is nonzero in a record that is in use.
     const fn key(self) -> usize {
         match self {
-            Self::Inodes | Self::Handles => 0,
             Self::Requests => requests::UNIQUE,
+            _ => 0,
         }
     }
 
@@ -122,6 +146,25 @@ impl Record {
         };
     }
 
+    /// Stores a length in `word`, and `bytes` in the rest of the record. `...` replaces a start that does not fit.
+    pub(super) fn set_bytes(self, word: usize, bytes: &[u8]) {
+        let room = self.0.len().saturating_sub(word + 1) * 8;
+        if bytes.len() > room {
+            return self.set_bytes(word, &[b"...", &bytes[bytes.len() - room + 3..]].concat());
+        }
+        for (index, chunk) in bytes.chunks(8).enumerate() {
+            let mut value = [0; 8];
+            value[..chunk.len()].copy_from_slice(chunk);
+            self.set(word + 1 + index, u64::from_ne_bytes(value));
+        }
+        self.set(word, bytes.len() as u64);
+    }
+
+    pub(super) fn bytes(self, word: usize) -> Vec<u8> {
+        let bytes = (word + 1..self.0.len()).flat_map(|word| self.get(word).to_ne_bytes());
+        bytes.take(usize::try_from(self.get(word)).unwrap_or(0)).collect()
+    }
+
     /// The records of a chunk. The place of the first one holds the tag.
     fn split(self, table: Table) -> impl DoubleEndedIterator<Item = Self> {
         self.0.chunks_exact(table.words()).skip(1).map(Self)
@@ -142,10 +185,14 @@ pub(crate) struct Ledger {
 struct Pools {
     /// All but the header.
     chunks: Vec<Record>,
-    free: [Vec<Record>; 3],
+    free: [Vec<Record>; Table::ALL.len()],
 }
 
 impl Ledger {
+    /// The fields from [`Field::ExtendedUntil`] on and the tables from [`Table::Locks`] on. A program that maintains
+    /// them lists this number among its versions.
+    pub(crate) const EXTENSION: u64 = 2;
+
     /// An empty ledger, owned by this process.
     ///
     /// # Errors
@@ -155,6 +202,7 @@ impl Ledger {
         let (file, spill) = (create("lunfs-ledger")?, create("lunfs-spill")?);
         let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
         ledger.set(Field::Version, VERSION);
+        ledger.set(Field::ExtendedUntil, 1);
         ledger.set(Field::Owner, std::process::id().into());
         Ok(ledger)
     }
@@ -200,6 +248,24 @@ impl Ledger {
             free
         });
         Ok(())
+    }
+
+    /// Whether the previous daemon has maintained the [`Ledger::EXTENSION`].
+    pub(crate) fn is_extended(&self) -> bool {
+        self.get(Field::ExtendedUntil) > self.get(Field::Incarnation)
+    }
+
+    /// Makes this process the next daemon. Discards an extension that an older release has let go out of date.
+    pub(crate) fn begin_incarnation(&self) {
+        if !self.is_extended() {
+            for table in [Table::Locks, Table::Subjects, Table::Processes] {
+                self.records(table).into_iter().for_each(|record| self.free(table, record));
+            }
+            (Field::LostAt as usize..=Field::Peers as usize).for_each(|field| self.header.set(field, 0));
+        }
+        let incarnation = self.get(Field::Incarnation) + 1;
+        self.set(Field::ExtendedUntil, incarnation + 1);
+        self.set(Field::Incarnation, incarnation);
     }
 
     /// Descriptors for [`Ledger::open`] that the next child process inherits.
@@ -297,6 +363,13 @@ impl Ledger {
             chunk.set(0, table.tag());
             pools.free[table as usize].extend(chunk.split(table).rev());
         }
+    }
+
+    /// A new record of a table whose key is the first of `words`.
+    pub(super) fn insert(&self, table: Table, words: &[u64]) -> Record {
+        let record = self.allocate(table);
+        words.iter().enumerate().rev().for_each(|(word, value)| record.set(word, *value));
+        record
     }
 
     pub(super) fn free(&self, table: Table, record: Record) {

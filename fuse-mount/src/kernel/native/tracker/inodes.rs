@@ -7,9 +7,14 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::super::super::takeover::{Inherited, Unsynced};
+use super::super::super::takeover::{Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
 use super::super::ledger::{Field, Ledger, Record, Table};
+use super::changes::Changes;
+use super::locks::{self, Locks};
+use super::losses::Losses;
+
+mod inheritance;
 
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
 const NUMBER_BITS: u32 = 55;
@@ -31,12 +36,18 @@ const LINKABLE: u64 = 4;
 const STALE: u64 = 8;
 /// Flag of an inode or a handle: changes were lost, and the next fsync reports that.
 const OWES_ERROR: u64 = 16;
+/// Flag of an inode: it is a directory.
+const IS_DIRECTORY: u64 = 32;
 /// Flags of a handle: it is open for writing,
 const WRITABLE: u64 = 1;
 /// may hold a file lock,
 const LOCKED: u64 = 2;
 /// or may have lost writes or a lock, so that every use fails.
 const REVOKED: u64 = 4;
+/// The reply that names it may not have been sent, and then the kernel never releases it.
+const UNCONFIRMED: u64 = 8;
+/// Its last direct write was refused.
+const REFUSED: u64 = 32;
 
 /// The node ID by which the service knows the inode.
 pub(super) const fn untagged(id: NodeId) -> NodeId {
@@ -75,8 +86,16 @@ impl Inode {
 #[derive(Debug)]
 struct Handle {
     record: Record,
-    /// For each owner, a range that contains its locks.
-    locks: Vec<Lock>,
+}
+
+/// A handle whose reply is about to be sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Opening(Record);
+
+impl Opening {
+    pub(super) fn confirm(self) {
+        self.0.mark(FLAGS, UNCONFIRMED, false);
+    }
 }
 
 impl Handle {
@@ -96,6 +115,18 @@ pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
     (all.collect(), open.into_iter().map(NodeId).collect())
 }
 
+impl Ledger {
+    /// The recorded file locks. `is_synced`: their daemon has written all changes.
+    pub(crate) fn granted(&self, is_synced: bool) -> Vec<Granted> {
+        let gone = if is_synced { STALE } else { STALE | NEW };
+        let inodes = self.records(Table::Inodes).into_iter().filter(|it| it.get(FLAGS) & gone == 0);
+        let generations: HashMap<u64, u64> = inodes.map(|it| (it.get(ID), it.get(GENERATION))).collect();
+        let generation = |id: NodeId| generations.get(&id.0).copied();
+        let all = locks::recorded(self);
+        all.map(|(id, handle, lock)| Granted { node: untagged(id), handle, lock, generation: generation(id) }).collect()
+    }
+}
+
 /// Whether a ledger records changes that may not be on the disk, or a loss that no SYNCFS has reported.
 pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
     ledger.get(Field::OwesSyncError) != 0
@@ -110,69 +141,16 @@ pub(super) struct Inodes {
     /// The node ID of each existing file that has an alias.
     aliases: HashMap<NodeId, NodeId>,
     unsynced: HashSet<NodeId>,
+    locks: Locks,
+    pub(super) changes: Changes,
+    pub(super) losses: Losses,
 }
 
 impl Inodes {
-    /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
-    pub(super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
-        let (inodes, handles, aliases, unsynced) = Default::default();
-        let mut all = Self { ledger, inodes, handles, aliases, unsynced };
-        for record in all.ledger.records(Table::Inodes) {
-            let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
-            if inherited == 0 && record.get(FLAGS) & if is_synced { OWES_ERROR } else { OWES_ERROR | UNSYNCED } == 0 {
-                all.ledger.free(Table::Inodes, record);
-                continue;
-            }
-            if !is_synced && record.get(FLAGS) & NEW != 0 {
-                record.mark(FLAGS, STALE, true);
-            }
-            if id != untagged(id) && record.get(FLAGS) & STALE == 0 {
-                all.aliases.insert(untagged(id), id);
-            }
-            all.inodes.insert(id, Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) });
-        }
-        for record in all.ledger.records(Table::Handles) {
-            all.insert_handle(Handle { record, locks: Vec::new() });
-        }
-        for id in all.inodes.iter().filter(|(_, inode)| inode.has(UNSYNCED)).map(|(id, _)| *id).collect::<Vec<_>>() {
-            if !is_synced {
-                all.lose_changes(id);
-            }
-            all.mark(id, UNSYNCED | NEW, false);
-        }
-        if !all.inodes.contains_key(&NodeId::ROOT) {
-            all.bind(NodeId::ROOT, 0, None);
-        }
-        all
-    }
-
     fn mark(&self, id: NodeId, flags: u64, is_set: bool) {
         if let Some(inode) = self.inodes.get(&id) {
             inode.record.mark(FLAGS, flags, is_set);
         }
-    }
-
-    /// Changes of an inode may have been lost.
-    pub(super) fn lose_changes(&mut self, id: NodeId) {
-        self.ledger.set(Field::OwesSyncError, 1);
-        self.mark(id, OWES_ERROR, true);
-        self.revoke(id, WRITABLE);
-        for handle in self.handles_of(id) {
-            handle.record.mark(FLAGS, OWES_ERROR, true);
-        }
-    }
-
-    /// Ends all file locks of the previous daemon except `restored`. A process may write through another description
-    /// than the one that it has locked.
-    pub(super) fn settle_locks(&mut self, restored: Option<&[(u64, Lock)]>) {
-        let locked = self.handles.values().filter(|handle| handle.has(LOCKED));
-        for (id, record) in locked.map(|handle| (handle.node(), handle.record)).collect::<Vec<_>>() {
-            if restored.is_none() {
-                self.revoke(id, WRITABLE | LOCKED);
-            }
-            record.mark(FLAGS, LOCKED, false);
-        }
-        restored.into_iter().flatten().for_each(|(handle, lock)| self.lock(*handle, *lock));
     }
 
     /// Revokes the inode's handles that have one of `flags`.
@@ -268,6 +246,7 @@ impl Inodes {
         if let Some(inode) = is_forgotten.then(|| self.inodes.remove(&id)).flatten() {
             self.ledger.free(Table::Inodes, inode.record);
             self.unsynced.remove(&id);
+            self.changes.review(id, Unsynced::default(), false);
             self.remove_alias(id);
         }
     }
@@ -301,9 +280,52 @@ impl Inodes {
         is_surplus
     }
 
-    /// Whether the kernel must ask before each cached read of the inode, so that a revoked handle fails.
-    pub(super) fn has_revoked(&self, id: NodeId) -> bool {
-        self.inodes.get(&id).is_some_and(|inode| inode.revoked > 0)
+    /// Whether the kernel must ask before each cached read of the inode, so that a revoked handle or a lost file fails.
+    pub(super) fn is_uncached(&self, id: NodeId) -> bool {
+        self.inodes.get(&id).is_some_and(|inode| inode.revoked > 0) || self.is_lost(id)
+    }
+
+    /// Whether the refusal covers the file.
+    pub(super) fn is_lost(&self, id: NodeId) -> bool {
+        let is_lost = |inode: &Inode| self.losses.has_file(untagged(id), inode.record.get(GENERATION));
+        self.losses.is_refusing() && self.inodes.get(&id).is_some_and(is_lost)
+    }
+
+    /// Whether any daemon of this mount has found a loss.
+    pub(super) fn has_lost(&self) -> bool {
+        self.ledger.get(Field::LostBefore) != 0
+    }
+
+    /// Whether a handle was opened before the latest loss.
+    pub(super) fn is_old(&self, handle: u64) -> bool {
+        super::incarnation_of(handle) < self.ledger.get(Field::LostBefore)
+    }
+
+    fn is_held_from_before(&self, handle: &Handle) -> bool {
+        self.is_old(handle.record.get(ID)) && !handle.has(UNCONFIRMED)
+    }
+
+    pub(super) fn has_old_handles(&self) -> bool {
+        self.handles.values().any(|handle| self.is_held_from_before(handle))
+    }
+
+    /// Whether a process from before the loss may have a writable mapping of the file.
+    pub(super) fn has_old_writer(&self, id: NodeId) -> bool {
+        self.handles_of(id).any(|handle| handle.has(WRITABLE) && self.is_held_from_before(handle))
+    }
+
+    /// Records whether the last direct write of a handle was refused. Returns the previous state.
+    pub(super) fn set_refused(&self, handle: u64, is_refused: bool) -> bool {
+        let changed = self.handles.get(&handle).filter(|handle| handle.has(REFUSED) != is_refused);
+        changed.inspect(|handle| handle.record.mark(FLAGS, REFUSED, is_refused)).is_some() != is_refused
+    }
+
+    pub(super) fn set_directory(&self, id: NodeId) {
+        self.mark(id, IS_DIRECTORY, true);
+    }
+
+    pub(super) fn is_directory(&self, id: NodeId) -> bool {
+        id == NodeId::ROOT || self.inodes.get(&id).is_some_and(|inode| inode.has(IS_DIRECTORY))
     }
 
     pub(super) fn is_revoked(&self, handle: u64) -> bool {
@@ -317,6 +339,17 @@ impl Inodes {
         let owing = handles.into_iter().chain(self.inodes.get(&id).map(|inode| inode.record));
         let owing = owing.filter(|record| record.get(FLAGS) & OWES_ERROR != 0);
         owing.map(|record| record.mark(FLAGS, OWES_ERROR, false)).count() > 0
+    }
+
+    /// No later description reports the lost changes by fsync.
+    pub(super) fn waive_errors(&mut self) {
+        let owing = self.inodes.iter().filter(|(_, inode)| inode.has(OWES_ERROR)).map(|(id, _)| *id);
+        for id in owing.collect::<Vec<_>>() {
+            self.mark(id, OWES_ERROR, false);
+            if !self.unsynced.contains(&id) {
+                self.remove_if_forgotten(id);
+            }
+        }
     }
 
     /// A request begins to change the inode. Returns whether all inodes were synced until now.
@@ -353,10 +386,15 @@ impl Inodes {
         self.unsynced.iter().copied().collect()
     }
 
+    pub(super) fn count_unsynced(&self) -> usize {
+        self.unsynced.len()
+    }
+
     /// Records what `ask` says about an inode's changes.
     pub(super) fn review(&mut self, id: NodeId, ask: impl FnOnce(NodeId) -> Unsynced) {
         let Some(inode) = self.inodes.get(&id).filter(|inode| inode.has(UNSYNCED)) else { return };
         let found = ask(untagged(id));
+        self.changes.review(id, found, !inode.handles.is_empty());
         if found.durable >= inode.created_in {
             inode.record.mark(FLAGS, NEW, false);
         }
@@ -370,10 +408,11 @@ impl Inodes {
         }
     }
 
-    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool) {
-        let (record, flags) = (self.ledger.allocate(Table::Handles), if is_writable { WRITABLE } else { 0 });
-        [(FLAGS, flags), (NODE, id.0), (ID, handle)].into_iter().for_each(|(word, value)| record.set(word, value));
-        self.insert_handle(Handle { record, locks: Vec::new() });
+    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool) -> Opening {
+        let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
+        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0]);
+        self.insert_handle(Handle { record });
+        Opening(record)
     }
 
     fn insert_handle(&mut self, handle: Handle) {
@@ -388,42 +427,46 @@ impl Inodes {
     /// RELEASE. Returns whether the handle was open.
     pub(super) fn release(&mut self, number: u64) -> bool {
         let Some(handle) = self.handles.remove(&number) else { return false };
+        self.locks.remove(handle.node(), |_, through| through == number);
         if let Some(inode) = self.inodes.get_mut(&handle.node()) {
             // Recent handles are closed first.
             if let Some(index) = inode.handles.iter().rposition(|other| *other == number) {
                 inode.handles.swap_remove(index);
             }
             inode.revoked = inode.revoked.saturating_sub(usize::from(handle.has(REVOKED)));
+            if inode.handles.is_empty() {
+                self.changes.closed(handle.node());
+            }
         }
         self.ledger.free(Table::Handles, handle.record);
         true
     }
 
-    /// A SETLK has succeeded.
+    /// Records a lock that has been granted, or an unlock.
     pub(super) fn lock(&mut self, number: u64, lock: Lock) {
-        let Some(handle) = self.handles.get_mut(&number) else { return };
-        if lock.kind == LockKind::Unlock {
-            let id = handle.node();
-            return self.unlock(id, lock);
-        }
-        match handle.locks.iter_mut().find(|held| (held.owner, held.flock) == (lock.owner, lock.flock)) {
-            Some(held) => (held.start, held.end) = (held.start.min(lock.start), held.end.max(lock.end)),
-            None => handle.locks.push(lock),
-        }
-        handle.record.mark(FLAGS, LOCKED, true);
+        self.change_locks(number, |locks, id| locks.set(id, number, lock));
     }
 
-    /// An owner has no lock of the inode in the range of `unlock` any more.
-    pub(super) fn unlock(&mut self, id: NodeId, unlock: Lock) {
-        let is_released = |held: &Lock| {
-            (held.owner, held.flock) == (unlock.owner, unlock.flock)
-                && (held.flock || unlock.start <= held.start && held.end <= unlock.end)
-        };
-        for number in self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles) {
-            if let Some(handle) = self.handles.get_mut(number).filter(|handle| !handle.locks.is_empty()) {
-                handle.locks.retain(|held| !is_released(held));
-                handle.record.mark(FLAGS, LOCKED, !handle.locks.is_empty());
-            }
+    /// A lock is about to be requested. flock(2) releases a shared lock before it waits for an exclusive one.
+    pub(super) fn begin_lock(&mut self, number: u64, lock: Lock) {
+        if lock.flock && lock.kind == LockKind::Exclusive {
+            let is_converted = |held: Lock, through| held.flock && held.kind == LockKind::Shared && through == number;
+            self.change_locks(number, |locks, id| locks.remove(id, is_converted));
+        }
+    }
+
+    /// FLUSH ends the owner's range locks.
+    pub(super) fn flush(&mut self, number: u64, owner: u64) {
+        self.change_locks(number, |locks, id| locks.remove(id, |held, _| !held.flock && held.owner == owner));
+    }
+
+    fn change_locks(&mut self, number: u64, change: impl FnOnce(&mut Locks, NodeId)) {
+        let Some(id) = self.handles.get(&number).map(Handle::node) else { return };
+        let before: Vec<u64> = self.locks.handles(id).collect();
+        change(&mut self.locks, id);
+        let after: HashSet<u64> = self.locks.handles(id).collect();
+        for (number, handle) in before.into_iter().chain([number]).filter_map(|it| Some((it, self.handles.get(&it)?))) {
+            handle.record.mark(FLAGS, LOCKED, after.contains(&number));
         }
     }
 }

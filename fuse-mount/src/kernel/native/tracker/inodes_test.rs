@@ -1,7 +1,7 @@
 use super::*;
 
 const FILE: NodeId = NodeId(100);
-const SYNCED: Unsynced = Unsynced { transaction: 0, has_data: false, durable: 9 };
+const SYNCED: Unsynced = Unsynced { transaction: 0, content: 0, has_data: false, durable: 9 };
 const LOCK: Lock = Lock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
 const READER: u64 = 8;
 const WRITER: u64 = 16;
@@ -16,13 +16,24 @@ fn with_open_file() -> Inodes {
 }
 
 fn crash(inodes: &Inodes) -> Inodes {
-    let mut next = Inodes::load(Arc::new(inodes.ledger.inherited()), false);
-    next.settle_locks(None);
+    let mut next = successor(inodes, false);
+    next.settle_locks(&[], true);
     next
+}
+
+fn successor(inodes: &Inodes, is_synced: bool) -> Inodes {
+    let ledger = inodes.ledger.inherited();
+    ledger.begin_incarnation();
+    Inodes::load(Arc::new(ledger), is_synced)
+}
+
+fn lost_paths(inodes: &mut Inodes) -> Vec<String> {
+    inodes.losses.report().into_iter().flat_map(|loss| loss.files).map(|file| file.path).collect()
 }
 
 fn change(inodes: &mut Inodes) {
     inodes.begin_change(FILE);
+    inodes.changes.acknowledge(FILE, 10, 0, || b"/file".to_vec());
     inodes.end_change(FILE);
 }
 
@@ -39,12 +50,69 @@ fn synced_changes_revoke_nothing() {
 #[test]
 fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
     let mut inodes = with_open_file();
-    inodes.begin_change(FILE);
-    inodes.review(FILE, |_| SYNCED);
+    change(&mut inodes);
+    inodes.review(FILE, |_| Unsynced { transaction: 10, ..SYNCED });
     let mut next = crash(&crash(&inodes));
-    assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.has_revoked(FILE));
+    assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.is_lost(FILE));
     assert!(next.take_error(FILE, READER) && !next.take_error(FILE, READER));
-    assert!(next.release(WRITER) && !next.has_revoked(FILE));
+    assert_eq!(lost_paths(&mut next), ["/file"]);
+    next.losses.end_refusal();
+    assert!(next.is_uncached(FILE) && next.release(WRITER) && !next.is_uncached(FILE));
+    assert_eq!(lost_paths(&mut crash(&next)), ["/file"], "the loss stays on record");
+}
+
+#[test]
+fn a_change_that_was_not_acknowledged_is_no_loss_unless_the_device_has_failed() {
+    for has_device_failed in [false, true] {
+        let mut inodes = with_open_file();
+        change(&mut inodes);
+        inodes.begin_change(FILE);
+        inodes.review(FILE, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
+        inodes.ledger.set(Field::HasDeviceFailed, has_device_failed.into());
+        assert_eq!(crash(&inodes).is_lost(FILE), has_device_failed);
+    }
+}
+
+#[test]
+fn only_uncommitted_entries_of_a_directory_are_lost() {
+    let (mut inodes, dir) = (with_open_file(), NodeId::ROOT);
+    let long = "d".repeat(300);
+    inodes.begin_change(dir);
+    inodes.changes.acknowledge_entry((dir, b"early"), 10, 0, || b"/".to_vec());
+    inodes.changes.acknowledge_entry((dir, b"late"), 11, 0, || long.clone().into_bytes());
+    inodes.review(dir, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
+    let mut next = crash(&inodes);
+    assert!(next.losses.has_entry(dir, b"late") && !next.losses.has_entry(dir, b"early") && !next.is_lost(dir));
+    assert_eq!(lost_paths(&mut next), [format!("...{}/late", &long[..216])]);
+}
+
+#[test]
+fn the_report_counts_the_files_that_it_no_longer_lists() {
+    let mut inodes = with_open_file();
+    (0..80).for_each(|n| {
+        inodes.changes.acknowledge_entry((NodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10]), 1, 0, Vec::new)
+    });
+    let mut next = crash(&inodes);
+    next.losses.end_refusal();
+    let loss = crash(&next).losses.report().unwrap();
+    assert_eq!((loss.files.len(), loss.file_count, loss.is_refusing), (50, 80, false));
+}
+
+#[test]
+fn a_handle_whose_reply_may_not_have_been_sent_keeps_no_refusal_in_force() {
+    let mut inodes = with_open_file();
+    change(&mut inodes);
+    assert!(!crash(&inodes).has_old_handles());
+    inodes.open(FILE, 24, false).confirm();
+    assert!(crash(&inodes).has_old_handles());
+}
+
+#[test]
+fn records_that_an_older_release_has_not_maintained_are_discarded() {
+    let mut inodes = with_open_file();
+    inodes.lock(READER, LOCK);
+    inodes.ledger.set(Field::Incarnation, 1);
+    assert!(successor(&inodes, true).ledger.granted(true).is_empty());
 }
 
 #[test]
@@ -71,8 +139,8 @@ fn only_a_lock_that_is_still_held_revokes_handles() {
     next.lock(READER, LOCK);
     next.lock(READER, Lock { kind: LockKind::Unlock, end: 18, ..LOCK });
 
-    let mut restarted = Inodes::load(Arc::new(next.ledger.inherited()), true);
-    restarted.settle_locks(Some(&[(READER, LOCK)]));
+    let mut restarted = successor(&next, true);
+    restarted.settle_locks(&[(READER, LOCK)], true);
     assert_eq!(restarted.count_handles(), (2, 0));
     assert_eq!(crash(&restarted).count_handles(), (2, 2));
 }
@@ -97,7 +165,7 @@ fn an_uncommitted_creation_is_stale_even_if_the_generation_recurs() {
     for (durable, is_stale) in [(4, true), (5, false)] {
         let mut inodes = with_open_file();
         inodes.created(FILE, 5, false);
-        inodes.review(FILE, |_| Unsynced { transaction: 6, has_data: true, durable });
+        inodes.review(FILE, |_| Unsynced { transaction: 6, content: 6, has_data: true, durable });
         assert_eq!(crash(&inodes).bind(FILE, 1, None) != FILE, is_stale);
     }
 }

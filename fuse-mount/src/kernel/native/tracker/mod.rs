@@ -1,16 +1,22 @@
 //! Keeps the [ledger](super::ledger) up to date with each request, and continues from an inherited one.
 
+mod changes;
 mod inodes;
+mod locks;
+mod losses;
+mod refusal;
 mod request;
+mod subject;
 mod usage;
+mod users;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::super::takeover::Successor;
 use super::super::{Errno, Lock, NodeId};
@@ -21,7 +27,9 @@ use super::stoppable::Stoppable;
 pub(super) use inodes::has_unsynced;
 pub(crate) use inodes::listed;
 use inodes::{Adoption, Inodes, untagged};
+use refusal::Threads;
 pub(super) use request::Tracked;
+use users::Users;
 
 /// The handles of one daemon differ from those of all others in the bits from this one on.
 const INCARNATION_SHIFT: u32 = 43;
@@ -31,6 +39,11 @@ const DIRECTORY: u64 = 1 << 63;
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 const REVIEWED_AT_ONCE: usize = 256;
 const ADOPTED_AT_ONCE: usize = 64;
+
+/// The daemon that has opened a handle.
+const fn incarnation_of(handle: u64) -> u64 {
+    (handle & !DIRECTORY) >> INCARNATION_SHIFT
+}
 
 /// What happens to new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +74,11 @@ pub(crate) struct Tracker {
     resuming: Mutex<()>,
     /// Whether some file may have an alias or share its number with a stale inode.
     has_aliases: AtomicBool,
+    threads: Mutex<Threads>,
+    users: Users,
+    /// Since when no user has been running.
+    unused_since: Mutex<Option<Instant>>,
+    refusal_ended: watch::Sender<()>,
 }
 
 impl std::fmt::Debug for Tracker {
@@ -90,8 +108,13 @@ impl Tracker {
                 }
                 drop(inodes);
                 tracker.ledger.finish(slot);
-            } else {
-                slot.mark(state::DEFERRED, true);
+                continue;
+            }
+            slot.mark(state::DEFERRED, true);
+            match slot.opcode() {
+                Opcode::RELEASE => tracker.inodes.lock().unlock_released(slot.argument(0)),
+                Opcode::FLUSH => tracker.inodes.lock().flush(slot.argument(0), slot.argument(2)),
+                _ => {}
             }
         }
         tracker
@@ -101,6 +124,7 @@ impl Tracker {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
+            users: Users::load(Arc::clone(&ledger)),
             ledger,
             service,
             intake: RwLock::new(Intake::Serving),
@@ -110,6 +134,9 @@ impl Tracker {
             replay: OnceLock::new(),
             resuming: Mutex::new(()),
             has_aliases: AtomicBool::new(false),
+            threads: Mutex::default(),
+            unused_since: Mutex::default(),
+            refusal_ended: watch::Sender::default(),
         }
     }
 
@@ -122,17 +149,18 @@ impl Tracker {
         &self.ledger
     }
 
-    /// Whether changes were lost since the previous call.
+    /// To be called after a sync. Whether changes were lost since the previous call, or the node still refuses changes.
     pub(crate) fn take_sync_error(&self) -> bool {
+        self.review_all();
         let is_owed = self.ledger.get(Field::OwesSyncError) != 0;
         self.ledger.set(Field::OwesSyncError, 0);
-        is_owed
+        is_owed || self.is_refusing()
     }
 
-    /// Revokes the descriptions that have lost a file lock. `restored`: all locks were kept, and these are their
-    /// handles.
-    pub(crate) fn settle_locks(&self, restored: Option<&[(u64, Lock)]>) {
-        self.inodes.lock().settle_locks(restored);
+    /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
+    /// ledger has them already. Returns the number of files that have lost locks.
+    pub(crate) fn settle_locks(&self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
+        self.inodes.lock().settle_locks(restored, is_recorded)
     }
 
     /// The number of open descriptions, and of those that are revoked.
@@ -204,6 +232,11 @@ impl Tracker {
         let unsynced = self.inodes.lock().unsynced();
         unsynced.chunks(REVIEWED_AT_ONCE).for_each(|ids| self.review(ids));
         !unsynced.is_empty()
+    }
+
+    /// After an fsync of `id`. Its commit has also covered other inodes, whose review is quick if they are few.
+    fn review_synced(&self, id: NodeId) {
+        if self.inodes.lock().count_unsynced() <= REVIEWED_AT_ONCE { _ = self.review_all() } else { self.review(&[id]) }
     }
 
     fn review(&self, ids: &[NodeId]) {
@@ -303,7 +336,12 @@ impl Tracker {
 
     /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
     pub(crate) fn close(&self) {
-        *self.intake.write() = Intake::Closed;
+        let mut intake = self.intake.write();
+        if *intake != Intake::Closed && self.service.has_device_failed() {
+            self.ledger.set(Field::HasDeviceFailed, 1);
+        }
+        *intake = Intake::Closed;
+        drop(intake);
         self.readers.stop();
     }
 

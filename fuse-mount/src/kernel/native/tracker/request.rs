@@ -1,14 +1,16 @@
 //! The ledger's view of one request, from its admission to its reply.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use fs_core::attr::{FileKind, SetAttr};
 
 use super::super::super::{Entry, Errno, Lock, LockKind, NodeId};
 use super::super::abi::opcode::Opcode;
 use super::super::ledger::Slot;
-use super::super::request::{Header, Request};
-use super::inodes::{Adoption, Inodes};
+use super::super::request::{Header, Request, Setattr};
+use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::usage::Usage;
 use super::{Intake, Tracker};
 
@@ -25,7 +27,23 @@ enum Effect {
         handle: u64,
         lock: Lock,
     },
+    /// Also a FLUSH.
+    Unlocks {
+        handle: u64,
+    },
     Syncs,
+    /// A SETATTR of the timestamps only.
+    Touches,
+}
+
+/// Whose request runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Clearance {
+    Anyone,
+    /// During a refusal, only that of a program which was started after the loss.
+    Exempt,
+    /// None, during a refusal.
+    Nobody,
 }
 
 /// A request of a connection that has a ledger.
@@ -40,8 +58,12 @@ pub(in super::super) struct Tracked {
     admission: Result<Vec<(NodeId, Adoption)>, Errno>,
     /// The handle of a RELEASE.
     released: Option<u64>,
-    /// The reply must not let the kernel cache attributes.
+    /// The reply must not let the kernel cache attributes, or the directory's entries.
     is_uncached: bool,
+    clearance: Clearance,
+    /// The requesting process, if the request changes something.
+    author: u32,
+    opening: OnceLock<Opening>,
 }
 
 impl Tracked {
@@ -61,9 +83,15 @@ impl Tracked {
             admission: Err(Errno::IO),
             released: None,
             is_uncached: false,
+            clearance: Clearance::Anyone,
+            author: 0,
+            opening: OnceLock::new(),
         };
         if let Some(request) = request {
             tracked.usage = Usage::extract(header, request);
+            if tracked.usage.changes[0].is_some() && !slot.is_writeback() {
+                tracked.author = tracker.process_of(header.pid);
+            }
             tracker.update(|inodes| tracked.admission = tracked.check(inodes, request));
         }
         tracked
@@ -75,19 +103,40 @@ impl Tracked {
 
     fn check(&mut self, inodes: &mut Inodes, request: &Request) -> Result<Vec<(NodeId, Adoption)>, Errno> {
         let (id, changes) = (self.id(), std::mem::take(&mut self.usage.changes));
-        self.is_uncached = inodes.has_revoked(id);
+        self.is_uncached = match request {
+            Request::Lookup { .. } => inodes.losses.has_listing(untagged(id)),
+            _ => inodes.is_uncached(id),
+        };
         match *request {
             Request::Lookup { ref name } if name == b"." => self.effect = Effect::ByHandle,
             Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
                 self.effect = Effect::Opens { is_writable: flags.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY };
             }
-            Request::Setlk { handle, lock, .. } => self.effect = Effect::Locks { handle, lock },
+            // A revoked description can still release the locks that it has kept.
+            Request::Setlk { handle, lock: lock @ Lock { kind: LockKind::Unlock, .. }, .. } => {
+                inodes.lock(handle, lock);
+                self.effect = Effect::Unlocks { handle };
+                return inodes.check_inode(id).map(|_| Vec::new());
+            }
+            Request::Setlk { handle, lock, .. } => {
+                inodes.begin_lock(handle, lock);
+                self.effect = Effect::Locks { handle, lock };
+            }
+            // The kernel truncates the file to its own idea of the size after a failed direct write.
+            Request::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
+                return Err(Errno::IO);
+            }
+            Request::Setattr(Setattr {
+                change: SetAttr { permissions: None, uid: None, gid: None, size_bytes: None, .. },
+                ..
+            }) => self.effect = Effect::Touches,
+            Request::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
             Request::Release { handle, .. } => self.released = Some(handle),
             Request::Fsync { handle, .. } if inodes.take_error(id, handle) => return Err(Errno::IO),
             Request::Fsync { .. } | Request::Syncfs => self.effect = Effect::Syncs,
             Request::Flush { handle, owner } => {
-                let all = Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false };
-                self.effect = Effect::Locks { handle, lock: all };
+                inodes.flush(handle, owner);
+                self.effect = Effect::Unlocks { handle };
                 // An exiting process must not wait for an adoption.
                 return inodes.check_inode(id).map(|_| Vec::new());
             }
@@ -101,6 +150,9 @@ impl Tracked {
             adoptions.extend(inodes.check_inode(id)?.map(|adoption| (id, adoption)));
         }
         self.usage.changes = changes;
+        if inodes.losses.is_refusing() {
+            self.clearance = self.clearance(inodes, request);
+        }
         for id in changes.into_iter().flatten() {
             if inodes.begin_change(id) {
                 self.tracker.changed.notify_one();
@@ -109,13 +161,61 @@ impl Tracked {
         Ok(adoptions)
     }
 
+    /// What the refusal demands of a request.
+    fn clearance(&self, inodes: &Inodes, request: &Request) -> Clearance {
+        let (id, dir) = (self.id(), untagged(self.id()));
+        let lost = || self.usage.nodes.into_iter().flatten().filter(|id| inodes.is_lost(*id));
+        // Only an exempt process can have opened a file for writing, or a lost file, since the loss.
+        let is_opened_by_exempt = self.usage.handles[0].is_some_and(|handle| !inodes.is_old(handle));
+        let is_covered = match request {
+            Request::Release { .. } | Request::Statfs | Request::Syncfs | Request::Destroy => {
+                return Clearance::Anyone;
+            }
+            // The page may have been dirtied through any mapping of the file.
+            Request::Write(_) if self.slot.is_writeback() => {
+                return if inodes.has_old_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
+            }
+            Request::Read { .. } | Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt => {
+                return Clearance::Anyone;
+            }
+            Request::Lookup { name } => inodes.losses.has_entry(dir, name),
+            Request::Opendir { .. } | Request::Readdir(_) | Request::Readdirplus(_) | Request::Fsync { .. } => {
+                inodes.losses.has_listing(dir)
+            }
+            _ => self.usage.changes[0].is_some() || matches!(self.effect, Effect::Opens { is_writable: true }),
+        };
+        match lost().map(|id| inodes.has_old_writer(id)).max() {
+            // An old mapping would share the pages of a new program.
+            Some(true) => Clearance::Nobody,
+            None if !is_covered => Clearance::Anyone,
+            _ => Clearance::Exempt,
+        }
+    }
+
+    async fn clear(&self) -> Result<(), Errno> {
+        let (clearance, thread) = (self.clearance, self.slot.pid());
+        if clearance == Clearance::Anyone
+            || crate::proxy::is_own(thread)
+            || self.tracker.permits(thread, clearance == Clearance::Exempt).await
+        {
+            return Ok(());
+        }
+        if self.slot.is_direct_write() {
+            self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.set_refused(handle, true)));
+        }
+        Err(Errno::IO)
+    }
+
     /// Returns when the service may execute the request.
     ///
     /// # Errors
-    /// ESTALE if a file is gone, EIO for a revoked description, or what the adoption has met.
+    /// ESTALE if a file is gone, EIO for a revoked description or a refused request, or what the adoption has met.
     pub(in super::super) async fn admit(&mut self) -> Result<(), Errno> {
+        let admission = std::mem::replace(&mut self.admission, Ok(Vec::new()));
         let admitted = async {
-            for (id, adoption) in std::mem::replace(&mut self.admission, Ok(Vec::new()))? {
+            let adoptions = admission?;
+            self.clear().await?;
+            for (id, adoption) in adoptions {
                 let adopted = self.tracker.adopt(id, adoption).await;
                 if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
                     // The kernel may truncate the file after a failed direct write, and the service does not expect
@@ -147,23 +247,24 @@ impl Tracked {
             if id != entry.node {
                 self.tracker.has_aliases.store(true, Ordering::Relaxed);
             }
+            if entry.attr.kind == FileKind::Directory {
+                inodes.set_directory(id);
+            }
             if is_creation {
-                inodes.created(
-                    id,
-                    self.tracker.service.unsynced(entry.node).transaction,
-                    self.opcode == Opcode::TMPFILE,
-                );
+                let transaction = self.tracker.service.unsynced(entry.node).transaction;
+                inodes.created(id, transaction, self.opcode == Opcode::TMPFILE);
                 self.tracker.changed.notify_one();
             } else if self.opcode == Opcode::LINK {
                 inodes.linked(id);
             }
-            let attr_valid = if inodes.has_revoked(id) { Duration::ZERO } else { entry.attr_valid };
-            Entry { node: id, attr_valid, ..*entry }
+            let attr_valid = if inodes.is_uncached(id) { Duration::ZERO } else { entry.attr_valid };
+            let valid = if inodes.losses.has_listing(untagged(self.id())) { Duration::ZERO } else { entry.valid };
+            Entry { node: id, attr_valid, valid, ..*entry }
         };
         (entry.node.0 != 0).then(|| self.tracker.update(bind)).flatten().unwrap_or(*entry)
     }
 
-    /// The timeout that the reply may give to attributes.
+    /// The timeout that the reply may give to attributes, or to a missing entry.
     pub(in super::super) const fn limit(&self, timeout: Duration) -> Duration {
         if self.is_uncached { Duration::ZERO } else { timeout }
     }
@@ -172,8 +273,35 @@ impl Tracked {
     pub(in super::super) fn open(&self, created: Option<NodeId>, handle: u64) -> u64 {
         let handle = if handle == 0 { self.tracker.directories.fetch_add(8, Ordering::Relaxed) } else { handle };
         let is_writable = matches!(self.effect, Effect::Opens { is_writable: true });
-        self.tracker.update(|inodes| inodes.open(created.unwrap_or(self.id()), handle, is_writable));
+        let id = created.unwrap_or(self.id());
+        self.tracker.update(|inodes| {
+            if is_writable {
+                inodes.changes.locate(id, || self.path(id));
+            }
+            self.opening.set(inodes.open(id, handle, is_writable))
+        });
         handle
+    }
+
+    fn path(&self, id: NodeId) -> Vec<u8> {
+        self.tracker.service.path(untagged(id))
+    }
+
+    /// Records the changes of a request that has succeeded, unless they are on the disk already.
+    fn acknowledge(&self, inodes: &mut Inodes) {
+        for (id, entry) in self.usage.changes.into_iter().zip(&self.usage.entries) {
+            // The source of a link keeps its content.
+            let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
+            let (found, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
+            let is_listing = matches!(self.effect, Effect::Touches) && inodes.is_directory(id);
+            // A write in place loses at most its timestamps, as after fdatasync(2).
+            let transaction = if self.opcode == Opcode::WRITE { found.content } else { found.transaction };
+            match entry.as_deref().or(is_listing.then_some(b"")) {
+                _ if transaction == 0 && !found.has_data => {}
+                Some(name) => inodes.changes.acknowledge_entry((id, name), transaction, self.author, path),
+                None => inodes.changes.acknowledge(id, transaction, self.author, path),
+            }
+        }
     }
 
     /// Calls `send` with the error number of the reply, unless the request is left to the next daemon.
@@ -185,26 +313,28 @@ impl Tracked {
             return;
         }
         match self.effect {
-            Effect::Locks { handle, lock } if self.opcode == Opcode::FLUSH => {
+            Effect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => errno = Errno::IO.0,
+            Effect::Unlocks { .. } if self.opcode == Opcode::FLUSH => errno = 0,
+            Effect::Locks { handle, lock } if errno == 0 => {
                 let mut inodes = tracker.inodes.lock();
-                inodes.unlock(self.id(), lock);
-                errno = if inodes.is_revoked(handle) { Errno::IO.0 } else { 0 };
+                inodes.changes.locate(self.id(), || self.path(self.id()));
+                inodes.lock(handle, lock);
             }
-            Effect::Locks { handle, lock } if errno == 0 => tracker.inodes.lock().lock(handle, lock),
             Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
-                tracker.review_all();
-                if tracker.take_sync_error() {
-                    errno = Errno::IO.0;
-                }
+                errno = if tracker.take_sync_error() { Errno::IO.0 } else { 0 };
             }
-            Effect::Syncs if errno == 0 => tracker.review(&[self.id()]),
+            Effect::Syncs if errno == 0 => tracker.review_synced(self.id()),
             _ => {}
         }
         if self.usage.changes[0].is_some() {
             let mut inodes = tracker.inodes.lock();
+            if errno == 0 {
+                self.acknowledge(&mut inodes);
+            }
             self.usage.changes.into_iter().flatten().for_each(|id| inodes.end_change(id));
         }
         send(errno);
+        self.opening.get().inspect(|opening| opening.confirm());
         tracker.finish(self.slot);
     }
 }

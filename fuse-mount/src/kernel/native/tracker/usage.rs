@@ -17,6 +17,8 @@ pub(super) struct Usage {
     pub(super) nodes: [Option<NodeId>; 2],
     pub(super) changes: [Option<NodeId>; 2],
     pub(super) handles: [Option<u64>; 2],
+    /// The entries that it changes, in the directories of `nodes`.
+    pub(super) entries: [Option<Vec<u8>>; 2],
 }
 
 impl Usage {
@@ -51,7 +53,18 @@ impl Usage {
             _ if is_change(header.opcode) => nodes,
             _ => [None; 2],
         };
-        Self { nodes, changes, handles }
+        let entries = match request {
+            Request::Rename { name, new_name, .. } => [Some(name.clone()), Some(new_name.clone())],
+            Request::Create { name, .. }
+            | Request::Link { name, .. }
+            | Request::Mkdir { name, .. }
+            | Request::Mknod { name, .. }
+            | Request::Rmdir { name }
+            | Request::Symlink { name, .. }
+            | Request::Unlink { name } => [Some(name.clone()), None],
+            _ => [None, None],
+        };
+        Self { nodes, changes, handles, entries }
     }
 }
 
@@ -93,6 +106,10 @@ impl Slot {
     /// Whether this is the writeback of a mapping.
     pub(in super::super) fn is_writeback(self) -> bool {
         self.opcode() == Opcode::WRITE && self.io().write_flags & write::CACHE != 0
+    }
+
+    pub(super) fn is_direct_write(self) -> bool {
+        self.opcode() == Opcode::WRITE && self.io().flags.cast_signed() & libc::O_DIRECT != 0
     }
 
     /// Whether this READ or WRITE goes through the page cache, and so may hold pages locked.

@@ -1,0 +1,137 @@
+//! Takes the file locks of the previous daemon again, where no other node can have used a conflicting one in between.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_core::addr::InodeNo;
+use fs_core::fs::Fs;
+use fs_core::ops::handle::Orphan;
+use futures_util::StreamExt;
+use node::linux::clock::now;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::super::restart::Note;
+use crate::host::{Census, FileLocks, Protection, Witness};
+use crate::kernel::takeover::Granted;
+use crate::kernel::{Field, Ledger, NodeId, Tracker};
+
+/// Programs wait meanwhile. Only a peer that fails at the same time makes it take this long.
+const RECLAIM_MAX: Duration = Duration::from_secs(8);
+const FILES_AT_ONCE: usize = 64;
+/// An outdated census can only make a reclaim fail.
+const CENSUS_EVERY: Duration = Duration::from_millis(100);
+
+/// The locks that this node holds again.
+#[derive(Debug, Default)]
+pub(super) struct Reclaimed {
+    pub(super) locks: Vec<Granted>,
+    /// Their files, each with a reference that keeps it from being deallocated before its adoption.
+    pub(super) pinned: HashSet<InodeNo>,
+}
+
+/// Keeps the ledger's census up to date, until the daemon leaves the connection. The first one is recorded at once.
+pub(in super::super) fn follow_epochs(tracker: Arc<Tracker>, witness: Arc<Witness>) -> impl Future<Output = ()> {
+    let record = move || {
+        let (ledger, census) = (tracker.ledger(), witness.census());
+        if let Some((census, _)) = census.filter(|(census, _)| Some(*census) != recorded_census(ledger))
+            && !tracker.is_closed()
+        {
+            ledger.set(Field::Epoch, 0);
+            ledger.set(Field::Admissions, census.admissions);
+            ledger.set(Field::Peers, census.peers);
+            ledger.set(Field::Epoch, census.epoch);
+        }
+        !tracker.is_closed()
+    };
+    record();
+    async move {
+        while record() {
+            tokio::time::sleep(CENSUS_EVERY).await;
+        }
+    }
+}
+
+/// The daemon is about to leave cleanly without a grace period, so peers can get its locks in the recorded epoch.
+pub(in super::super) fn release_early(ledger: &Ledger) {
+    ledger.set(Field::Epoch, ledger.get(Field::Epoch).saturating_sub(1));
+}
+
+fn recorded_census(ledger: &Ledger) -> Option<Census> {
+    let [epoch, admissions, peers] = [Field::Epoch, Field::Admissions, Field::Peers].map(|field| ledger.get(field));
+    (epoch != 0 && ledger.is_extended()).then_some(Census { epoch, admissions, peers })
+}
+
+/// The parts of a daemon that a reclaim involves.
+pub(super) struct Reclaim<'a> {
+    pub(super) fs: &'a Arc<Fs>,
+    pub(super) locks: &'a FileLocks,
+}
+
+impl Reclaim<'_> {
+    /// A file keeps all its locks or none. `note` is present after a restart.
+    pub(super) async fn run(&self, ledger: &Ledger, note: Option<&Note>) -> Reclaimed {
+        let all = match note {
+            Some(note) if !ledger.is_extended() => note.locks.iter().map(|held| held.granted()).collect(),
+            _ => ledger.granted(note.is_some()),
+        };
+        let protection = note.and_then(|note| note.protection);
+        let is_covered = || protection.is_some_and(|protection| self.locks.grace.covers(protection));
+        let (deadline, mut files) = (Instant::now() + RECLAIM_MAX, BTreeMap::<u64, Vec<Granted>>::new());
+        all.iter().for_each(|granted| files.entry(granted.node.0).or_default().push(*granted));
+        let retake = async |locks: &[Granted]| {
+            let retaken = async {
+                for granted in locks {
+                    self.locks.set(granted.node, granted.handle, granted.lock, None).await.ok()?;
+                }
+                locks.first().copied()
+            };
+            timeout_at(deadline, retaken).await.ok().flatten()
+        };
+        let retaken = futures_util::stream::iter(files.values()).map(|it| retake(it)).buffer_unordered(FILES_AT_ONCE);
+        let retaken: Vec<Granted> = retaken.filter_map(std::future::ready).collect().await;
+
+        let (mut kept, mut pinned): (HashSet<NodeId>, _) = (retaken.iter().map(|it| it.node).collect(), HashSet::new());
+        if !kept.is_empty() && !is_covered() {
+            let locks = all.iter().filter(|it| kept.contains(&it.node)).map(|it| (it.node, it.lock));
+            let contested = match since(ledger, protection) {
+                Some(census) => timeout_at(deadline, self.locks.witness.contested(census, locks)).await,
+                None => Ok(Err("the previous daemon has not recorded its membership")),
+            };
+            let contested = contested.unwrap_or(Err("a peer is not responding")).unwrap_or_else(|cause| {
+                tracing::warn!("cannot keep the file locks of the previous daemon: {cause}");
+                kept.clone()
+            });
+            let files =
+                futures_util::stream::iter(retaken).filter(|it| std::future::ready(!contested.contains(&it.node)));
+            let files = files.map(|file| self.pin(file, deadline)).buffer_unordered(FILES_AT_ONCE);
+            pinned = files.filter_map(std::future::ready).collect().await;
+            kept = pinned.iter().map(|ino: &InodeNo| NodeId(ino.get())).collect();
+        }
+        let (locks, lost): (Vec<_>, Vec<_>) = all.into_iter().partition(|granted| kept.contains(&granted.node));
+        let released = lost.iter().map(|granted| self.locks.released(granted.node, granted.handle));
+        futures_util::future::join_all(released).await;
+        Reclaimed { locks, pinned }
+    }
+
+    /// Takes a reference to the file, unless it has been deleted.
+    async fn pin(&self, file: Granted, deadline: Instant) -> Option<InodeNo> {
+        let (fs, ino, generation) = (Arc::clone(self.fs), InodeNo::new(file.node.0)?, file.generation?);
+        let (sender, pinned) = oneshot::channel();
+        // An operation of the filesystem must run to its end.
+        tokio::spawn(async move {
+            if fs.reopen(ino, generation, Orphan::Stale).await.is_ok() && sender.send(ino).is_err() {
+                fs.forget(ino, 1);
+            }
+        });
+        timeout_at(deadline, pinned).await.ok()?.ok()
+    }
+}
+
+/// The census after whose epoch peers can have been granted the locks.
+fn since(ledger: &Ledger, protection: Option<Protection>) -> Option<Census> {
+    // A restarting daemon releases its locks before its last epoch ends, and relies on the grace period meanwhile.
+    let is_expired = protection.is_some_and(|protection| now() >= protection.until());
+    recorded_census(ledger).map(|census| Census { epoch: census.epoch - u64::from(is_expired), ..census })
+}

@@ -1,0 +1,161 @@
+//! Locks and glimpses through which daemons talk to each other. Any master can carry them, whatever its release.
+
+use std::collections::HashMap;
+
+use dlm::{Class, GlimpseId, Input, LockId, Manner, Mode, Output, ResourceName};
+use node::runtime::member::Member;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+/// The resource of `class` that belongs to one incarnation.
+pub(super) fn resource_of(class: Class, node: dlm::NodeId) -> ResourceName {
+    ResourceName { class, number: u64::from(node.slot) << 32 | u64::from(node.generation), generation: 0 }
+}
+
+/// The locks of one protocol.
+pub(super) struct NodeLocks {
+    member: Member,
+    /// `None`: the node has left.
+    locks: Mutex<Option<HashMap<LockId, Entry>>>,
+    glimpses: Mutex<HashMap<GlimpseId, oneshot::Sender<Option<Vec<u8>>>>>,
+}
+
+struct Entry {
+    events: mpsc::UnboundedSender<Event>,
+    is_granted: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Event {
+    Granted,
+    Blocking,
+    Glimpsed(Glimpse),
+}
+
+/// A peer's glimpse, for [`NodeLocks::show`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Glimpse {
+    pub(super) asker: dlm::NodeId,
+    id: GlimpseId,
+}
+
+/// A lock, or a request for one. Dropping it releases or cancels it.
+pub(super) struct Held<'a> {
+    owner: &'a NodeLocks,
+    lock: LockId,
+    events: mpsc::UnboundedReceiver<Event>,
+}
+
+impl Held<'_> {
+    /// Waits for `event`. `None`: the request was refused, or the node has left.
+    pub(super) async fn until(&mut self, event: Event) -> Option<()> {
+        while self.events.recv().await? != event {}
+        Some(())
+    }
+
+    /// `None`: the node has left.
+    pub(super) async fn next_glimpse(&mut self) -> Option<Glimpse> {
+        loop {
+            if let Event::Glimpsed(glimpse) = self.events.recv().await? {
+                return Some(glimpse);
+            }
+        }
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.events.close();
+        let (lock, mut locks) = (self.lock, self.owner.locks.lock());
+        let Some(is_granted) = locks.as_ref().and_then(|locks| locks.get(&lock)).map(|entry| entry.is_granted) else {
+            return;
+        };
+        locks.iter_mut().filter(|_| is_granted).for_each(|locks| _ = locks.remove(&lock));
+        drop(locks);
+        self.owner.end(lock, is_granted);
+    }
+}
+
+impl NodeLocks {
+    pub(super) fn new(member: Member) -> Self {
+        Self { member, locks: Mutex::new(Some(HashMap::new())), glimpses: Mutex::default() }
+    }
+
+    /// This incarnation.
+    pub(super) fn me(&self) -> Option<dlm::NodeId> {
+        self.member.look(|node| node.locks().map(|locks| locks.me()))
+    }
+
+    fn end(&self, lock: LockId, is_granted: bool) {
+        self.member.lock(if is_granted { Input::Unlock { lock, value: None } } else { Input::Cancel { lock } }).ok();
+    }
+
+    /// Handles an event of the lock manager. Returns whether it concerned one of these locks or glimpses.
+    pub(super) fn on_event(&self, event: &Output) -> bool {
+        let lock = match event {
+            Output::Glimpsed { glimpse, value } => {
+                let asker = self.glimpses.lock().remove(glimpse);
+                return asker.map(|asker| asker.send(value.as_deref().map(Vec::from))).is_some();
+            }
+            Output::Granted { lock, .. }
+            | Output::Refused { lock, .. }
+            | Output::Blocking { lock, .. }
+            | Output::Show { lock, .. } => *lock,
+            _ => return false,
+        };
+        let mut guard = self.locks.lock();
+        let Some(locks) = guard.as_mut() else { return false };
+        let Some(entry) = locks.get_mut(&lock) else { return false };
+        match *event {
+            Output::Blocking { .. } => _ = entry.events.send(Event::Blocking),
+            Output::Show { asker, glimpse, .. } => {
+                _ = entry.events.send(Event::Glimpsed(Glimpse { asker, id: glimpse }))
+            }
+            Output::Granted { .. } if entry.events.send(Event::Granted).is_ok() => entry.is_granted = true,
+            _ => {
+                locks.remove(&lock);
+                drop(guard);
+                if matches!(event, Output::Granted { .. }) {
+                    self.end(lock, true);
+                }
+            }
+        }
+        true
+    }
+
+    /// Releases all locks, and takes no more.
+    pub(super) fn close(&self) {
+        let mut locks: Vec<_> = self.locks.lock().take().into_iter().flatten().collect();
+        locks.sort_unstable_by_key(|(lock, _)| *lock);
+        locks.into_iter().for_each(|(lock, entry)| self.end(lock, entry.is_granted));
+        self.glimpses.lock().clear();
+    }
+
+    pub(super) async fn acquire(&self, name: ResourceName, mode: Mode, try_only: bool) -> Option<Held<'_>> {
+        self.locks.lock().as_ref()?;
+        let ((sender, events), mut id) = (mpsc::unbounded_channel(), None);
+        let requested = self.member.new_lock(|lock| {
+            self.locks.lock().as_mut().map(|locks| locks.insert(lock, Entry { events: sender, is_granted: false }));
+            id = Some(lock);
+            Input::Request { lock, name, mode, manner: Manner { try_only, alternate: None } }
+        });
+        let mut held = Held { owner: self, lock: id?, events };
+        requested.ok()?;
+        held.until(Event::Granted).await.map(|()| held)
+    }
+
+    /// What the exclusive holder of `name` shows. `None`: there is none.
+    pub(super) async fn glimpse(&self, name: ResourceName) -> Option<Vec<u8>> {
+        let (sender, value) = oneshot::channel();
+        let ask = |glimpse| {
+            self.glimpses.lock().insert(glimpse, sender);
+            Input::Glimpse { glimpse, name }
+        };
+        self.member.new_glimpse(ask).ok()?;
+        value.await.ok()?
+    }
+
+    pub(super) fn show(&self, glimpse: Glimpse, value: Option<Vec<u8>>) {
+        self.member.lock(Input::Show { asker: glimpse.asker, glimpse: glimpse.id, value }).ok();
+    }
+}

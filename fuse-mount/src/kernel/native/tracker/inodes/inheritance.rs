@@ -1,0 +1,128 @@
+//! Loads the tables of the previous daemon, and determines what it has lost.
+//!
+//! Each loss is recorded before its evidence is removed, so the next daemon finds it if this one dies meanwhile.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::super::super::super::{Lock, NodeId};
+use super::super::super::ledger::{Field, Ledger, Table};
+use super::super::changes::Changes;
+use super::super::locks::Locks;
+use super::super::losses::Losses;
+use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
+use super::super::users::settle_authors;
+use super::{
+    FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, NEW, OWES_ERROR, STALE, UNSYNCED, WRITABLE, untagged,
+};
+
+impl Inodes {
+    /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
+    pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
+        let (inodes, handles, aliases, unsynced) = Default::default();
+        let (locks, changes) = (Locks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
+        let losses = Losses::load(Arc::clone(&ledger));
+        let mut all = Self { ledger, inodes, handles, aliases, unsynced, locks, changes, losses };
+        for record in all.ledger.records(Table::Inodes) {
+            let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
+            if !is_synced && record.get(FLAGS) & NEW != 0 {
+                record.mark(FLAGS, STALE, true);
+            }
+            if id != untagged(id) && record.get(FLAGS) & STALE == 0 {
+                all.aliases.insert(untagged(id), id);
+            }
+            all.inodes.insert(id, Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) });
+        }
+        for record in all.ledger.records(Table::Handles) {
+            all.insert_handle(Handle { record });
+        }
+        all.settle_changes(is_synced);
+        if !all.inodes.contains_key(&NodeId::ROOT) {
+            all.bind(NodeId::ROOT, 0, None);
+        }
+        all
+    }
+
+    fn settle_changes(&mut self, is_synced: bool) {
+        let pending = if is_synced { Vec::new() } else { self.changes.pending() };
+        for subject in &pending {
+            let id = subject.node();
+            if subject.has(ENTRY) {
+                self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
+                self.owe_errors(id);
+            } else {
+                self.lose_changes(id);
+            }
+        }
+        let has_device_failed = !is_synced && self.ledger.get(Field::HasDeviceFailed) != 0;
+        for id in self.inodes.keys().copied().collect::<Vec<_>>() {
+            let is_unsynced = self.inodes.get(&id).is_some_and(|inode| inode.has(UNSYNCED));
+            if has_device_failed && is_unsynced && !self.is_directory(id) {
+                self.lose_changes(id);
+            }
+            if !is_synced && self.inodes.get(&id).is_some_and(|inode| inode.has(NEW)) {
+                self.revoke(id, WRITABLE);
+            }
+            self.mark(id, UNSYNCED | NEW, false);
+            if self.inodes.get(&id).is_some_and(|inode| !inode.has(OWES_ERROR)) {
+                self.remove_if_forgotten(id);
+            }
+        }
+        self.ledger.set(Field::HasDeviceFailed, 0);
+        settle_authors(&self.ledger, !pending.is_empty());
+        self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
+    }
+
+    /// Acknowledged changes of a file may have been lost.
+    pub(in super::super) fn lose_changes(&mut self, id: NodeId) {
+        self.record_loss(id, LOST_CHANGES);
+        self.owe_errors(id);
+        self.revoke(id, WRITABLE);
+    }
+
+    fn owe_errors(&self, id: NodeId) {
+        self.ledger.set(Field::OwesSyncError, 1);
+        self.mark(id, OWES_ERROR, true);
+        self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, OWES_ERROR, true));
+    }
+
+    fn record_loss(&mut self, id: NodeId, what: u64) {
+        let path = self.changes.path(id);
+        match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
+            // Every path leads through the root, including that of `lunfs clear`.
+            _ if id == NodeId::ROOT => self.losses.add(id, hash(b""), ENTRY | what | ENFORCED, b"/"),
+            Some(inode) => self.losses.add(untagged(id), inode.record.get(GENERATION), what | ENFORCED, &path),
+            // A stale inode fails anyway, and another file may get its number and generation.
+            None => self.losses.add(untagged(id), u64::MAX, what, &path),
+        }
+    }
+
+    /// Ends the file locks of the previous daemon, except on the files of `restored`. Returns the number of files that
+    /// have lost locks. A process may write through another description than the one that it has locked.
+    pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
+        let kept: HashSet<NodeId> =
+            restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
+        let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.locks.handles(handle.node()).next().is_some();
+        let locked: HashSet<NodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
+        let lost: Vec<NodeId> = locked.difference(&kept).copied().collect();
+        for id in lost.iter().copied() {
+            self.record_loss(id, LOST_LOCKS);
+            self.locks
+                .handles(id)
+                .filter_map(|it| self.handles.get(&it))
+                .for_each(|it| it.record.mark(FLAGS, LOCKED, true));
+            self.revoke(id, WRITABLE | LOCKED);
+            self.locks.remove(id, |_, _| true);
+            self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
+        }
+        if !is_recorded {
+            restored.iter().for_each(|(handle, lock)| self.lock(*handle, *lock));
+        }
+        lost.len()
+    }
+
+    /// A RELEASE waits for this daemon. The description has given up its locks, so it has lost none.
+    pub(in super::super) fn unlock_released(&mut self, number: u64) {
+        self.change_locks(number, |locks, id| locks.remove(id, |_, through| through == number));
+    }
+}

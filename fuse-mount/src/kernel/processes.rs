@@ -1,0 +1,118 @@
+//! The processes of this host, as `/proc` shows them. All calls may block, and none sends a request to a FUSE mount.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path};
+
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use rustix::time::{ClockId, clock_gettime};
+
+/// Where cgroup v2 is mounted: alone, or beside v1.
+const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+
+/// The device number of a filesystem.
+pub(crate) type Device = (u32, u32);
+
+/// A process that has not exited.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Running {
+    pub(super) pid: u32,
+    pub(super) parent: u32,
+    /// On the clock of [`now_ticks`]. It distinguishes processes with the same PID.
+    pub(super) started: u64,
+    pub(super) name: String,
+}
+
+/// The time since the boot, in clock ticks.
+pub(super) fn now_ticks() -> u64 {
+    let (now, rate) = (clock_gettime(ClockId::Boottime), rustix::param::clock_ticks_per_second());
+    now.tv_sec.unsigned_abs() * rate + now.tv_nsec.unsigned_abs() * rate / 1_000_000_000
+}
+
+pub(super) fn all() -> Vec<u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
+fn text(pid: u32, file: &str) -> Option<String> {
+    fs::read(format!("/proc/{pid}/{file}")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Blocks while the process closes files in exec(2).
+pub(super) fn running(pid: u32) -> Option<Running> {
+    parse_stat(pid, &text(pid, "stat")?)
+}
+
+fn parse_stat(pid: u32, stat: &str) -> Option<Running> {
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
+    // A process whose main thread has ended looks like a zombie.
+    let has_exited = matches!(*fields.first()?, "Z" | "X") && matches!(*fields.get(17)?, "0" | "1");
+    let (parent, started) = (fields.get(1)?.parse().ok()?, fields.get(19)?.parse().ok()?);
+    (!has_exited).then(|| Running { pid, parent, started, name: name.to_owned() })
+}
+
+/// The process of a thread, and that process's parent.
+pub(super) fn family(thread: u32) -> Option<(u32, u32)> {
+    let status = text(thread, "status")?;
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
+    field("Tgid:").zip(field("PPid:"))
+}
+
+/// Whether an open file, the working directory, the root or the executable of a process is on `device`.
+pub(super) fn has_open(pid: u32, device: Device) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path());
+    ["cwd", "root", "exe"].into_iter().map(|link| format!("/proc/{pid}/{link}").into()).chain(files).any(|link| {
+        rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT, StatxFlags::empty())
+            .is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
+    })
+}
+
+/// Whether a process has mapped a file of `device`. May block while it waits for a page.
+pub(super) fn has_mapped(pid: u32, (major, minor): Device) -> bool {
+    let device = format!("{major:02x}:{minor:02x}");
+    text(pid, "maps").is_some_and(|maps| maps.lines().any(|line| line.split(' ').nth(3) == Some(&device)))
+}
+
+/// The ID of a thread's control group. A group that is created later has a higher one.
+pub(super) fn control_group(thread: u32) -> Option<u64> {
+    let groups = text(thread, "cgroup")?;
+    let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
+    // The group is outside this cgroup namespace.
+    if path.components().any(|part| part == Component::ParentDir) {
+        return None;
+    }
+    let root = CGROUP_ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists())?;
+    Some(root.join(path).metadata().ok()?.ino())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn stat(name: &str, state: char, threads: u32) -> String {
+        format!("7 ({name}) {state} 3 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 4711 0 0\n")
+    }
+
+    #[test]
+    fn a_zombie_has_exited_unless_it_has_other_threads() {
+        assert_eq!(parse_stat(7, &stat("a", 'Z', 1)), None);
+        assert!(parse_stat(7, &stat("a", 'Z', 2)).is_some());
+        let own = running(std::process::id()).unwrap();
+        assert_eq!(family(rustix::thread::gettid().as_raw_pid().cast_unsigned()), Some((own.pid, own.parent)));
+        assert!(own.started <= now_ticks());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn a_name_cannot_forge_the_other_fields(name in "[() Z0-9\n]{0,15}", cut in 0_usize..80) {
+            let stat = stat(&name, 'S', 1);
+            prop_assert_eq!(parse_stat(7, &stat), Some(Running { pid: 7, parent: 3, started: 4711, name }));
+            parse_stat(7, stat.get(..cut).unwrap_or_default());
+        }
+    }
+}
