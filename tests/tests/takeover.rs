@@ -23,6 +23,9 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock};
 use serde_json::Value;
 
+#[path = "takeover/losses.rs"]
+mod losses;
+
 const PATIENCE: Duration = Duration::from_secs(120);
 const EIO: i32 = 5;
 const ESTALE: i32 = 116;
@@ -38,6 +41,10 @@ struct Pair {
 
 impl Pair {
     fn new(name: &'static str) -> Self {
+        Self::with_options(name, "defaults")
+    }
+
+    fn with_options(name: &'static str, options: &str) -> Self {
         let watchdog = Watchdog::minutes(name, need::amount(5, 30));
         need::root_and_fuse();
         need::tools(&["python3", "flock"]);
@@ -47,7 +54,7 @@ impl Pair {
         let scratch = Scratch::new(name);
         let volume = Volume::make(scratch.path("volume.img"), "512M", &["-j", "3", "-J", "8"]);
         let peer = Mount::foreground(&volume, &scratch.path("peer"), "node=peer");
-        let node = Detached::mount(volume.image(), scratch.path("node"), "node=node,commit=600");
+        let node = Detached::mount(volume.image(), scratch.path("node"), &format!("node=node,commit=600,{options}"));
         Self { node, peer, volume, scratch, _watchdog: watchdog }
     }
 
@@ -199,10 +206,10 @@ fn a_deleted_file_is_stale_and_never_the_file_in_its_block() {
 }
 
 #[test]
-fn descriptors_that_have_lost_writes_or_locks_fail_and_dirty_pages_are_discarded() {
+fn with_on_loss_continue_only_descriptors_that_have_lost_writes_or_locks_fail() {
     // Older kernels make the daemon commit as soon as it is idle.
     need::linux_at_least((6, 18), "changes that stay uncommitted");
-    let pair = Pair::new("takeover-losses");
+    let pair = Pair::with_options("takeover-losses", "on_loss=continue");
     fs::create_dir(pair.peer.path("dir")).unwrap();
     let [written, locked, unlocked, mapped] =
         ["written", "locked", "unlocked", "mapped"].map(|it| pair.file(it, "original"));
@@ -216,7 +223,10 @@ fn descriptors_that_have_lost_writes_or_locks_fail_and_dirty_pages_are_discarded
     let created = File::create_new(pair.node.path("dir/created")).unwrap();
     writer.write_all_at(b"UNSYNCED", 0).unwrap();
 
-    pair.without_daemon(|| writable(&pair.peer.path("mapped")).write_all_at(b"peer", 4).unwrap());
+    pair.without_daemon(|| {
+        writable(&pair.peer.path("mapped")).write_all_at(b"peer", 4).unwrap();
+        flock(File::open(pair.peer.path("locked")).unwrap(), FlockOperation::LockExclusive).unwrap();
+    });
     for _ in 0..2 {
         assert_eq!([errno(writer.write_at(b"x", 0)), errno(writer.sync_all()), errno(read(&writer))], [EIO; 3]);
         assert_eq!([errno(mapped_file.sync_all()), errno(created.sync_all())], [EIO; 2]);
@@ -373,6 +383,7 @@ fn references_survive_an_eviction() {
     assert_eq!(read(&open).unwrap(), "before");
     nodes.hosts().cut(Cut::Node(0));
     fs::write(other.join("file"), "afterwards").unwrap();
+    flock(File::open(other.join("locked")).unwrap(), FlockOperation::LockExclusive).unwrap();
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| read(&open));
         until("the evicted daemon has exited", PATIENCE, || matches!(process_state(old), None | Some('Z')));

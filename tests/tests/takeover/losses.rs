@@ -1,0 +1,310 @@
+//! A program sees every change and lock that it was granted, or gets errors until it is restarted.
+
+use super::*;
+
+/// A process that runs Python expressions; see `program.py`.
+struct Program(Child);
+
+impl Program {
+    fn on(dir: &Path) -> Self {
+        Self(started(Command::new("python3").args(["-c", include_str!("program.py")]).arg(dir).current_dir("/")))
+    }
+
+    fn eval(&mut self, expression: &str) -> String {
+        writeln!(self.0.stdin.as_mut().unwrap(), "{expression}").unwrap();
+        let mut line = String::new();
+        BufReader::new(self.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        assert!(!line.is_empty(), "the program has ended at {expression}");
+        line.trim_end().to_owned()
+    }
+
+    #[track_caller]
+    fn succeeds(&mut self, expressions: &[&str]) {
+        for expression in expressions {
+            let result = self.eval(expression);
+            assert!(!result.starts_with('E'), "{expression}: {result}");
+        }
+    }
+
+    #[track_caller]
+    fn gets(&mut self, result: &str, expressions: &[&str]) {
+        for expression in expressions {
+            assert_eq!(self.eval(expression), result, "{expression}");
+        }
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).ok();
+    }
+}
+
+impl Pair {
+    fn lunfs(&self, command: &str) -> lunfs_tests::command::Outcome {
+        run(need::lunfs(), [command.as_ref(), "--json".as_ref(), self.node.dir().as_os_str()])
+    }
+
+    /// What status shows of the node's loss, once `is_current` holds for that.
+    #[track_caller]
+    fn loss(&self, is_current: impl Fn(&Value) -> bool) -> Value {
+        let mut loss = Value::Null;
+        until("status shows the loss", PATIENCE, || {
+            let status: Value = serde_json::from_str(&self.lunfs("status").stdout).unwrap();
+            let reports = status["volumes"][self.node.dir().to_str().unwrap()]["faults"]["reports"].as_array();
+            loss = reports.and_then(|all| all.first()).map_or(Value::Null, |report| report["loss"].clone());
+            is_current(&loss)
+        });
+        loss
+    }
+
+    fn lost_paths(&self) -> Vec<String> {
+        let files = &self.loss(Value::is_object)["files"];
+        files.as_array().unwrap().iter().map(|file| file["path"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Returns when the peer has recovered the node, and so its locks are free.
+    fn await_recovery(&self) {
+        run("flock", [self.peer.path("probe").as_os_str(), "true".as_ref()]).ok();
+    }
+
+    /// A program that holds the lock for [`Pair::await_recovery`], and so always loses one.
+    fn holder_of_probe(&self) -> Program {
+        self.file("probe", "");
+        let mut program = Program::on(self.node.dir());
+        program.succeeds(&["fcntl.flock(fd('probe'), fcntl.LOCK_EX)"]);
+        program
+    }
+}
+
+#[test]
+fn lost_changes_fail_and_the_node_refuses_changes_until_the_program_and_its_children_have_exited() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-changes");
+    fs::create_dir(pair.peer.path("dir")).unwrap();
+    for name in ["written", "chmod", "log", "dir/removed", "dir/moved", "dir/kept"] {
+        pair.file(name, "original");
+    }
+    let mut program = Program::on(pair.node.dir());
+    program.succeeds(&[
+        "fd('log')",
+        "write('written', 'new')",
+        "os.chmod(at('chmod'), 0o600)",
+        "write('dir/made', '')",
+    ]);
+    program.succeeds(&["os.unlink(at('dir/removed'))", "os.rename(at('dir/moved'), at('dir/target'))"]);
+    pair.node.crash();
+
+    let check = |program: &mut Program| {
+        program.gets("EIO", &["read('written')", "os.stat(at('chmod'))", "os.listdir(at('dir'))"]);
+        for name in ["made", "removed", "moved", "target"] {
+            program.gets("EIO", &[&format!("os.stat(at('dir/{name}'))")]);
+        }
+        program.gets("original", &["read('dir/kept')", "read('log')"]);
+        program.gets("ENOENT", &["read('dir/never')"]);
+        program.gets("EIO", &["os.write(fd('log'), b'x')", "write('other', '')", "os.unlink(at('log'))"]);
+        program.gets("False", &["shell(f'mkdir {ROOT}/child') == 0"]);
+        assert_eq!(errno(fs::write(pair.node.path("log"), "")), EIO);
+    };
+    check(&mut program);
+    let lost = ["/chmod", "/dir/made", "/dir/moved", "/dir/removed", "/dir/target", "/written"];
+    assert_eq!(pair.lost_paths(), lost);
+    assert_eq!(pair.loss(Value::is_object)["processes"][0]["pid"], program.0.id());
+    fs::write(pair.peer.path("from the peer"), "").unwrap();
+    pair.restart();
+    check(&mut program);
+    pair.node.crash();
+    check(&mut program);
+
+    let child: u32 = program.eval("subprocess.Popen(['sleep', '600']).pid").parse().unwrap();
+    pair.loss(|loss| loss["process_count"] == 2);
+    drop(program);
+    assert_eq!(errno(fs::read(pair.node.path("written"))), EIO);
+    lunfs_tests::scratch::kill(child);
+    until("the child has exited", PATIENCE, || matches!(process_state(child), None | Some('Z')));
+    assert_eq!(fs::read(pair.node.path("written")).unwrap(), b"original");
+    writable(&pair.node.path("written")).sync_all().unwrap();
+    assert_eq!(names(&pair.node.path("dir")), ["kept", "moved", "removed"]);
+    fs::write(pair.node.path("other"), "").unwrap();
+    pair.loss(|loss| loss["is_refusing"] == false);
+    assert_eq!(pair.lost_paths(), lost);
+    pair.lunfs("clear").ok();
+    pair.loss(Value::is_null);
+    pair.end();
+}
+
+#[test]
+fn an_author_without_open_files_is_refused_until_the_operator_clears_the_loss() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-author");
+    pair.file("file", "original");
+    let mut program = Program::on(pair.node.dir());
+    program
+        .succeeds(&["(t := __import__('threading').Thread(target=write, args=('file', 'new')), t.start(), t.join())"]);
+    pair.node.crash();
+    program.gets("EIO", &["read('file')", "write('other', '')"]);
+    pair.lunfs("clear").ok();
+    program.gets("original", &["read('file')"]);
+    program.succeeds(&["write('other', '')", "os.fsync(fd('file'))"]);
+    drop(program);
+    pair.end();
+}
+
+#[test]
+fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-no-users");
+    let path = pair.file("file", "original");
+    bash(r#"echo new >"$1""#, [&path]).ok();
+    pair.node.crash();
+    let file = writable(&path);
+    assert_eq!((errno(file.sync_all()), read(&file).unwrap().as_str()), (EIO, "original"));
+    file.sync_all().unwrap();
+    assert_eq!(pair.lost_paths(), ["/file"]);
+    drop(file);
+    pair.end();
+}
+
+#[test]
+fn locks_that_no_peer_has_contested_and_completed_writes_survive_without_an_error() {
+    let pair = Pair::new("loss-none");
+    for name in ["flock", "ranges", "ofd", "closed", "image", "probe", "elsewhere"] {
+        pair.file(name, vec![0; 16384]);
+    }
+    let (mut program, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));
+    // A use before the crash contests nothing.
+    peer.succeeds(&["fcntl.flock(fd('flock'), fcntl.LOCK_EX)", "os.close(files.pop('flock'))"]);
+    program
+        .succeeds(&["fcntl.flock(fd('flock'), fcntl.LOCK_EX)", "lock('ofd', fcntl.F_RDLCK, 5, 1, fcntl.F_OFD_SETLK)"]);
+    program.succeeds(&["lock('ranges', fcntl.F_WRLCK, 0, 100)", "lock('ranges', fcntl.F_UNLCK, 10, 80)"]);
+    program.succeeds(&["lock('closed', fcntl.F_WRLCK, 0, 0)", "fd('image', os.O_RDWR | os.O_DIRECT)"]);
+    program.succeeds(&["write('made', 'synced')", "os.fsync(fd('made'))"]);
+    program.succeeds(&["os.pwrite(fd('image'), page(b'first'), 0)", "os.fdatasync(fd('image'))"]);
+    program.succeeds(&["os.pwrite(fd('image'), page(b'unflushed'), 4096)"]);
+    let holder = pair.holder_of_probe();
+    pair.without_daemon(|| {
+        drop(holder);
+        program.succeeds(&["os.close(os.dup(fd('closed')))"]);
+        pair.await_recovery();
+        peer.succeeds(&["lock('ofd', fcntl.F_RDLCK, 5, 1)", "lock('ranges', fcntl.F_WRLCK, 200, 1)"]);
+        peer.succeeds(&["lock('ofd', fcntl.F_UNLCK, 0, 0)", "fcntl.flock(fd('elsewhere'), fcntl.LOCK_EX)"]);
+    });
+    for is_last in [false, true] {
+        program.gets("b'unflushed'", &["os.pread(os.open(at('image'), os.O_RDONLY), 9, 4096)"]);
+        program.succeeds(&["os.pwrite(fd('flock'), b'x', 0)", "os.pwrite(fd('image'), page(b'x'), 0)"]);
+        program.succeeds(&["write('other', read('made'))", "os.fsync(fd('flock'))", "os.fsync(fd('other'))"]);
+        peer.gets(
+            "EAGAIN",
+            &["fcntl.flock(fd('flock'), fcntl.LOCK_SH | fcntl.LOCK_NB)", "lock('ofd', fcntl.F_WRLCK, 5, 1)"],
+        );
+        peer.gets("(1, 0, 10)", &["lock('ranges', fcntl.F_WRLCK, 0, 50, fcntl.F_GETLK)"]);
+        peer.gets("(1, 90, 10)", &["lock('ranges', fcntl.F_WRLCK, 10, 100, fcntl.F_GETLK)"]);
+        peer.succeeds(&["lock('closed', fcntl.F_WRLCK, 0, 0)"]);
+        (!is_last).then(|| pair.node.crash());
+    }
+    pair.loss(Value::is_null);
+    drop(program);
+    peer.succeeds(&["fcntl.flock(fd('flock'), fcntl.LOCK_EX)", "lock('ranges', fcntl.F_WRLCK, 0, 0, fcntl.F_SETLKW)"]);
+    drop(peer);
+    pair.end();
+}
+
+#[test]
+fn a_lock_is_lost_if_a_peer_has_held_or_tested_it_or_has_deleted_its_file() {
+    let pair = Pair::new("loss-locks");
+    for name in ["tested", "deleted", "kept", "mapped"] {
+        pair.file(name, "original");
+    }
+    let (mut program, mut peer) = (pair.holder_of_probe(), Program::on(pair.peer.dir()));
+    program.succeeds(&["lock('tested', fcntl.F_RDLCK, 100, 1, fcntl.F_OFD_SETLK)"]);
+    program.succeeds(&["fcntl.flock(fd('deleted'), fcntl.LOCK_EX)", "fcntl.flock(fd('kept'), fcntl.LOCK_EX)"]);
+    program.succeeds(&["files.update(map=mmap.mmap(fd('mapped'), 8))"]);
+    pair.without_daemon(|| {
+        pair.await_recovery();
+        peer.gets("(2, 100, 1)", &["lock('tested', fcntl.F_WRLCK, 100, 1, fcntl.F_OFD_GETLK)"]);
+        peer.succeeds(&["os.unlink(at('deleted'))"]);
+    });
+    assert_eq!(pair.lost_paths(), ["/deleted", "/probe", "/tested"]);
+    program.gets("EIO", &["os.pread(fd('probe'), 1, 0)", "read('tested')", "os.write(fd('kept'), b'x')"]);
+    program.gets("EIO", &["files['map'].write(b'stored') and files['map'].flush()"]);
+    peer.gets("original", &["read('mapped')"]);
+    peer.gets("EAGAIN", &["fcntl.flock(fd('kept'), fcntl.LOCK_EX | fcntl.LOCK_NB)"]);
+    peer.succeeds(&["lock('tested', fcntl.F_WRLCK, 0, 0)"]);
+    program.succeeds(&["fcntl.flock(fd('kept'), fcntl.LOCK_UN)"]);
+    peer.succeeds(&["fcntl.flock(fd('kept'), fcntl.LOCK_EX | fcntl.LOCK_NB)"]);
+    pair.lunfs("clear").ok();
+    program.gets("EIO", &["os.write(fd('probe'), b'x')"]);
+    program.succeeds(&["os.write(fd('kept'), b'x')", "write('probe', '')"]);
+    drop((program, peer));
+    pair.end();
+}
+
+#[test]
+fn locks_are_lost_if_a_node_has_come_and_gone_and_kept_if_it_has_stayed() {
+    let pair = Pair::new("loss-membership");
+    let image = pair.scratch.path("link.img");
+    fs::hard_link(pair.volume.image(), &image).unwrap();
+    let (mut program, mut third) = (Program::on(pair.node.dir()), None);
+    pair.file("file", "");
+    program.succeeds(&["fcntl.flock(fd('file'), fcntl.LOCK_EX)"]);
+    pair.without_daemon(|| third = Some(Detached::mount(&image, pair.scratch.path("third"), "node=third")));
+    program.succeeds(&["os.write(fd('file'), b'x')", "os.fsync(fd('file'))"]);
+    pair.without_daemon(|| {
+        let third = third.take().unwrap();
+        run("flock", [third.path("file").as_os_str(), "true".as_ref()]).ok();
+        third.umount();
+    });
+    program.gets("EIO", &["os.write(fd('file'), b'x')"]);
+    drop(program);
+    pair.end();
+}
+
+#[test]
+fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_user() {
+    let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
+    let Some(root) = roots.into_iter().find(|root| root.join("cgroup.controllers").exists()) else {
+        need::skip("needs cgroup v2")
+    };
+    let pair = Pair::new("loss-cgroup");
+    pair.file("mapped", "original");
+    let (mut user, mut database) = (Program::on(pair.node.dir()), Program::on(pair.node.dir()));
+    user.succeeds(&["os.chdir(ROOT)"]);
+    database.succeeds(&["files.update(map=mmap.mmap(fd('mapped'), 8))", "files['map'].write(b'DIRTY')"]);
+    pair.node.crash();
+
+    let group = root.join(format!("lunfs-test-{}", std::process::id()));
+    fs::create_dir(&group).unwrap();
+    let procs = group.join("cgroup.procs");
+    let mut restarted = Program::on(pair.node.dir());
+    restarted.gets("EIO", &["write('new', '')"]);
+    fs::write(&procs, restarted.0.id().to_string()).unwrap();
+    restarted.succeeds(&["write('new', 'text')"]);
+    restarted.gets("EIO", &["read('mapped')"]);
+    drop(database);
+    until("the old mapping is gone", PATIENCE, || restarted.eval("read('mapped')") == "original");
+    restarted.succeeds(&["(map := mmap.mmap(fd('mapped'), 8)).write(b'restarts') and map.flush()"]);
+    assert_eq!(fs::read(pair.peer.path("mapped")).unwrap(), b"restarts");
+    user.gets("EIO", &["read('mapped')", "os.stat('mapped')", "write('new', '')"]);
+    user.gets("False", &[&format!("shell(f'echo $$ >{} && touch {{ROOT}}/new') == 0", procs.display())]);
+    drop((user, restarted));
+    fs::remove_dir(&group).unwrap();
+    pair.end();
+}
+
+#[test]
+fn a_service_writes_again_although_another_user_keeps_the_refusal_in_force() {
+    let pair = Pair::with_options("loss-service", "services");
+    let script = r#"while :; do echo $$ >"$LUNFS_MOUNT/pid" && sync "$LUNFS_MOUNT/pid"; sleep 0.2; done"#;
+    bash(r#""$1" service add "$2" writer -- sh -c "$3""#, [need::lunfs(), pair.node.dir(), Path::new(script)]).ok();
+    let (mut user, mut old) = (pair.holder_of_probe(), String::new());
+    let pid = || fs::read_to_string(pair.peer.path("pid")).unwrap_or_default();
+    until("the service writes", PATIENCE, || {
+        old = pid();
+        !old.is_empty()
+    });
+    pair.without_daemon(|| pair.await_recovery());
+    until("the restarted service writes", PATIENCE, || ![String::new(), old.clone()].contains(&pid()));
+    user.gets("EIO", &["write('other', '')"]);
+    drop(user);
+    pair.end();
+}
