@@ -3,6 +3,7 @@
 use tokio::sync::MutexGuard;
 
 use super::{Fs, OpFuture};
+use crate::glock::service::{Mode, Name};
 use crate::journal::Unsynced;
 use crate::ops::handle::{self, Orphan};
 use crate::types::{Attr, InodeNo};
@@ -20,6 +21,12 @@ impl Fs {
     #[must_use]
     pub fn unsynced(&self, ino: InodeNo) -> Unsynced {
         self.volume.journal.unsynced(ino)
+    }
+
+    /// Whether this node holds an inode's glock, so that no other node can have an unwritten change of it.
+    #[must_use]
+    pub fn holds_glock(&self, ino: InodeNo) -> bool {
+        self.volume.glocks.has(Name::inode(ino), Mode::Shared)
     }
 
     /// Ready when changes have been written since the previous call. For one caller.

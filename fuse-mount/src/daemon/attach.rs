@@ -7,7 +7,7 @@ use std::sync::Arc;
 use block::claim::Claim;
 use cluster::id::Tick;
 use fs_core::fs::Fs;
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, join_all};
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ use super::{Places, again, superblock};
 use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::handlers::Handlers;
-use crate::host::FileLocks;
+use crate::host::{FileLocks, KernelHost};
 use crate::kernel::{Ledger, Session, Tracker, TransportOptions};
 use crate::system::leftover;
 use crate::system::mountinfo::FsId;
@@ -169,6 +169,24 @@ pub(super) fn start_tracking(
     if is_inherited {
         runtime.block_on(is_protected).ok();
     }
+}
+
+/// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their locks.
+pub(super) fn watch_peers(runtime: &Runtime, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
+    let (runtime, tracker) = (runtime.handle().clone(), Arc::downgrade(tracker));
+    let locks = host.file_locks.get().map(Arc::downgrade).unwrap_or_default();
+    let on_failure = move || {
+        let Some((tracker, locks)) = tracker.upgrade().zip(locks.upgrade()) else { return };
+        let files = tracker.doubt_mappings();
+        if !files.is_empty() {
+            let locked = runtime.spawn_blocking(move || tracker.revoke_mappings(&files, (fs.major, fs.minor)));
+            runtime.spawn(async move {
+                let locked = locked.await.unwrap_or_default();
+                join_all(locked.into_iter().map(|(node, handle)| locks.released(node, handle))).await
+            });
+        }
+    };
+    host.on_peer_failed.set(Box::new(on_failure)).ok();
 }
 
 pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inheritance>) {

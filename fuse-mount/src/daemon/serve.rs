@@ -18,7 +18,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
 use super::Places;
-use super::attach::{Attached, attach, log_start, start_tracking, take_over};
+use super::attach::{Attached, attach, log_start, start_tracking, take_over, watch_peers};
 use super::control::{Served, Socket};
 use super::detach::Reporter;
 use super::faults::{Keeper, Sources};
@@ -115,6 +115,7 @@ pub(super) fn serve(
         tracker.clone_from(&attached.tracker);
         let inheritance = attached.inheritance.take();
         if let Some((tracker, locks)) = tracker.as_ref().zip(locks.as_ref()) {
+            host.iter().for_each(|host| watch_peers(runtime, host, tracker, attached.fs));
             start_tracking(runtime, (&fs, tracker, locks), inheritance.as_ref());
         }
         background = Some(runtime.spawn(Arc::clone(&fs).background()));

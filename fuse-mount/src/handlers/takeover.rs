@@ -83,6 +83,10 @@ impl Successor for Continuation {
             .unwrap_or_default()
     }
 
+    fn holds_glock(&self, node: NodeId) -> bool {
+        self.handlers.inode(node).is_ok_and(|ino| self.handlers.fs.holds_glock(ino))
+    }
+
     fn has_device_failed(&self) -> bool {
         matches!(self.handlers.fs.withdrawn(), Some(FsError::Device(error)) if matches!(*error, DeviceError::Io { .. }))
     }

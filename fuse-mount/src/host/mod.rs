@@ -9,9 +9,12 @@ mod witness;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
+use cluster::epoch::Epoch;
+use cluster::id::NodeId;
 use fs_core::glock::service::{Done, Recall};
 use node::runtime::member::Member;
 use node::runtime::{Gate, Host};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache};
@@ -26,13 +29,22 @@ pub(crate) struct KernelHost {
     pub(crate) cache: Arc<KernelCache>,
     /// Set when the node has joined.
     pub(crate) file_locks: OnceLock<Arc<FileLocks>>,
+    /// Called before this node is granted a lock of a peer that has failed. Must not block.
+    pub(crate) on_peer_failed: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    epoch: Mutex<Option<Epoch>>,
 }
 
 impl KernelHost {
     pub(crate) fn new(runtime: Handle) -> Result<Self, MountError> {
         let cache = KernelCache::new(&node::linux::under_way::name(std::process::id()));
         let cache = Arc::new(cache.map_err(MountError::system("setting up the record of cached inodes"))?);
-        Ok(Self { runtime, cache, file_locks: OnceLock::new() })
+        Ok(Self {
+            runtime,
+            cache,
+            file_locks: OnceLock::new(),
+            on_peer_failed: OnceLock::new(),
+            epoch: Mutex::default(),
+        })
     }
 }
 
@@ -40,6 +52,18 @@ impl Host for KernelHost {
     fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
         self.cache.lease.set(Arc::clone(lease)).ok();
         self.file_locks.set(Arc::new(FileLocks::new(member.clone(), Arc::clone(lease)))).ok();
+    }
+
+    fn on_epoch(&self, epoch: &Epoch, predecessor: Option<NodeId>) {
+        let Some(before) = self.epoch.lock().replace(epoch.clone()) else { return };
+        // An epoch that this node has missed may have evicted a node that was leaving.
+        let is_next = before.number.checked_add(1) == Some(epoch.number);
+        let has_left =
+            |node: NodeId| is_next && before.leaving.contains(node.slot) && epoch.victim(node.slot).is_none();
+        let has_failed = |node: &NodeId| !epoch.has(*node) && !has_left(*node) && Some(*node) != predecessor;
+        if before.members.iter().any(has_failed) {
+            self.on_peer_failed.get().inspect(|notify| notify());
+        }
     }
 
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {

@@ -68,10 +68,26 @@ pub(super) fn has_open(pid: u32, device: Device) -> bool {
     })
 }
 
-/// Whether a process has mapped a file of `device`. May block while it waits for a page.
-pub(super) fn has_mapped(pid: u32, (major, minor): Device) -> bool {
+/// The inodes of `device` that a process has mapped, and whether it can store to them. May block while the process
+/// waits for a page.
+fn mappings(pid: u32, (major, minor): Device) -> Vec<(u64, bool)> {
     let device = format!("{major:02x}:{minor:02x}");
-    text(pid, "maps").is_some_and(|maps| maps.lines().any(|line| line.split(' ').nth(3) == Some(&device)))
+    let mapping = |line: &str| match line.split(' ').take(5).collect::<Vec<_>>()[..] {
+        [_, access, _, on, inode] if on == device => {
+            Some((inode.parse().ok()?, access.contains('w') && access.ends_with('s')))
+        }
+        _ => None,
+    };
+    text(pid, "maps").unwrap_or_default().lines().filter_map(mapping).collect()
+}
+
+pub(super) fn has_mapped(pid: u32, device: Device) -> bool {
+    !mappings(pid, device).is_empty()
+}
+
+/// The inodes that a process has mapped shared and writable.
+pub(super) fn shared_mappings(pid: u32, device: Device) -> impl Iterator<Item = u64> {
+    mappings(pid, device).into_iter().filter_map(|(inode, is_shared)| is_shared.then_some(inode))
 }
 
 /// The ID of a thread's control group. A group that is created later has a higher one.

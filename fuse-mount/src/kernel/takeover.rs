@@ -53,6 +53,9 @@ pub(crate) trait Successor: Send + Sync {
     /// The path from the root by which this node has reached an inode; empty if it is unknown.
     fn path(&self, node: NodeId) -> Vec<u8>;
 
+    /// Whether no other node can have an unwritten change of an inode.
+    fn holds_glock(&self, node: NodeId) -> bool;
+
     /// Whether the node has withdrawn after an error of its disk.
     fn has_device_failed(&self) -> bool;
 

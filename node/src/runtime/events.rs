@@ -94,6 +94,8 @@ impl Core {
     fn on_epoch(&self, member: &Member, epoch: &Epoch) {
         let Some(node) = self.lifecycle.borrow().node() else { return };
         self.locks.enter(writer(node), epoch);
+        let predecessor = self.lifecycle.borrow().predecessor();
+        self.host.on_epoch(epoch, predecessor);
         let is_ready = if self.is_sole {
             epoch.victims.is_empty()
         } else {

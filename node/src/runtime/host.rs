@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use cluster::epoch::Epoch;
+use cluster::id::NodeId;
 use fs_core::glock::service::{Done, NothingOutside, Recall};
 
 use super::Gate;
@@ -13,6 +15,9 @@ use crate::status::FileLock;
 pub trait Host: Send + Sync + 'static {
     /// The node has become a member. Called once, before any lock is requested.
     fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
+    /// The node has entered an epoch, and has been granted no lock of a node that it evicts. `predecessor` is the
+    /// incarnation whose locks this node has kept by resuming.
+    fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
     /// The host is about to cache a range of an inode, whose glock the caller holds.
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
     /// Whether the host may have cached pages of an inode.

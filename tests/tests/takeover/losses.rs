@@ -260,6 +260,36 @@ fn locks_are_lost_if_a_node_has_come_and_gone_and_kept_if_it_has_stayed() {
 }
 
 #[test]
+fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have_lost() {
+    let pair = Pair::new("loss-shared-memory");
+    let (mut program, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));
+    let attach = |program: &mut Program, name: &str| {
+        program.succeeds(&[&format!("lock('{name}', fcntl.F_RDLCK, 0, 1)")]);
+        program.succeeds(&[&format!("maps.setdefault('{name}', mmap.mmap(fd('{name}'), 8))[:]")]);
+    };
+    for name in ["shared", "private", "unmapped"] {
+        pair.file(name, "original");
+    }
+    attach(&mut peer, "shared");
+    attach(&mut peer, "private");
+    peer.succeeds(&["lock('unmapped', fcntl.F_RDLCK, 0, 1)", "os.pread(fd('unmapped'), 8, 0)"]);
+    attach(&mut program, "shared");
+    program.succeeds(&["os.pwrite(fd('unmapped'), b'synced..', 0)", "os.fsync(fd('unmapped'))"]);
+    program.succeeds(&["maps['shared'].write(b'DIRTY')"]);
+    pair.node.crash();
+
+    peer.gets("b'original'", &["maps['private'][:]"]);
+    peer.gets("b'synced..'", &["os.pread(fd('unmapped'), 8, 0)"]);
+    // The kernel reports EFAULT where the program itself would get SIGBUS.
+    peer.gets("EFAULT", &["os.write(os.pipe()[1], maps['shared'])"]);
+    peer.gets("EIO", &["lock('shared', fcntl.F_RDLCK, 1, 1)"]);
+    // Neither node keeps a lock, so the next process knows that it has to rebuild the shared memory.
+    Program::on(pair.peer.dir()).succeeds(&["lock('shared', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]);
+    drop((program, peer));
+    pair.end();
+}
+
+#[test]
 fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_user() {
     let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
     let Some(root) = roots.into_iter().find(|root| root.join("cgroup.controllers").exists()) else {
@@ -271,6 +301,7 @@ fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_user() {
     user.succeeds(&["os.chdir(ROOT)"]);
     database.succeeds(&["files.update(map=mmap.mmap(fd('mapped'), 8))", "files['map'].write(b'DIRTY')"]);
     pair.node.crash();
+    database.gets("EIO", &["files['map'].flush()"]);
 
     let group = root.join(format!("lunfs-test-{}", std::process::id()));
     fs::create_dir(&group).unwrap();

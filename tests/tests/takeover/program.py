@@ -11,6 +11,7 @@ import sys
 ROOT = sys.argv[1]
 RANGE = "hhqqi4x"
 files = {}
+maps = {}
 
 
 def at(name):

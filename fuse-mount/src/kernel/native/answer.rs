@@ -219,7 +219,7 @@ impl Reply {
         // Before the answer: the number may be used again as soon as the kernel has it.
         self.requests.end(self.unique);
         match self.tracked.take() {
-            Some(tracked) => tracked.reply(-error, |errno| self.write(-errno, parts)),
+            Some(tracked) => tracked.reply(-error, |errno| self.write(-errno, if errno == 0 { parts } else { &[] })),
             None => self.write(error, parts),
         }
     }

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use super::super::super::takeover::{Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
-use super::super::ledger::{Field, Ledger, Record, Table};
+use super::super::ledger::{Field, Ledger, Record, Slot, Table, state};
 use super::changes::Changes;
 use super::locks::{self, Locks};
 use super::losses::Losses;
+use super::subject::{PENDING, Subject};
 
 mod inheritance;
 
@@ -116,13 +117,17 @@ pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
 }
 
 impl Ledger {
-    /// The recorded file locks. `is_synced`: their daemon has written all changes.
+    /// The recorded file locks, except those of files that have lost changes: other nodes must be able to recover such
+    /// a file. `is_synced`: the daemon has written all changes.
     pub(crate) fn granted(&self, is_synced: bool) -> Vec<Granted> {
         let gone = if is_synced { STALE } else { STALE | NEW };
         let inodes = self.records(Table::Inodes).into_iter().filter(|it| it.get(FLAGS) & gone == 0);
         let generations: HashMap<u64, u64> = inodes.map(|it| (it.get(ID), it.get(GENERATION))).collect();
         let generation = |id: NodeId| generations.get(&id.0).copied();
-        let all = locks::recorded(self);
+        let pending = Subject::all(self).filter(|it| !is_synced && it.has(PENDING)).map(Subject::node);
+        let failed = self.requests().into_iter().filter(|slot| slot.has(state::FAILED) && slot.is_writeback());
+        let lost: HashSet<NodeId> = pending.chain(failed.map(Slot::node)).collect();
+        let all = locks::recorded(self).filter(|(id, ..)| !lost.contains(id));
         all.map(|(id, handle, lock)| Granted { node: untagged(id), handle, lock, generation: generation(id) }).collect()
     }
 }
@@ -458,6 +463,21 @@ impl Inodes {
     /// FLUSH ends the owner's range locks.
     pub(super) fn flush(&mut self, number: u64, owner: u64) {
         self.change_locks(number, |locks, id| locks.remove(id, |held, _| !held.flock && held.owner == owner));
+    }
+
+    pub(super) fn locked_and_writable(&self) -> Vec<NodeId> {
+        self.locks.files().filter(|id| self.handles_of(*id).any(|handle| handle.has(WRITABLE))).collect()
+    }
+
+    /// Removes the locks of a file, and returns the handles that held them. It revokes those and the writable ones,
+    /// because a process may write through another description than the one that it has locked.
+    pub(super) fn end_locks(&mut self, id: NodeId) -> HashSet<u64> {
+        let holders: HashSet<u64> = self.locks.handles(id).collect();
+        holders.iter().for_each(|number| self.revoke_handle(*number));
+        self.revoke(id, WRITABLE | LOCKED);
+        self.locks.remove(id, |_, _| true);
+        self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
+        holders
     }
 
     fn change_locks(&mut self, number: u64, change: impl FnOnce(&mut Locks, NodeId)) {

@@ -50,6 +50,10 @@ impl Locks {
         Self { ledger, of }
     }
 
+    pub(super) fn files(&self) -> impl Iterator<Item = NodeId> {
+        self.of.keys().copied()
+    }
+
     /// The handles through which an inode is locked, with repetitions.
     pub(super) fn handles(&self, id: NodeId) -> impl Iterator<Item = u64> {
         self.of.get(&id).into_iter().flatten().map(|record| record.get(HANDLE))

@@ -4,6 +4,7 @@ mod changes;
 mod inodes;
 mod locks;
 mod losses;
+mod mappings;
 mod refusal;
 mod request;
 mod subject;
@@ -27,6 +28,7 @@ use super::stoppable::Stoppable;
 pub(super) use inodes::has_unsynced;
 pub(crate) use inodes::listed;
 use inodes::{Adoption, Inodes, untagged};
+use mappings::Doubts;
 use refusal::Threads;
 pub(super) use request::Tracked;
 use users::Users;
@@ -74,6 +76,7 @@ pub(crate) struct Tracker {
     resuming: Mutex<()>,
     /// Whether some file may have an alias or share its number with a stale inode.
     has_aliases: AtomicBool,
+    doubts: Doubts,
     threads: Mutex<Threads>,
     users: Users,
     /// Since when no user has been running.
@@ -134,6 +137,7 @@ impl Tracker {
             replay: OnceLock::new(),
             resuming: Mutex::new(()),
             has_aliases: AtomicBool::new(false),
+            doubts: Doubts::default(),
             threads: Mutex::default(),
             unused_since: Mutex::default(),
             refusal_ended: watch::Sender::default(),

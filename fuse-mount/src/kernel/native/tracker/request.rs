@@ -307,6 +307,13 @@ impl Tracked {
     /// Calls `send` with the error number of the reply, unless the request is left to the next daemon.
     pub(in super::super) fn reply(self, mut errno: i32, send: impl FnOnce(i32)) {
         let tracker = &*self.tracker;
+        if errno == 0
+            && self.opcode == Opcode::READ
+            && self.slot.locks_pages()
+            && !tracker.may_fill_pages(self.id(), self.slot.io().fh)
+        {
+            errno = Errno::IO.0;
+        }
         let intake = tracker.intake.read_recursive();
         let is_left = || errno == Errno::IO.0 && self.slot.is_repeatable() && tracker.service.is_superseded();
         if *intake == Intake::Closed || is_left() {

@@ -98,7 +98,7 @@ impl Inodes {
     }
 
     /// Ends the file locks of the previous daemon, except on the files of `restored`. Returns the number of files that
-    /// have lost locks. A process may write through another description than the one that it has locked.
+    /// have lost locks.
     pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
         let kept: HashSet<NodeId> =
             restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
@@ -107,13 +107,7 @@ impl Inodes {
         let lost: Vec<NodeId> = locked.difference(&kept).copied().collect();
         for id in lost.iter().copied() {
             self.record_loss(id, LOST_LOCKS);
-            self.locks
-                .handles(id)
-                .filter_map(|it| self.handles.get(&it))
-                .for_each(|it| it.record.mark(FLAGS, LOCKED, true));
-            self.revoke(id, WRITABLE | LOCKED);
-            self.locks.remove(id, |_, _| true);
-            self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
+            self.end_locks(id);
         }
         if !is_recorded {
             restored.iter().for_each(|(handle, lock)| self.lock(*handle, *lock));
