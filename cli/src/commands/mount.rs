@@ -109,6 +109,10 @@ Filesystem:
   coherence=cached|strict
                      let the kernel cache what no other node is changing
                      (default), or send every call to the daemon
+  on_loss=refuse|continue
+                     after a daemon has lost changes or locks, refuse changes
+                     until the affected programs have exited (default), or let
+                     them go on, which can corrupt a database
   lazytime           accepted; has no effect
   nosuid, nodev, noexec, nosymfollow
                      see mount(8)
