@@ -7,7 +7,7 @@ use std::sync::Arc;
 use block::claim::Claim;
 use cluster::id::Tick;
 use fs_core::fs::Fs;
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::join_all;
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -147,28 +147,31 @@ pub(super) fn attach(
 }
 
 /// Starts the tasks of a connection that has a ledger. On return, the background work cannot deallocate an inherited
-/// file.
+/// file, or one of a peer that is restarting.
 pub(super) fn start_tracking(
     runtime: &Runtime,
     (fs, tracker, locks): (&Arc<Fs>, &Arc<Tracker>, &Arc<FileLocks>),
     inheritance: Option<&Inheritance>,
 ) {
     let (protected, is_protected) = oneshot::channel();
+    runtime.spawn(follow_epochs(Arc::clone(tracker), Arc::clone(&locks.witness)));
+    runtime.spawn(Arc::clone(&locks.witness).testify());
+    runtime.spawn(Arc::clone(tracker).follow_users());
     let parts = (Arc::clone(fs), Arc::clone(tracker), Arc::clone(locks));
     let (fs, tracker, locks) = parts.clone();
-    let inherited = inheritance.map(|inheritance| inheritance.complete(parts, protected));
-    let is_inherited = inherited.is_some();
-    runtime.spawn(follow_epochs(Arc::clone(&tracker), Arc::clone(&locks.witness)));
-    runtime.spawn(Arc::clone(&locks.witness).testify());
-    runtime.spawn(Arc::clone(&tracker).follow_users());
     runtime.spawn(async move { tracker.follow_commits().await });
+    let inherited = match inheritance {
+        Some(inheritance) => Ok(inheritance.complete(parts, protected)),
+        None => Err(protected),
+    };
     runtime.spawn(async move {
-        OptionFuture::from(inherited).await;
+        match inherited {
+            Ok(complete) => complete.await,
+            Err(protected) => locks.grace.observe_running(&fs, protected).await,
+        }
         locks.grace.observe(&fs).await;
     });
-    if is_inherited {
-        runtime.block_on(is_protected).ok();
-    }
+    runtime.block_on(is_protected).ok();
 }
 
 /// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their locks.

@@ -99,8 +99,7 @@ impl Takeover {
         let note = Note::of(ledger);
         ledger.map_new_chunks()?;
         let reclaim = Reclaim { fs, locks };
-        let Reclaimed { locks: kept, pinned } = runtime.block_on(reclaim.run(ledger, note.as_ref()));
-        let protection = note.as_ref().and_then(|note| note.protection).filter(|it| locks.grace.covers(*it));
+        let Reclaimed { locks: kept, pinned, protection } = runtime.block_on(reclaim.run(ledger, note.as_ref()));
         std::thread::sleep(until_expiry(ledger));
         if let Err(error) = self.await_go() {
             // Peers would otherwise keep their file locks waiting for the rest of the period.

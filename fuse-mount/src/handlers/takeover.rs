@@ -46,9 +46,9 @@ impl Successor for Continuation {
     fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>> {
         Box::pin(async move {
             let ino = self.handlers.inode(inode.node)?;
+            let is_protected = !inode.handles.is_empty() && now() < self.orphans_until;
             let orphan = match inode.is_linkable {
-                _ if self.pinned.lock().contains(&ino) => Orphan::Open,
-                _ if inode.handles.is_empty() || now() >= self.orphans_until => Orphan::Stale,
+                _ if !is_protected && !self.pinned.lock().contains(&ino) => Orphan::Stale,
                 true => Orphan::Linkable,
                 false => Orphan::Open,
             };

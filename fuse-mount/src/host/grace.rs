@@ -8,6 +8,7 @@
 //! | Subscription of a node | That node, EX | "Begin the grace period". The grant confirms it |
 //! | End | Every node, PR | "End the grace period" |
 //! | Turn | The restarting node, EX | |
+//! | Running | Each peer during a grace period, PR | A node that has just joined waits for the end |
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use futures_util::future::join_all;
 use node::linux::clock::now;
 use node::runtime::member::Member;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{RwLock, RwLockReadGuard, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, oneshot, watch};
 use tokio::time::timeout;
 
 use super::node_locks::{Event, Held, NodeLocks, resource_of};
@@ -28,6 +29,7 @@ const CLASS: Class = Class(11);
 /// No node has these numbers.
 const END: ResourceName = ResourceName { class: CLASS, number: u64::MAX, generation: 0 };
 const TURN: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 1, generation: 0 };
+const RUNNING: ResourceName = ResourceName { class: CLASS, number: u64::MAX - 2, generation: 0 };
 
 /// Peers end the grace period after this time. The restarting node relies on nine tenths of it.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -52,7 +54,8 @@ pub(crate) struct Grace {
 /// What the next daemon needs to verify that a grace period has covered the whole restart.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Protection {
-    /// The number of incarnations that the cluster has admitted. A node that joins later knows of no grace period.
+    /// The number of incarnations that the cluster has admitted. An older release that joins later knows of no grace
+    /// period.
     admissions: u64,
     /// On the clock of leases.
     until: u64,
@@ -117,6 +120,28 @@ impl Grace {
         self.locks.close();
     }
 
+    /// Observes a grace period that began before this node joined. Drops `protected` once it takes no file lock and
+    /// deallocates nothing, or if there is none.
+    pub(crate) async fn observe_running(&self, fs: &Fs, protected: oneshot::Sender<()>) {
+        let is_over = |try_only| self.locks.acquire(RUNNING, Mode::ConcurrentWrite, try_only);
+        // While a node awaits recovery, a refusal can have another cause.
+        let is_running = self.census().is_some() && matches!(timeout(SUBSCRIBE_MAX, is_over(true)).await, Ok(None));
+        if !is_running {
+            return;
+        }
+        tracing::info!("a peer is restarting its daemon; file lock requests wait until it has finished");
+        self.is_suspended.send_replace(true);
+        let suspended = (self.passes.write().await, fs.suspend_deallocation().await);
+        drop(protected);
+        tokio::select! {
+            _ = timeout(PERIOD, is_over(false)) => {}
+            () = fs.until_unmounting() => {}
+        }
+        drop(suspended);
+        self.periods.fetch_add(1, Ordering::SeqCst);
+        self.is_suspended.send_replace(false);
+    }
+
     /// Observes the grace periods of peers, until the node leaves.
     pub(crate) async fn observe(&self, fs: &Fs) {
         while self.observe_one(fs).await.is_some() {}
@@ -133,6 +158,7 @@ impl Grace {
         self.is_suspended.send_replace(true);
         let suspend = async {
             let _suspended = (self.passes.write().await, fs.suspend_deallocation().await);
+            let _running = self.locks.acquire(RUNNING, Mode::ProtectedRead, false).await;
             drop(subscribed);
             tokio::select! {
                 () = tokio::time::sleep(PERIOD) => {

@@ -260,6 +260,32 @@ fn locks_are_lost_if_a_node_has_come_and_gone_and_kept_if_it_has_stayed() {
 }
 
 #[test]
+fn a_node_that_mounts_during_a_restart_takes_no_lock_and_frees_no_deleted_file() {
+    let pair = Pair::new("restart-joiner");
+    pair.file("deleted", "content");
+    let mut program = pair.holder_of_probe();
+    program.succeeds(&["fd('deleted')", "os.unlink(at('deleted'))"]);
+    let (hidden, old) = (pair.scratch.path("hidden.img"), daemon_at(pair.node.dir()));
+    fs::rename(pair.volume.image(), &hidden).unwrap();
+    std::thread::scope(|scope| {
+        let restart = scope.spawn(|| pair.node.restart());
+        until("the old daemon has exited", PATIENCE, || matches!(process_state(old), None | Some('Z')));
+        let third = Detached::mount(&hidden, pair.scratch.path("third"), "node=third");
+        let mut waiter = Command::new("flock").arg(third.path("probe")).arg("true").spawn().unwrap();
+        until("it waits", PATIENCE, || waits_for_the_mount(&waiter) || waiter.try_wait().unwrap().is_some());
+        fs::hard_link(&hidden, pair.volume.image()).unwrap();
+        restart.join().unwrap().ok();
+        program.gets("b'content'", &["os.pread(fd('deleted'), 9, 0)"]);
+        program.succeeds(&["os.write(fd('probe'), b'x')"]);
+        assert!(waiter.try_wait().unwrap().is_none());
+        drop(program);
+        assert!(waiter.wait().unwrap().success());
+        third.umount();
+    });
+    pair.end();
+}
+
+#[test]
 fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have_lost() {
     let pair = Pair::new("loss-shared-memory");
     let (mut program, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));

@@ -24,11 +24,13 @@ const FILES_AT_ONCE: usize = 64;
 const CENSUS_EVERY: Duration = Duration::from_millis(100);
 
 /// The locks that this node holds again.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Reclaimed {
     pub(super) locks: Vec<Granted>,
     /// Their files, each with a reference that keeps it from being deallocated before its adoption.
     pub(super) pinned: HashSet<InodeNo>,
+    /// Present if all nodes have observed the grace period of a restart.
+    pub(super) protection: Option<Protection>,
 }
 
 /// Keeps the ledger's census up to date, until the daemon leaves the connection. The first one is recorded at once.
@@ -77,7 +79,6 @@ impl Reclaim<'_> {
             _ => ledger.granted(note.is_some()),
         };
         let protection = note.and_then(|note| note.protection);
-        let is_covered = || protection.is_some_and(|protection| self.locks.grace.covers(protection));
         let (deadline, mut files) = (Instant::now() + RECLAIM_MAX, BTreeMap::<u64, Vec<Granted>>::new());
         all.iter().for_each(|granted| files.entry(granted.node.0).or_default().push(*granted));
         let retake = async |locks: &[Granted]| {
@@ -92,36 +93,42 @@ impl Reclaim<'_> {
         let retaken = futures_util::stream::iter(files.values()).map(|it| retake(it)).buffer_unordered(FILES_AT_ONCE);
         let retaken: Vec<Granted> = retaken.filter_map(std::future::ready).collect().await;
 
-        let (mut kept, mut pinned): (HashSet<NodeId>, _) = (retaken.iter().map(|it| it.node).collect(), HashSet::new());
-        if !kept.is_empty() && !is_covered() {
+        let mut kept: HashSet<NodeId> = retaken.iter().map(|it| it.node).collect();
+        let (mut pinned, mut covering) = (HashSet::new(), protection.filter(|it| self.locks.grace.covers(*it)));
+        if covering.is_none() && (!kept.is_empty() || note.is_some_and(|note| note.has_orphans)) {
             let locks = all.iter().filter(|it| kept.contains(&it.node)).map(|it| (it.node, it.lock));
-            let contested = match since(ledger, protection) {
+            let census = since(ledger, protection);
+            let contested = match census {
                 Some(census) => timeout_at(deadline, self.locks.witness.contested(census, locks)).await,
                 None => Ok(Err("the previous daemon has not recorded its membership")),
             };
-            let contested = contested.unwrap_or(Err("a peer is not responding")).unwrap_or_else(|cause| {
+            let contested = contested.unwrap_or(Err("a peer is not responding"));
+            // The nodes that have joined meanwhile have learnt of the grace period from a peer.
+            let is_observed = contested.is_ok() && census.is_some_and(|census| census.peers > 0);
+            covering = protection.filter(|protection| is_observed && now() < protection.until());
+            let contested = contested.unwrap_or_else(|cause| {
                 tracing::warn!("cannot keep the file locks of the previous daemon: {cause}");
                 kept.clone()
             });
-            let files =
-                futures_util::stream::iter(retaken).filter(|it| std::future::ready(!contested.contains(&it.node)));
-            let files = files.map(|file| self.pin(file, deadline)).buffer_unordered(FILES_AT_ONCE);
+            let orphan = if covering.is_some() { Orphan::Open } else { Orphan::Stale };
+            let files = futures_util::stream::iter(retaken.into_iter().filter(|it| !contested.contains(&it.node)));
+            let files = files.map(|file| self.pin(file, orphan, deadline)).buffer_unordered(FILES_AT_ONCE);
             pinned = files.filter_map(std::future::ready).collect().await;
             kept = pinned.iter().map(|ino: &InodeNo| NodeId(ino.get())).collect();
         }
         let (locks, lost): (Vec<_>, Vec<_>) = all.into_iter().partition(|granted| kept.contains(&granted.node));
         let released = lost.iter().map(|granted| self.locks.released(granted.node, granted.handle));
         futures_util::future::join_all(released).await;
-        Reclaimed { locks, pinned }
+        Reclaimed { locks, pinned, protection: covering }
     }
 
     /// Takes a reference to the file, unless it has been deleted.
-    async fn pin(&self, file: Granted, deadline: Instant) -> Option<InodeNo> {
+    async fn pin(&self, file: Granted, orphan: Orphan, deadline: Instant) -> Option<InodeNo> {
         let (fs, ino, generation) = (Arc::clone(self.fs), InodeNo::new(file.node.0)?, file.generation?);
         let (sender, pinned) = oneshot::channel();
         // An operation of the filesystem must run to its end.
         tokio::spawn(async move {
-            if fs.reopen(ino, generation, Orphan::Stale).await.is_ok() && sender.send(ino).is_err() {
+            if fs.reopen(ino, generation, orphan).await.is_ok() && sender.send(ino).is_err() {
                 fs.forget(ino, 1);
             }
         });

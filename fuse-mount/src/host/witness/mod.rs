@@ -157,7 +157,8 @@ impl Witness {
         };
         let ask = async {
             let (mut peers, mut contested) = (peers, HashSet::new());
-            for claims in claims.chunks(CLAIMS_MAX) {
+            // Each peer answers at least once, which proves that it observes grace periods from its join on.
+            for claims in claims.chunks(CLAIMS_MAX).chain(claims.is_empty().then_some(&[][..])) {
                 let asked = history::question(before.epoch, claims);
                 question.lock().clone_from(&asked);
                 let verdicts = try_join_all(peers.iter().map(|peer| self.ask(*peer, &asked))).await?;
