@@ -159,7 +159,8 @@ fn writes_into_holes_fail_with_the_error_of_a_full_volume_or_quota() {
     let Some(mut nodes) = Mounts::sized("aio-holes", 1, "128M") else { return };
     nodes.mounts.remove(0).umount();
     nodes.mounts.push(nodes.mount_with(0, "quota=on"));
-    let (file, data) = (open_direct(&nodes.dir(0).join("image"), 0), vec![1; MIB]);
+    // One request each: the error of a second part would hide a short first one.
+    let (file, data) = (open_direct(&nodes.dir(0).join("image"), 0), vec![1; MIB - 2 * BLOCK]);
     file.set_len(1 << 30).unwrap();
     std::os::unix::fs::fchown(&file, Some(4711), None).unwrap();
     lunfs_tests::quota::quota(&nodes.dir(0), "set --user 4711 --limit 2500K").ok();
