@@ -71,7 +71,10 @@ fn corruption(faults: &Faults, device: &str) -> Description {
 
 fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
     let (node, files) = (subject(&report.node), counted(loss.file_count, "file", "files"));
-    let detail = format!("{node} lost changes or locks of {files} when its daemon failed, at {}.", time(loss.time_s));
+    let detail = format!(
+        "{node} lost changes or locks of {files} in a daemon failure or an eviction, at {}.",
+        time(loss.time_s)
+    );
     if !loss.is_refusing {
         return Description {
             health: Health::Degraded,

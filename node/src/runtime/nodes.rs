@@ -70,6 +70,11 @@ impl Neighbourhood {
         })
     }
 
+    /// Whether this node may access the disk now.
+    pub fn has_lease(&self) -> bool {
+        self.core.gate.is_open()
+    }
+
     /// The IDs of the members.
     pub fn member_ids(&self) -> Vec<String> {
         self.member.look(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())

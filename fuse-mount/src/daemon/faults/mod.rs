@@ -81,7 +81,8 @@ impl Keeper {
 
     /// The faults of all nodes.
     pub(super) async fn faults(&self) -> Faults {
-        let is_current = self.ask(READ_MAX, Request::Read).await.is_some();
+        let has_lease = self.shared.sources.nodes.as_ref().is_none_or(Neighbourhood::has_lease);
+        let is_current = has_lease && self.ask(READ_MAX, Request::Read).await.is_some();
         let mut faults = self.shared.faults();
         if !is_current {
             faults.unknown = Some("the disk does not respond, or this node has no lease".to_owned());
