@@ -1,6 +1,7 @@
 //! Faults stay visible on every node until they are repaired or cleared, and status commands do not wait without limit.
 
 use lunfs_tests::detached::{Detached, daemon_at, wait_for_successor};
+use lunfs_tests::nodes::Nodes;
 use lunfs_tests::volume::called;
 
 use super::*;
@@ -121,4 +122,123 @@ fn df_answers_while_a_failed_node_holds_the_root_directory() {
     lunfs(&[&"evict", &a.dir(), &"c", &"--confirm-dead"]).ok();
     assert_eq!(json(&[&"df", &"--json", &a.dir()])["volumes"][0]["stale"], false);
     a.umount();
+}
+
+/// A file name and a process name that must stay text.
+const ODD: &str = "<img src=x>\x1b[2J";
+const SHOWN: &str = r"<img src=x>\u{1b}[2J";
+
+/// Crashes the daemon under a process named [`ODD`] that writes to the file of that name, and lives on after its error.
+fn lose_changes(site: &Site, node: &Detached) -> Background {
+    const SCRIPT: &str = r#"printf %s "$2" > /proc/$$/comm; exec 3>> "$1/$2"; sync "$1"; echo 1 >&3; echo ready
+        while echo data >&3; do :; done; kill -STOP $$"#;
+    let mut command = Command::new("bash");
+    command.args(["-c", SCRIPT, "bash"]).arg(node.dir()).arg(ODD);
+    let writer = Background::start(&mut command, &site.scratch.path("writer"));
+    eventually("the process writes", || site.read("writer").contains("ready"));
+    node.crash();
+    writer
+}
+
+#[test]
+fn a_loss_shows_on_every_node_until_it_is_cleared() {
+    need::tools(&["chromium"]);
+    let (site, port) = (Site::new("faults-loss"), free_port());
+    let b = site.mount("b", &format!("metrics=127.0.0.1:{port}"));
+    let a = Detached::mount(site.volume.image(), site.scratch.path("a"), "node=a,commit=600");
+    let writer = lose_changes(&site, &a);
+    let (file, process) = (format!("/{SHOWN}"), format!("{SHOWN} (PID {})", writer.0.id()));
+    let names_both = |text: &str| text.contains(&file) && text.contains(&process) && !text.contains('\x1b');
+    for spec in [a.dir(), b.dir()] {
+        eventually("the loss is shown", || names_both(&lunfs(&[&"status", &spec]).stdout));
+        assert!(unhealthy(spec).contains("DEGRADED, node a refuses changes"));
+    }
+    assert!(names_both(&lunfs(&[&"doctor", &b.dir()]).status_is(&[1]).stdout));
+    await_event(b.dir(), "node a lost changes or locks");
+    await_health(port, 200, "degraded");
+    eventually("the metric is set", || metric(port, "lunfs_refusing_changes", "node=\"a\"") == Some(1.0));
+
+    let as_nobody = |command: &str| {
+        let script = r#"cp "$1" "$2/lunfs"; chmod a+rx "$2"; setpriv --reuid 65534 "$2/lunfs" "$4" "$3""#;
+        bash(script, [need::lunfs(), site.scratch.dir(), b.dir(), Path::new(command)])
+    };
+    assert!(as_nobody("clear").status_is(&[1]).stderr.contains("only root"));
+    let remote = |path| request(port, path, "Host: node.test").1;
+    for text in [as_nobody("status").ok().stdout, remote("/status.json"), remote("/metrics"), remote("/healthz")] {
+        assert!(text.contains("refus") && !text.contains("img"), "{text}");
+    }
+    let mut browser = Browser::start(&site.scratch.path("profile"));
+    browser.resize(1200, 800);
+    browser.open(&format!("http://127.0.0.1:{port}/"));
+    eventually("the page names the file and the process", || names_both(&browser.text("#faults")));
+    assert_eq!(browser.evaluate("document.images.length"), 0);
+    browser.screenshot("faults");
+    browser.resize(360, 800);
+    assert_eq!(browser.evaluate("document.documentElement.scrollWidth <= document.documentElement.clientWidth"), true);
+    browser.screenshot("faults-phone");
+    drop(browser);
+
+    // Only the node itself ends its refusal.
+    assert!(lunfs(&[&"clear", &b.dir()]).ok().stdout.contains("run on a: lunfs clear"));
+    let touch = || run("touch", [a.path("new")]);
+    touch().status_is(&[1]);
+    let cleared = lunfs(&[&"clear", &a.dir()]).ok().stdout;
+    assert!(names_both(&cleared) && cleared.contains("can corrupt their data"), "{cleared}");
+    touch().ok();
+    lunfs(&[&"status", &"--check", &a.dir(), &b.dir()]).ok();
+    await_event(b.dir(), "node a cleared the faults of a");
+    drop(writer);
+
+    // A refusal that has ended leaves a record, which outlasts a restart and which any node can clear.
+    let writer = lose_changes(&site, &a);
+    eventually("the node refuses changes", || lunfs(&[&"status", &b.dir()]).stdout.contains("refuses changes"));
+    drop(writer);
+    await_event(b.dir(), "node a accepts changes again");
+    a.restart().ok();
+    for spec in [a.dir(), b.dir()] {
+        assert_eq!(unhealthy(spec).matches(&file).count(), 1);
+    }
+    assert_eq!(json(&[&"clear", &"--json", &b.dir()])["cleared"]["reports"][0]["loss"]["files"][0]["path"], *file);
+    lunfs(&[&"status", &"--check", &a.dir(), &b.dir()]).ok();
+    a.umount();
+    b.umount();
+}
+
+#[test]
+fn an_unreadable_block_shows_with_its_path_until_it_is_cleared() {
+    let _watchdog = Watchdog::minutes("faults-unreadable", 5);
+    need::root_and_fuse();
+    let scratch = Scratch::new("faults-unreadable");
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let hosts = Nodes::new(1, volume.image());
+    let (disk, content) = (hosts[0].disk(), [b'x'; 4096]);
+    let mount = || Mount::foreground(&Volume::existing(disk.path().to_owned()), &scratch.path("a"), "node=a");
+    let a = mount();
+    fs::write(a.path(ODD), [content; 2].concat()).unwrap();
+    a.umount();
+    let image = fs::read(volume.image()).unwrap();
+    let block = image.chunks(4096).position(|block| block == content).unwrap() as u64;
+    disk.set_bad_sectors(&[block * 4096]);
+    let names_it = |text: String| text.contains(&format!("block {block}")) && text.contains(&format!("/{SHOWN}"));
+
+    let (a, b) = (mount(), Mount::foreground(&volume, &scratch.path("b"), "node=b"));
+    for _ in 0..2 {
+        lunfs(&[&"status", &"--check", &a.dir(), &b.dir()]).ok();
+        assert!(fs::read(a.path(ODD)).is_err());
+        eventually("the peer shows it", || names_it(lunfs(&[&"status", &b.dir()]).stdout));
+        assert!(names_it(unhealthy(a.dir())));
+        await_event(b.dir(), "node a has found 1 unreadable block");
+        assert!(names_it(lunfs(&[&"clear", &b.dir()]).ok().stdout));
+    }
+    lunfs(&[&"status", &"--check", &a.dir()]).ok();
+    assert!(fs::read(a.path(ODD)).is_err());
+    [a, b].into_iter().for_each(Mount::umount);
+
+    let a = mount();
+    assert!(names_it(unhealthy(a.dir())));
+    a.umount();
+    assert!(names_it(unhealthy(volume.image())));
+    assert!(names_it(lunfs(&[&"clear", &volume.image()]).ok().stdout));
+    lunfs(&[&"status", &"--check", &volume.image()]).ok();
+    volume.assert_clean();
 }
