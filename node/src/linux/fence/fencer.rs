@@ -134,7 +134,7 @@ impl Fencer for Ladder {
             if rung == Rung::Agent && !member.is_due(target.node).await {
                 return false;
             }
-            let is_fenced = self.apply(rung, target.clone()).await;
+            let is_fenced = self.apply(rung, target.clone(), member.look(|node| node.membership().member())).await;
             match rung {
                 Rung::SameHost if is_fenced => supervisors::wait_for_exit(&target.person.host).await,
                 Rung::Agent if is_fenced => drop(tokio::spawn(member.switch_on(target))),

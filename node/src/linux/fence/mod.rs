@@ -33,7 +33,7 @@ use cluster::engine::io::{Input, Rung};
 use cluster::fence::agent::CheckedAgents;
 use cluster::fence::same_host::SameHostFence;
 use cluster::fence::{FenceError, FenceMethod, Target};
-use cluster::id::{Nonce, Span};
+use cluster::id::{NodeId, Nonce, Span};
 use parking_lot::Mutex;
 
 use crate::linux::under_way::Notes;
@@ -187,9 +187,9 @@ impl Ladder {
     }
 
     /// Ends the process of a neighbour, if it has not ended by itself.
-    fn kill(&self, target: &Target) -> Result<(), FenceError> {
+    fn kill(&self, target: &Target, own: Option<NodeId>) -> Result<(), FenceError> {
         let host = &target.person.host;
-        if !self.same_host.has_exited(host)? && neighbour::uses_another_disk(host.pid, &self.area, target.node) {
+        if !self.same_host.has_exited(host)? && neighbour::uses_another_disk(host.pid, &self.area, target.node, own) {
             let reason = "the node's process is running on another disk, so this volume is a copy".to_owned();
             return Err(FenceError::Unusable { method: "same host", reason });
         }
@@ -199,14 +199,15 @@ impl Ladder {
         Ok(())
     }
 
-    /// Fences, and says whether there is a proof.
-    async fn apply(self: Arc<Self>, rung: Rung, target: Target) -> bool {
+    /// Fences, and says whether there is a proof. `own` is this node.
+    async fn apply(self: Arc<Self>, rung: Rung, target: Target, own: Option<NodeId>) -> bool {
         let (who, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
         let answer = match rung {
             Rung::Reservation => self.reserver.fence(target).await,
             Rung::Agent | Rung::SameHost => {
                 let ladder = Arc::clone(&self);
-                let fence = move || if rung == Rung::Agent { ladder.power_off(&target) } else { ladder.kill(&target) };
+                let fence =
+                    move || if rung == Rung::Agent { ladder.power_off(&target) } else { ladder.kill(&target, own) };
                 let done = tokio::task::spawn_blocking(fence).await;
                 done.unwrap_or_else(|_| Err(unusable("fencing", "this node is shutting down")))
             }
