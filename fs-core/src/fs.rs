@@ -312,9 +312,12 @@ impl Fs {
     /// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then, for the next mount to replay.
     pub fn unmount(&self) -> OpFuture<'_, ()> {
         Box::pin(async move {
-            if *self.volume.frozen_elsewhere.borrow() {
-                tracing::warn!("volume frozen by another node; the unmount blocks until 'lunfs thaw' is run there");
-                self.volume.frozen_elsewhere.subscribe().wait_for(|frozen| !frozen).await.ok();
+            if self.seal_if_frozen_elsewhere().await {
+                // The freeze has written everything and closed the journal. Orphans are left to the other nodes.
+                self.checked(Ok(())).await?;
+                self.left.notify_one();
+                self.volume.glocks.give_all_back();
+                return Ok(());
             }
             self.end_freezing();
             self.stopped.send_replace(true);
@@ -335,6 +338,17 @@ impl Fs {
             self.volume.glocks.give_all_back();
             Ok(())
         })
+    }
+
+    /// Whether another node has the volume frozen. This node then changes nothing any more, even after the thaw.
+    async fn seal_if_frozen_elsewhere(&self) -> bool {
+        if self.volume.gate.is_sealed() || !*self.volume.frozen_elsewhere.borrow() {
+            return self.volume.gate.is_sealed();
+        }
+        self.stopped.send_replace(true);
+        let _at_rest = self.works.lock().await;
+        let _turn = self.volume.settling.lock().await;
+        *self.volume.frozen_elsewhere.borrow() && self.volume.gate.seal()
     }
 
     /// Size of a block, in bytes.

@@ -27,6 +27,8 @@ enum State {
     /// Somebody is closing it.
     Closing,
     Closed(#[allow(dead_code)] OwnedRwLockWriteGuard<()>), // Opens the gate when it is dropped.
+    /// It is never opened again.
+    Sealed(#[allow(dead_code)] OwnedRwLockWriteGuard<()>), // Held, not read.
     /// It is not closed any more.
     OpenForGood,
 }
@@ -67,7 +69,7 @@ impl Gate {
             match *state {
                 State::Open => *state = State::Closing,
                 State::Closing | State::Closed(_) => return Err(FsError::Frozen),
-                State::OpenForGood => return Err(FsError::Unmounting),
+                State::Sealed(_) | State::OpenForGood => return Err(FsError::Unmounting),
             }
         }
         let mut closing = Closing { gate: self, guard: None };
@@ -92,7 +94,20 @@ impl Gate {
 
     /// Opens it, and lets nobody close it any more.
     pub fn open_for_good(&self) {
-        *self.state.lock() = State::OpenForGood;
+        let mut state = self.state.lock();
+        if !matches!(*state, State::Sealed(_)) {
+            *state = State::OpenForGood;
+        }
+    }
+
+    /// Keeps it closed for good, if it is closed. Returns whether it is.
+    pub(crate) fn seal(&self) -> bool {
+        let mut state = self.state.lock();
+        *state = match std::mem::take(&mut *state) {
+            State::Closed(guard) => State::Sealed(guard),
+            other => other,
+        };
+        matches!(*state, State::Sealed(_))
     }
 
     /// Whether the volume is about to be unmounted.
@@ -101,10 +116,14 @@ impl Gate {
         matches!(*self.state.lock(), State::OpenForGood)
     }
 
+    pub(crate) fn is_sealed(&self) -> bool {
+        matches!(*self.state.lock(), State::Sealed(_))
+    }
+
     /// Whether it is closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        matches!(*self.state.lock(), State::Closed(_))
+        matches!(*self.state.lock(), State::Closed(_) | State::Sealed(_))
     }
 }
 

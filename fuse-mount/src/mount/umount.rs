@@ -44,13 +44,14 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
     if syscall::is_covered(&mount) {
         return Err(MountError::Covered { path: mount.point });
     }
-    // Somebody keeps the volume as it is, and wants to find it so until he says otherwise.
-    if !options.lazy
-        && !options.force
-        && let Ok(volume) = Daemon::of(&mount.point).and_then(|daemon| daemon.volume())
-        && volume.frozen
-    {
-        return Err(MountError::Frozen { path: mount.point, by: volume.frozen_by });
+    let frozen = (!options.lazy && !options.force)
+        .then(|| Daemon::of(&mount.point).and_then(|daemon| daemon.volume()).ok())
+        .flatten()
+        .filter(|volume| volume.frozen)
+        .map(|volume| volume.frozen_by);
+    // Unmounting would end a freeze of this node. That of another node goes on without this one.
+    if frozen == Some(None) {
+        return Err(MountError::Frozen { path: mount.point, by: None });
     }
     // Before the unmount: afterwards the daemon may be gone, and its file with it.
     let (daemon, has_lost) = (Registered::of(mount.fs), StandbySign::shows_loss(mount.fs));
@@ -64,6 +65,8 @@ pub fn umount(what: &Path, options: UmountOptions) -> Result<Unmounted, MountErr
             drain::resume(&mount.point);
         }
         match source.raw_os_error().map(Errno::from_raw_os_error) {
+            // Programs that wait for the thaw keep the mount busy.
+            Some(Errno::BUSY) if let Some(by) = frozen => MountError::Frozen { path: mount.point.clone(), by },
             Some(Errno::BUSY) => MountError::Busy { path: mount.point.clone() },
             Some(Errno::PERM | Errno::ACCESS) => MountError::NotRoot,
             _ => MountError::Unmount { path: mount.point.clone(), source },
