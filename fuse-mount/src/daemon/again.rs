@@ -24,7 +24,6 @@ use crate::system::{leftover, spec, target};
 const AGAIN: &str = "LUNFS_MOUNT_AGAIN";
 /// Who ends sooner than that may end by what the next one will meet, too: that one has to wait.
 const SOON: Duration = Duration::from_secs(60);
-const ATTEMPTS_MAX: u32 = 4;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -41,11 +40,6 @@ fn history() -> (u32, u32) {
     let counts = std::env::var(AGAIN).unwrap_or_default();
     let (ended_soon, failed) = counts.split_once(' ').unwrap_or_default();
     (ended_soon.parse().unwrap_or(0), failed.parse().unwrap_or(0))
-}
-
-/// Whether a mount whose disk has failed is to be made again: not if one after the other meets that.
-pub(super) fn is_worth_trying() -> bool {
-    history().0 < ATTEMPTS_MAX
 }
 
 /// Whether the failure of this attempt is logged: the first ones are, and then about one a minute.

@@ -71,7 +71,7 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
         return status::OK;
     }
     let (device, mount_point) = (request.spec.display(), request.target.display());
-    if ending == Ending::Died {
+    if ending.is_abrupt() {
         let next =
             if remounts { "starting a new one" } else { "open files fail. Unmount the volume and mount it again" };
         tracing::error!(%device, %mount_point, "daemon died, and uncommitted changes are lost; {next}");
@@ -97,10 +97,19 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
     Died,
+    /// The guardian has killed it.
+    Hung,
     Unmounted,
     /// The others have gone on without it.
     Expelled,
     Restarts,
+}
+
+impl Ending {
+    /// Whether the daemon has ended without notice.
+    pub(super) const fn is_abrupt(self) -> bool {
+        matches!(self, Self::Died | Self::Hung)
+    }
 }
 
 /// What a guardian hears.
@@ -144,6 +153,7 @@ struct Watch {
 impl Watch {
     fn begin(remounts: bool) -> io::Result<Self> {
         outlive_signals()?;
+        super::crash::listen();
         let kernel = io::stdout().as_fd().try_clone_to_owned()?;
         rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
         let (sender, events) = mpsc::channel();
@@ -203,7 +213,8 @@ impl Watch {
     fn stand_by(&mut self, ledger: &Arc<Ledger>, mount_point: &Path, attempt: Attempt) -> io::Result<()> {
         let is_restart = self.ending == Ending::Restarts;
         let sign = StandbySign::put_up(self.fs);
-        let mut vacancy = Vacancy::begin((&self.kernel, ledger), self.pid, self.ending, mount_point)?;
+        let mut vacancy =
+            Vacancy::begin((&self.kernel, ledger), self.pid, (self.ending, self.dead_after), mount_point)?;
         if !is_restart {
             let note_loss = || sign.iter().filter(|_| vacancy.has_lost_changes()).for_each(StandbySign::note_loss);
             note_loss();
@@ -214,7 +225,7 @@ impl Watch {
             note_loss();
         }
         // Newer kernels accept no notification once the connection has ended.
-        if !self.kernel.is_over() || self.ending != Ending::Died {
+        if !self.kernel.is_over() || !self.ending.is_abrupt() {
             self.table.confirm();
         }
         self.notes = None;
@@ -226,7 +237,7 @@ impl Watch {
     fn end_connection(&mut self) {
         // Newer kernels accept no notification once the connection has ended. A daemon that exits by itself has waited
         // for the timeouts in that case.
-        let is_connected = self.ending != Ending::Died || !self.kernel.is_over();
+        let is_connected = !self.ending.is_abrupt() || !self.kernel.is_over();
         let taken_back = self.take_back();
         while taken_back.recv_timeout(ANSWERED_WITHIN).is_ok() {}
         // Nobody answers any more, and nobody is to wait for that. Only now, because newer kernels (Linux 7.3, not 6.18) take no notification afterwards.
@@ -286,6 +297,7 @@ impl Watch {
                 tracing::error!(
                     fs = %self.fs, pid = self.pid, "daemon is still not responding; killing it and starting a new one"
                 );
+                self.ending = Ending::Hung;
                 if let Some(Err(error)) = self.daemon.as_ref().map(Process::kill) {
                     tracing::error!(pid = self.pid, %error, "cannot kill the daemon; no new one starts until it has exited");
                 }

@@ -39,6 +39,7 @@ mod again;
 mod attach;
 mod control;
 mod corruption;
+mod crash;
 pub mod detach;
 mod faults;
 pub(crate) mod follow;
@@ -392,7 +393,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
     let remounts_after = async move |cause: FsError| {
         flag.record(Some(&cause)).await;
         // Without its disk nothing that was said of it counts.
-        (disk.is_some_and(|disk| disk.is_gone()) || may_pass(&cause)) && again::is_worth_trying()
+        disk.is_some_and(|disk| disk.is_gone()) || may_pass(&cause)
     };
     let mounted = runtime.block_on(async {
         let _reporting = linux::waiting::report_mount(sharing.as_ref());
@@ -428,8 +429,8 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
     let is_expelled = replaced.map(share::Sharing::lost).or_else(|| outdated.clone());
     stops.expelled = replaced.map(share::Sharing::expelled).or_else(|| outdated.clone());
     let is_superseded = {
-        let (fs, lost, retries) = (Arc::clone(&fs), is_expelled.clone(), again::is_worth_trying());
-        let has_failed = move || retries && fs.withdrawn().is_some_and(|cause| may_pass(&cause));
+        let (fs, lost) = (Arc::clone(&fs), is_expelled.clone());
+        let has_failed = move || fs.withdrawn().is_some_and(|cause| may_pass(&cause));
         Box::new(move || lost.as_ref().is_some_and(|lost| *lost.borrow() || has_failed()))
     };
     let guarded = sharing.as_ref().map(|sharing| serve::Guarded {
@@ -481,11 +482,10 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
     served.result
 }
 
-/// Whether what has ended a mount may be over soon. Damage, and thin storage that is full, have to be looked at first: who writes on loses
-/// more.
+/// Whether the cause of a withdrawal can end without a repair, so that a new daemon is to be tried.
 fn may_pass(cause: &FsError) -> bool {
     let FsError::Device(error) = cause else { return false };
-    matches!(&**error, DeviceError::Io { source, .. } if source.kind() != std::io::ErrorKind::StorageFull)
+    matches!(&**error, DeviceError::Io { .. })
 }
 
 /// Joins the other nodes, or keeps them out. `how` to mount: see [`keep_out`].

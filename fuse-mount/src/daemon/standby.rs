@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::fence::process::Process;
+use cluster::times::DeadAfter;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::FdFlags;
 use rustix::process::{Pid, Signal};
@@ -36,6 +37,8 @@ const POLL: Duration = Duration::from_millis(20);
 /// A killed thread leaves read(2) or write(2) at once, unless it does not get to run.
 const READERS_EXIT_MAX: Duration = Duration::from_secs(1);
 const REMIND_EVERY: Duration = Duration::from_secs(30);
+/// How long programs wait for a daemon, unless twice `dead_after` is longer.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A connection without a daemon.
 pub(super) struct Vacancy<'a> {
@@ -45,6 +48,8 @@ pub(super) struct Vacancy<'a> {
     mount_point: &'a Path,
     began: Instant,
     reminded: Instant,
+    /// How long programs wait; `None` once their requests fail.
+    limit: Option<Duration>,
 }
 
 /// How an attempt has ended.
@@ -78,10 +83,10 @@ impl<'a> Vacancy<'a> {
     pub(super) fn begin(
         (kernel, ledger): (&Notifier, &Arc<Ledger>),
         pid: u32,
-        ending: Ending,
+        (ending, dead_after): (Ending, DeadAfter),
         mount_point: &'a Path,
     ) -> io::Result<Self> {
-        let (is_restart, is_killed) = (ending == Ending::Restarts, ending == Ending::Died);
+        let (is_restart, is_killed) = (ending == Ending::Restarts, ending.is_abrupt());
         if !ledger.is_complete() {
             return Err(io::Error::other("the daemon was short of memory"));
         }
@@ -94,7 +99,12 @@ impl<'a> Vacancy<'a> {
             std::thread::sleep(POLL / 20);
         }
         let standby = Standby::start(kernel.descriptor()?, Arc::clone(ledger), is_restart, !is_restart)?;
-        Ok(Self { kernel: kernel.clone(), ledger: Arc::clone(ledger), standby, mount_point, began, reminded: began })
+        if !is_restart {
+            standby.fail_fatal_requests(ending != Ending::Died || super::crash::has_crashed());
+        }
+        let (kernel, ledger) = (kernel.clone(), Arc::clone(ledger));
+        let limit = Some(WAIT_MAX.max(2 * Duration::from_millis(dead_after.as_ms().into())));
+        Ok(Self { kernel, ledger, standby, mount_point, began, reminded: began, limit })
     }
 
     /// See [`Standby::invalidate_pages`].
@@ -113,8 +123,18 @@ impl<'a> Vacancy<'a> {
         }
     }
 
+    /// Enforces the limit, and logs why programs wait or fail.
     fn remind(&mut self) {
-        if self.reminded.elapsed() >= REMIND_EVERY {
+        if let Some(limit) = self.limit.take_if(|limit| self.began.elapsed() >= *limit) {
+            tracing::error!(
+                mount_point = %self.mount_point.display(),
+                waited_s = limit.as_secs(),
+                "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network"
+            );
+        }
+        if self.limit.is_none() {
+            self.standby.fail_all();
+        } else if self.reminded.elapsed() >= REMIND_EVERY {
             self.reminded = Instant::now();
             tracing::warn!(
                 mount_point = %self.mount_point.display(),
@@ -164,7 +184,11 @@ impl<'a> Vacancy<'a> {
                         }
                         Outcome::Failed => {}
                     }
-                    daemon.wait().ok();
+                    // Its exit can wait for the disk.
+                    while matches!(daemon.try_wait(), Ok(None)) && !self.standby.is_over() {
+                        std::thread::sleep(POLL);
+                        self.remind();
+                    }
                 }
                 Err(error) => tracing::error!(%error, "cannot start a new daemon, will retry"),
             }

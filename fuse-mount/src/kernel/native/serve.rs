@@ -24,6 +24,7 @@ use super::notify::{Pages, Retrievals};
 use super::polling::Polling;
 use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request, Write};
+use super::standby::suspects;
 use super::tracker::{Tracked, Tracker};
 use super::turns::Turn;
 use super::writes::{Part, Position, Running, Writes};
@@ -60,22 +61,35 @@ pub(super) enum Next {
 
 impl<S: Service> Shared<S> {
     /// Executes the requests that were deferred, by this process or by earlier ones.
-    pub(super) fn replay(&self) -> Next {
-        let Some((tracker, channel)) = self.tracker.as_ref().zip(self.channels.first()) else { return Next::Continue };
+    pub(super) fn replay(self: &Arc<Self>) -> Next {
+        let Some(tracker) = &self.tracker else { return Next::Continue };
+        let (suspected, others): (Vec<_>, _) =
+            tracker.take_deferred().into_iter().partition(|(slot, _)| suspects::is_suspect(*slot));
         let mut next = Next::Continue;
-        for (slot, bytes) in tracker.take_deferred() {
-            let (unique, is_interrupted) = (slot.unique(), slot.has(state::INTERRUPTED));
-            match self.serve(channel, (&mut Buffer::of(&bytes), bytes.len()), Some(slot), None) {
-                Ok(Next::Continue) => {}
-                Ok(destroy) => next = destroy,
-                Err(_) => {
-                    channel.send(unique, -Errno::IO.0, &[]).ok();
-                    tracker.finish(slot);
-                }
+        for (slot, bytes) in others {
+            if let destroy @ Next::Destroy(_) = self.repeat(tracker, slot, &bytes) {
+                next = destroy;
             }
-            if is_interrupted {
-                self.requests.interrupt(unique);
-            }
+        }
+        if !suspected.is_empty() {
+            let (shared, tracker) = (Arc::clone(self), Arc::clone(tracker));
+            self.driver.drive(async move {
+                suspects::try_each(&tracker, suspected, |slot, bytes| drop(shared.repeat(&tracker, slot, bytes))).await;
+            });
+        }
+        next
+    }
+
+    fn repeat(&self, tracker: &Tracker, slot: Slot, bytes: &[u8]) -> Next {
+        let Some(channel) = self.channels.first() else { return Next::Continue };
+        let (unique, is_interrupted) = (slot.unique(), slot.has(state::INTERRUPTED));
+        let next = self.serve(channel, (&mut Buffer::of(bytes), bytes.len()), Some(slot), None).unwrap_or_else(|_| {
+            channel.send(unique, -Errno::IO.0, &[]).ok();
+            tracker.finish(slot);
+            Next::Continue
+        });
+        if is_interrupted {
+            self.requests.interrupt(unique);
         }
         next
     }

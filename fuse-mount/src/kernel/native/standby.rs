@@ -3,6 +3,8 @@
 //! Requests are deferred to the next daemon, and their processes wait. A standby replies only where waiting would keep
 //! a process from being killed, the kernel from dropping its caches, or an operator from unmounting.
 
+pub(super) mod suspects;
+
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
@@ -63,6 +65,8 @@ struct Shared {
     /// The kernel may still have pages of the previous daemon.
     has_old_pages: AtomicBool,
     is_over: AtomicBool,
+    /// Requests fail instead of waiting.
+    is_failing: AtomicBool,
     /// Requests of mount(8) and umount(8), and when they stop waiting.
     administrative: Mutex<Vec<Slot>>,
     patient_until: Instant,
@@ -99,6 +103,7 @@ impl Standby {
             is_restart,
             has_old_pages: AtomicBool::new(has_old_pages),
             is_over: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
             administrative: Mutex::default(),
             patient_until: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
         });
@@ -139,6 +144,23 @@ impl Standby {
     /// The number of requests that wait for the next daemon.
     pub(crate) fn waiting(&self) -> usize {
         self.shared.waiting.lock().len()
+    }
+
+    /// Fails the requests that wait, and all later ones, with EIO.
+    pub(crate) fn fail_all(&self) {
+        self.shared.is_failing.store(true, Ordering::SeqCst);
+    }
+
+    /// Fails each request that has [ended daemons](suspects). To be called once for each daemon that did not end for
+    /// a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
+    pub(crate) fn fail_fatal_requests(&self, has_failed: bool) {
+        let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
+        let fatal: Vec<Slot> = self.shared.waiting.lock().extract_if(.., is_fatal).collect();
+        for slot in fatal {
+            let (request, inode, pid) = (slot.opcode().name(), slot.node().0, slot.pid());
+            self.shared.fail(slot, Errno::IO);
+            tracing::error!(request, inode, pid, "request failed with EIO: each daemon that executed it has ended");
+        }
     }
 
     /// Fails deferred requests with EIO.
@@ -312,12 +334,13 @@ impl Shared {
                 .into_iter()
                 .for_each(|slot| self.fail(slot, Errno::NOTCONN));
         }
-        let released: Vec<Slot> = self.waiting.lock().extract_if(.., is_released).collect();
+        let is_failing = self.is_failing.load(Ordering::SeqCst);
+        let released: Vec<Slot> = self.waiting.lock().extract_if(.., |slot| is_failing || is_released(slot)).collect();
         for slot in released {
             if slot.opcode() == Opcode::FLUSH {
                 self.answer_early(slot);
             } else {
-                self.fail(slot, Errno::INTR);
+                self.fail(slot, if is_failing { Errno::IO } else { Errno::INTR });
             }
         }
     }
