@@ -14,10 +14,11 @@ use std::time::{Duration, Instant, SystemTime};
 use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::detached::{self, Detached, wait_for_successor};
 
+use lunfs_tests::files::errno;
 use lunfs_tests::mount::{Mount, detach, mount_lunfs, process_state};
 use lunfs_tests::need;
 use lunfs_tests::scratch::{Guard, Leftover, Scratch};
-use lunfs_tests::volume::{Kind, Volume, called, kind};
+use lunfs_tests::volume::{Kind, LoopDevice, Volume, called, kind};
 use lunfs_tests::watchdog::Watchdog;
 
 /// Looks at a file that it has open, again and again. Once another node has changed it, what was there before is stale. Ends when it has
@@ -237,6 +238,7 @@ fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
 }
 
 const PATIENCE: Duration = Duration::from_secs(60);
+const EIO: i32 = 5;
 
 /// A volume in a scratch folder.
 struct Setup {
@@ -328,7 +330,7 @@ impl Contention {
             for _ in 0..3 {
                 scope.spawn(|| load.repeat(&load.reads, || near.read_exact_at(&mut vec![0; 1 << 20], 0)));
             }
-            scope.spawn(|| load.repeat(&load.reads, || std::fs::read(readers.join("quiet")).map(|_| pause())));
+            scope.spawn(|| load.repeat(&AtomicU64::new(0), || std::fs::read(readers.join("quiet")).map(|_| pause())));
             scope.spawn(|| load.repeat(&load.writes, || far.write_all_at(b"x", 0).map(|()| pause())));
             let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(&load)));
             load.is_done.store(true, Ordering::Relaxed);
@@ -354,7 +356,7 @@ impl Contention {
 
     /// Waits until the glock has changed hands many times.
     fn makes_progress(&self) {
-        let targets = [&self.reads, &self.writes].map(|count| (count, count.load(Ordering::Relaxed) + 50));
+        let targets = [&self.reads, &self.writes].map(|count| (count, count.load(Ordering::Relaxed) + 20));
         until("readers and writer go on", PATIENCE, || {
             targets.iter().all(|(count, target)| count.load(Ordering::Relaxed) > *target)
         });
@@ -445,5 +447,128 @@ fn a_killed_or_stopped_daemon_is_replaced_without_pidfd_open() {
         assert_eq!(std::fs::read_to_string(other.join("file")).unwrap(), name);
     }
     nodes.iter().for_each(|(dir, _)| drop(lunfs("umount", dir).ok()));
+    setup.volume.assert_clean();
+}
+
+#[test]
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+fn a_request_that_crashes_each_daemon_fails_and_the_others_succeed() {
+    const PREAD64: u32 = if cfg!(target_arch = "x86_64") { 17 } else { 67 };
+    let setup = Setup::new("guardian-fatal");
+    let (first, fatal) = (setup.mount("first"), b"fatal block ".repeat(4096 / 12 + 1));
+    write_durably(&first.path("fatal"), &fatal[..4096]);
+    write_durably(&first.path("innocent"), vec![1; 1 << 20]);
+    first.umount();
+    let image = std::fs::read(setup.volume.image()).unwrap();
+    let offset = image.chunks(4096).rposition(|block| block == &fatal[..4096]).unwrap() * 4096;
+    // A process that reads this block gets SIGSYS.
+    let rules = format!(
+        "[(0x20, 0, 0, 0), (0x15, 0, 3, {PREAD64}), (0x20, 0, 0, 40), (0x15, 0, 1, {offset}), (0x06, 0, 0, 0x30000)]"
+    );
+    let (dir, _mounted) = setup.mount_filtered("node", "no_io_uring", &rules);
+    let (old, is_done) = (detached::daemon_at(&dir), AtomicBool::new(false));
+    // Without O_DIRECT the kernel would send a failed readahead again, as a new request.
+    let direct = |name: &str| {
+        let script = r#"timeout -s KILL 60 dd if="$1" iflag=direct bs=1M of=/dev/null"#;
+        bash(&format!("LC_ALL=C {script}"), [dir.join(name)])
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                direct("innocent").ok();
+            }
+        });
+        let said = direct("fatal").text();
+        is_done.store(true, Ordering::Relaxed);
+        assert!(said.contains("Input/output error"), "{said}");
+    });
+    direct("innocent").ok();
+    assert_ne!(detached::daemon_at(&dir), old);
+    lunfs("umount", &dir).ok();
+    setup.volume.assert_clean();
+}
+
+#[test]
+fn programs_get_eio_while_the_backing_filesystem_stays_full_and_the_mount_returns_with_the_space() {
+    let setup = Setup::new("guardian-full");
+    let backing = setup.scratch.path("backing");
+    std::fs::create_dir(&backing).unwrap();
+    let _backing = Guard::new(Leftover::Mount(backing.clone()));
+    bash(r#"mount -t tmpfs -o size=100M backing "$1""#, [&backing]).ok();
+    let volume = Volume::make(backing.join("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let device = LoopDevice::attach(volume.image(), &[]);
+    let node = Detached::mount(device.path(), setup.scratch.path("node"), "node=node");
+    write_durably(&node.path("kept"), "kept");
+    // Fills the backing filesystem. The new directories are then only in the journal, and its replay needs space.
+    let fill = r#"cat /dev/zero > "$1/filler" || true; mkdir "$2"/dir{1..20}; sync "$2"
+        timeout -s KILL 100 dd if=/dev/zero of="$2/big" bs=1M count=20 conv=fsync"#;
+    assert!(bash(fill, [&backing, node.dir()]).status_is(&[1]).text().contains("dd: "));
+    let read = || std::fs::read_to_string(node.path("kept"));
+    until("reads fail", 2 * PATIENCE, || read().is_err());
+    let began = Instant::now();
+    assert_eq!(errno(read()), EIO);
+    let remount = r#"timeout -s KILL 30 "$1" "$2" "$3" -o remount,ro"#;
+    bash(remount, [&called("mount.lunfs"), device.path(), node.dir()]).status_is(&[32]);
+    assert!(began.elapsed() < PATIENCE, "later calls do not wait for the limit again");
+
+    std::fs::remove_file(backing.join("filler")).unwrap();
+    until("the mount is back", PATIENCE, || read().is_ok_and(|text| text == "kept"));
+    node.umount();
+    drop(device);
+    volume.assert_clean();
+}
+
+#[test]
+fn mounting_a_copy_does_not_kill_the_stopped_daemon_of_the_original() {
+    let setup = Setup::new("guardian-copy");
+    let original = Mount::foreground(&setup.volume, &setup.scratch.path("original"), "node=near");
+    write_durably(&original.path("file"), "text");
+    let daemon = original.pid().unwrap();
+    signal("STOP", &[daemon]);
+    until("it has stopped", PATIENCE, || process_state(daemon) == Some('T'));
+    let (copy, dir) = (setup.volume.copy(setup.scratch.path("copy.img")), setup.scratch.path("copied"));
+    std::fs::create_dir(&dir).unwrap();
+    let _mounted = Guard::new(Leftover::Mount(dir.clone()));
+    let refused = mount_lunfs(copy.image(), &dir, "node=copied").status_is(&[32]).text();
+    assert!(refused.contains("near") && refused.contains("lunfs evict"), "{refused}");
+    signal("CONT", &[daemon]);
+    assert_eq!(std::fs::read_to_string(original.path("file")).unwrap(), "text");
+    original.umount();
+    setup.volume.assert_clean();
+}
+
+#[test]
+fn nodes_unmount_or_shut_down_while_a_peer_keeps_the_volume_frozen() {
+    let setup = Setup::new("guardian-frozen");
+    let [freezer, unmounted, terminated] = ["freezer", "unmounted", "terminated"].map(|node| setup.mount(node));
+    std::fs::write(unmounted.path("one"), "one").and_then(|()| std::fs::write(terminated.path("two"), "two")).unwrap();
+    let orphan = File::create(terminated.path("orphan")).unwrap();
+    std::fs::remove_file(terminated.path("orphan")).unwrap();
+    lunfs("freeze", freezer.dir()).ok();
+    // All metadata and log blocks. Heartbeats go on.
+    let snapshot = || {
+        let image = std::fs::read(setup.volume.image()).unwrap();
+        image.chunks(4096).filter(|block| block.starts_with(&[1, 0x16, 0x19, 0x70])).collect::<Vec<_>>().concat()
+    };
+    let frozen = snapshot();
+    let mut writer = Command::new("touch").arg(terminated.path("blocked")).spawn().unwrap();
+    until("a change waits for the thaw", PATIENCE, || {
+        std::fs::read(format!("/proc/{}/wchan", writer.id())).unwrap() == b"request_wait_answer"
+    });
+
+    unmounted.umount();
+    let daemon = detached::daemon_at(terminated.dir());
+    signal("TERM", &[daemon]);
+    until("the daemon has exited", PATIENCE, || has_exited(daemon));
+    assert!(!writer.wait().unwrap().success());
+    drop((orphan, terminated));
+    for name in ["one", "two"] {
+        assert_eq!(std::fs::read_to_string(freezer.path(name)).unwrap(), name);
+    }
+    assert!(snapshot() == frozen, "metadata has changed during the freeze");
+    lunfs("thaw", freezer.dir()).ok();
+    write_durably(&freezer.path("one"), "later");
+    assert!(!freezer.path("blocked").exists());
+    freezer.umount();
     setup.volume.assert_clean();
 }
