@@ -37,7 +37,7 @@ SIMULATIONS = """check_fsck cluster_models cluster_sim crash damaged lock_simula
 # Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
 EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "lunfs-sim", "node"]
 EXTENDED_SUITES = """adopting big_directory big_files demo file_ranges five_nodes format_golden kernel_volumes
-    monitoring mount_smoke packages removed_elsewhere repair sixteen_nodes trim vhdx_qemu""".split()
+    monitoring mount_smoke packages program_failures removed_elsewhere repair sixteen_nodes trim vhdx_qemu""".split()
 FULL = {
     "LUNFS_FULL": 1,
     "LUNFS_CHECKED": 10_000,

@@ -39,6 +39,7 @@ SUITE_PACKAGES = {
         "rpmbuild": "rpm",
         "xmllint": "libxml2-utils",
     },
+    "program_failures": {"/usr/lib/postgresql/*/bin/initdb": "postgresql"},
 }
 FULL_PACKAGES = {
     "/usr/lib/postgresql/*/bin/initdb": "postgresql",

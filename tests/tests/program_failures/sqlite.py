@@ -9,7 +9,6 @@ from records import Records, paced
 
 
 def connect(records: Records, directory: Path) -> sqlite3.Connection:
-    if records.program == "sqlite-wal-reader": directory = str(directory).replace("/readers/", "/writers/")  # TEMP
     return sqlite3.connect(f"file:{directory}/database?mode=rw", uri=True, timeout=5, isolation_level=None)
 
 
