@@ -154,7 +154,7 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
         assert!(unhealthy(spec).contains("DEGRADED, node a refuses changes"));
     }
     assert!(names_both(&lunfs(&[&"doctor", &b.dir()]).status_is(&[1]).stdout));
-    await_event(b.dir(), "node a lost changes or locks");
+    await_event(b.dir(), "lost changes or locks of 1 file");
     await_health(port, 200, "degraded");
     eventually("the metric is set", || metric(port, "lunfs_refusing_changes", "node=\"a\"") == Some(1.0));
 
@@ -186,14 +186,17 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     assert!(names_both(&cleared) && cleared.contains("can corrupt their data"), "{cleared}");
     touch().ok();
     lunfs(&[&"status", &"--check", &a.dir(), &b.dir()]).ok();
-    await_event(b.dir(), "node a cleared the faults of a");
+    await_event(b.dir(), "cleared the faults of a");
     drop(writer);
 
     // A refusal that has ended leaves a record, which outlasts a restart and which any node can clear.
     let writer = lose_changes(&site, &a);
     eventually("the node refuses changes", || lunfs(&[&"status", &b.dir()]).stdout.contains("refuses changes"));
     drop(writer);
-    await_event(b.dir(), "node a accepts changes again");
+    // The event of `lunfs clear` has the same words.
+    eventually("the end is logged", || {
+        lunfs(&[&"events", &b.dir()]).stdout.matches("accepts changes again").count() == 2
+    });
     a.restart().ok();
     for spec in [a.dir(), b.dir()] {
         assert_eq!(unhealthy(spec).matches(&file).count(), 1);
