@@ -64,7 +64,8 @@ def query(records: Records) -> None:
     wanted = records.acknowledged()
     with Session(records) as session:
         # The expression keeps the index from answering for the table.
-        records.compare(wanted, int(session.execute(f"SELECT count(payload) FROM commits WHERE number + 0 <= {wanted}")))
+        found = session.execute(f"SELECT count(payload) FROM commits WHERE number + 0 <= {wanted}")
+        records.compare(wanted, int(found))
 
 
 def setup(records: Records, directory: Path) -> None:

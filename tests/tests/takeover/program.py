@@ -1,4 +1,4 @@
-"""A program on the mount in argv[1]: evaluates each line of its input, and prints the result or the name of the error."""
+"""A program on the mount in argv[1]: evaluates each input line, and prints the result or the name of the error."""
 
 import errno
 import fcntl
