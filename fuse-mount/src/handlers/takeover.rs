@@ -3,10 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use block::device::DeviceError;
 use cluster::id::Tick;
 use fs_core::addr::InodeNo;
-use fs_core::error::FsError;
 use fs_core::glock::service::Name;
 use fs_core::ops::handle::Orphan;
 use futures_util::future::BoxFuture;
@@ -85,10 +83,6 @@ impl Successor for Continuation {
 
     fn holds_glock(&self, node: NodeId) -> bool {
         self.handlers.inode(node).is_ok_and(|ino| self.handlers.fs.holds_glock(ino))
-    }
-
-    fn has_device_failed(&self) -> bool {
-        matches!(self.handlers.fs.withdrawn(), Some(FsError::Device(error)) if matches!(*error, DeviceError::Io { .. }))
     }
 
     fn progress(&self) -> BoxFuture<'_, ()> {

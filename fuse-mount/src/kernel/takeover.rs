@@ -56,9 +56,6 @@ pub(crate) trait Successor: Send + Sync {
     /// Whether no other node can have an unwritten change of an inode.
     fn holds_glock(&self, node: NodeId) -> bool;
 
-    /// Whether the node has withdrawn after an error of its disk.
-    fn has_device_failed(&self) -> bool;
-
     /// Ready when changes have reached the disk since the previous call.
     fn progress(&self) -> BoxFuture<'_, ()>;
 

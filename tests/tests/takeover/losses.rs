@@ -1,5 +1,7 @@
 //! A program sees every change and lock that it was granted, or gets errors until it is restarted.
 
+use lunfs_tests::nodes::{Io, Nodes};
+
 use super::*;
 
 /// A process that runs Python expressions; see `program.py`.
@@ -283,6 +285,30 @@ fn a_node_that_mounts_during_a_restart_takes_no_lock_and_frees_no_deleted_file()
         third.umount();
     });
     pair.end();
+}
+
+#[test]
+fn a_direct_write_that_was_not_flushed_is_lost_with_the_disk() {
+    let _watchdog = Watchdog::minutes("loss-disk", 5);
+    need::root_and_fuse();
+    let scratch = Scratch::new("loss-disk");
+    let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let hosts = Nodes::new(1, volume.image());
+    let node = Detached::mount(hosts[0].disk().path(), scratch.path("node"), "node=node,commit=600");
+    let (mut program, old) = (Program::on(node.dir()), daemon_at(node.dir()));
+    program.succeeds(&["write('image', 'x' * 8192)", "os.fsync(fd('image', os.O_RDWR | os.O_DIRECT))"]);
+    program.succeeds(&["os.pwrite(fd('image'), page(b'unflushed'), 0)"]);
+    hosts[0].disk().set(Io::Fails);
+    until("the lease has expired", PATIENCE, || {
+        run(need::lunfs(), ["status".as_ref(), node.dir().as_os_str()]).text().contains("SUSPENDED")
+    });
+    node.kill();
+    hosts[0].disk().set(Io::Works);
+    wait_for_successor(node.dir(), old);
+    program.gets("EIO", &["os.fdatasync(fd('image'))"]);
+    drop(program);
+    node.umount();
+    volume.assert_clean();
 }
 
 #[test]

@@ -37,6 +37,8 @@ pub(super) struct Reclaimed {
 pub(in super::super) fn follow_epochs(tracker: Arc<Tracker>, witness: Arc<Witness>) -> impl Future<Output = ()> {
     let record = move || {
         let (ledger, census) = (tracker.ledger(), witness.census());
+        // The lease ends during an outage of the disk, and the daemon may be killed before it returns.
+        tracker.doubt_disk(census.is_none());
         if let Some((census, _)) = census.filter(|(census, _)| Some(*census) != recorded_census(ledger))
             && !tracker.is_closed()
         {

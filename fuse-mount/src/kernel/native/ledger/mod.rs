@@ -71,8 +71,8 @@ pub(crate) enum Field {
     Refusal,
     /// The highest ID of a control group that had a process at the loss; 0 until it is known.
     NewestGroup,
-    /// Nonzero: the disk has failed a request, so even completed writes count as lost unless they were flushed.
-    HasDeviceFailed,
+    /// Nonzero: the disk may have lost its cache, so even completed writes count as lost unless they were flushed.
+    IsDiskInDoubt,
     /// The last epoch in which the node certainly held its file locks; 0 while the next fields change.
     Epoch,
     /// The number of incarnations that the cluster had admitted by that epoch, and of its other members.

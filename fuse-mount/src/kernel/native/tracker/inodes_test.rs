@@ -62,14 +62,14 @@ fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
 }
 
 #[test]
-fn a_change_that_was_not_acknowledged_is_no_loss_unless_the_device_has_failed() {
-    for has_device_failed in [false, true] {
+fn a_change_that_was_not_acknowledged_is_no_loss_unless_the_disk_is_in_doubt() {
+    for is_disk_in_doubt in [false, true] {
         let mut inodes = with_open_file();
         change(&mut inodes);
         inodes.begin_change(FILE);
         inodes.review(FILE, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
-        inodes.ledger.set(Field::HasDeviceFailed, has_device_failed.into());
-        assert_eq!(crash(&inodes).is_lost(FILE), has_device_failed);
+        inodes.ledger.set(Field::IsDiskInDoubt, is_disk_in_doubt.into());
+        assert_eq!(crash(&inodes).is_lost(FILE), is_disk_in_doubt);
     }
 }
 

@@ -338,13 +338,18 @@ impl Tracker {
         drop(self.resuming.lock());
     }
 
+    /// Records whether the disk may have lost its cache.
+    pub(crate) fn doubt_disk(&self, is_in_doubt: bool) {
+        self.update(|_| self.ledger.set(Field::IsDiskInDoubt, is_in_doubt.into()));
+    }
+
     /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
     pub(crate) fn close(&self) {
         let mut intake = self.intake.write();
-        if *intake != Intake::Closed && self.service.has_device_failed() {
-            self.ledger.set(Field::HasDeviceFailed, 1);
+        // A withdrawal or an eviction can have the disk as its cause. A restart flushes everything.
+        if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
+            self.ledger.set(Field::IsDiskInDoubt, 1);
         }
-        *intake = Intake::Closed;
         drop(intake);
         self.readers.stop();
     }

@@ -54,10 +54,10 @@ impl Inodes {
                 self.lose_changes(id);
             }
         }
-        let has_device_failed = !is_synced && self.ledger.get(Field::HasDeviceFailed) != 0;
+        let is_disk_in_doubt = !is_synced && self.ledger.get(Field::IsDiskInDoubt) != 0;
         for id in self.inodes.keys().copied().collect::<Vec<_>>() {
             let is_unsynced = self.inodes.get(&id).is_some_and(|inode| inode.has(UNSYNCED));
-            if has_device_failed && is_unsynced && !self.is_directory(id) {
+            if is_disk_in_doubt && is_unsynced && !self.is_directory(id) {
                 self.lose_changes(id);
             }
             if !is_synced && self.inodes.get(&id).is_some_and(|inode| inode.has(NEW)) {
@@ -68,7 +68,7 @@ impl Inodes {
                 self.remove_if_forgotten(id);
             }
         }
-        self.ledger.set(Field::HasDeviceFailed, 0);
+        self.ledger.set(Field::IsDiskInDoubt, 0);
         settle_authors(&self.ledger, !pending.is_empty());
         self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
     }
