@@ -174,7 +174,7 @@ pub(super) fn start_tracking(
     runtime.block_on(is_protected).ok();
 }
 
-/// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their locks.
+/// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their shared locks.
 pub(super) fn watch_peers(runtime: &Runtime, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
     let (runtime, tracker) = (runtime.handle().clone(), Arc::downgrade(tracker));
     let locks = host.file_locks.get().map(Arc::downgrade).unwrap_or_default();

@@ -319,12 +319,15 @@ fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have
         program.succeeds(&[&format!("lock('{name}', fcntl.F_RDLCK, 0, 1)")]);
         program.succeeds(&[&format!("maps.setdefault('{name}', mmap.mmap(fd('{name}'), 8))[:]")]);
     };
-    for name in ["shared", "private", "unmapped"] {
+    for name in ["shared", "exclusive", "private", "unmapped"] {
         pair.file(name, "original");
     }
     attach(&mut peer, "shared");
     attach(&mut peer, "private");
     peer.succeeds(&["lock('unmapped', fcntl.F_RDLCK, 0, 1)", "os.pread(fd('unmapped'), 8, 0)"]);
+    attach(&mut peer, "exclusive");
+    peer.succeeds(&["lock('exclusive', fcntl.F_WRLCK, 1, 1)"]);
+    attach(&mut program, "exclusive");
     attach(&mut program, "shared");
     program.succeeds(&["os.pwrite(fd('unmapped'), b'synced..', 0)", "os.fsync(fd('unmapped'))"]);
     program.succeeds(&["maps['shared'].write(b'DIRTY')"]);
@@ -335,7 +338,8 @@ fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have
     // The kernel reports EFAULT where the program itself would get SIGBUS.
     peer.gets("EFAULT", &["os.write(os.pipe()[1], maps['shared'])"]);
     peer.gets("EIO", &["lock('shared', fcntl.F_RDLCK, 1, 1)"]);
-    // Neither node keeps a lock, so the next process knows that it has to rebuild the shared memory.
+    Program::on(pair.peer.dir()).gets("EAGAIN", &["lock('exclusive', fcntl.F_RDLCK, 1, 1)"]);
+    // Neither node keeps a shared lock, so the next process knows that it has to rebuild the shared memory.
     Program::on(pair.peer.dir()).succeeds(&["lock('shared', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]);
     drop((program, peer));
     pair.end();

@@ -469,15 +469,27 @@ impl Inodes {
         self.locks.files().filter(|id| self.handles_of(*id).any(|handle| handle.has(WRITABLE))).collect()
     }
 
-    /// Removes the locks of a file, and returns the handles that held them. It revokes those and the writable ones,
-    /// because a process may write through another description than the one that it has locked.
-    pub(super) fn end_locks(&mut self, id: NodeId) -> HashSet<u64> {
+    /// Revokes the handles that hold a lock of the file, and returns them. It also revokes the writable ones, because a
+    /// process may write through another description than the one that it has locked.
+    fn revoke_holders(&mut self, id: NodeId) -> HashSet<u64> {
         let holders: HashSet<u64> = self.locks.handles(id).collect();
         holders.iter().for_each(|number| self.revoke_handle(*number));
         self.revoke(id, WRITABLE | LOCKED);
+        holders
+    }
+
+    /// Revokes the file's holders. Removes the locks of those that have no exclusive one, and returns those.
+    pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<u64> {
+        let holders = self.revoke_holders(id).into_iter();
+        let sharers: Vec<u64> = holders.filter(|number| !self.locks.is_exclusive(id, *number)).collect();
+        sharers.iter().for_each(|number| self.unlock_released(*number));
+        sharers
+    }
+
+    fn end_locks(&mut self, id: NodeId) {
+        self.revoke_holders(id);
         self.locks.remove(id, |_, _| true);
         self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
-        holders
     }
 
     fn change_locks(&mut self, number: u64, change: impl FnOnce(&mut Locks, NodeId)) {

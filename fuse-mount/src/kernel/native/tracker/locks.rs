@@ -59,6 +59,10 @@ impl Locks {
         self.of.get(&id).into_iter().flatten().map(|record| record.get(HANDLE))
     }
 
+    pub(super) fn is_exclusive(&self, id: NodeId, handle: u64) -> bool {
+        self.of.get(&id).into_iter().flatten().any(|it| it.get(HANDLE) == handle && it.get(FLAGS) & EXCLUSIVE != 0)
+    }
+
     /// Replaces what the owner holds in the range of `lock`, which may be an unlock.
     pub(super) fn set(&mut self, id: NodeId, handle: u64, mut lock: Lock) {
         if lock.flock {

@@ -2,7 +2,8 @@
 //!
 //! The peer's last stores may be lost although its synced writes are not. SQLite would then overwrite committed WAL
 //! frames, because it rebuilds its index only when no process has a lock on that file. So if a file is locked and mapped
-//! for writing here, and the peer may have held its glock, its descriptions are revoked and its locks released.
+//! for writing here, and the peer may have held its glock, its descriptions are revoked, and those that hold only
+//! shared locks release them. An exclusive lock stays until it is unlocked, because its holder may write other files.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +39,7 @@ impl Tracker {
         files
     }
 
-    /// Revokes those of `files` that are mapped for writing. Returns the handles whose locks are to be released. Blocks.
+    /// Revokes those of `files` that are mapped for writing. Returns the handles that are to be unlocked. Blocks.
     pub(crate) fn revoke_mappings(&self, files: &[NodeId], device: Device) -> Vec<(NodeId, u64)> {
         let mapped: HashSet<u64> =
             processes::all().into_iter().flat_map(|pid| processes::shared_mappings(pid, device)).collect();
@@ -49,7 +50,7 @@ impl Tracker {
                 inode = untagged(id).0, path = %path.escape_debug(),
                 "a failed node may have lost stores to a file that is mapped here; its programs get EIO or SIGBUS until they reopen it"
             );
-            let handles = self.update(|inodes| inodes.end_locks(id)).unwrap_or_default();
+            let handles = self.update(|inodes| inodes.end_shared_locks(id)).unwrap_or_default();
             locked.extend(handles.into_iter().map(|handle| (untagged(id), handle)));
         }
         self.doubts.files.lock().retain(|id| !files.contains(id));

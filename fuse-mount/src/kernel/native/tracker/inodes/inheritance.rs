@@ -115,7 +115,7 @@ impl Inodes {
         lost.len()
     }
 
-    /// A RELEASE waits for this daemon. The description has given up its locks, so it has lost none.
+    /// The description has given up its locks, so it cannot lose one.
     pub(in super::super) fn unlock_released(&mut self, number: u64) {
         self.change_locks(number, |locks, id| locks.remove(id, |_, through| through == number));
     }
