@@ -13,6 +13,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cluster::epoch::Epoch;
 use cluster::id::{Span, Tick};
 use dlm::{Class, Mode, Output, ResourceName};
 use fs_core::fs::Fs;
@@ -40,6 +41,11 @@ const TURN_MAX: Duration = Duration::from_secs(20);
 /// A node that has just joined, or ended a grace period, subscribes within this time.
 const SUBSCRIBE_MAX: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// The number of incarnations that the cluster has admitted.
+pub(super) fn admissions(epoch: &Epoch) -> u64 {
+    epoch.generations.iter().map(|generation| u64::from(generation.0)).sum()
+}
 
 /// This node's part in grace periods.
 pub(crate) struct Grace {
@@ -184,8 +190,7 @@ impl Grace {
                 let name = membership.person(peer.nonce).map_or_else(|| peer.to_string(), |person| person.name.clone());
                 (node::lock_node(*peer), name)
             });
-            let admissions = epoch.generations.iter().map(|generation| u64::from(generation.0)).sum();
-            epoch.victims.is_empty().then(|| (peers.collect(), admissions))
+            epoch.victims.is_empty().then(|| (peers.collect(), admissions(epoch)))
         })
     }
 
@@ -233,8 +238,7 @@ impl Grace {
 
     /// Whether no other node can have taken a file lock since the previous daemon of this mount left.
     pub(crate) fn covers(&self, protection: Protection) -> bool {
-        let generations = self.member.look(|node| node.membership().epoch().generations);
-        let admissions: u64 = generations.iter().map(|generation| u64::from(generation.0)).sum();
+        let admissions = self.member.look(|node| admissions(node.membership().epoch()));
         admissions == protection.admissions + 1 && now() < protection.until()
     }
 

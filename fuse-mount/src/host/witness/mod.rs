@@ -123,7 +123,7 @@ impl Witness {
             let (epoch, me) = (node.membership().epoch(), node.membership().member()?);
             let peers: Vec<_> =
                 epoch.members.iter().filter(|peer| **peer != me).map(|it| node::lock_node(*it)).collect();
-            let admissions = epoch.generations.iter().map(|generation| u64::from(generation.0)).sum();
+            let admissions = super::grace::admissions(epoch);
             epoch.has(me).then_some((Census { epoch: epoch.number, admissions, peers: peers.len() as u64 }, peers))
         });
         found.filter(|_| !self.gate.rest().is_zero())
