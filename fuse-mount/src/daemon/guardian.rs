@@ -74,7 +74,7 @@ pub fn run_as_guardian(request: &MountRequest) -> u8 {
     if ending.is_abrupt() {
         let next =
             if remounts { "starting a new one" } else { "open files fail. Unmount the volume and mount it again" };
-        tracing::error!(%device, %mount_point, "daemon died, and uncommitted changes are lost; {next}");
+        tracing::error!(%device, %mount_point, "daemon died, and any uncommitted changes are lost; {next}");
     }
     let attempt = || {
         let (folder, lived) = (std::env::var_os(FOLDER).unwrap_or_else(|| "/".into()), started.elapsed());
@@ -153,7 +153,6 @@ struct Watch {
 impl Watch {
     fn begin(remounts: bool) -> io::Result<Self> {
         outlive_signals()?;
-        super::crash::listen();
         let kernel = io::stdout().as_fd().try_clone_to_owned()?;
         rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
         let (sender, events) = mpsc::channel();

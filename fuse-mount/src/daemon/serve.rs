@@ -227,6 +227,7 @@ pub(super) fn serve(
 fn guard(runtime: &Runtime, attached: &Attached, guarded: Guarded, options: &Options) -> Option<Guardian> {
     let Guarded { host, well, folder } = guarded;
     let ledger = attached.tracker.as_ref().map(|tracker| Arc::clone(tracker.ledger()));
+    ledger.iter().filter(|_| !options.foreground).for_each(super::crash::record_in);
     let kernel = attached.session.notifier()?;
     if let Err(error) = connection::make_visible(attached.fs) {
         // It would keep the connection of a dead daemon alive, and could not end it.

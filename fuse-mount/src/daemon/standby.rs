@@ -100,7 +100,7 @@ impl<'a> Vacancy<'a> {
         }
         let standby = Standby::start(kernel.descriptor()?, Arc::clone(ledger), is_restart, !is_restart)?;
         if !is_restart {
-            standby.fail_fatal_requests(ending != Ending::Died || super::crash::has_crashed());
+            standby.fail_fatal_requests(ending != Ending::Died || super::crash::has_crashed(ledger, pid));
         }
         let (kernel, ledger) = (kernel.clone(), Arc::clone(ledger));
         let limit = Some(WAIT_MAX.max(2 * Duration::from_millis(dead_after.as_ms().into())));

@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-use super::crash;
 use super::guardian::{FOLDER, GUARD, LEDGER, TABLE};
 use crate::coherence::GuardTable;
 use crate::coherence::guarded::{Line, Word};
@@ -99,9 +98,6 @@ impl Post {
             // What ends the daemon from a terminal is not meant for it.
             .process_group(0)
             .spawn()?;
-        if !self.is_in_front {
-            crash::report_to(Some(guardian.id()));
-        }
         let mut link = self.link.lock();
         link.line = Some(line);
         link.end_if_dismissed();
@@ -124,9 +120,6 @@ impl Post {
             }
             let (next, old) = (Arc::clone(&post), guardian.take());
             let filled = tokio::task::spawn_blocking(move || {
-                if !next.is_in_front {
-                    crash::report_to(None);
-                }
                 // Not to be left alone with the old line: it would take this process for dead.
                 old.into_iter().for_each(|mut old| _ = old.kill().and_then(|()| old.wait()));
                 next.fill()

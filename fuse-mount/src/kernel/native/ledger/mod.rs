@@ -78,6 +78,8 @@ pub(crate) enum Field {
     /// The number of incarnations that the cluster had admitted by that epoch, and of its other members.
     Admissions,
     Peers,
+    /// The PID of the last daemon that has ended by a fatal signal of its own.
+    Crashed,
 }
 
 /// The kinds of records.
