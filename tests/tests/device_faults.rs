@@ -129,7 +129,10 @@ fn a_write_that_keeps_failing_beside_heartbeats_withdraws_the_node() {
     assert!(is_eio(file.write_all_at(&[1; BLOCK], 0).and_then(|()| file.sync_all())));
     assert!(std::fs::read(nodes.dir(1).join("file")).unwrap() == content);
     drop(file);
-    until("a new daemon serves the mount", PATIENCE, || std::fs::read(nodes.dir(0).join("file")).is_ok());
+    until("a new daemon serves the mount", PATIENCE, || std::fs::read_dir(nodes.dir(0)).is_ok());
+    assert!(is_eio(std::fs::read(nodes.dir(0).join("file"))), "this process has lost a write");
+    run(need::lunfs(), ["clear".as_ref(), nodes.dir(0).as_os_str()]).ok();
+    assert!(std::fs::read(nodes.dir(0).join("file")).unwrap() == content);
     nodes.end();
 }
 

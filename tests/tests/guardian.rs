@@ -101,8 +101,8 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
         let (file, over) = (format!("file{round}"), scratch.path(&format!("over{round}")));
         // One that somebody changes by mmap is nobody else's.
         let changed = format!("changed{round}");
-        std::fs::write(dir.join(&file), "before").unwrap();
-        std::fs::write(dir.join(&changed), "before and before").unwrap();
+        write_durably(&dir.join(&file), "before");
+        write_durably(&dir.join(&changed), "before and before");
         let mut readers: Vec<(&str, Child)> =
             ["mapped", "read", "size"].map(|how| (how, reader(how, &dir.join(&file), &over))).into();
         // In every other round nothing has to be written back.

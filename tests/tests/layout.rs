@@ -85,7 +85,20 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
         ("format", &["types", "error"]),
         (
             "cache",
-            &["types", "error", "format", "age", "blocks", "bounded", "disk", "env", "health", "ranges", "stats"],
+            &[
+                "types",
+                "error",
+                "format",
+                "age",
+                "blocks",
+                "bounded",
+                "disk",
+                "env",
+                "health",
+                "ranges",
+                "stats",
+                "unreadable",
+            ],
         ),
     ];
     for (module, allowed) in layers {

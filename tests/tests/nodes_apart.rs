@@ -36,9 +36,11 @@ fn a_node_whose_disk_fails_beyond_the_stall_limit_comes_back_when_it_works() {
         until("the daemon has exited", PATIENCE, || status().contains("waits for a new daemon"));
         let writer = scope.spawn(|| std::fs::write(lost.join("new"), "text"));
         nodes.hosts()[0].disk().set(Io::Works);
-        writer.join().unwrap().unwrap();
+        assert!(writer.join().unwrap().is_err(), "this process has lost a write");
         assert!(synced.join().unwrap().is_err());
     });
+    run(need::lunfs(), ["clear".as_ref(), lost.as_os_str()]).ok();
+    std::fs::write(lost.join("new"), "text").unwrap();
     assert!(file.sync_all().is_err(), "what was open before is not believed");
     drop(file);
     assert_eq!(std::fs::read_to_string(other.join("new")).unwrap(), "text");
