@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use block::device::BlockDevice;
-use fs_core::error::{FsError, one_line};
+use fs_core::error::{CorruptKind, FsError, one_line};
 use fs_core::format::repair_state::RepairState;
 use fs_core::fs::{Fs, Replay};
 use fs_core::glock::service::{Kind, Name};
@@ -48,6 +48,13 @@ impl Flag {
         self.fs.set(Arc::downgrade(&fs)).ok();
         fs.until_withdrawn().await;
         self.record(fs.withdrawn().as_ref()).await;
+    }
+
+    /// As [`Flag::record`], except for a pointer beyond the device: that may be a partial copy, or not yet rescanned.
+    pub(super) async fn record_failed_mount(&self, cause: Option<&FsError>) {
+        if !matches!(cause, Some(FsError::Corrupt { kind: CorruptKind::PointerRange { .. }, .. })) {
+            self.record(cause).await;
+        }
     }
 
     /// Sets the flag if `cause` is corruption. Only the first call writes; later ones wait for it.

@@ -407,7 +407,7 @@ fn run(request: &MountRequest, reporter: &mut Reporter, takeover: Option<&Takeov
             () = stop => Ok(None),
         }
     });
-    runtime.block_on(corruption.record(mounted.as_ref().err()));
+    runtime.block_on(corruption.record_failed_mount(mounted.as_ref().err()));
     let fs = mounted.map_err(|source| not_mounted(&places.device, source))?.ok_or(MountError::Interrupted)?;
     runtime.block_on(corruption.warn_if_set());
     runtime.spawn(Arc::clone(&corruption).watch(Arc::clone(&fs)));
