@@ -167,7 +167,7 @@ impl Faults {
     /// Shortens the lists until the JSON form has at most `bytes_max`.
     pub(crate) fn fit(&mut self, bytes_max: usize) {
         while json_bytes(self) > bytes_max {
-            if !self.reports.iter_mut().max_by_key(|report| json_bytes(report)).is_some_and(Report::shrink) {
+            if !self.reports.iter_mut().max_by_key(|report| json_bytes(&**report)).is_some_and(Report::shrink) {
                 self.reports.pop();
                 if self.reports.is_empty() {
                     return;
