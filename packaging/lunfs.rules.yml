@@ -36,7 +36,7 @@ groups:
           severity: critical
         annotations:
           summary: "Node {{ $labels.node }} refuses changes after a loss"
-          description: "Restart the programs that lunfs status {{ $labels.mountpoint }} lists."
+          description: "Stop all programs that lunfs status {{ $labels.mountpoint }} lists, then start them."
 
       - alert: LunfsChangesLost
         expr: lunfs_lost_files >= 0

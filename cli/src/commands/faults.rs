@@ -91,7 +91,8 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
         summary: format!("{} refuses changes after a loss", lowercase_first(&node)),
         detail: format!("{detail} It refuses changes, and those files fail with EIO there."),
         remedy: format!(
-            "Restart the programs that were using the mount ({processes}); the refusal then ends. To end it while they \
+            "Stop all programs that were using the mount ({processes}), shells too; the refusal then ends, and they can \
+             be started again. To end it while they \
              run, at the risk that they corrupt their data, run{there}: lunfs clear {}",
             if report.is_local { place } else { &report.mounted_on }
         ),

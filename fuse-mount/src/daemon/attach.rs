@@ -199,7 +199,7 @@ pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inherita
             let files: Vec<String> = loss.files.iter().take(LOGGED_MAX).map(|file| file.path.clone()).collect();
             let processes = loss.processes.iter().take(LOGGED_MAX).map(|it| format!("{}[{}]", it.name, it.pid));
             let next = if loss.process_count > 0 {
-                "the node refuses changes until the processes that were using the mount have exited. Restart them; see 'lunfs status'"
+                "the node refuses changes until the processes that were using the mount have exited. Stop them all, then start them again; see 'lunfs status'"
             } else {
                 "see 'lunfs status'"
             };
