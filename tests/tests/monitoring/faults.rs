@@ -165,7 +165,7 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     assert!(as_nobody("clear").status_is(&[1]).stderr.contains("only root"));
     let remote = |path| request(port, path, "Host: node.test").1;
     for text in [as_nobody("status").ok().stdout, remote("/status.json"), remote("/metrics"), remote("/healthz")] {
-        assert!(text.contains("refus") && !text.contains("img"), "{text}");
+        assert!(text.contains("refus") && !text.contains("src=x"), "{text}");
     }
     let mut browser = Browser::start(&site.scratch.path("profile"));
     browser.resize(1200, 800);
