@@ -14,6 +14,7 @@
 mod connection;
 mod dial;
 mod door;
+mod keys;
 mod peer;
 
 use std::collections::BTreeMap;
@@ -26,12 +27,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::identity::NodeId;
 use crate::link::{self, Link, Reason, SendError};
 use crate::secure::Credentials;
+use keys::Keys;
 use peer::Peer;
 
 /// Fits through every link that carries IPv6. Where hosts and switches differ in what they take, larger ones vanish without a word, and each new
@@ -157,6 +160,7 @@ pub enum PeerError {
 pub struct Mesh(Arc<Shared>);
 
 struct Shared {
+    keys: watch::Sender<Keys>,
     config: Config,
     handler: Arc<dyn Handler>,
     /// Time of links counts from here.
@@ -191,6 +195,7 @@ impl Mesh {
         limit_segments(&listener)?;
         let peers = Peers { session_next: config.session_first.max(1), ..Peers::default() };
         let mesh = Self(Arc::new(Shared {
+            keys: watch::Sender::new(Keys { current: config.credentials.key.clone(), other: None }),
             config,
             handler,
             origin: Instant::now(),

@@ -9,6 +9,7 @@ use tokio::net::TcpListener;
 use transport::identity::NodeId;
 use transport::link::{MESSAGE_BYTES_MAX, SendError};
 use transport::mesh::{Event, PeerError};
+use transport::secure::PreSharedKey;
 
 #[tokio::test]
 async fn only_one_side_needs_an_address() {
@@ -158,4 +159,22 @@ async fn wrong_peers_are_refused() {
     assert_eq!(a.set_peer(NodeId { slot: 1, generation: 9 }, vec![]), Err(PeerError::Own(1)));
     assert_eq!(a.send(NodeId { slot: 2, generation: 1 }, Bytes::new()), Err(SendError::Gone));
     assert_eq!(a.peers(), []);
+}
+
+#[tokio::test]
+async fn a_retired_key_loses_its_connection_and_the_stream_resumes_with_the_new_one() {
+    let ((a, seen_a), (b, seen_b)) = (start(config(1, 1)).await, start(config(2, 1)).await);
+    let (old, new) = (PreSharedKey(nodes::KEY), PreSharedKey([43; 32]));
+    b.set_keys(new.clone(), Some(old));
+    a.set_peer(b.node(), vec![b.local_address()]).unwrap();
+    a.send(b.node(), Bytes::from("before")).unwrap();
+    seen_b.wait(|seen| seen.texts() == ["before"]).await;
+
+    b.set_keys(new.clone(), None);
+    seen_a.event(|event| matches!(event, Event::Down { .. })).await;
+    a.send(b.node(), Bytes::from("after")).unwrap();
+    seen_a.event(|event| matches!(event, Event::Unreachable { why, .. } if why.contains("key"))).await;
+    assert_eq!(seen_b.texts(), ["before"]);
+    a.set_keys(new, None);
+    seen_b.wait(|seen| seen.texts() == ["before", "after"]).await;
 }

@@ -3,7 +3,7 @@
 use tokio::net::TcpStream;
 
 use crate::identity::NodeId;
-use crate::secure::{Channel, LENGTH_BYTES, RECORD_BYTES_MAX};
+use crate::secure::{Channel, LENGTH_BYTES, PreSharedKey, RECORD_BYTES_MAX};
 
 /// Room for one longest record and as much again, so that small records are read many at a time.
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES_MAX;
@@ -12,6 +12,8 @@ pub(super) struct Connection {
     pub(super) stream: TcpStream,
     pub(super) channel: Channel,
     pub(super) peer: NodeId,
+    /// The key of its handshake.
+    pub(super) key: PreSharedKey,
     /// This side dialed.
     pub(super) outgoing: bool,
     /// The peer's hello, where it was read to prove that the request was made now.

@@ -62,5 +62,5 @@ async fn dial_one(credentials: &Credentials, slot: u16, address: SocketAddr) -> 
         _ => io(source),
     })?;
     let (channel, peer) = initiator.finish(&answer).map_err(refused)?;
-    Ok(Connection { stream, channel, peer, outgoing: true, hello: None })
+    Ok(Connection { stream, channel, peer, key: credentials.key.clone(), outgoing: true, hello: None })
 }

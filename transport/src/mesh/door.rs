@@ -20,7 +20,7 @@ use tracing::{debug, warn};
 use super::Mesh;
 use super::connection::Connection;
 use crate::link::HELLO_BYTES;
-use crate::secure::{self, LENGTH_BYTES, RECORD_OVERHEAD_BYTES, REQUEST_BYTES};
+use crate::secure::{LENGTH_BYTES, RECORD_OVERHEAD_BYTES, REQUEST_BYTES};
 
 /// How long to wait where the system has no descriptor or memory for a connection.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -119,7 +119,7 @@ async fn prove(mesh: &Mesh, mut stream: TcpStream) -> Result<Connection, String>
     stream.set_nodelay(true).map_err(words)?;
     let mut request = [0; REQUEST_BYTES];
     stream.read_exact(&mut request).await.map_err(words)?;
-    let answer = secure::answer(&mesh.0.config.credentials, &request).map_err(|error| error.to_string())?;
+    let (answer, key) = mesh.answer(&request).map_err(|error| error.to_string())?;
     stream.write_all(&answer.bytes).await.map_err(words)?;
     let (mut channel, peer) = answer.outcome.map_err(|error| error.to_string())?;
 
@@ -130,5 +130,5 @@ async fn prove(mesh: &Mesh, mut stream: TcpStream) -> Result<Connection, String>
         return Err("the first record is not a hello".to_owned());
     }
     let hello = channel.open(sealed).map_err(|error| error.to_string())?;
-    Ok(Connection { stream, channel, peer, outgoing: false, hello: Some(hello) })
+    Ok(Connection { stream, channel, peer, key, outgoing: false, hello: Some(hello) })
 }

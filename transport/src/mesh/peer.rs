@@ -81,6 +81,10 @@ impl Peer {
         self.acknowledged.notify_waiters();
     }
 
+    pub(super) fn wake(&self) {
+        self.work.notify_one();
+    }
+
     pub(super) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
         *self.addresses.lock() = addresses;
         self.work.notify_one();
@@ -194,7 +198,7 @@ impl Task {
             let (config, dial_at) = (&mesh.0.config, self.dial_at);
             let mut attempt = pin!(async {
                 sleep_until(dial_at).await;
-                dial(&config.credentials, slot, &addresses, config.handshake_limit).await
+                dial(&mesh.credentials(), slot, &addresses, config.handshake_limit).await
             });
             loop {
                 tokio::select! {
@@ -264,7 +268,11 @@ impl Task {
 
     /// Carries frames until the connection ends.
     async fn carry(&mut self, connection: Connection) -> End {
-        let Connection { mut stream, mut channel, peer, outgoing, hello } = connection;
+        let Connection { mut stream, mut channel, peer, key, outgoing, hello } = connection;
+        let mut keys = self.mesh.0.keys.subscribe();
+        if !keys.borrow_and_update().accepts(&key) {
+            return End::Broken;
+        }
         self.close = None;
         self.handle(Input::Connected { peer });
         if let Some(hello) = hello {
@@ -275,6 +283,9 @@ impl Task {
         let (mut arrived, mut leaving) = (Arrived::new(), Leaving::default());
         let mut timer = pin!(sleep_until(Instant::now() + keepalive));
         loop {
+            if keys.has_changed().unwrap_or(false) && !keys.borrow_and_update().accepts(&key) {
+                return End::Broken;
+            }
             self.outputs();
             if !leaving.fill(&self.peer, &mut channel, self.mesh.now()) {
                 return End::Broken;

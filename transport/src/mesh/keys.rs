@@ -1,0 +1,39 @@
+//! The keys of a mesh, which can change while it runs.
+
+use super::Mesh;
+use crate::secure::{self, Answer, Credentials, PreSharedKey, REQUEST_BYTES, SecureError};
+
+#[derive(Clone)]
+pub(super) struct Keys {
+    pub(super) current: PreSharedKey,
+    pub(super) other: Option<PreSharedKey>,
+}
+
+impl Keys {
+    pub(super) fn accepts(&self, key: &PreSharedKey) -> bool {
+        self.other.iter().chain([&self.current]).any(|known| known.0 == key.0)
+    }
+}
+
+impl Mesh {
+    /// Dials with `current` from now on, and accepts it and `other`. Connections that were made with any other key are
+    /// closed; their streams resume on the next connection.
+    pub fn set_keys(&self, current: PreSharedKey, other: Option<PreSharedKey>) {
+        self.0.keys.send_replace(Keys { current, other });
+        self.0.peers.lock().by_slot.values().for_each(|(peer, _)| peer.wake());
+    }
+
+    pub(super) fn credentials(&self) -> Credentials {
+        Credentials { key: self.0.keys.borrow().current.clone(), ..self.0.config.credentials }
+    }
+
+    /// Answers a request, and returns the key that it was made with.
+    pub(super) fn answer(&self, request: &[u8; REQUEST_BYTES]) -> Result<(Answer, PreSharedKey), SecureError> {
+        let Keys { current, other } = self.0.keys.borrow().clone();
+        let with = |key| {
+            let credentials = Credentials { key, ..self.0.config.credentials };
+            Ok((secure::answer(&credentials, request)?, credentials.key))
+        };
+        with(current).or_else(|error| other.map_or(Err(error), with))
+    }
+}
