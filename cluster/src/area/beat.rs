@@ -5,6 +5,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::SECTOR_BYTES;
 use super::person::{Person, RawPerson};
+use super::release::Version;
 use super::seal::{Flaw, Kind, Seal, record_of};
 use super::tolerance::{RawTolerance, Tolerance};
 use crate::id::{Generation, Nonce, SlotSet, Span};
@@ -80,6 +81,17 @@ impl Beat {
     /// The same for a node that states a tolerance.
     #[must_use]
     pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, place: u64) -> Vec<u8> {
+        self.encode_as(None, tolerance, seal, place)
+    }
+
+    /// The same for a node that may state its version.
+    pub(crate) fn encode_as(
+        &self,
+        version: Option<Version>,
+        tolerance: Option<Tolerance>,
+        seal: &Seal,
+        place: u64,
+    ) -> Vec<u8> {
         let raw = RawBeat {
             nonce: self.nonce.0.into(),
             sequence: self.sequence.into(),
@@ -94,6 +106,7 @@ impl Beat {
             tolerance: RawTolerance::encode(tolerance),
         };
         let mut record = record_of(SECTOR_BYTES, &raw);
+        version.into_iter().for_each(|version| version.stamp(&mut record));
         seal.close(Kind::Beat, place, &mut record);
         record
     }

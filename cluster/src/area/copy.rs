@@ -12,7 +12,7 @@ use zerocopy::FromBytes;
 
 use super::beat::{Beat, State};
 use super::claim::Claim;
-use super::header::Header;
+use super::header::{FIELDS_END, Header};
 use super::layout::{Layout, REGISTER_BYTES, SECTOR_BYTES};
 use super::person::Host;
 use super::pointer::POINTER_BYTES;
@@ -22,6 +22,11 @@ use super::survey::{entry_offsets, range};
 
 /// Seals `area` and its `pointer` sector with `key`. Bytes outside the records become zero.
 pub fn detach(area: &mut [u8], pointer: &mut [u8], key: [u8; 32]) {
+    detach_as(area, pointer, None, key);
+}
+
+/// As [`detach`], for a copy that may get another UUID.
+pub fn detach_as(area: &mut [u8], pointer: &mut [u8], uuid: Option<[u8; 16]>, key: [u8; 32]) {
     let old_area = area.to_vec();
     area.fill(0);
     let layout = Layout::of_len(area.len() as u64);
@@ -29,7 +34,7 @@ pub fn detach(area: &mut [u8], pointer: &mut [u8], key: [u8; 32]) {
     let old = layout.and_then(|layout| header_at(0).or_else(|| header_at(layout.header_b))).map(|header| header.seal);
     let convert = |kind, offset, record: &mut [u8]| match &old {
         Some(old) if old.open(kind, offset, record).is_ok() => {
-            reseal(&Seal { cluster: old.cluster, key }, kind, offset, record);
+            reseal(&Seal { cluster: uuid.unwrap_or(old.cluster), key }, kind, offset, record);
         }
         _ => blank(kind, record),
     };
@@ -59,6 +64,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
     // The key is the first field of a header.
     if let (Kind::Header, Some(key)) = (kind, record.get_mut(SEAL_BYTES..SEAL_BYTES + seal.key.len())) {
         key.copy_from_slice(&seal.key);
+        record.iter_mut().skip(FIELDS_END).for_each(|byte| *byte = 0);
     }
     seal.close(kind, offset, record);
     let changed = match kind {

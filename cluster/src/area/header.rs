@@ -1,11 +1,11 @@
-//! The header of the area: which cluster, its key, its shape. Written by mkfs, twice; nobody changes it while the
-//! cluster lives.
+//! The header of the area: which cluster, its key, its shape. Written by mkfs, twice; its fields never change while
+//! the cluster lives. The state of key rotation follows them.
 
 use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::{Layout, SECTOR_BYTES};
-use super::seal::{Flaw, Kind, Seal, check_form, record_of};
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, check_form, record_of};
 use crate::times::Lease;
 
 /// Longest identity of a device, in bytes.
@@ -44,6 +44,9 @@ struct RawHeader {
 }
 
 const _: () = assert!(size_of::<RawHeader>() == 216);
+
+/// Where the fields end in the sector.
+pub(super) const FIELDS_END: usize = SEAL_BYTES + size_of::<RawHeader>();
 
 impl Header {
     /// The sector, for `place`: 0 or [`Layout::header_b`]. An identity that is too long is cut.

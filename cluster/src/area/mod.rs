@@ -9,12 +9,16 @@ pub mod copy;
 pub mod device;
 pub mod faults;
 pub mod header;
+#[doc(hidden)]
+pub mod keys;
 pub mod layout;
 pub mod person;
 pub mod pointer;
 pub mod policy;
 pub mod register;
+pub mod release;
 pub mod ring;
+pub mod roster;
 pub mod seal;
 pub mod survey;
 pub mod tolerance;

@@ -12,7 +12,7 @@ use super::layout::{Layout, SECTOR_BYTES};
 use super::seal::later_kind::{FENCE_TEST, POLICY};
 use super::seal::{Flaw, Seal, record_of};
 use super::survey::range;
-use crate::id::Nonce;
+use crate::id::{NodeId, Nonce, SlotNo};
 
 const SECTOR_COUNT: u64 = 3;
 const TEST_SECTOR: u64 = 2;
@@ -101,6 +101,9 @@ struct RawTestRequest {
     victim: U64,
     id: U64,
     limit_s: U32,
+    /// Zero if the request does not name the testing node.
+    tester: U64,
+    tester_slot: u8,
 }
 
 /// The content of the three sectors.
@@ -112,6 +115,8 @@ pub struct Stored {
     pub corruption: Option<Flaw>,
     /// A pending fencing test.
     pub test: Option<TestRequest>,
+    /// The node that runs it. 678aa35 does not name itself.
+    pub tester: Option<(SlotNo, Nonce)>,
     sequence: u64,
     /// Index of the copy that `policy` comes from.
     copy: u64,
@@ -125,13 +130,15 @@ impl Stored {
         let newest = valid.max_by_key(|(_, (sequence, _))| *sequence);
         let flaw = copies.iter().filter_map(|(_, found)| found.err()).find(|flaw| *flaw != Flaw::Empty);
         let body = seal.open_as(FENCE_TEST, sector(layout, TEST_SECTOR), record(TEST_SECTOR)).unwrap_or_default();
-        let test = RawTestRequest::read_from_prefix(body).ok().map(|(raw, _)| TestRequest {
+        let raw = RawTestRequest::read_from_prefix(body).ok().map(|(raw, _)| raw);
+        let tester = raw.filter(|raw| raw.tester != 0).map(|raw| (SlotNo(raw.tester_slot), Nonce(raw.tester.get())));
+        let test = raw.map(|raw| TestRequest {
             victim: Nonce(raw.victim.get()),
             id: raw.id.get(),
             limit_s: raw.limit_s.get(),
         });
         let (copy, (sequence, policy)) = newest.unwrap_or_default();
-        Self { policy, corruption: flaw.filter(|_| newest.is_none()), test, sequence, copy }
+        Self { policy, corruption: flaw.filter(|_| newest.is_none()), test, tester, sequence, copy }
     }
 }
 
@@ -164,11 +171,25 @@ impl Area {
     /// # Errors
     /// The write failed.
     pub async fn set_test_request(&self, request: Option<TestRequest>) -> Result<(), DeviceError> {
+        self.set_test_request_by(None, request).await
+    }
+
+    /// The same for a request that ends with the heartbeats of `tester`.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub async fn set_test_request_by(
+        &self,
+        tester: Option<NodeId>,
+        request: Option<TestRequest>,
+    ) -> Result<(), DeviceError> {
+        let (tester, tester_slot) = tester.map_or((U64::ZERO, 0), |node| (node.nonce.0.into(), node.slot.0));
         let (header, place) = (self.header(), sector(&self.header().layout, TEST_SECTOR));
         let Some(TestRequest { victim, id, limit_s }) = request else {
             return self.write(place, &record_of(SECTOR_BYTES, &0_u8)).await;
         };
-        let raw = RawTestRequest { victim: victim.0.into(), id: id.into(), limit_s: limit_s.into() };
+        let raw =
+            RawTestRequest { victim: victim.0.into(), id: id.into(), limit_s: limit_s.into(), tester, tester_slot };
         let mut record = record_of(SECTOR_BYTES, &raw);
         header.seal.close_as(FENCE_TEST, place, &mut record);
         self.write(place, &record).await

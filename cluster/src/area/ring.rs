@@ -123,6 +123,11 @@ impl Event {
         earlier.or_else(|| self.text.strip_prefix("node ")?.rsplit_once(" joined as "))
     }
 
+    /// The service that a line of an entry is about.
+    pub(crate) fn service_in(line: &str) -> Option<&str> {
+        line.splitn(3, ' ').nth(2)?.strip_prefix("service ")?.split(' ').next()
+    }
+
     fn read(node: NodeId, line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, ' ');
         let (at_ms, epoch) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);

@@ -31,6 +31,7 @@ pub(super) mod later_kind {
     pub(in crate::area) const POLICY: u16 = 7;
     pub(in crate::area) const FENCE_TEST: u16 = 8;
     pub(in crate::area) const FAULT: u16 = 9;
+    pub(in crate::area) const ROSTER: u16 = 10;
 }
 
 /// First bytes of each record.

@@ -6,6 +6,7 @@ use super::steady::{Finding, Sectors};
 use super::{Engine, Hold, Phase};
 use crate::area::beat::{Beat, State};
 use crate::area::claim::{Claim, DRAINED_COUNT_MAX};
+use crate::area::release::Version;
 use crate::id::{NodeId, Span, Tick};
 use crate::times::Lease;
 
@@ -192,7 +193,7 @@ impl Engine {
             person: self.config.person.clone(),
         };
         let place = self.config.layout.claim(sector);
-        let token = self.ask_write(place, claim.encode(&self.config.seal, place));
+        let token = self.ask_write(place, claim.encode_as(Some(Version::own()), &self.config.seal, place));
         self.beat.doing = Doing::Writing { token };
         self.beat.is_farewell = withdrawn;
     }
@@ -212,7 +213,7 @@ impl Engine {
         };
         let place = self.config.layout.slot(node.slot);
         let tolerance = self.state_tolerance();
-        let token = self.ask_write(place, beat.encode_with(tolerance, &self.config.seal, place));
+        let token = self.ask_write(place, beat.encode_as(Some(Version::own()), tolerance, &self.config.seal, place));
         self.beat.doing = Doing::Writing { token };
     }
 
@@ -411,7 +412,7 @@ impl Engine {
             if self.is_joined {
                 // The disk was slow for others as well, who may be a moment behind.
                 self.view.observe_anew(now);
-                self.record_own("resumed: its lease was renewed");
+                self.record_own("node_resumed", "resumed: its lease was renewed");
                 self.out.push_back(Output::Thawed);
             } else {
                 self.is_joined = true;

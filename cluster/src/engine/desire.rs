@@ -89,7 +89,7 @@ impl Engine {
         let before = std::mem::take(&mut self.desire.suspects);
         self.desire.suspects = self.suspects(node, now);
         for suspect in self.desire.suspects.clone().iter().filter(|suspect| !before.contains(suspect)) {
-            self.record_own(&format!("suspects that {} has failed", self.label(*suspect)));
+            self.record_act("node_suspected", *suspect, &format!("suspects that {} has failed", self.label(*suspect)));
         }
         self.desire.claimants = self.claimants(now);
         self.desire.abandoned = self.abandoned(now);

@@ -152,8 +152,15 @@ impl Engine {
             return;
         }
         attempt.in_flight = None;
-        let outcome = if proven { "fenced" } else { "failed to fence" };
-        self.record_own(&format!("{outcome} {} (method: {rung})", self.label(victim)));
+        let is_repeated = attempt.has_failed && !proven;
+        let (kind, outcome) = if proven { ("fence_succeeded", "fenced") } else { ("fence_failed", "failed to fence") };
+        let predicate = format!("{outcome} {} (method: {rung})", self.label(victim));
+        // The methods are tried again after each lease, which is no news for the event program.
+        if is_repeated {
+            self.record(&format!("node {} {predicate}", self.own_label()));
+        } else {
+            self.record_act(kind, victim, &predicate);
+        }
         let Some(attempt) = self.fences.attempts.get_mut(&victim) else { return };
         if proven || mistake!(FailedFenceBelieved) {
             // A disk that refuses a node drops its commands as well, but lets it read, and answer, as long as it has its lease: so it counts
@@ -184,6 +191,11 @@ impl Engine {
             .map(|node| (*node, self.view.person_of(*node).map_or_else(String::new, |person| person.name.clone())))
             .collect();
         if named != self.blocked {
+            let is_new = |node: &&NodeId| self.is_joined && self.blocked.iter().all(|(known, _)| known != *node);
+            for node in nodes.iter().filter(is_new).copied().collect::<Vec<_>>() {
+                let text = format!("node {} failed and cannot be fenced", self.label(node));
+                self.push_notice(self.notice_of("node_unfenced", node, &text));
+            }
             self.blocked.clone_from(&named);
             self.out.push_back(Output::Blocked { nodes: named });
         }

@@ -21,6 +21,7 @@ mod fence;
 pub mod io;
 mod join;
 mod network;
+pub mod notice;
 mod past;
 mod proof;
 mod recorder;
@@ -339,7 +340,7 @@ impl Engine {
         let (Phase::Member { node } | Phase::Founding { node, .. }) = self.phase else { return };
         self.frozen = true;
         self.resume_expelled();
-        self.record_own(&format!("lost its membership: {reason}"));
+        self.record_own("node_lost", &format!("lost its membership: {reason}"));
         self.phase = Phase::Expelled { node, is_drained: false };
         self.out.push_back(Output::Expelled { node, reason });
     }
@@ -431,6 +432,9 @@ impl Engine {
         self.disturb(now);
         self.has_handed_over = false;
         self.record_epoch(false);
+        if self.is_joined || matches!(self.phase, Phase::Founding { .. }) {
+            self.notice_epoch(&before);
+        }
         self.agree.abandon();
         self.desire = desire::Clock::default();
         self.member_since.retain(|node, _| epoch.has(*node));

@@ -7,13 +7,20 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::io::{IoFailed, Piece, Token};
+use super::notice::Notice;
 use super::{Engine, Phase};
 use crate::area::ring::{Entry, Event, TEXT_BYTES_MAX, sequence_next};
 use crate::epoch::Epoch;
-use crate::id::{NodeId, Tick};
+use crate::id::{NodeId, SlotNo, Tick};
 
 /// Most lines that wait to be written; older ones are dropped.
 const PENDING_MAX: usize = 100;
+/// A full entry drops lines of a service that has more than this many, so a flapping service does not wear out the ring.
+const SERVICE_LINES_MAX: usize = 12;
+/// Its first lines stay, because they show how the trouble began.
+const SERVICE_LINES_FIRST: usize = 4;
+/// A longer event of a service is cut.
+const REPORT_CHARS_MAX: usize = 400;
 
 /// The lane of the ring.
 #[derive(Debug, Default)]
@@ -34,6 +41,11 @@ pub(super) struct Recorder {
     pub(super) previous: Option<Epoch>,
     /// The journal of each victim that this node has replayed, until the recovery is recorded.
     journals: BTreeMap<NodeId, u32>,
+    pub(super) notices: VecDeque<Notice>,
+    /// This node has logged an event of which no other node has a copy.
+    has_reports: bool,
+    /// The slot whose ring `sequence` refers to.
+    ring: Option<SlotNo>,
 }
 
 impl Recorder {
@@ -43,10 +55,36 @@ impl Recorder {
 
     /// The node begins a new life, perhaps in another slot. What the last one could not write, this one does.
     pub(super) fn begin_generation(&mut self) {
+        self.token = None;
+        self.leave_ring();
+    }
+
+    fn leave_ring(&mut self) {
         if std::mem::take(&mut self.is_written) {
             self.text.clear();
         }
-        (self.token, self.sequence) = (None, None);
+        (self.ring, self.sequence) = (None, None);
+    }
+
+    fn has_unwritten(&self) -> bool {
+        !self.pending.is_empty() || self.has_reports && !self.is_written && !self.text.is_empty()
+    }
+
+    fn push(&mut self, line: String) {
+        if self.pending.len() >= PENDING_MAX {
+            self.pending.remove(surplus_line(self.pending.iter().map(String::as_str)).unwrap_or(0));
+        }
+        self.pending.push_back(line);
+    }
+
+    /// Whether `line` fits into the entry, if necessary in place of lines of a flapping service.
+    fn make_room(&mut self, line_bytes: usize) -> bool {
+        while self.text.len() + line_bytes > TEXT_BYTES_MAX {
+            let Some(surplus) = surplus_line(self.text.lines()) else { return false };
+            let kept = self.text.split_inclusive('\n').enumerate().filter(|(index, _)| *index != surplus);
+            self.text = kept.map(|(_, line)| line).collect();
+        }
+        true
     }
 
     /// The write is over. If it has not landed, the next one has the same text and more.
@@ -57,36 +95,52 @@ impl Recorder {
     /// Moves what waits into the entry, or begins the next one if there is no room. Gives its number.
     fn fill(&mut self) -> Option<u64> {
         let mut sequence = self.sequence?;
-        let has_room = |text: &String, line: &String| text.len() + line.len() <= TEXT_BYTES_MAX;
-        if self.pending.front().is_some_and(|line| !has_room(&self.text, line)) {
+        if self.pending.front().map(String::len).is_some_and(|bytes| !self.make_room(bytes)) {
             sequence = sequence.wrapping_add(1);
             self.text.clear();
         }
-        while let Some(line) = self.pending.pop_front_if(|line| self.text.is_empty() || has_room(&self.text, line)) {
-            self.text.push_str(&line);
+        while self.pending.front().map(String::len).is_some_and(|bytes| self.text.is_empty() || self.make_room(bytes)) {
+            self.text.extend(self.pending.pop_front());
         }
         self.sequence = Some(sequence);
         self.sequence
     }
 }
 
+/// The index of the line to drop if a service has too many: its oldest one after the first few.
+fn surplus_line<'a>(lines: impl Iterator<Item = &'a str>) -> Option<usize> {
+    let mut by_service = BTreeMap::<&str, Vec<usize>>::new();
+    for (index, service) in lines.enumerate().filter_map(|(index, line)| Some((index, Event::service_in(line)?))) {
+        by_service.entry(service).or_default().push(index);
+    }
+    let most = by_service.into_values().max_by_key(Vec::len).filter(|lines| lines.len() > SERVICE_LINES_MAX)?;
+    most.get(SERVICE_LINES_FIRST).copied()
+}
+
 impl Engine {
     /// The ring was read. If that failed, it is read again.
     pub(super) fn ring_read(&mut self, result: Result<Vec<Vec<u8>>, IoFailed>) {
         self.recorder.token = None;
-        let (Phase::Member { node } | Phase::Finishing { node, .. }) = self.phase else { return };
+        let (Phase::Member { .. } | Phase::Finishing { .. }, Some(slot)) = (&self.phase, self.recorder.ring) else {
+            return;
+        };
         let ring = result.ok().and_then(|pieces| pieces.into_iter().next());
-        let start = self.config.layout.ring(node.slot);
+        let start = self.config.layout.ring(slot);
         self.recorder.sequence = ring.map(|ring| sequence_next(&self.config.seal, start, &ring));
     }
 
     /// Something that people may want to know.
     pub(super) fn record(&mut self, what: &str) {
-        let at_ms = self.config.unix_at_zero.after(crate::id::Span(self.recorder.now.0)).0 / 1000;
-        if self.recorder.pending.len() >= PENDING_MAX {
-            self.recorder.pending.pop_front();
-        }
-        self.recorder.pending.push_back(Event::line(at_ms, self.epoch.number, what));
+        self.recorder.push(Event::line(self.wall_ms(), self.epoch.number, what));
+    }
+
+    pub(super) fn wall_ms(&self) -> u64 {
+        self.config.unix_at_zero.after(crate::id::Span(self.recorder.now.0)).0 / 1000
+    }
+
+    fn record_notice(&mut self, notice: Notice) {
+        self.record(&notice.text);
+        self.push_notice(notice);
     }
 
     /// An epoch says who was evicted, who is fenced and by what, who recovers whom, who comes and goes. Its author records it, and
@@ -158,7 +212,7 @@ impl Engine {
     }
 
     /// The name that a node has published, without control characters.
-    fn name_of(&self, node: NodeId) -> Option<String> {
+    pub(super) fn name_of(&self, node: NodeId) -> Option<String> {
         let read = || self.view.person_of(node).or_else(|| self.view.person(node.nonce));
         let person = if node.nonce == self.nonce { &self.config.person } else { read()? };
         Some(person.name.replace(char::is_control, "")).filter(|name| !name.is_empty())
@@ -174,7 +228,7 @@ impl Engine {
         if is_ambiguous { format!("{name} ({node})") } else { name }
     }
 
-    fn own_label(&self) -> String {
+    pub(super) fn own_label(&self) -> String {
         match self.phase {
             Phase::Member { node } | Phase::Founding { node, .. } | Phase::Finishing { node, .. } => self.label(node),
             _ => self.config.person.name.replace(char::is_control, ""),
@@ -182,31 +236,71 @@ impl Engine {
     }
 
     /// Records something that this node did: "node NAME `predicate`".
-    pub(super) fn record_own(&mut self, predicate: &str) {
-        self.record(&format!("node {} {predicate}", self.own_label()));
+    pub(super) fn record_own(&mut self, kind: &str, predicate: &str) {
+        let text = format!("node {} {predicate}", self.own_label());
+        self.record_notice(Notice::new(kind, &self.config.person.name, &text));
     }
 
-    /// Adds "node NAME `predicate`" to the event log. It has no effect on membership.
+    /// The same for something that this node did to `peer`.
+    pub(super) fn record_act(&mut self, kind: &str, peer: NodeId, predicate: &str) {
+        self.record_notice(self.notice_of(kind, peer, &format!("node {} {predicate}", self.own_label())));
+    }
+
+    /// Adds "node NAME `predicate`" to the event log, as a fault. It has no effect on membership.
     pub fn log_event(&mut self, predicate: &str) {
-        self.record_own(&predicate.replace(char::is_control, ""));
+        self.recorder.has_reports = true;
+        self.record_own("fault", &predicate.replace(char::is_control, ""));
+    }
+
+    /// Adds an event of the caller to the event log and to the notices. It has no effect on membership.
+    pub fn log_notice(&mut self, notice: Notice, now: Tick) {
+        (self.recorder.now, self.recorder.has_reports) = (now, true);
+        self.record_notice(Notice { text: notice.text.chars().take(REPORT_CHARS_MAX).collect(), ..notice });
     }
 
     /// Whether events wait to be written to the log.
     #[must_use]
     pub fn has_unwritten_events(&self) -> bool {
-        !self.recorder.pending.is_empty() || self.recorder.token.is_some()
+        self.recorder.has_unwritten() || self.recorder.token.is_some()
+    }
+
+    /// Whether events wait to be written, and this node has logged some of which no other node has a copy.
+    #[must_use]
+    pub fn has_unwritten_reports(&self) -> bool {
+        self.recorder.has_reports && self.has_unwritten_events()
+    }
+
+    /// Lets the next input write the waiting events, however recent the last write was.
+    pub fn hurry_events(&mut self) {
+        self.recorder.next = Tick(0);
+    }
+
+    /// The events that may not be on the disk, for [`Engine::inherit_events`] of this node's next daemon.
+    #[must_use]
+    pub fn unwritten_events(&self) -> String {
+        let entry = Some(&self.recorder.text).filter(|_| !self.recorder.is_written);
+        entry.into_iter().chain(&self.recorder.pending).map(String::as_str).collect()
+    }
+
+    /// Logs the events that an earlier daemon could not write, with their own times and epochs.
+    pub fn inherit_events(&mut self, lines: &str) {
+        for line in lines.lines() {
+            self.recorder.has_reports = true;
+            self.recorder.push(line.chars().take(2 * REPORT_CHARS_MAX).chain(['\n']).collect());
+        }
     }
 
     pub(super) fn record_joined(&mut self, node: NodeId) {
-        self.record(&Event::joined(&self.name_of(node).unwrap_or_else(|| node.to_string()), node));
+        let name = self.name_of(node).unwrap_or_else(|| node.to_string());
+        self.record_notice(Notice::new("node_joined", &name, &Event::joined(&name, node)));
     }
 
     /// Records why this node stops its I/O.
     pub(super) fn record_gate_closed(&mut self) {
         match (self.leaving, self.member()) {
-            (None, _) => self.record_own("is suspended: its lease expired"),
+            (None, _) => self.record_own("node_suspended", "is suspended: its lease expired"),
             (Some(_), Some(node)) if !self.epoch.has(node) => self.record(&self.departure(node)),
-            (Some(_), _) => self.record_own("stopped without leaving cleanly"),
+            (Some(_), _) => self.record_own("node_lost", "stopped without leaving cleanly"),
         }
     }
 
@@ -227,28 +321,65 @@ impl Engine {
 
     pub(super) fn record_if_due(&mut self, now: Tick) {
         let (Phase::Member { node } | Phase::Finishing { node, .. }) = self.phase else { return };
-        let is_due = self.recorder.token.is_none() && !self.recorder.pending.is_empty() && now >= self.recorder.next;
-        if !is_due || !self.is_joined || now >= self.lease_until || !self.has_ring(node) {
+        let is_due = self.recorder.token.is_none() && self.recorder.has_unwritten() && now >= self.recorder.next;
+        if !is_due || !self.is_joined || now >= self.lease_until {
             return;
+        }
+        let Some(ring) = self.ring_for(node) else { return };
+        if self.recorder.ring != Some(ring) {
+            self.recorder.leave_ring();
+            self.recorder.ring = Some(ring);
         }
         self.recorder.next = now.after(self.times().beat());
         let Some(sequence) = self.recorder.fill() else {
-            self.recorder.token = Some(self.ask_read(vec![Piece::Ring(node.slot)]));
+            self.recorder.token = Some(self.ask_read(vec![Piece::Ring(ring)]));
             return;
         };
         let text = self.recorder.text.clone();
         self.recorder.is_written = false;
         let entry = Entry { nonce: self.nonce, slot: node.slot, generation: node.generation, sequence, text };
-        let place = self.config.layout.ring_entry(node.slot, sequence);
+        let place = self.config.layout.ring_entry(ring, sequence);
         self.recorder.token = Some(self.ask_write(place, entry.encode(&self.config.seal, place)));
     }
 
-    /// Where there are more slots than rings, some share one: it belongs to the lowest slot of those that are in use, and the last
-    /// words of the dead are kept until they are recovered.
-    fn has_ring(&self, node: NodeId) -> bool {
-        let ring = |slot| self.config.layout.ring(slot);
-        let victims = self.epoch.victims.iter().map(|victim| victim.node);
-        let mut others = self.epoch.members.iter().copied().filter(|other| *other != node).chain(victims);
-        !others.any(|other| ring(other.slot) == ring(node.slot) && other.slot < node.slot)
+    /// The slot whose ring `node` writes. Where there are more slots than rings, some share one: it belongs to the lowest
+    /// slot of those that are in use, and the last words of the dead are kept until they are recovered. A node without a
+    /// ring borrows an unused one once it has events of which no other node has a copy.
+    fn ring_for(&self, node: NodeId) -> Option<SlotNo> {
+        let (layout, victims) = (&self.config.layout, self.epoch.victims.iter().map(|victim| victim.node));
+        let used = self.epoch.members.iter().copied().chain(victims).map(|node| node.slot);
+        let owner = |slot: SlotNo| used.clone().filter(|other| layout.ring(*other) == layout.ring(slot)).min();
+        let is_displaced = |slot: SlotNo| owner(slot).is_some_and(|owner| owner < slot);
+        if !is_displaced(node.slot) {
+            return Some(node.slot);
+        }
+        let rank = used.clone().filter(|slot| *slot < node.slot && is_displaced(*slot)).count();
+        let mut unused = layout.all_slots().take(layout.ring_count.into()).filter(|slot| owner(*slot).is_none());
+        unused.nth(rank).filter(|_| self.recorder.has_reports)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn log(recorder: &mut Recorder, number: u64, text: &str) -> Option<u64> {
+        recorder.push(Event::line(number, 1, text));
+        recorder.fill()
+    }
+
+    #[test]
+    fn a_flapping_service_displaces_only_its_own_events() {
+        let mut recorder = Recorder { sequence: Some(0), ..Recorder::default() };
+        log(&mut recorder, 0, "node b was evicted");
+        log(&mut recorder, 0, "service db started on a: it was added");
+        for number in 1..=5000 {
+            assert_eq!(log(&mut recorder, number, "service web failed on a: the program exited"), Some(0));
+        }
+        for kept in ["node b was evicted", "service db", "\n1 1 service web", "\n5000 1 service web"] {
+            assert!(recorder.text.contains(kept), "{kept}");
+        }
+        let last = (0..400).map(|number| log(&mut recorder, number, "node b joined as 1.1")).last();
+        assert!(last > Some(Some(0)) && recorder.text.len() <= TEXT_BYTES_MAX);
     }
 }

@@ -3,6 +3,8 @@
 use super::Engine;
 use crate::area::beat::State;
 use crate::area::person::Person;
+use crate::area::release::Version;
+use crate::area::roster::Present;
 use crate::id::{NodeId, SlotNo, Span, Tick};
 
 /// What a node is to the others.
@@ -42,6 +44,30 @@ pub struct Standing {
 }
 
 impl Engine {
+    /// The members of the last epoch, followed by its victims.
+    #[must_use]
+    pub fn present(&self) -> Vec<Present> {
+        let describe = |node: NodeId| {
+            let (person, version) = if node.nonce == self.nonce {
+                (Some(&self.config.person), Some(Version::own()))
+            } else {
+                (self.view.person_of(node).or_else(|| self.view.person(node.nonce)), self.view.version_of(node))
+            };
+            let name = person.map(|person| person.name.clone()).unwrap_or_default();
+            Present { node, name, version, is_sole: person.is_some_and(|person| person.is_sole) }
+        };
+        let victims = self.epoch.victims.iter().map(|victim| victim.node);
+        self.epoch.members.iter().copied().chain(victims).map(describe).collect()
+    }
+
+    /// The names of the members that run f1ef123 or 678aa35. A member counts as one until its version has been read.
+    #[must_use]
+    pub fn older_members(&self) -> Vec<String> {
+        let is_older = |it: &Present| self.epoch.has(it.node) && !it.version.is_some_and(Version::is_stated);
+        let name = |it: Present| if it.name.is_empty() { it.node.to_string() } else { it.name };
+        self.present().into_iter().filter(is_older).map(name).collect()
+    }
+
     /// All members and victims of the last epoch, by rising slot.
     #[must_use]
     pub fn standings(&self, now: Tick) -> Vec<Standing> {

@@ -9,6 +9,7 @@ use crate::area::claim::Claim;
 use crate::area::layout::SECTOR_BYTES;
 use crate::area::person::Person;
 use crate::area::register::Record;
+use crate::area::release::Version;
 use crate::area::seal::Flaw;
 use crate::area::tolerance::Tolerance;
 use crate::epoch::Epoch;
@@ -22,6 +23,8 @@ pub(crate) struct SlotView {
     pub(crate) beat: Result<Beat, Flaw>,
     /// The tolerance that it states.
     pub(crate) tolerance: Option<Tolerance>,
+    /// The version that it states.
+    version: Version,
     /// The register.
     pub(crate) register: Result<Record, Flaw>,
     /// When the beat was first seen as it is.
@@ -143,12 +146,23 @@ impl View {
             Ok((beat, tolerance)) => (Ok(beat), tolerance),
             Err(flaw) => (Err(flaw), None),
         };
+        let version = Version::of_sector(beat_part(&bytes));
         let Some(old) = self.slots.remove(&slot) else {
             let register = Record::of_slot(&config.seal, place, &bytes);
             let frozen_since = is_frozen(&beat).then_some(now);
             let (changed_at, read_began, moves, moved_at) = (now, began, 0, None);
-            let view =
-                SlotView { bytes, beat, tolerance, register, changed_at, read_began, moves, moved_at, frozen_since };
+            let view = SlotView {
+                bytes,
+                beat,
+                tolerance,
+                version,
+                register,
+                changed_at,
+                read_began,
+                moves,
+                moved_at,
+                frozen_since,
+            };
             self.slots.insert(slot, view);
             return;
         };
@@ -161,7 +175,8 @@ impl View {
             (Ok(a), Ok(b)) => (a.nonce == b.nonce, (a.nonce, a.sequence) == (b.nonce, b.sequence)),
             _ => (is_torn, is_torn),
         };
-        let (beat, tolerance) = if is_torn { (old.beat, old.tolerance) } else { (beat, tolerance) };
+        let (beat, tolerance, version) =
+            if is_torn { (old.beat, old.tolerance, old.version) } else { (beat, tolerance, version) };
         let (changed_at, moves, moved_at) = if same_beat {
             (old.changed_at, old.moves, old.moved_at)
         } else {
@@ -169,8 +184,18 @@ impl View {
         };
         let before = old.frozen_since.filter(|_| same_owner);
         let frozen_since = is_frozen(&beat).then(|| before.unwrap_or(now));
-        let view =
-            SlotView { bytes, beat, tolerance, register, changed_at, read_began: began, moves, moved_at, frozen_since };
+        let view = SlotView {
+            bytes,
+            beat,
+            tolerance,
+            version,
+            register,
+            changed_at,
+            read_began: began,
+            moves,
+            moved_at,
+            frozen_since,
+        };
         self.slots.insert(slot, view);
     }
 
@@ -230,6 +255,12 @@ impl View {
         let claims = self.claims.iter().filter_map(|view| view.claim.as_ref().ok());
         let beat = beats.filter(|beat| beat.nonce == nonce).map(|beat| &beat.person).next();
         beat.or_else(|| claims.filter(|claim| claim.nonce == nonce).map(|claim| &claim.person).next())
+    }
+
+    /// The version in the last heartbeat of exactly this node, or else in its join request.
+    pub(crate) fn version_of(&self, node: NodeId) -> Option<Version> {
+        let beat = self.beat_of(node).and(self.slot(node.slot)).map(|view| view.version);
+        beat.or_else(|| Some(Version::of_sector(&self.claims.iter().find(|view| view.is_of(node.nonce))?.bytes)))
     }
 
     /// Number of the last beat of this generation.

@@ -1,0 +1,69 @@
+//! The version of lunfs that a node runs. It ends the node's join requests and heartbeats, where commits f1ef123 and
+//! 678aa35 write zeroes.
+
+use block::device::DeviceError;
+
+use super::Area;
+use super::beat::Beat;
+use super::layout::SECTOR_BYTES;
+use crate::id::NodeId;
+
+/// The size of a stored version.
+pub(crate) const VERSION_BYTES: usize = 24;
+/// The version that this program stores.
+const OWN: &str = env!("CARGO_PKG_VERSION");
+/// The version of the releases that store none.
+pub const UNSTATED: &str = "0.1.0";
+
+const _: () = assert!(OWN.len() <= VERSION_BYTES);
+
+/// A version as it is stored: text, padded with zeroes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version(pub(crate) [u8; VERSION_BYTES]);
+
+impl Version {
+    /// The version of this program.
+    #[must_use]
+    pub(crate) fn own() -> Self {
+        let mut bytes = [0; VERSION_BYTES];
+        bytes.iter_mut().zip(OWN.bytes()).for_each(|(to, from)| *to = from);
+        Self(bytes)
+    }
+
+    /// The version at the end of a valid join request or heartbeat.
+    pub(crate) fn of_sector(sector: &[u8]) -> Self {
+        Self(sector.last_chunk().copied().unwrap_or_default())
+    }
+
+    /// Writes it to the end of a sector that is not sealed yet.
+    pub(crate) fn stamp(self, sector: &mut [u8]) {
+        sector.last_chunk_mut().into_iter().for_each(|end| *end = self.0);
+    }
+
+    /// False for the releases that store no version.
+    #[must_use]
+    pub(crate) fn is_stated(self) -> bool {
+        self.0 != [0; VERSION_BYTES]
+    }
+}
+
+impl std::fmt::Display for Version {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let bytes = self.0.iter().take_while(|byte| **byte != 0);
+        let text: String = bytes.map(|byte| if byte.is_ascii_graphic() { char::from(*byte) } else { '?' }).collect();
+        out.write_str(if self.is_stated() { &text } else { UNSTATED })
+    }
+}
+
+impl Area {
+    /// The version in the last heartbeat of `node`; `None` if its slot holds no such heartbeat.
+    ///
+    /// # Errors
+    /// The read failed.
+    pub async fn version_of(&self, node: NodeId) -> Result<Option<Version>, DeviceError> {
+        let place = self.header().layout.slot(node.slot);
+        let sector = self.read_range(place, SECTOR_BYTES).await?;
+        let beat = Beat::decode(&self.header().seal, place, &sector).ok();
+        Ok(beat.filter(|beat| beat.nonce == node.nonce).map(|_| Version::of_sector(&sector)))
+    }
+}

@@ -1,0 +1,344 @@
+//! The roster: each node name that has mounted the volume, and how its last mount ended. Membership does not depend on
+//! it.
+//!
+//! It has no lock, because status must work while the cluster is blocked. Rosters merge in any order with the same
+//! result, so a member that finds its knowledge missing after a racing or torn write stores it again.
+
+use std::collections::BTreeMap;
+
+use block::device::DeviceError;
+use zerocopy::byteorder::big_endian::{U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+use super::Area;
+use super::layout::{Layout, SECTOR_BYTES};
+use super::person::NAME_BYTES_MAX;
+use super::release::{VERSION_BYTES, Version};
+use super::seal::SEAL_BYTES;
+use super::seal::later_kind::ROSTER;
+use super::survey::range;
+use crate::epoch::{Epoch, MEMBER_COUNT_MAX};
+use crate::id::{Generation, NodeId, SlotNo};
+
+/// The most names in a roster. Beyond it, the oldest unmounted nodes are dropped, and then the oldest failed ones.
+const ENTRY_COUNT_MAX: usize = MEMBER_COUNT_MAX;
+const COPY_BYTES: u64 = 2 * SECTOR_BYTES;
+/// The second header, the fencing policy and the fault table come first.
+const FIRST_SECTOR: u64 = 4 + super::faults::RECORD_COUNT as u64;
+
+const _: () = assert!(place(&Layout::SMALL, 2) <= Layout::SMALL.len && place(&Layout::LARGE, 2) <= Layout::LARGE.len);
+const _: () = assert!((SEAL_BYTES + ENTRY_COUNT_MAX * size_of::<RawEntry>()) as u64 <= COPY_BYTES);
+
+const fn place(layout: &Layout, copy: u64) -> u64 {
+    layout.header_b + SECTOR_BYTES * FIRST_SECTOR + COPY_BYTES * copy
+}
+
+/// Within one epoch, a later state replaces an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    Mounted = 1,
+    Failed,
+    Unmounted,
+    Forgotten,
+}
+
+/// The latest incarnation of a name. The greater of two entries is the newer one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Entry {
+    /// The epoch in which it last changed.
+    epoch: u64,
+    state: State,
+    time_s: u64,
+    id: (SlotNo, Generation),
+    version: Version,
+}
+
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+struct RawEntry {
+    epoch: U64,
+    time_s: U64,
+    generation: U32,
+    slot: u8,
+    state: u8,
+    pad: [u8; 10],
+    version: [u8; VERSION_BYTES],
+    name: [u8; NAME_BYTES_MAX],
+}
+
+const _: () = assert!(size_of::<RawEntry>() == 120);
+
+/// A member or a victim of an epoch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Present {
+    /// Its incarnation.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// `None` if none of its records has been read.
+    pub version: Option<Version>,
+    /// It is in single-node mode, as commands on unmounted volumes are.
+    pub is_sole: bool,
+}
+
+/// A node that has had the volume mounted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Absent {
+    /// Its name.
+    pub name: String,
+    /// It did not unmount.
+    pub has_failed: bool,
+    /// When its absence was noticed, in seconds since 1970.
+    pub since_s: u64,
+    /// The version that it ran last.
+    pub version: Version,
+}
+
+/// The known nodes of a volume, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Roster(BTreeMap<String, Entry>);
+
+impl Roster {
+    /// Takes the newer entry of each name.
+    pub fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|(name, entry)| self.update(name, *entry));
+        self.trim();
+    }
+
+    fn update(&mut self, name: &str, entry: Entry) {
+        if !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
+            self.0.entry(name.to_owned()).and_modify(|known| *known = entry.max(*known)).or_insert(entry);
+        }
+    }
+
+    fn trim(&mut self) {
+        let worth = |entry: &Entry| (entry.state == State::Mounted, entry.state == State::Failed, entry.epoch);
+        while self.0.len() > ENTRY_COUNT_MAX {
+            let least = self.0.iter().min_by_key(|(_, entry)| worth(entry)).map(|(name, _)| name.clone());
+            self.0.remove(&least.unwrap_or_default());
+        }
+    }
+
+    /// Brings the roster up to date with `epoch`, whose members and victims are `present`. It needs no earlier epoch.
+    pub fn observe(&mut self, epoch: &Epoch, present: &[Present], time_s: u64) {
+        let id = |node: NodeId| (node.slot, node.generation);
+        let is_member = |(slot, generation)| epoch.member(slot).is_some_and(|node| node.generation == generation);
+        for Present { node, name, version, is_sole } in present {
+            let is_new = match self.0.get(name) {
+                // Of several members with one name, the roster follows one.
+                Some(known) => epoch.has(*node) && !is_member(known.id),
+                // A command that was killed is no node.
+                None => epoch.has(*node) || !is_sole,
+            };
+            if let Some(version) = version.filter(|_| is_new) {
+                self.update(name, Entry { epoch: epoch.number, state: State::Mounted, time_s, id: id(*node), version });
+            }
+        }
+        for entry in self.0.values_mut() {
+            if entry.state == State::Mounted && entry.epoch <= epoch.number && !is_member(entry.id) {
+                let state = if has_failed(entry, epoch) { State::Failed } else { State::Unmounted };
+                *entry = Entry { epoch: epoch.number, state, time_s, ..*entry };
+            }
+        }
+        self.trim();
+    }
+
+    /// Records that the member `node` has unmounted and is about to leave.
+    pub fn note_unmount(&mut self, node: NodeId, epoch: u64, time_s: u64) {
+        for entry in self.0.values_mut().filter(|entry| entry.id == (node.slot, node.generation)) {
+            *entry = Entry { epoch: epoch.max(entry.epoch), state: State::Unmounted, time_s, ..*entry };
+        }
+    }
+
+    /// Drops an absent node from the list until it mounts again. Returns false if it is not listed.
+    pub fn forget(&mut self, name: &str, epoch: u64) -> bool {
+        let entry = self.0.get_mut(name).filter(|entry| matches!(entry.state, State::Failed | State::Unmounted));
+        entry.map(|entry| *entry = Entry { epoch: epoch.max(entry.epoch), state: State::Forgotten, ..*entry }).is_some()
+    }
+
+    /// The nodes whose last mount has ended, by name. A victim is among them before it is recovered.
+    pub fn absent(&self) -> impl Iterator<Item = Absent> {
+        let listed = self.0.iter().filter(|(_, entry)| matches!(entry.state, State::Failed | State::Unmounted));
+        listed.map(|(name, entry)| Absent {
+            name: name.clone(),
+            has_failed: entry.state == State::Failed,
+            since_s: entry.time_s,
+            version: entry.version,
+        })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let raw = |(text, entry): (&String, &Entry)| {
+            let mut name = [0; NAME_BYTES_MAX];
+            name.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
+            RawEntry {
+                epoch: entry.epoch.into(),
+                time_s: entry.time_s.into(),
+                generation: entry.id.1.0.into(),
+                slot: entry.id.0.0,
+                state: entry.state as u8,
+                pad: [0; 10],
+                version: entry.version.0,
+                name,
+            }
+        };
+        self.0.iter().map(raw).collect::<Vec<_>>().as_bytes().to_vec()
+    }
+
+    /// Invalid entries count as unused.
+    fn decode(body: &[u8]) -> Self {
+        let mut roster = Self::default();
+        let entries =
+            body.chunks_exact(size_of::<RawEntry>()).filter_map(|bytes| RawEntry::read_from_bytes(bytes).ok());
+        for raw in entries.take(ENTRY_COUNT_MAX) {
+            let states = [State::Mounted, State::Failed, State::Unmounted, State::Forgotten];
+            let state = states.into_iter().find(|state| *state as u8 == raw.state);
+            let (Some(state), Ok(name)) = (state, std::str::from_utf8(&raw.name)) else { continue };
+            let (epoch, time_s, version) = (raw.epoch.get(), raw.time_s.get(), Version(raw.version));
+            let id = (SlotNo(raw.slot), Generation(raw.generation.get()));
+            roster.update(name.trim_end_matches('\0'), Entry { epoch, state, time_s, id, version });
+        }
+        roster
+    }
+}
+
+/// Whether an incarnation that is no member of `epoch`, and has not recorded an unmount, has failed.
+fn has_failed(entry: &Entry, epoch: &Epoch) -> bool {
+    let (slot, generation) = entry.id;
+    if epoch.generation(slot) == generation {
+        epoch.vacant.contains(slot) || epoch.victim(slot).is_some()
+    } else {
+        // Its slot was reused. Nodes that state no version never record their unmount.
+        entry.version.is_stated()
+    }
+}
+
+impl Area {
+    /// Both copies of the roster. An unused or invalid copy is empty.
+    async fn roster_copies(&self) -> Result<[Roster; 2], DeviceError> {
+        let header = self.header();
+        let bytes = self.read_range(place(&header.layout, 0), 2 * COPY_BYTES).await?;
+        Ok([0, 1].map(|copy| {
+            let record = bytes.get(range(copy * COPY_BYTES, COPY_BYTES)).unwrap_or_default();
+            Roster::decode(header.seal.open_as(ROSTER, place(&header.layout, copy), record).unwrap_or_default())
+        }))
+    }
+
+    /// Reads the roster.
+    ///
+    /// # Errors
+    /// The read failed.
+    pub async fn roster(&self) -> Result<Roster, DeviceError> {
+        let [mut first, second] = self.roster_copies().await?;
+        first.merge(&second);
+        Ok(first)
+    }
+
+    /// Merges `roster` into the stored one, one copy at a time. Returns whether a copy had to be written.
+    ///
+    /// # Errors
+    /// A read or a write failed.
+    pub async fn merge_roster(&self, roster: &Roster) -> Result<bool, DeviceError> {
+        let (header, copies, mut merged) = (self.header(), self.roster_copies().await?, roster.clone());
+        copies.iter().for_each(|copy| merged.merge(copy));
+        let mut outdated: Vec<(u64, &Roster)> = (0..).zip(&copies).filter(|(_, copy)| **copy != merged).collect();
+        // The only valid copy is overwritten last.
+        outdated.sort_by_key(|(_, copy)| !copy.0.is_empty());
+        for (copy, _) in &outdated {
+            let mut record = [vec![0; SEAL_BYTES], merged.encode()].concat();
+            record.resize(range(0, COPY_BYTES).end, 0);
+            header.seal.close_as(ROSTER, place(&header.layout, *copy), &mut record);
+            self.write(place(&header.layout, *copy), &record).await?;
+        }
+        Ok(!outdated.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use test_kit::Rng;
+
+    use super::*;
+    use crate::id::Nonce;
+    use crate::times::Lease;
+
+    fn present(name: &str, slot: u8, generation: u32) -> Present {
+        let node = NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(slot.into()) };
+        Present { node, name: name.to_owned(), version: Some(Version::own()), is_sole: false }
+    }
+
+    fn epoch(number: u64, members: &[Present]) -> Epoch {
+        let mut epoch = Epoch { number, ..Epoch::none(Lease::DEFAULT) };
+        members.iter().for_each(|member| epoch.admit(member.node));
+        epoch
+    }
+
+    fn absent(roster: &Roster) -> Vec<String> {
+        roster.absent().map(|node| format!("{} {}", node.name, node.has_failed)).collect()
+    }
+
+    #[test]
+    fn the_end_of_a_mount_follows_from_any_later_epoch() {
+        let mut all = [("recovered", 0), ("left", 1), ("reused", 2), ("noted", 3), ("old", 4), ("back", 5)]
+            .map(|(name, slot)| present(name, slot, 1));
+        all[4].version = Some(Version([0; VERSION_BYTES]));
+        let mut roster = Roster::default();
+        roster.observe(&epoch(1, &all), &all, 0);
+        assert!(absent(&roster).is_empty() && !roster.forget("left", 1));
+        roster.note_unmount(all[3].node, 1, 0);
+
+        let members = [present("x", 2, 2), present("y", 3, 2), present("back", 4, 2)];
+        let mut later = epoch(9, &members);
+        [0, 1, 5].into_iter().for_each(|slot| later.note_generation(SlotNo(slot), Generation(1)));
+        later.vacant = [SlotNo(0), SlotNo(5)].into_iter().collect();
+        let stale = roster.clone();
+        roster.observe(&later, &members, 0);
+        assert_eq!(absent(&roster), ["left false", "noted false", "old false", "recovered true", "reused true"]);
+
+        assert!(roster.forget("reused", 9));
+        roster.merge(&stale);
+        roster.observe(&epoch(1, &all), &all, 0);
+        assert_eq!(absent(&roster), ["left false", "noted false", "old false", "recovered true"]);
+    }
+
+    #[test]
+    fn a_full_roster_keeps_members_and_failed_nodes() {
+        let mut roster = Roster::default();
+        for number in 1..200 {
+            let members = [present("stays", 0, 1), present(&format!("n{number}"), 1, number)];
+            roster.observe(&epoch(number.into(), &members), &members, 0);
+            if number > 1 {
+                roster.note_unmount(members[1].node, number.into(), 0);
+            }
+        }
+        let listed = absent(&roster);
+        assert_eq!((listed.len(), listed[0].as_str()), (ENTRY_COUNT_MAX - 1, "n1 true"));
+        assert!(listed.contains(&"n199 false".to_owned()));
+        assert_eq!(Roster::decode(&roster.encode()), roster);
+    }
+
+    #[test]
+    fn mangled_rosters_decode_and_merge_in_any_order() {
+        let members: Vec<_> = (0..20).map(|slot| present(&format!("n{slot}"), slot, 1)).collect();
+        let (mut roster, mut rng) = (Roster::default(), Rng::new(1));
+        roster.observe(&epoch(1, &members), &members, 0);
+        for _ in 0..300 {
+            let [a, b] = [(); 2].map(|()| {
+                let mut bytes = roster.encode();
+                for _ in 0..30 {
+                    let at = rng.index(bytes.len());
+                    bytes[at] = rng.bytes(1)[0];
+                }
+                Roster::decode(&bytes)
+            });
+            let (mut ab, mut ba) = (a.clone(), b.clone());
+            ab.merge(&b);
+            ba.merge(&a);
+            assert_eq!(ab, ba);
+            ab.observe(&epoch(2, &[]), &[], 0);
+            assert_eq!(Roster::decode(&ab.encode()), ab);
+        }
+    }
+}
