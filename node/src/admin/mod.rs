@@ -1,6 +1,7 @@
 //! Opens a volume for one node or one command.
 
 pub mod adopt;
+mod key;
 pub mod offline;
 
 use std::path::Path;

@@ -116,6 +116,18 @@ pub struct Kept {
     _claim: Claim,
 }
 
+impl Kept {
+    /// As [`share::Neighbourhood::rotate_key`].
+    ///
+    /// # Errors
+    /// The volume has no cluster area, or the device cannot be written.
+    pub fn rotate_key(&self, reset: bool) -> Result<(), MountError> {
+        let unusable = || MountError::failed("the device is read-only or has no cluster area".to_owned());
+        let nodes = self.others.as_ref().ok_or_else(unusable)?.neighbourhood();
+        self.runtime.block_on(nodes.rotate_key(reset)).map_err(|refusal| MountError::failed(refusal.message))
+    }
+}
+
 impl Drop for Kept {
     fn drop(&mut self) {
         leave(&self.runtime, self.others.take(), true);

@@ -181,9 +181,9 @@ impl Node {
         self.membership.note_journal(victim, journal);
     }
 
-    /// Adds an event about this node to the event log.
-    pub(crate) fn log_event(&mut self, predicate: &str) {
-        self.membership.log_event(predicate);
+    /// The membership, for its event log and notices only: any other change would bypass the locks.
+    pub(crate) const fn recorder(&mut self) -> &mut Engine {
+        &mut self.membership
     }
 
     /// Its locks, to look at; `None`: it is not a member.

@@ -1,4 +1,4 @@
-//! [`Probe`]s as datagrams. They have the format of a [hint](crate::engine::hint), with a time in place of the number and types
+//! [`Probe`]s as datagrams. They have the format of a [hint], with a time in place of the number and types
 //! that release 0.1.0 ignores. They need no replay protection: an old reply extends no deadline, and an old request
 //! postpones an eviction at most to the disk stall limit.
 

@@ -137,6 +137,7 @@ impl Sharing {
     ) -> Result<Self, MountError> {
         let retry = ConflictRetry::default();
         let (device, area) = (retry.over(device), area.wrap_device(|device| retry.over_area(device)));
+        let keys = area.keys().await.map_err(MountError::Area)?;
         let fencing = identity.fencing.clone();
         let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };
         let addresses = match &identity.addresses {
@@ -151,12 +152,32 @@ impl Sharing {
             .map_err(MountError::system("joining the cluster"))?;
         retry.use_reserver(ladder.reserver());
         let sharing = Self::start(device, settings, platform, terms);
+        sharing.member.use_keys(keys);
+        tokio::spawn(sharing.member.clone().follow_keys());
         ladder.maintain(&sharing.member);
         let _reporting = waiting::report(&sharing.member, &sharing.core);
+        let older = || sharing.member.look(|node| node.membership().older_members());
         match sharing.admitted(identity.until_ended()).await {
             Ok(()) => {}
             Err(JoinError::Refused(error)) => return Err(error),
+            Err(JoinError::NoReply) if !keys.is_original() && !older().is_empty() => {
+                return Err(MountError::failed(format!(
+                    "cannot join the cluster: the cluster key was rotated, and lunfs 0.1.0 on {} knows only the \
+                     original key. Unmount the volume there, then upgrade lunfs or run 'lunfs key reset'",
+                    older().join(", ")
+                )));
+            }
             Err(JoinError::NoReply) => return Err(bystander::unreachable(&area, sharing.member.port()).await),
+        }
+        match area.keys().await {
+            Ok(keys) => sharing.member.use_keys(keys),
+            // Later nodes would not see this one.
+            Err(AreaError::Header(Flaw::Cluster | Flaw::Forged)) => {
+                sharing.leave(true).await;
+                let message = "cannot join the cluster: another command has replaced the cluster area; try again";
+                return Err(MountError::failed(message.to_owned()));
+            }
+            Err(error) => tracing::debug!(%error, "cannot read the cluster key again"),
         }
         clones::warn_of_duplicates(&sharing.member);
         if let Some(lease) = identity.lease {

@@ -48,6 +48,7 @@ impl Member {
         let (platform, ladder) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
         let member = Self::start(settings, platform, client);
         ladder.maintain(&member);
+        tokio::spawn(member.clone().follow_keys());
         Ok(member)
     }
 }

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use transport::identity::NodeId;
 use transport::link::SendError;
 use transport::mesh;
+use transport::secure::PreSharedKey;
 
 use super::ports;
 use crate::runtime::member;
@@ -138,6 +139,10 @@ impl Mesh for TcpMesh {
 
     fn peers(&self) -> Vec<(NodeId, bool)> {
         self.mesh.peers()
+    }
+
+    fn set_keys(&self, current: PreSharedKey, other: Option<PreSharedKey>) {
+        self.mesh.set_keys(current, other);
     }
 
     fn stop(&self) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
 use cluster::epoch::Epoch;
-use cluster::id::{NodeId, Tick};
+use cluster::id::{NodeId, Span, Tick};
 use fs_core::fs::Fs;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
@@ -155,7 +155,7 @@ impl Core {
                 self.gate.open_until(Tick(u64::MAX))
             }
             Action::OpenGate(until) => self.gate.open_until(until),
-            Action::Suspend { is_evicted } => self.suspend(is_evicted),
+            Action::Suspend { is_evicted } => self.suspend(member, is_evicted),
             Action::TakeOver(predecessor) => self.take_over(member.clone(), predecessor),
             Action::CloseGate => self.gate.end(),
             Action::Stop(cause) => self.stop(cause),
@@ -164,7 +164,7 @@ impl Core {
         }
     }
 
-    fn suspend(&self, is_evicted: bool) {
+    fn suspend(&self, member: &Member, is_evicted: bool) {
         if is_evicted {
             tracing::warn!("this node was evicted but not fenced; I/O is suspended while it rejoins with its locks");
         } else {
@@ -173,19 +173,52 @@ impl Core {
                  storage path (dmesg)"
             );
         }
-        self.invalidate_pages();
+        let files = self.invalidate_pages();
+        if let Some(core) = self.this.upgrade().filter(|_| !files.is_empty()) {
+            let member = member.clone();
+            self.clock.spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = core.gate.in_force() => {}
+                    _ = join_all(files) => {}
+                    () = core.until_evictable(&member) => core.handle(&member, Event::Failed(Cause::PagesBlocked)),
+                }
+            });
+        }
+    }
+
+    /// Ready shortly before peers can take over from a node whose lease has just expired. A writeback that needs the disk
+    /// blocks the invalidation, and mappings would then show stale data. Only a stop can discard those pages.
+    async fn until_evictable(&self, member: &Member) {
+        let (mut stalled, mut unheard) = (0, 0);
+        loop {
+            let (lease, dead_after, hears_all) = member.look(|node| {
+                let (membership, epoch) = (node.membership(), node.membership().epoch());
+                let hears_all =
+                    membership.standings(member.now()).iter().all(|peer| peer.is_heard || !epoch.has(peer.node));
+                (epoch.lease.times().lease, membership.dead_after(), hears_all)
+            });
+            let allowance = |limit: Span| limit.0.saturating_sub(lease.part(3, 2).0).max(lease.part(1, 4).0);
+            if unheard >= allowance(dead_after.span()) || stalled >= allowance(dead_after.disk_stall()) {
+                return;
+            }
+            // Counting steps ignores a pause of the machine.
+            let step = lease.part(1, 20).0;
+            self.clock.sleep(Duration::from_micros(step)).await;
+            (stalled, unheard) = (stalled + step, if hears_all { 0 } else { unheard + step });
+        }
     }
 
     /// Peers may get this node's glocks, so the host caches no pages until the gate opens or closes for good. Each
-    /// receiver is ready when that is over for one file.
+    /// receiver is ready when the pages of one file are gone.
     fn invalidate_pages(&self) -> Vec<oneshot::Receiver<()>> {
         let mut files = Vec::new();
         for mut recall in self.host.invalidate_open_files() {
             let (gate, (done, file)) = (Arc::clone(&self.gate), oneshot::channel());
             self.clock.spawn(async move {
                 recall.taken_back().await;
+                drop(done);
                 gate.in_force().await.ok();
-                drop((recall, done));
             });
             files.push(file);
         }
@@ -253,6 +286,7 @@ fn log_stop(cause: Cause) {
     let why = match cause {
         Cause::Evicted(reason) => reason.to_string(),
         Cause::StreamLost(peer) => format!("messages to or from node {peer} were lost"),
+        Cause::PagesBlocked => "it cannot write back its cached pages before peers may evict it".to_owned(),
         Cause::DeviceRemoved => "the device was removed".to_owned(),
         Cause::DeviceFailing => "the device has failed for the whole disk stall limit".to_owned(),
         Cause::Withdrawn { remounts: true } => {

@@ -24,7 +24,9 @@ mod nodes;
 pub mod platform;
 mod questions;
 mod recovery;
+mod reports;
 mod retry;
+mod rotation;
 mod services;
 mod unflushed;
 mod volume;
@@ -71,6 +73,7 @@ pub struct Terms {
 
 /// The parts of a node that handle the events of its member.
 pub(crate) struct Core {
+    this: Weak<Self>,
     pub(crate) clock: Arc<dyn Clock>,
     /// The disk behind the lease gate.
     device: Arc<dyn BlockDevice>,
@@ -78,6 +81,7 @@ pub(crate) struct Core {
     pub(crate) locks: Arc<Locks>,
     host: Arc<dyn Host>,
     services: services::Hooks,
+    reports: reports::Reports,
     /// Set once a shared filesystem is mounted.
     fs: OnceLock<Weak<Fs>>,
     is_sole: bool,
@@ -124,13 +128,15 @@ impl Sharing {
         let clock = Arc::clone(&platform.clock);
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
         let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
-        let core = Arc::new(Core {
+        let core = Arc::new_cyclic(|this| Core {
+            this: Weak::clone(this),
             device: Arc::new(Retrying::new(device, Arc::clone(&gate), Arc::clone(&clock))),
             locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host), Arc::clone(&clock))),
             clock,
             gate,
             host,
             services: services::Hooks::default(),
+            reports: reports::Reports::default(),
             fs: OnceLock::new(),
             is_sole: settings.is_sole,
             skips_replay: terms.skips_replay,

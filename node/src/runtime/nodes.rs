@@ -50,17 +50,6 @@ impl Neighbourhood {
         self.member.log_event(predicate);
     }
 
-    /// Waits until the event log is written, for at most one lease. A node that leaves does not wait for that.
-    pub async fn flush_events(&self) {
-        let lease = self.member.look(|node| node.membership().epoch().lease);
-        let written = async {
-            while self.core.gate.is_open() && self.member.look(|node| node.membership().has_unwritten_events()) {
-                self.core.clock.sleep(LOOK_AGAIN).await;
-            }
-        };
-        self.core.clock.timeout(Duration::from_millis(lease.as_ms().into()), written).await;
-    }
-
     /// This node's name and ID; both are empty while it is not part of the membership.
     pub fn identity(&self) -> (String, String) {
         self.member.look(|node| {

@@ -19,6 +19,7 @@ use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use transport::identity::NodeId;
 use transport::link::SendError;
 use transport::mesh::{Config, Event, Nonsense, PeerError};
+use transport::secure::PreSharedKey;
 
 use super::member::Member;
 
@@ -99,6 +100,8 @@ pub trait Mesh: Send + Sync + 'static {
     fn room(&self, to: NodeId, bytes: usize) -> BoxFuture<'_, Result<(), SendError>>;
     fn peers(&self) -> Vec<(NodeId, bool)>;
     fn stop(&self);
+    /// The default suits a mesh without authentication.
+    fn set_keys(&self, _current: PreSharedKey, _other: Option<PreSharedKey>) {}
 }
 
 /// Receives what arrives on a [`Mesh`], as a [`transport::mesh::Handler`] does.

@@ -13,17 +13,14 @@ use fs_core::interrupt::{Interrupt, interruptible};
 use futures_util::future::BoxFuture;
 use service::Interlock;
 use service::admin::Admin;
+use service::catalog::ATTRIBUTE;
 use service::locks::Locks;
 use service::manager::{Manager, Settings};
 use service::node::{LockManager, Node, View};
 
-use super::Sharing;
+use super::{Neighbourhood, Sharing};
 use crate::engine::io::Output;
 use crate::runtime::member::Member;
-
-/// The attribute of the root directory that holds the definitions. Only root can read or write its namespace, and
-/// unlike a file, it cannot be replaced by a user who may write to the root directory.
-const ATTRIBUTE: &[u8] = b"trusted.lunfs.services";
 
 /// The part of the services that follows the membership.
 #[derive(Default)]
@@ -33,6 +30,14 @@ pub(super) struct Hooks {
 }
 
 impl Hooks {
+    pub(super) fn locks(&self) -> Option<&Arc<Locks>> {
+        self.locks.get()
+    }
+
+    pub(super) fn locks_of(&self, member: &Member) -> &Arc<Locks> {
+        self.locks.get_or_init(|| Locks::new(Box::new(member.clone())))
+    }
+
     /// Returns whether the event concerned only services.
     pub(super) fn on_event(&self, event: &Output) -> bool {
         match (self.locks.get(), event) {
@@ -48,8 +53,9 @@ impl Sharing {
     /// Prepares the service commands. With `settings`, it also starts this node's manager on the current runtime.
     pub fn services(&self, fs: &Arc<Fs>, settings: Option<Settings>) -> (Admin, Option<Manager>) {
         let hooks = &self.core.services;
-        let locks = hooks.locks.get_or_init(|| Locks::new(Box::new(self.member.clone())));
-        let node: Arc<dyn Node> = Arc::new(Volume { member: self.member.clone(), fs: Arc::clone(fs) });
+        let locks = hooks.locks_of(&self.member);
+        let node: Arc<dyn Node> =
+            Arc::new(Volume { member: self.member.clone(), nodes: self.neighbourhood(), fs: Arc::clone(fs) });
         let manager = settings.map(|settings| {
             let (node, interlock) = (Arc::clone(&node), hooks.interlock.clone());
             Manager::start(node, Arc::clone(locks), interlock, self.service_deadline(), settings)
@@ -73,6 +79,7 @@ impl LockManager for Member {
 #[derive(Clone)]
 struct Volume {
     member: Member,
+    nodes: Neighbourhood,
     fs: Arc<Fs>,
 }
 
@@ -118,8 +125,20 @@ impl Node for Volume {
         Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
     }
 
+    fn older_members(&self) -> Vec<String> {
+        self.member.look(|node| node.membership().older_members())
+    }
+
+    fn record(&self, event: &service::event::Event) {
+        self.nodes.record(event);
+    }
+
     fn set_runs_services(&self, runs_services: bool) {
         self.member.tell_stall(StallInput::RunsServices(runs_services));
+    }
+
+    fn volume_id(&self) -> Option<String> {
+        Some(format!("{:032x}", u128::from_be_bytes(self.fs.uuid())))
     }
 
     fn load(&self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {

@@ -8,11 +8,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use block::device::DeviceError;
+use cluster::area::beat::Beat;
+use cluster::area::layout::SECTOR_BYTES;
 use cluster::area::policy::TestRequest;
 use cluster::area::ring::Event;
 use cluster::engine::standing::{Part, Standing};
 use cluster::epoch::{Epoch, Proof};
-use cluster::id::{NodeId, Nonce};
+use cluster::id::{NodeId, Nonce, SlotNo};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -29,6 +31,8 @@ use crate::status::Refusal;
 const HANG_MAX: Duration = Duration::from_secs(900);
 /// Longest hang that a victim accepts, which covers the longest watchdog timeout.
 const LIMIT_MAX: Duration = Duration::from_secs(2 * 3600);
+/// With a short `dead_after`, a slow testing node must not end its test.
+const ABANDONED_AFTER_MIN: Duration = Duration::from_secs(7);
 /// Interval at which both sides check for progress.
 const POLL: Duration = Duration::from_millis(100);
 /// Time that a victim needs to resume, or a peer to write its event log, beyond a lease.
@@ -119,14 +123,33 @@ impl FencedMember {
         }
         tracing::warn!("lunfs fence test was run against this node; simulating a hang until it is fenced");
         ladder.drill.is_hanging.send_replace(true);
-        let withdrawn = async {
-            while self.ladder.area.policy().await.is_ok_and(|stored| stored.test == Some(request)) {
-                tokio::time::sleep(POLL).await;
-            }
-        };
+        let withdrawn = self.until_test_ends(request);
         tokio::time::timeout(LIMIT_MAX.min(Duration::from_secs(request.limit_s.into())), withdrawn).await.ok();
         ladder.drill.is_hanging.send_replace(false);
         tracing::warn!("fencing test is over; resuming");
+    }
+
+    /// Waits until the request is withdrawn, or its node has written no heartbeat for `dead_after`.
+    async fn until_test_ends(&self, request: TestRequest) {
+        let dead_after = Duration::from_millis(self.look(|node| node.membership().dead_after()).as_ms().into());
+        let (mut sequence, mut seen_at) = (None, Instant::now());
+        while let Some(stored) = self.ladder.area.policy().await.ok().filter(|stored| stored.test == Some(request)) {
+            if let Some((slot, nonce)) = stored.tester {
+                let (read_at, latest) = (Instant::now(), self.heartbeat_sequence(slot, nonce).await);
+                if latest > sequence {
+                    (sequence, seen_at) = (latest, Instant::now());
+                } else if read_at - seen_at > dead_after.max(ABANDONED_AFTER_MIN) {
+                    return tracing::warn!("the node that runs the fencing test has failed or unmounted");
+                }
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    async fn heartbeat_sequence(&self, slot: SlotNo, nonce: Nonce) -> Option<u64> {
+        let (area, place) = (&self.ladder.area, self.ladder.area.header().layout.slot(slot));
+        let beat = Beat::decode(&area.header().seal, place, &area.read_range(place, SECTOR_BYTES).await.ok()?).ok()?;
+        (beat.nonce == nonce).then_some(beat.sequence)
     }
 
     /// Has the member with this name or ID simulate a hang, and waits until it is fenced and recovered.
@@ -176,7 +199,7 @@ impl FencedMember {
         let request = TestRequest { victim: victim.node.nonce, id: crate::linux::random(), limit_s };
         let first_epoch = self.look(|node| node.membership().epoch().number);
         tracing::warn!(node = %name, "fencing test started");
-        let requested = area.set_test_request(Some(request)).await;
+        let requested = area.set_test_request_by(self.look(|node| node.membership().member()), Some(request)).await;
         let waited = match requested {
             Ok(()) => tokio::time::timeout(limit, self.wait_for_recovery(victim.node)).await,
             Err(ref error) => Ok(Err(format!("cannot write the request: {error}"))),
@@ -253,7 +276,7 @@ impl FencedMember {
     /// A victim replies to probes for as long as it hangs. Once it resumes, it may write no further heartbeat, so
     /// the disk is only a second source: it covers a firewall that drops the probes, and a daemon that was restarted.
     async fn is_running(&self, victim: &Standing) -> Result<bool, DeviceError> {
-        let (key, before) = (&self.ladder.area.header().seal.key, self.beats_of_boot(victim).await?);
+        let (key, before) = (&self.keys().current(&self.ladder.area.header().seal), self.beats_of_boot(victim).await?);
         let ping = |at| reachability::ping(key, victim.node.nonce, address(at));
         if join_all(victim.person.addresses.iter().map(ping)).await.iter().any(Result::is_ok) {
             return Ok(true);

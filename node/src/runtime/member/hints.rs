@@ -77,28 +77,36 @@ pub(super) async fn receive(member: Member) {
     loop {
         // Errors are those of earlier datagrams that met nobody.
         let Ok((len, address)) = member.0.network.receive(&mut datagram).await else { continue };
-        let key = &member.0.area.header().seal.key;
-        let bytes = datagram.get(..len).unwrap_or_default();
-        let Some(hint) = Hint::decode(key, bytes) else {
-            let unix_ms = member.clock().unix_at_zero().0.saturating_add(member.now().0) / 1000;
-            match answer(key, bytes, unix_ms, || member.look(|node| node.membership().nonce())) {
-                Some(reply) => member.0.network.send(&reply, &[published(address.ip(), address.port())]),
-                None => member.receive_probe(bytes),
-            }
-            continue;
-        };
-        member.with(|state| {
-            if hint.to == state.node.membership().nonce()
-                && state.hints.heard.takes(&hint)
-                && !state.is_out_of_reach(hint.from, member.now())
-            {
-                state.hints.came_from(hint.from, address);
-                let input = membership::Input::Received { from: hint.from, message: hint.message };
-                state.node.handle(Input::Membership(input), member.now());
-                member.follow_stall(state);
-            }
-        });
+        let (bytes, mut keys) = (datagram.get(..len).unwrap_or_default(), member.0.state.lock().keys.accepted());
+        if !keys.any(|key| handle(&member, &key, bytes, address)) && len == HINT_BYTES {
+            // This node may have missed a rotation.
+            member.0.keys_outdated.notify_one();
+        }
     }
+}
+
+/// Handles a datagram, and returns whether it was made with `key`.
+fn handle(member: &Member, key: &[u8; 32], bytes: &[u8], address: SocketAddr) -> bool {
+    let Some(hint) = Hint::decode(key, bytes) else {
+        let unix_ms = member.clock().unix_at_zero().0.saturating_add(member.now().0) / 1000;
+        let Some(reply) = answer(key, bytes, unix_ms, || member.look(|node| node.membership().nonce())) else {
+            return member.receive_probe(key, bytes) || member.receive_step(key, bytes);
+        };
+        member.0.network.send(&reply, &[published(address.ip(), address.port())]);
+        return true;
+    };
+    member.with(|state| {
+        if hint.to == state.node.membership().nonce()
+            && state.hints.heard.takes(&hint)
+            && !state.is_out_of_reach(hint.from, member.now())
+        {
+            state.hints.came_from(hint.from, address);
+            let input = membership::Input::Received { from: hint.from, message: hint.message };
+            state.node.handle(Input::Membership(input), member.now());
+            member.follow_stall(state);
+        }
+    });
+    true
 }
 
 /// The reply of the node that `own` returns, if `datagram` is a clock request to it.

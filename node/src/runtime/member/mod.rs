@@ -14,6 +14,7 @@
 
 mod backlog;
 pub(crate) mod hints;
+mod keys;
 mod neighbours;
 mod news;
 mod serve;
@@ -26,7 +27,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::area::Area;
+use cluster::area::keys::Keys;
 use cluster::area::person::{Fences, Person, Protocols};
+use cluster::engine::Engine;
 use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
 use cluster::id::{Span, Tick};
@@ -39,6 +42,7 @@ use super::platform::{Clock, Duty, Fencer, Finding, Network, Platform};
 use crate::engine::Node;
 use crate::engine::io::{Input, Output};
 use hints::Hints;
+use keys::Keyring;
 use neighbours::Neighbours;
 use news::Queue;
 use streams::Streams;
@@ -96,6 +100,10 @@ struct Shared {
     client: Arc<dyn Client>,
     /// The next deadline may be another one.
     deadline: Notify,
+    /// The membership has notices.
+    notices: Notify,
+    /// The disk may have newer keys.
+    keys_outdated: Notify,
     /// More than a little waits to be sent.
     is_behind: watch::Receiver<bool>,
     service_deadline: watch::Sender<Tick>,
@@ -107,6 +115,7 @@ struct State {
     streams: Streams,
     neighbours: Neighbours,
     hints: Hints,
+    keys: Keyring,
     queue: Queue,
     /// The last lock that was asked for.
     lock_last: u64,
@@ -172,11 +181,13 @@ impl Member {
             trusts_silence: fencer.trusts_silence(),
             unix_at_zero: clock.unix_at_zero(),
         };
-        let streams = Streams::default();
+        let (streams, keys) = (Streams::default(), Keyring::new(Keys::default(), &header.seal));
         let shared = Arc::new(Shared {
             area: settings.area,
             client,
             deadline: Notify::new(),
+            notices: Notify::new(),
+            keys_outdated: Notify::new(),
             is_behind: streams.backlog.is_long(),
             service_deadline: watch::Sender::new(Tick(0)),
             state: Mutex::new(State {
@@ -184,6 +195,7 @@ impl Member {
                 streams,
                 neighbours: Neighbours::default(),
                 hints: Hints::default(),
+                keys,
                 queue: Queue::default(),
                 lock_last: 0,
                 alarm: None,
@@ -332,7 +344,31 @@ impl Member {
 
     /// Adds an event about this node to the event log.
     pub(crate) fn log_event(&self, predicate: &str) {
-        self.0.state.lock().node.log_event(predicate);
+        self.with_recorder(|engine, _| engine.log_event(predicate));
+    }
+
+    /// Uses the event log or the notices. `act` must not affect the membership.
+    pub(crate) fn with_recorder<T>(&self, act: impl FnOnce(&mut Engine, Tick) -> T) -> T {
+        let mut state = self.0.state.lock();
+        let result = act(state.node.recorder(), self.now());
+        self.announce_notices(&state);
+        result
+    }
+
+    /// Writes the waiting events without waiting for the next heartbeat.
+    pub(crate) fn hurry_events(&self) {
+        self.with_recorder(|engine, _| engine.hurry_events());
+        self.tell(Input::Membership(membership::Input::DeadlinePassed));
+    }
+
+    pub(crate) async fn until_notices(&self) {
+        self.0.notices.notified().await;
+    }
+
+    fn announce_notices(&self, state: &State) {
+        if state.node.membership().has_notices() {
+            self.0.notices.notify_one();
+        }
     }
 
     pub(crate) fn cluster_area(&self) -> &Area {
@@ -387,6 +423,7 @@ impl Member {
             self.read_steadily(read);
         }
         state.rest();
+        self.announce_notices(state);
     }
 }
 

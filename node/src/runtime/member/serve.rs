@@ -47,7 +47,7 @@ impl Member {
             membership::Output::Send { .. } if self.0.fencer.is_hanging() => {}
             membership::Output::Send { to, message } => {
                 let from = state.node.membership().nonce();
-                let datagram = state.hints.next(&self.0.area.header().seal.key, from, to, message);
+                let datagram = state.hints.next(&state.keys.current, from, to, message);
                 self.0.network.send(&datagram, &state.addresses_of(to));
             }
             membership::Output::Fence { victim, rung, person } => self.later(async move |member| {
@@ -71,8 +71,11 @@ impl Member {
                 state.queue.tell(Output::Membership(membership::Output::LeaseUntil { until }));
             }
             membership::Output::Joined { node, epoch } => {
-                match self.connect(node) {
-                    Ok(mesh) => state.streams.begin(mesh),
+                match self.connect(node, state.keys.current) {
+                    Ok(mesh) => {
+                        state.streams.begin(mesh);
+                        state.pass_keys_to_streams();
+                    }
                     Err(error) => {
                         tracing::error!(%error, "cannot listen for peer connections; leaving the cluster");
                         // The client has not heard of it, so there is nothing to be recovered.

@@ -33,18 +33,19 @@ impl Member {
                 continue;
             }
             let from = state.node.membership().nonce();
-            let datagram = Datagram { from, to, probe }.encode(&self.0.area.header().seal.key);
+            let datagram = Datagram { from, to, probe }.encode(&state.keys.current);
             self.0.network.send(&datagram, &state.addresses_of(to));
         }
     }
 
-    /// Handles a datagram that is not a hint.
-    pub(super) fn receive_probe(&self, bytes: &[u8]) {
-        let Some(Datagram { from, to, probe }) = Datagram::decode(&self.0.area.header().seal.key, bytes) else {
-            return;
+    /// Returns whether `bytes` are a probe.
+    pub(super) fn receive_probe(&self, key: &[u8; 32], bytes: &[u8]) -> bool {
+        let Some(Datagram { from, to, probe }) = Datagram::decode(key, bytes) else {
+            return false;
         };
         if to == self.look(|node| node.membership().nonce()) {
             self.tell_stall(StallInput::Received { from, probe });
         }
+        true
     }
 }

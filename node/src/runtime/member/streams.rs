@@ -40,6 +40,12 @@ impl Streams {
         self.mesh = Some(mesh);
     }
 
+    pub(super) fn set_keys(&self, current: PreSharedKey, other: Option<PreSharedKey>) {
+        if let Some(mesh) = &self.mesh {
+            mesh.set_keys(current, other);
+        }
+    }
+
     /// This life is over.
     pub(super) fn end(&mut self) {
         if let Some(mesh) = self.mesh.take() {
@@ -152,11 +158,11 @@ impl State {
 
 impl Member {
     /// The network of a new life.
-    pub(super) fn connect(&self, node: NodeId) -> io::Result<Arc<dyn Mesh>> {
+    pub(super) fn connect(&self, node: NodeId, key: [u8; 32]) -> io::Result<Arc<dyn Mesh>> {
         let seal = &self.0.area.header().seal;
         let name = crate::engine::lock_node(node);
         let credentials =
-            Credentials { key: PreSharedKey(seal.key), volume: VolumeId(seal.cluster), node: transport_node(name) };
+            Credentials { key: PreSharedKey(key), volume: VolumeId(seal.cluster), node: transport_node(name) };
         let mut config = mesh::Config::new(credentials, self.now().0);
         (config.link.keepalive, config.link.silence) = (KEEPALIVE, KEEPALIVE * 5);
         self.0.network.listen(config, Arc::new(Inbox { member: self.downgrade(), node: transport_node(name) }))

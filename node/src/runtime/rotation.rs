@@ -1,0 +1,76 @@
+//! Leads all members through a [rotation of the cluster key](cluster::area::keys).
+//!
+//! Invariants
+//! * Only the holder of [`LOCK`] writes the keys, and only through the lease gate.
+//! * A step is written only when every member has reported the previous one, and used only when it is on the disk.
+
+use std::time::Duration;
+
+use dlm::{Class, ResourceName};
+use fs_core::error::one_line;
+use rustix::io::Errno;
+
+use super::Neighbourhood;
+use crate::status::Refusal;
+
+const LOCK: ResourceName = ResourceName { class: Class(48), number: 0, generation: 0 };
+/// How long the lock, or the members' reports of one step, may take.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+const PROMPT_INTERVAL: Duration = Duration::from_millis(50);
+
+fn refusal(errno: Errno, cause: &str) -> Refusal {
+    Refusal { errno: errno.raw_os_error(), message: format!("cannot change the cluster key: {cause}") }
+}
+
+impl Neighbourhood {
+    /// Returns when every member accepts only the key of `salt`.
+    pub(crate) async fn change_key(&self, salt: [u8; 32]) -> Result<(), Refusal> {
+        if !self.has_lease() {
+            return Err(refusal(Errno::AGAIN, "this node has no lease; see 'lunfs status'"));
+        }
+        let lock = self.core.clock.timeout(WAIT_MAX, self.core.services.locks_of(&self.member).hold(LOCK)).await;
+        let busy = "another change is running, or a failed node blocks it; see 'lunfs status'";
+        let _lock = lock.flatten().ok_or_else(|| refusal(Errno::BUSY, busy))?;
+        let stored = self.member.cluster_area().keys().await;
+        self.member.use_keys(stored.map_err(|error| refusal(Errno::IO, &one_line(&error)))?);
+        let exhausted = "its counter is exhausted; 'lunfs uuid' replaces the key of an unmounted volume";
+        for keys in self.member.keys().steps_to(salt).ok_or_else(|| refusal(Errno::OVERFLOW, exhausted))? {
+            self.until_members_follow().await?;
+            self.area().set_keys(keys).await.map_err(|error| refusal(Errno::IO, &one_line(&error)))?;
+            self.member.use_keys(keys);
+        }
+        self.until_members_follow().await
+    }
+
+    async fn until_members_follow(&self) -> Result<(), Refusal> {
+        let (clock, began) = (&self.core.clock, self.member.now());
+        loop {
+            let lagging = self.member.prompt_lagging_members();
+            if lagging.is_empty() {
+                return Ok(());
+            }
+            let older = self.members_without_rotation();
+            if !older.is_empty() {
+                let cause = format!("lunfs 0.1.0 on {} does not support that; upgrade it first", older.join(", "));
+                return Err(refusal(Errno::OPNOTSUPP, &cause));
+            }
+            if clock.elapsed(began) > WAIT_MAX || self.has_ended() || self.member.is_over() {
+                let cause = format!(
+                    "no confirmation from {}, so the old key may still be accepted; see 'lunfs status', then repeat \
+                     the command",
+                    lagging.join(", ")
+                );
+                return Err(refusal(Errno::TIMEDOUT, &cause));
+            }
+            clock.sleep(PROMPT_INTERVAL).await;
+        }
+    }
+
+    /// Omits a member whose version has not been read yet.
+    fn members_without_rotation(&self) -> Vec<String> {
+        let (mut older, present) =
+            self.member.look(|node| (node.membership().older_members(), node.membership().present()));
+        older.retain(|name| present.iter().any(|peer| peer.name == *name && peer.version.is_some()));
+        older
+    }
+}
