@@ -26,7 +26,12 @@ pub struct IoBuf(Arc<AVec<u8, ConstAlign<BUFFER_ALIGN_BYTES>>>);
 impl IoBuf {
     /// A buffer of `len_bytes` zeroes.
     pub fn zeroed(len_bytes: usize) -> Self {
-        Self(Arc::new(AVec::__from_elem(BUFFER_ALIGN_BYTES, 0, len_bytes)))
+        // Below opt-level 2, only the `extend_from_slice` of `AVec` avoids a loop over each byte.
+        let mut bytes = AVec::with_capacity(BUFFER_ALIGN_BYTES, len_bytes);
+        while bytes.len() < len_bytes {
+            bytes.extend_from_slice(&[0; BUFFER_ALIGN_BYTES][..BUFFER_ALIGN_BYTES.min(len_bytes - bytes.len())]);
+        }
+        Self(Arc::new(bytes))
     }
 
     /// A buffer with a copy of `bytes`.

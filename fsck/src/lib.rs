@@ -18,6 +18,7 @@
 //! | `locate` | Finds the superblock fields, resource groups and system files, also when references to them are lost |
 //! | `replay` | Journal replay, including partial replay of a corrupt log |
 //! | `rebuild` | One repair pass over the whole volume |
+//! | `reidentify` | Gives the volume another UUID |
 //! | [`area`] | The cluster area |
 //! | `commit`, [`undo`] | Writes to the device |
 
@@ -29,6 +30,7 @@ mod error;
 mod locate;
 mod overlay;
 mod rebuild;
+mod reidentify;
 mod replay;
 pub mod report;
 mod salvage;

@@ -1,6 +1,6 @@
 //! Undo files: the old content of everything that a run overwrites.
 //!
-//! A [`RawHeader`] is followed by records, each a [`RawRecord`] and its content. Two offsets are special. The record at
+//! A `RawHeader` is followed by records, each a `RawRecord` and its content. Two offsets are special. The record at
 //! `FINGERPRINT` identifies the repaired volume, so that a restore detects later changes. `END` completes the file; a
 //! file without it was cut off before the repair began.
 

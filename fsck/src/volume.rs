@@ -19,8 +19,8 @@ use crate::locate::superblock::{Identity, identify};
 use crate::locate::{self, groups, journal};
 use crate::overlay::Overlay;
 use crate::rebuild::{self, Input, Runs};
-use crate::replay;
 use crate::report::{Actions, Observer, Problem, Risk, Severity};
+use crate::{reidentify, replay};
 
 /// A pass can uncover corruption that hid behind what it repaired. Three levels exist: superblock, groups and inodes.
 const PASSES_MAX: usize = 4;
@@ -103,13 +103,23 @@ impl Volume {
     /// Why the volume must be checked in full, if it must. This reads nothing more.
     #[must_use]
     pub fn reason_to_check(&self) -> Option<&'static str> {
+        self.sign_of_corruption(self.has_foreign_log)
+    }
+
+    /// The same before a change of the UUID. The kernel cannot mount an adopted volume, whose logs only lack the stamp.
+    #[must_use]
+    pub fn reason_to_keep_uuid(&self) -> Option<&'static str> {
+        self.sign_of_corruption(self.has_foreign_log && !self.identity.is_lunfs())
+    }
+
+    fn sign_of_corruption(&self, has_kernel_log: bool) -> Option<&'static str> {
         let reasons = [
             (self.identity.is_being_repaired(), "a repair was interrupted"),
             (self.state.needs_check, "a node has detected corruption"),
             (!self.is_layout_intact, "the superblock or a system file is corrupt"),
             (self.replays.count(Risk::Review) > 0, "a journal is corrupt"),
             (!self.area.problems().is_empty(), "the cluster area is corrupt"),
-            (self.has_foreign_log, "kernel GFS2 did not unmount the volume"),
+            (has_kernel_log, "kernel GFS2 did not unmount the volume"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
@@ -150,6 +160,20 @@ impl Volume {
             is_checked: false,
             totals: None,
         }
+    }
+
+    /// A plan that replays the journals and gives the volume this UUID and a new cluster key. Nodes that have not
+    /// unmounted it are recorded as stopped, so none of them may be able to write to this device.
+    ///
+    /// # Errors
+    /// `Undecided` if there is a [reason to check](Self::reason_to_keep_uuid) it; failures of the device.
+    pub fn plan_uuid(&self, uuid: [u8; 16]) -> Result<Plan> {
+        if let Some(reason) = self.reason_to_keep_uuid() {
+            return Err(Error::Undecided(reason.to_owned()));
+        }
+        let plan = self.plan_replay();
+        reidentify::apply(&plan.repaired, &self.identity, self.area.area(), uuid)?;
+        Ok(plan)
     }
 
     /// Computes the repair for what `check` found, and verifies it. Nothing is written.

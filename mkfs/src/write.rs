@@ -282,28 +282,14 @@ impl Writer<'_> {
             payload_format: 0,
             stuffed: &[],
         };
-        let mut header = NewHeader {
-            writer: log::Writer::ALONE,
-            jid,
-            sequence: 0,
-            flags: log::flags::UNMOUNT | log::flags::USERSPACE,
-            tail: 0,
-            blkno: 0,
-            addr: 0,
-            time: self.identity.created,
-            jinode: node.journal.ino.get(),
-            statfs_addr: 0,
-            quota_addr: 0,
-            local: StatfsDelta::default(),
-        };
+        let (jinode, time) = (node.journal.ino.get(), self.identity.created);
         // The sequence starts anywhere and wraps: the head, the last block before the wrap, is at a random place, so
         // that journals that are made again and again do not wear out one place of the medium.
         let first_sequence = self.identity.random(jid) % plan.journal_blocks;
         self.file(journal, |index, addr, block| {
+            let mut header = NewHeader::clean(jid, jinode, u32::try_from(index).unwrap_or(u32::MAX), addr.0, time);
             header.sequence = (first_sequence + index) % plan.journal_blocks;
-            header.blkno = u32::try_from(index).unwrap_or(u32::MAX);
-            header.tail = header.blkno;
-            header.addr = addr.0;
+            header.flags |= log::flags::USERSPACE;
             log::write_header(block, &header);
         })
         .await?;

@@ -21,7 +21,7 @@ use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::check::report::Report;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
-use fs_core::format::repair_state::RepairState;
+use fs_core::format::repair_state::{self, RepairState};
 use fs_core::format::superblock::{RawSuperblock, Superblock};
 use pollster::block_on;
 use zerocopy::FromBytes;
@@ -30,7 +30,7 @@ use crate::error::{Error, Result};
 use crate::locate::superblock::REPAIR_PREFIX;
 use crate::overlay::Overlay;
 use crate::rebuild::Runs;
-use crate::report::{Actions, Observer, Phase};
+use crate::report::{Action, Actions, Observer, Phase, Risk};
 use crate::undo::UndoFile;
 
 /// Largest write, in bytes.
@@ -66,6 +66,26 @@ impl Plan {
     #[must_use]
     pub fn paths(&self, inodes: &BTreeSet<InodeNo>) -> BTreeMap<InodeNo, Vec<Vec<u8>>> {
         block_on(fs_core::check::paths(self.repaired.clone(), inodes))
+    }
+
+    /// Adds the removal of what other programs, such as mkswap(8), have written to the unused start of the device.
+    /// blkid(8) would otherwise not recognise the volume, and the other content could be activated.
+    ///
+    /// # Errors
+    /// Failures of the device or the temporary file.
+    pub fn erase_signatures(&mut self) -> Result<()> {
+        let (size, mut is_erased) = (self.repaired.size(), false);
+        for addr in 0..repair_state::OFFSET_BYTES >> size.shift() {
+            if read_block(&*self.repaired, size, addr)?.iter().any(|byte| *byte != 0) {
+                self.repaired.put(addr, &vec![0; size.bytes()])?;
+                is_erased = true;
+            }
+        }
+        if is_erased {
+            let message = "erase the other content at the start of the device";
+            self.actions.push(Action::new(Risk::Review, "erase-signature", message));
+        }
+        Ok(())
     }
 
     /// Writes the repair. It is durable on return.

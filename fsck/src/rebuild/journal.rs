@@ -2,7 +2,7 @@
 
 use fs_core::attr::FileKind;
 use fs_core::format::dinode::flags;
-use fs_core::format::log::{self, NewHeader, StatfsDelta, Writer};
+use fs_core::format::log::{self, NewHeader};
 use fs_core::journal::extents::SIZE_BYTES_MIN;
 
 use super::{Pass, system, tree};
@@ -88,20 +88,8 @@ fn initialize(pass: &Pass<'_>, jid: u32, inode: &Inode, data: &Extents) -> Resul
     let write_header = if pass.disk.checksums { log::write_header } else { log::write_header_unstamped };
     let mut block = pass.disk.zeroes();
     for (blkno, addr) in (0..).zip(data.addrs()) {
-        let header = NewHeader {
-            jid,
-            sequence: u64::from(blkno),
-            flags: log::flags::UNMOUNT | log::flags::USERSPACE,
-            tail: blkno,
-            blkno,
-            addr,
-            time: pass.now,
-            jinode: inode.addr(),
-            statfs_addr: 0,
-            quota_addr: 0,
-            local: StatfsDelta::default(),
-            writer: Writer::ALONE,
-        };
+        let mut header = NewHeader::clean(jid, inode.addr(), blkno, addr, pass.now);
+        header.flags |= log::flags::USERSPACE;
         write_header(&mut block, &header);
         pass.disk.write(addr, &block);
         pass.disk.proceed()?;
