@@ -2,16 +2,7 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// When a read changes the time of last access.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AtimePolicy {
-    /// When it is not newer than the last change, or a day old.
-    Relatime,
-    /// Never.
-    Noatime,
-    /// At every read.
-    Strictatime,
-}
+pub use crate::types::options::AtimePolicy;
 
 /// What reads of files, and of directories, do to their times of last access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
+use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::types::{BlockAddr, InodeNo, Timestamp};
 
@@ -56,4 +57,10 @@ pub trait Edit: Blocks + Send {
 
     /// The time of this transaction.
     fn now(&self) -> Timestamp;
+}
+
+/// Reads and checks a dinode.
+pub(crate) async fn read_dinode(blocks: &impl Blocks, ino: InodeNo) -> Result<Dinode, FsError> {
+    let block = blocks.meta(ino.addr(), BlockKind::DINODE).await?;
+    Dinode::parse(ino, &block, blocks.block_size())
 }

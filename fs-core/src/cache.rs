@@ -167,6 +167,12 @@ impl Cache {
         self.since(Age::START).get(addr)
     }
 
+    /// The block and its number of pins, if it has any.
+    pub(crate) fn pinned(&self, addr: BlockAddr) -> Option<(BlockImage, u32)> {
+        let shard = self.shard(addr).lock();
+        shard.entries.get(&addr).filter(|entry| entry.pins > 0).map(|entry| (Arc::clone(&entry.image), entry.pins))
+    }
+
     /// Pins a block that was just read; what is in memory by now counts more than what was read.
     pub fn keep_pinned(&self, addr: BlockAddr, image: BlockImage) {
         let mut shard = self.shard(addr).lock();

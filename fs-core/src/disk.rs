@@ -2,13 +2,14 @@
 //! makes the node withdraw, and a node that has withdrawn writes nothing: there is no other way to the device once a
 //! volume is mounted.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::blocks::BlockImage;
+use crate::credentials::Credentials;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
@@ -42,6 +43,7 @@ pub struct Disk {
     pub(crate) ranges: RangeLocks,
     /// The latest ctime in any attributes that an operation has returned, in milliseconds.
     pub(crate) ctime_reported_ms: AtomicI64,
+    pub(crate) credentials: OnceLock<Box<dyn Credentials>>,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
     /// The calls of [`Disk::note_staged_write`], and how many of them a flush has covered.
@@ -65,6 +67,7 @@ impl Disk {
             unreadable: Unreadable::default(),
             ranges: RangeLocks::default(),
             ctime_reported_ms: AtomicI64::new(i64::MIN),
+            credentials: OnceLock::new(),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
             staged_written: AtomicU64::new(0),
             staged_flushed: AtomicU64::new(0),

@@ -4,18 +4,14 @@ use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use block::device::{BlockDevice, IoBuf};
+use block::device::BlockDevice;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::asked;
-use crate::atime::AtimePolicy;
 use crate::env::Env;
 use crate::error::FsError;
-use crate::glock::demote;
 use crate::glock::service::{LocalLocks, LockService};
 use crate::mount;
 use crate::ops;
@@ -23,7 +19,9 @@ use crate::ops::create::New;
 use crate::ops::data::Written;
 use crate::ops::rename::Place;
 use crate::ops::shortage::Shortage;
-use crate::quota;
+use crate::peers::{asked, demote};
+pub use crate::types::options::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
+pub use crate::types::read_data::ReadData;
 use crate::types::{
     Attr, Caller, DirEntry, FileKind, InodeNo, OpenFlags, RenameMode, SeekTarget, SetAttr, Statfs, WriteFlags,
 };
@@ -35,127 +33,12 @@ mod flags;
 mod freeze;
 pub mod journals;
 mod quotas;
+mod scrub;
 mod space;
 mod stats;
 mod sync;
 mod takeover;
 mod xattrs;
-
-/// How a volume is mounted.
-#[derive(Debug, Clone)]
-pub struct MountOptions {
-    /// Nothing is written but the replay of journals, and not even that on a read-only device.
-    pub read_only: bool,
-    /// What becomes of journals that a crash has left. Who does not replay them, is read-only.
-    pub replay: Replay,
-    /// When reads change the time of last access, at first: see [`Fs::set_access_times`].
-    pub atime: AtimePolicy,
-    /// Reading directories does not change theirs.
-    pub nodiratime: bool,
-    /// Longest time that dirty state stays in memory.
-    pub commit_interval: Duration,
-    /// Memory for cached blocks, in bytes.
-    pub cache_bytes: u64,
-    /// Freed blocks are discarded once that they are free is durable.
-    pub discard: bool,
-    /// Access control lists count, and can be set. Without, those on the volume are left alone and mean nothing.
-    pub acl: bool,
-    /// What is done about quotas.
-    pub quota: quota::Mode,
-    /// Longest time that changes of quotas stay out of the quota file.
-    pub quota_quantum: Duration,
-    /// Whose new inodes are.
-    pub new_owner: NewOwner,
-    /// What is durable when an operation returns.
-    pub synchronous: Synchronous,
-    /// What has to be on disk before a file is longer.
-    pub data: DataOrder,
-}
-
-impl Default for MountOptions {
-    fn default() -> Self {
-        Self {
-            read_only: false,
-            replay: Replay::Always,
-            atime: AtimePolicy::Relatime,
-            nodiratime: false,
-            commit_interval: Duration::from_secs(5),
-            cache_bytes: 256 << 20,
-            discard: false,
-            acl: true,
-            quota: quota::Mode::Off,
-            quota_quantum: Duration::from_secs(60),
-            new_owner: NewOwner::Maker,
-            synchronous: Synchronous::Asked,
-            data: DataOrder::Ordered,
-        }
-    }
-}
-
-/// What becomes of journals that a crash has left.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Replay {
-    /// They are replayed.
-    Always,
-    /// They stay as they are, and not a byte is written (`norecovery`, `spectator`). What is in place may then be older than
-    /// what the log has, and not fit together: a broken rule fails the operation that meets it, and no other.
-    Never,
-}
-
-/// What has to be on disk before a transaction makes blocks part of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DataOrder {
-    /// What is written to them, so that a crash never shows what somebody else had there.
-    Ordered,
-    /// Nothing (`data=writeback`), but for what was in the file before: content that moves, and zeroes beside what is written.
-    Writeback,
-}
-
-/// Whose new inodes are.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NewOwner {
-    /// Who makes them.
-    Maker,
-    /// In a setuid directory that is not root's, the directory's owner (`suiddir`, as GFS2 has it): directories get the bit
-    /// as well, and what others than the owner make can neither be executed nor carries setuid, setgid or the sticky bit.
-    SetuidDirectory,
-}
-
-/// What is durable when an operation returns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Synchronous {
-    /// What is asked for: fsync, `O_SYNC`, and inodes with that flag.
-    Asked,
-    /// Changes of names as well (`dirsync`).
-    Names,
-    /// Each change, whatever it is (`sync`). Times of last access are none.
-    Everything,
-}
-
-/// What a read returns: bytes `start..start + len` of an aligned buffer. Dereferences to them.
-#[derive(Debug)]
-pub struct ReadData {
-    buf: IoBuf,
-    start: usize,
-    len: usize,
-}
-
-impl ReadData {
-    /// `len` bytes of `buf` from `start` on; both are clamped to the buffer.
-    #[must_use]
-    pub fn new(buf: IoBuf, start: usize, len: usize) -> Self {
-        let start = start.min(buf.len());
-        let len = len.min(buf.len() - start);
-        Self { buf, start, len }
-    }
-}
-
-impl std::ops::Deref for ReadData {
-    type Target = [u8];
-    fn deref(&self) -> &[u8] {
-        self.buf.get(self.start..self.start + self.len).unwrap_or_default()
-    }
-}
 
 /// An operation under way. Boxed: a caller neither moves nor compiles the whole of it.
 pub type OpFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, FsError>> + Send + 'a>>;
@@ -376,6 +259,12 @@ impl Fs {
     #[must_use]
     pub fn known_inodes(&self) -> Vec<InodeNo> {
         self.volume.refs.all()
+    }
+
+    /// From now on operations apply the rules that depend on these. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn check_credentials(&self, credentials: Box<dyn crate::credentials::Credentials>) {
+        self.volume.disk.credentials.set(credentials).ok();
     }
 
     /// How often a change of content has taken setuid or setgid away, on any inode. Who caches modes looks whether this has

@@ -22,13 +22,14 @@ macro_rules! mistake {
 pub mod acl;
 pub mod age;
 pub mod alloc;
-mod asked;
 pub mod atime;
 pub mod blocks;
 mod bounded;
 pub mod cache;
 pub mod check;
 mod compat;
+#[doc(hidden)]
+pub mod credentials;
 pub mod dir;
 pub mod disk;
 pub mod env;
@@ -47,8 +48,11 @@ pub mod journal;
 pub mod mistakes;
 pub mod mount;
 pub mod ops;
+mod peers;
 pub mod quota;
 mod ranges;
+#[doc(hidden)]
+pub mod scrub;
 pub mod stage;
 pub mod stats;
 pub mod types;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use block::device::{BlockDevice, IoBuf};
+use block::device::BlockDevice;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -15,41 +15,47 @@ use tokio::sync::watch;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::Quiet;
 use crate::atime::{self, AccessTimes};
-use crate::blocks::Blocks;
+use crate::blocks::read_dinode;
 use crate::cache::Cache;
-use crate::dir::{self, CookieKey};
+use crate::dir::CookieKey;
 use crate::disk::Disk;
 use crate::env::Env;
 use crate::error::{CorruptKind, FsError, one_line, unless_unreadable};
-use crate::format::dinode::{self, Dinode};
 use crate::format::log::{StatfsDelta, Writer};
 use crate::format::meta::BlockKind;
-use crate::format::superblock::{self, LOCK_PROTOCOL, Superblock};
-use crate::fs::{MountOptions, Replay};
+use crate::format::superblock::LOCK_PROTOCOL;
 use crate::gate::Gate;
-use crate::glock::demote;
 use crate::glock::service::{LockService, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
 use crate::inode::refs::Refs;
 use crate::interrupt::patiently;
 use crate::journal::extents::JournalMap;
 use crate::journal::log::{Journal, NodeFiles, Start};
-use crate::ops::ahead::Walks;
-use crate::ops::shortage::Patience;
+use crate::peers::demote;
 use crate::quota::{self, Quotas};
 use crate::stage::Stage;
+use crate::types::options::{MountOptions, Replay};
 use crate::types::{FileKind, InodeNo};
-use crate::volume::Volume;
+use crate::volume::patience::Patience;
+use crate::volume::searched::LogEnd;
+pub use crate::volume::searched::Searched;
+use crate::volume::walks::Walks;
+use crate::volume::{Volume, groups};
 
+mod ask;
 pub mod counts;
 pub mod dead;
-pub(crate) mod groups;
 mod journals;
-pub mod peers;
 pub(crate) mod survey;
+pub(crate) mod system;
 
-use journals::LogEnd;
-pub use journals::Searched;
+pub use system::read_superblock;
+use system::{REPAIR, SystemFiles};
+
+/// The released path of an option of growing.
+pub mod peers {
+    pub use crate::ops::device_size::Unreported;
+}
 
 /// So far generations may jump each time that a node gets a resource group: file handles have 32 bits of them.
 const GENERATIONS_AHEAD_MAX: u64 = 1 << 12;
@@ -64,21 +70,6 @@ const MOUNTING_MAX: Duration = Duration::from_secs(600);
 const THAW_MAX: Duration = Duration::from_secs(10);
 /// How long who unmounts waits for each lock of what others can do as well.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
-/// Why a volume that is marked for repair cannot be used.
-pub(crate) const REPAIR: &str = "a repair is running or was interrupted; run fsck.lunfs to completion first";
-
-/// Reads and checks the superblock.
-///
-/// # Errors
-/// `Device`, `Corrupt`.
-pub async fn read_superblock(device: &dyn BlockDevice) -> Result<Superblock, FsError> {
-    if device.geometry().size_bytes < superblock::OFFSET_BYTES + 4096 {
-        return Err(FsError::NotMountable("the device is too small to hold a volume".into()));
-    }
-    let bytes = device.read(superblock::OFFSET_BYTES, IoBuf::zeroed(4096)).await?;
-    Superblock::parse(&bytes)
-}
-
 /// Mounts the volume on `device`.
 ///
 /// # Errors
@@ -315,83 +306,6 @@ async fn complete(
         return Err(CorruptKind::SystemFileShape { name: "root directory" }.at(root.ino.addr()));
     }
     Ok(())
-}
-
-/// Finds a system file in a system directory.
-async fn system_file(cache: &Cache, dir: &Dinode, name: &'static str) -> Result<Dinode, FsError> {
-    named_system_file(cache, dir, name.as_bytes(), name).await
-}
-
-async fn named_system_file(cache: &Cache, dir: &Dinode, name: &[u8], kind: &'static str) -> Result<Dinode, FsError> {
-    let missing = CorruptKind::SystemFileMissing { name: kind }.at(dir.ino.addr());
-    let link = dir::lookup(cache, dir, name).await?.ok_or(missing)?;
-    read_dinode(cache, link.ino).await
-}
-
-async fn read_dinode(blocks: &impl Blocks, ino: InodeNo) -> Result<Dinode, FsError> {
-    let block = blocks.meta(ino.addr(), BlockKind::DINODE).await?;
-    Dinode::parse(ino, &block, blocks.block_size())
-}
-
-/// System files that a mount works with.
-struct SystemFiles {
-    rindex: Dinode,
-    statfs: InodeNo,
-    /// Of every journal.
-    statfs_changes: Vec<InodeNo>,
-    /// `None` where it is missing, which only those miss who count.
-    quota: Option<InodeNo>,
-    /// Of every journal, where quotas are counted.
-    quota_changes: Vec<InodeNo>,
-    /// Of the node's own journal.
-    statfs_change: InodeNo,
-    quota_change: InodeNo,
-}
-
-impl SystemFiles {
-    /// `own` of `journals` is this node's.
-    async fn find(
-        cache: &Cache,
-        superblock: &Superblock,
-        (own, journals): (usize, u32),
-        quota: quota::Mode,
-    ) -> Result<Self, FsError> {
-        let master = read_dinode(cache, superblock.master).await?;
-        let per_node = system_file(cache, &master, "per_node").await?;
-        let mut statfs_changes = Vec::new();
-        for jid in 0..journals {
-            let name = format!("statfs_change{jid}");
-            statfs_changes.push(named_system_file(cache, &per_node, name.as_bytes(), "statfs_change").await?.ino);
-        }
-        let mut quota_changes = Vec::new();
-        for jid in 0..if quota.accounts() { journals } else { 0 } {
-            let name = format!("quota_change{jid}");
-            quota_changes.push(named_system_file(cache, &per_node, name.as_bytes(), "quota_change").await?.ino);
-        }
-        let own_quota = format!("quota_change{own}");
-        let quota_change = named_system_file(cache, &per_node, own_quota.as_bytes(), "quota_change").await?.ino;
-        let statfs_change =
-            *statfs_changes.get(own).ok_or(FsError::Bug("this node's journal number is out of range"))?;
-        // What is counted may not include the quota file: it would change its own records whenever it grows.
-        let serves = |dinode: &Dinode| {
-            dinode.kind == FileKind::Regular && (!quota.accounts() || dinode.flags & dinode::flags::SYSTEM != 0)
-        };
-        let quota = match system_file(cache, &master, "quota").await {
-            Ok(dinode) if serves(&dinode) => Some(dinode.ino),
-            Ok(_) | Err(FsError::Corrupt { .. }) if !quota.accounts() => None,
-            Ok(dinode) => return Err(CorruptKind::SystemFileShape { name: "quota" }.at(dinode.ino.addr())),
-            Err(error) => return Err(error),
-        };
-        Ok(Self {
-            rindex: system_file(cache, &master, "rindex").await?,
-            statfs: system_file(cache, &master, "statfs").await?.ino,
-            statfs_changes,
-            quota,
-            quota_changes,
-            statfs_change,
-            quota_change,
-        })
-    }
 }
 
 /// Leaves a clean volume behind, as far as nodes that are gone, and not recovered, are not in the way. No operation runs any more.

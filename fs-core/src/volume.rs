@@ -1,9 +1,17 @@
 //! What all operations of a mounted volume share.
 
+pub(crate) mod groups;
+pub(crate) mod patience;
+pub(crate) mod searched;
+pub(crate) mod walks;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::{patience::Patience, searched::Searched, walks::Walks};
 use crate::age::Age;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::Quiet;
@@ -17,23 +25,16 @@ use crate::format::block_size::BlockSize;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::log::StatfsDelta;
 use crate::format::superblock::Superblock;
-use crate::fs::{MountOptions, Synchronous};
 use crate::gate::Gate;
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
-use crate::inode::delete;
 use crate::inode::refs::Refs;
-use crate::interrupt;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
-use crate::mount::{Searched, groups};
-use crate::ops::ahead::Walks;
-use crate::ops::shortage::Patience;
 use crate::quota::Quotas;
 use crate::stats::Stats;
+use crate::types::options::{MountOptions, Synchronous};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
-use parking_lot::Mutex;
-use tokio::sync::watch;
 
 /// How often an operation looks again, before it believes that the volume is damaged.
 const RACES_MAX: u32 = 5;
@@ -251,63 +252,6 @@ impl Volume {
     #[must_use]
     pub fn may_have_raced(&self, error: &FsError, attempt: u32) -> bool {
         self.glocks.is_shared() && attempt < RACES_MAX && matches!(error, FsError::Stale | FsError::Corrupt { .. })
-    }
-
-    /// Frees the inodes that nobody uses any more. Returns whether there was one, or somebody else was busy with it: on
-    /// return, all that waited before the call is freed.
-    ///
-    /// # Errors
-    /// `Interrupted`: the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
-    pub async fn delete_orphans(&self) -> Result<bool, FsError> {
-        let turn = self.deleting.try_lock();
-        let mut found = turn.is_err();
-        let _turn = match turn {
-            Ok(turn) => turn,
-            Err(_) => interrupt::unless_interrupted(self.deleting.lock()).await?,
-        };
-        let mut patience = delete::FORGET_MAX;
-        // Not those that come meanwhile: some may come again and again.
-        for _ in 0..self.refs.orphans() {
-            let Some(ino) = self.refs.next_orphan() else { break };
-            let was_used = self.refs.was_used_elsewhere(ino);
-            let is_free = loop {
-                match delete::delete(self, ino, was_used, patience).await {
-                    Ok(is_free) => break is_free,
-                    Err(error) if error.is_unreadable() => {
-                        self.refs.abandon_orphans();
-                        break false;
-                    }
-                    Err(error) => self.wait_for_lock(error).await.inspect_err(|error| {
-                        // Nobody else knows that there is something to be freed; what is damaged stays so.
-                        if !matches!(error, FsError::Corrupt { .. }) {
-                            self.refs.used_elsewhere(ino);
-                        }
-                    })?,
-                }
-            };
-            found |= is_free;
-            if !is_free {
-                // Others are asked all the same, and had time for the next ones.
-                patience = Duration::ZERO;
-            }
-        }
-        Ok(found)
-    }
-
-    /// Makes room where that is possible: frees inodes that nobody uses any more, and lets go of blocks whose freeing
-    /// is not durable yet. Returns whether there was anything to do.
-    ///
-    /// # Errors
-    /// Device errors, `Withdrawn`.
-    pub async fn reclaim(&self) -> Result<bool, FsError> {
-        let mut found = self.delete_orphans().await?;
-        if self.journal.has_pending_frees() {
-            self.journal.sync().await?;
-            found = true;
-        }
-        // Also if somebody else is about it.
-        self.journal.discard_freed().await?;
-        Ok(found)
     }
 }
 

@@ -56,6 +56,13 @@ pub(super) struct Group {
     pub(super) available: AtomicU32,
 }
 
+/// The pinned header blocks of a group at one moment. The other ones do not change while this exists.
+pub(crate) struct Snapshot<'a> {
+    /// Each with whether it is newer than the disk.
+    pub(crate) blocks: Vec<Option<(Arc<[u8]>, bool)>>,
+    _loading: tokio::sync::MutexGuard<'a, ()>,
+}
+
 const UNKNOWN: u32 = u32::MAX;
 
 /// All resource groups of a volume.
@@ -243,7 +250,7 @@ impl Rgrps {
         guard.map(GroupLock::New).ok_or(FsError::Contended { lock: name })
     }
 
-    pub(super) fn name(&self, number: usize) -> Result<Name, FsError> {
+    pub(crate) fn name(&self, number: usize) -> Result<Name, FsError> {
         Ok(Name::rgrp(self.group(number)?.place.addr.0))
     }
 
@@ -516,6 +523,17 @@ impl Rgrps {
         let slices: Vec<&[u8]> = blocks.iter().map(|block| &block[..]).collect();
         let (_, unlinked) = avail::scan(&group.place, &slices, self.block_size());
         Ok(unlinked.into_iter().filter_map(|index| InodeNo::new(group.place.block_at(index).0)).collect())
+    }
+
+    /// The caller holds the group's glock.
+    pub(crate) async fn snapshot(&self, number: usize) -> Result<Snapshot<'_>, FsError> {
+        let group = self.group(number)?;
+        let loading = group.loading.lock().await;
+        let state = group.state.lock();
+        // A loaded group has one pin of its own. The others are the journal's.
+        let own_pins = u32::from(state.is_some());
+        let pinned = |addr| self.cache.pinned(BlockAddr(addr)).map(|(image, pins)| (image, pins > own_pins));
+        Ok(Snapshot { blocks: (group.place.addr.0..group.place.data0.0).map(pinned).collect(), _loading: loading })
     }
 
     /// A group's header and its blocks, as they are now.

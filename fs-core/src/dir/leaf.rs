@@ -1,11 +1,13 @@
 //! Leaves: walking a chain of them, splitting one.
 
+use std::ops::Range;
+
 use super::area;
 use super::table::{self, Table};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{DIR_DEPTH_MAX, Dinode};
-use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf};
+use crate::format::dirent::{self, LEAF_HEADER_BYTES, Leaf, Target};
 use crate::format::meta::BlockKind;
 use crate::types::BlockAddr;
 
@@ -26,6 +28,26 @@ impl Node {
     /// The part of the block that holds the entries.
     pub(super) fn area(&self) -> &[u8] {
         area::part(&self.image, LEAF_HEADER_BYTES)
+    }
+
+    /// Validates and visits each entry. `slots` are those of the leaf.
+    pub(super) fn visit(
+        &self,
+        dir: &Dinode,
+        slots: &Range<u32>,
+        mut visit: impl FnMut(Target<'_>),
+    ) -> Result<(), FsError> {
+        let mut count = 0;
+        for entry in dirent::entries(self.addr, self.area()) {
+            let entry = entry?;
+            let Some(target) = entry.target else { continue };
+            if !slots.contains(&table::slot_of(target.hash, dir)) {
+                return Err(CorruptKind::DirentLeaf { offset: entry.offset }.at(self.addr));
+            }
+            count += 1;
+            visit(target);
+        }
+        self.check_entries(count)
     }
 
     /// Checks the number of entries that the header claims against the number found.
@@ -92,16 +114,7 @@ pub(super) async fn split(edit: &mut impl Edit, dir: &mut Dinode, node: &Node, s
             return Err(CorruptKind::HashTableRange { slot }.at(dir.ino.addr()));
         }
     }
-    let mut count = 0;
-    for entry in dirent::entries(node.addr, node.area()) {
-        let entry = entry?;
-        let Some(target) = entry.target else { continue };
-        if !range.contains(&table::slot_of(target.hash, dir)) {
-            return Err(CorruptKind::DirentLeaf { offset: entry.offset }.at(node.addr));
-        }
-        count += 1;
-    }
-    node.check_entries(count)?;
+    node.visit(dir, &range, |_| ())?;
 
     let addr = table::allocate(edit, dir).await?;
     let dir = &*dir;

@@ -18,6 +18,7 @@
 
 mod area;
 mod change;
+mod cookie;
 mod free;
 mod leaf;
 mod lookup;
@@ -25,11 +26,13 @@ mod readdir;
 mod table;
 #[cfg(test)]
 mod tests;
+pub(crate) mod verify;
 
 pub use change::{insert, remove, replace};
+pub use cookie::CookieKey;
 pub use free::{Progress, free_leaves};
 pub use lookup::lookup;
-pub use readdir::{CookieKey, read, read_after};
+pub use readdir::{read, read_after};
 
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};

@@ -3,9 +3,8 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use siphasher::sip::SipHasher13;
-
 use super::area;
+use super::cookie::{COOKIE_DOT, COOKIE_DOT_DOT, CookieKey, HASH_SHIFT};
 use super::leaf::Chain;
 use super::lookup::lookup;
 use super::table::{self, Table};
@@ -16,37 +15,6 @@ use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, Target};
 use crate::format::meta::BlockKind;
 use crate::types::DirEntry;
-
-/// Cookies of `.` and `..`, and the smallest of other names.
-const COOKIE_DOT: u64 = 1;
-const COOKIE_DOT_DOT: u64 = 2;
-const COOKIE_NAMES: u64 = 4;
-/// Where in a cookie the hash of the name starts.
-const HASH_SHIFT: u32 = 31;
-
-/// Makes cookies. All nodes of a volume make the same.
-///
-/// ```text
-/// bit 62 … 31  hash of the name: cookies rise with the slots of the table
-///     30 …  1  second hash: names that share a hash are no rarity, for CRC-32 is linear
-///           0  the name is not the first one of those that share both
-/// ```
-#[derive(Debug, Clone)]
-pub struct CookieKey(SipHasher13);
-
-impl CookieKey {
-    /// The key of the volume with this UUID.
-    #[must_use]
-    pub fn new(uuid: &[u8; 16]) -> Self {
-        Self(SipHasher13::new_with_key(uuid))
-    }
-
-    /// The cookie of a name with bit 0 clear.
-    pub(super) fn base(&self, hash: u32, name: &[u8]) -> u64 {
-        let second = self.0.hash(name) >> 34;
-        (u64::from(hash) << HASH_SHIFT | second << 1).max(COOKIE_NAMES)
-    }
-}
 
 /// The next entries of `dir` after the cookie `after` (0: from the start), at most `count_max`, in the order of their
 /// cookies. None: the end.
@@ -143,17 +111,7 @@ async fn collect(
                 return Err(CorruptKind::PointerCircle.at(node.addr));
             }
             let range = table::range(dir, node.leaf.depth, slot);
-            let mut count = 0;
-            for entry in dirent::entries(node.addr, node.area()) {
-                let entry = entry?;
-                let Some(target) = entry.target else { continue };
-                if !range.contains(&table::slot_of(target.hash, dir)) {
-                    return Err(CorruptKind::DirentLeaf { offset: entry.offset }.at(node.addr));
-                }
-                count += 1;
-                smallest.offer(&target);
-            }
-            node.check_entries(count)?;
+            node.visit(dir, &range, |target| smallest.offer(&target))?;
             end = range.end;
         }
         slot = end;

@@ -13,7 +13,7 @@ use crate::types::BlockAddr;
 
 /// The slot of a hash.
 pub(super) fn slot_of(hash: u32, dir: &Dinode) -> u32 {
-    hash.checked_shr(32 - u32::from(dir.depth)).unwrap_or(0)
+    hash.checked_shr(32 - u32::from(dir.depth.min(dinode::DIR_DEPTH_MAX))).unwrap_or(0)
 }
 
 /// Number of slots.

@@ -291,6 +291,17 @@ pub struct NewHeader {
     pub writer: Writer,
 }
 
+impl NewHeader {
+    /// The header of block `blkno`, at `addr`, of a new journal: it has nothing to replay. Internal to lunfs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn clean(jid: u32, jinode: u64, blkno: u32, addr: u64, time: Timestamp) -> Self {
+        let (sequence, tail, flags) = (blkno.into(), blkno, flags::UNMOUNT);
+        let (local, writer) = (StatfsDelta::default(), Writer::ALONE);
+        Self { jid, sequence, flags, tail, blkno, addr, time, jinode, statfs_addr: 0, quota_addr: 0, local, writer }
+    }
+}
+
 /// Fills `block` with a log header and its stamp.
 pub fn write_header(block: &mut [u8], new: &NewHeader) {
     fill_header(block, new, true);

@@ -2,10 +2,10 @@
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
-use crate::mount::peers::Unreported;
 use crate::ops;
 use crate::ops::allocate::GoOn;
 use crate::ops::copy::Spot;
+use crate::ops::device_size::Unreported;
 use crate::types::Statfs;
 use crate::types::{Allocation, Caller, Capabilities, InodeNo};
 

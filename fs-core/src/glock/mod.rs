@@ -207,6 +207,11 @@ impl Glocks {
         self.lock_as(name, Mode::Shared, Mode::Exclusive).await
     }
 
+    /// The node holds the glock at least shared, and no other local operation uses it. Peers keep their caches.
+    pub(crate) async fn lock_undisturbed(&self, name: Name) -> Result<GlockGuard<'_>, FsError> {
+        self.lock_as(name, Mode::Exclusive, Mode::Shared).await
+    }
+
     /// An inode that this node has made, and that no other one can know.
     #[must_use]
     pub fn is_new(&self, name: Name) -> bool {

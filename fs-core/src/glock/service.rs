@@ -211,7 +211,7 @@ impl Demands {
     }
 
     /// This node has no use for `name` any more.
-    pub(super) fn add_idle(&self, name: Name) {
+    pub(crate) fn add_idle(&self, name: Name) {
         self.wish(name, Mode::Unlocked, None);
     }
 

@@ -8,10 +8,11 @@ use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
-use crate::fs::{DataOrder, ReadData};
 use crate::inode::map::{self, Extent};
 use crate::ranges::Access;
 use crate::stage::Stage;
+use crate::types::options::DataOrder;
+use crate::types::read_data::ReadData;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 

@@ -11,7 +11,7 @@ use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::inode::truncate;
-use crate::interrupt::{Steps, patiently};
+use crate::interrupt::{Steps, patiently, unless_interrupted};
 use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
@@ -21,6 +21,65 @@ use crate::xattr::free;
 const LEAF_BLOCKS_MAX: usize = 64;
 /// How long the kernels of other nodes may take to forget an inode that nobody uses there.
 pub const FORGET_MAX: Duration = Duration::from_millis(50);
+
+impl Volume {
+    /// Frees the inodes that nobody uses any more. Returns whether there was one, or somebody else was busy with it: on
+    /// return, all that waited before the call is freed.
+    ///
+    /// # Errors
+    /// `Interrupted`: the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
+    pub async fn delete_orphans(&self) -> Result<bool, FsError> {
+        let turn = self.deleting.try_lock();
+        let mut found = turn.is_err();
+        let _turn = match turn {
+            Ok(turn) => turn,
+            Err(_) => unless_interrupted(self.deleting.lock()).await?,
+        };
+        let mut patience = FORGET_MAX;
+        // Not those that come meanwhile: some may come again and again.
+        for _ in 0..self.refs.orphans() {
+            let Some(ino) = self.refs.next_orphan() else { break };
+            let was_used = self.refs.was_used_elsewhere(ino);
+            let is_free = loop {
+                match delete(self, ino, was_used, patience).await {
+                    Ok(is_free) => break is_free,
+                    Err(error) if error.is_unreadable() => {
+                        self.refs.abandon_orphans();
+                        break false;
+                    }
+                    Err(error) => self.wait_for_lock(error).await.inspect_err(|error| {
+                        // Nobody else knows that there is something to be freed; what is damaged stays so.
+                        if !matches!(error, FsError::Corrupt { .. }) {
+                            self.refs.used_elsewhere(ino);
+                        }
+                    })?,
+                }
+            };
+            found |= is_free;
+            if !is_free {
+                // Others are asked all the same, and had time for the next ones.
+                patience = Duration::ZERO;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Makes room where that is possible: frees inodes that nobody uses any more, and lets go of blocks whose freeing
+    /// is not durable yet. Returns whether there was anything to do.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    pub async fn reclaim(&self) -> Result<bool, FsError> {
+        let mut found = self.delete_orphans().await?;
+        if self.journal.has_pending_frees() {
+            self.journal.sync().await?;
+            found = true;
+        }
+        // Also if somebody else is about it.
+        self.journal.discard_freed().await?;
+        Ok(found)
+    }
+}
 
 /// Frees the inode and all that belongs to it, if its block is in state unlinked; else it is not ours to free. May be
 /// interrupted at any transaction, also by a crash, and be called again. `was_used`: one of them said so

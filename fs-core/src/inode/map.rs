@@ -26,12 +26,12 @@ pub struct Extent {
 }
 
 /// Logical blocks below one pointer of an array `levels_below` levels above the data.
-pub(super) fn span(block_size: BlockSize, levels_below: u16) -> u64 {
+pub(crate) fn span(block_size: BlockSize, levels_below: u16) -> u64 {
     (block_size.indirect_pointers() as u64).saturating_pow(u32::from(levels_below))
 }
 
 /// The index of `block` in the array that has `levels_below` levels of arrays below it, the dinode's being on top.
-pub(super) fn digit(block_size: BlockSize, height: u16, levels_below: u16, block: u64) -> usize {
+pub(crate) fn digit(block_size: BlockSize, height: u16, levels_below: u16, block: u64) -> usize {
     let quotient = block / span(block_size, levels_below);
     let top = levels_below + 1 == height;
     let digit = if top { quotient } else { quotient % block_size.indirect_pointers() as u64 };
@@ -45,8 +45,8 @@ pub fn capacity_blocks(block_size: BlockSize, height: u16) -> u64 {
 }
 
 /// An array of pointers, and where it starts in its block.
-pub(super) struct Array {
-    pub(super) addr: BlockAddr,
+pub(crate) struct Array {
+    pub(crate) addr: BlockAddr,
     pub(super) image: BlockImage,
     pub(super) first: usize,
 }
@@ -56,21 +56,21 @@ impl Array {
         if self.first == FIRST_IN_DINODE { BlockKind::DINODE } else { BlockKind::INDIRECT }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         indirect::count(&self.image, self.first)
     }
 
-    pub(super) fn get(&self, index: usize) -> Option<BlockAddr> {
+    pub(crate) fn get(&self, index: usize) -> Option<BlockAddr> {
         indirect::pointer(&self.image, self.first, index)
     }
 }
 
-pub(super) async fn root(blocks: &impl Blocks, dinode: &Dinode) -> Result<Array, FsError> {
+pub(crate) async fn root(blocks: &impl Blocks, dinode: &Dinode) -> Result<Array, FsError> {
     let addr = dinode.ino.addr();
     Ok(Array { addr, image: blocks.meta(addr, BlockKind::DINODE).await?, first: FIRST_IN_DINODE })
 }
 
-pub(super) async fn child(blocks: &impl Blocks, addr: BlockAddr) -> Result<Array, FsError> {
+pub(crate) async fn child(blocks: &impl Blocks, addr: BlockAddr) -> Result<Array, FsError> {
     Ok(Array { addr, image: blocks.meta(addr, BlockKind::INDIRECT).await?, first: FIRST_IN_INDIRECT })
 }
 

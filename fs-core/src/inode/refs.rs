@@ -1,7 +1,7 @@
 //! Which inodes somebody outside holds on to, and which of them have no names any more.
 //!
 //! Whoever takes the last name away frees the inode. Where other nodes use it they are told, and say when they have let go of it. What a node
-//! that has gone has left is searched for by the others: see [`crate::mount::survey`].
+//! that has gone has left is searched for by the others: see `mount::survey`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use zerocopy::FromBytes;
 
-use super::{SystemFiles, read_dinode};
-use crate::blocks::{Blocks, Edit};
+use super::system::SystemFiles;
+use crate::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError, unless_unreadable};
 use crate::format::dinode;
 use crate::format::log::StatfsDelta;

@@ -7,18 +7,18 @@ use std::time::Duration;
 use block::device::{BlockDevice, Durability, IoBuf};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 
-use super::{read_dinode, system_file};
-use crate::asked;
+use super::ask;
+use super::system::system_file;
+use crate::blocks::read_dinode;
 use crate::cache::Cache;
 use crate::dir;
 use crate::disk::Disk;
 use crate::env::Env;
 use crate::error::{CorruptKind, FsError, one_line};
 use crate::format::block_size::BlockSize;
-use crate::format::log::{self, LogHeader, NewHeader, StatfsDelta, Writer};
+use crate::format::log::Writer;
 use crate::format::marker::{self, RawMarker};
 use crate::format::superblock::Superblock;
-use crate::fs::{MountOptions, Replay};
 use crate::glock::Glocks;
 use crate::glock::service::{Mode, Name};
 use crate::inode::map;
@@ -27,8 +27,10 @@ use crate::journal::extents::{Extent, JournalMap};
 use crate::journal::head::{self, Head};
 use crate::journal::recover::{Recovery, Replayed};
 use crate::ops::journals::JOURNALS_MAX;
+use crate::types::options::{MountOptions, Replay};
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
+use crate::volume::searched::{LogEnd, Searched};
 
 /// How often a mount looks again for what will be there in a moment.
 const ATTEMPTS_MAX: u32 = 5;
@@ -120,86 +122,6 @@ pub(super) struct Recovered {
     pub(super) recount: bool,
     /// Another implementation has closed a journal.
     pub(super) foreign: bool,
-}
-
-/// The last header of a clean journal.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) struct LogEnd {
-    pub(super) position: u32,
-    pub(super) sequence: u64,
-    /// Recovery has closed the journal, or a kernel that does not look for inodes without names, and nobody has used it since.
-    pub(super) leaves_orphans: bool,
-    /// Another node writes it, or is dead and being recovered.
-    pub(super) in_use: bool,
-}
-
-impl LogEnd {
-    const fn of(header: &LogHeader) -> Self {
-        let LogHeader { blkno: position, sequence, flags, .. } = *header;
-        let leaves_orphans = header.is_clean() && flags & (log::flags::RECOVERY | log::flags::OF_KERNEL) != 0;
-        Self { position, sequence, leaves_orphans, in_use: false }
-    }
-}
-
-/// What remains to be said once the volume has been searched for inodes without names.
-pub struct Searched {
-    /// Journals of other nodes that recovery has closed.
-    pub(super) others: Vec<(JournalMap, LogEnd)>,
-    /// The resource group at which an interrupted scan resumes.
-    pub(super) next_group: usize,
-}
-
-impl Searched {
-    /// Whether this scan began after all journals of `other` were closed, so that it finds their orphans too.
-    pub(super) fn covers(&self, other: &Self) -> bool {
-        let is_known = |jid, end| self.others.iter().any(|(known, known_end)| (known.jid(), known_end) == (jid, end));
-        other.others.iter().all(|(journal, end)| is_known(journal.jid(), end))
-    }
-
-    /// Closes these journals like a node that unmounts: as long as the last header says that recovery has closed them,
-    /// every mount searches again. Whatever the search has freed is durable before.
-    ///
-    /// # Errors
-    /// Device errors, `Withdrawn`.
-    pub async fn settle(self, volume: &Volume) -> Result<(), FsError> {
-        volume.journal.sync().await?;
-        if volume.refs.has_unlinked() {
-            // This node may die before it writes anything else.
-            volume.journal.tell_of_orphans().await?;
-        }
-        volume.journal.write_clean_header();
-        for (journal, end) in self.others {
-            // Another node may have taken it since.
-            let name = Name::journal(journal.jid());
-            let Some(lock) = volume.glocks.lock_at_once(name, Mode::Exclusive).await? else { continue };
-            if LogEnd::of(&head::find(&**volume.disk.device(), &journal).await?.header) != end {
-                lock.give_back(Mode::Unlocked);
-                continue;
-            }
-            let position = journal.advance(end.position, 1);
-            let addr = journal.addr(position).ok_or(FsError::Bug("log position outside the journal"))?;
-            let header = NewHeader {
-                writer: Writer::ALONE,
-                jid: 0,
-                sequence: end.sequence.wrapping_add(1),
-                flags: log::flags::UNMOUNT,
-                tail: 0,
-                blkno: position,
-                addr: addr.0,
-                time: volume.env.now(),
-                jinode: journal.inode().get(),
-                statfs_addr: 0,
-                quota_addr: 0,
-                local: StatfsDelta::default(),
-            };
-            let mut block = IoBuf::zeroed(volume.block_size().bytes());
-            let write = if volume.disk.checksums() { log::write_header } else { log::write_header_unstamped };
-            write(&mut block, &header);
-            volume.disk.write(addr, block, Durability::Durable).await?;
-            lock.give_back(Mode::Unlocked);
-        }
-        Ok(())
-    }
 }
 
 /// What remains to be said after a search if nodes that have gone may have left inodes without names: recovery has closed their journals, or
@@ -424,7 +346,7 @@ pub(super) async fn take(
             )));
         }
         (has_asked, attempts) = (true, 0);
-        asked::for_a_journal(glocks, env, u32::try_from(journals).unwrap_or(u32::MAX)).await;
+        ask::for_a_journal(glocks, env, u32::try_from(journals).unwrap_or(u32::MAX)).await;
     }
 }
 

@@ -3,8 +3,8 @@
 use crate::error::{FsError, unless_unreadable};
 use crate::glock::service::{Mode, Name};
 use crate::interrupt;
-use crate::mount::{groups, journals};
-use crate::volume::Volume;
+use crate::mount::journals;
+use crate::volume::{Volume, groups};
 
 /// An unmount completes the scan only if at most this many resource groups remain, which takes about a second.
 /// Otherwise it flags its journal, and a peer or the next mount scans.

@@ -2,7 +2,7 @@
 //!
 //! One after the other, each would cost the time of a message and of a read, and whoever has changed them would write them back one by one.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -15,6 +15,8 @@ use crate::interrupt::patiently;
 use crate::ops::glimpse;
 use crate::types::{Attr, InodeNo};
 use crate::volume::Volume;
+use crate::volume::walks::Walk;
+pub use crate::volume::walks::Walks;
 
 /// Locks that are asked for at once.
 const ASKED_AT_ONCE: usize = 64;
@@ -22,43 +24,6 @@ const ASKED_AT_ONCE: usize = 64;
 const AHEAD_MAX: Duration = Duration::from_millis(100);
 /// Names that are read to see whether somebody is on his way.
 const FIRST: usize = 8;
-/// Walks through directories that are followed at the same time.
-const WALKS_MAX: usize = 16;
-
-/// Walks: programs that look at one name of a directory after the other, in the order in which they are listed, and perhaps change each.
-#[derive(Debug, Default)]
-pub struct Walks(Mutex<VecDeque<Walk>>);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Walk {
-    dir: InodeNo,
-    /// What was looked at last, as far as it is known.
-    at: InodeNo,
-    /// What will be looked at next.
-    next: InodeNo,
-    /// The lock that it will need.
-    mode: Mode,
-}
-
-impl Walks {
-    /// The one of which it was to be expected that it looks at `ino` now.
-    fn to(&self, dir: InodeNo, ino: InodeNo) -> Option<Walk> {
-        self.0.lock().iter().find(|walk| (walk.dir, walk.next) == (dir, ino)).copied()
-    }
-
-    /// A walk comes to its next step.
-    fn go_on(&self, before: Option<Walk>, now: Walk) {
-        let mut walks = self.0.lock();
-        walks.retain(|walk| Some(*walk) != before);
-        walks.truncate(WALKS_MAX - 1);
-        walks.push_front(now);
-    }
-
-    /// `ino` is about to be changed, and this node has not the lock for that.
-    pub fn change(&self, ino: InodeNo) {
-        self.0.lock().iter_mut().filter(|walk| walk.at == ino).for_each(|walk| walk.mode = Mode::Exclusive);
-    }
-}
 
 /// Somebody looks at `name`, which stands for `ino`: what will be looked at next, if he walks through `dir`, and the lock that he will need of
 /// it; only what this node has not locked. The caller has `dir` locked.
@@ -115,29 +80,4 @@ pub async fn look_at_all(volume: &Volume, inodes: impl Iterator<Item = InodeNo> 
     };
     futures_util::stream::iter(missing).for_each_concurrent(ASKED_AT_ONCE, ask).await;
     told.into_inner()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_walk_is_known_by_its_second_step_and_by_what_it_does() {
-        let (walks, ino) = (Walks::default(), |number| InodeNo::new(number).unwrap());
-        let step = |dir, at, mode| Walk { dir: ino(dir), at: ino(at), next: ino(at + 1), mode };
-        assert_eq!(walks.to(ino(1), ino(10)), None);
-        walks.go_on(None, step(1, 10, Mode::Shared));
-        assert_eq!(walks.to(ino(2), ino(11)), None, "another directory");
-        walks.change(ino(10));
-        let first = walks.to(ino(1), ino(11));
-        assert_eq!(first, Some(step(1, 10, Mode::Exclusive)));
-        walks.go_on(first, step(1, 11, Mode::Exclusive));
-        assert_eq!(walks.to(ino(1), ino(11)), None, "once");
-        for number in 100..200 {
-            walks.go_on(None, step(1, number, Mode::Shared));
-        }
-        assert_eq!(walks.to(ino(1), ino(101)), None, "forgotten for newer ones");
-        assert!(walks.to(ino(1), ino(200)).is_some());
-        assert_eq!(walks.0.lock().len(), WALKS_MAX);
-    }
 }

@@ -47,7 +47,12 @@ pub async fn drop_privileges(
     always: bool,
 ) -> Result<(), FsError> {
     if caller.uid != 0 || always {
-        clear_privileges(stage.volume(), dinode);
+        let credentials = stage.volume().disk.credentials.get().filter(|_| dinode.permissions & 0o2000 != 0);
+        let is_outsider = credentials.is_some_and(|it| caller.gid != dinode.gid && !it.is_in_group(dinode.gid));
+        if is_outsider && dinode.flags & flags::APPENDONLY != 0 {
+            return Err(FsError::NotPermitted("cannot clear the setgid bit of an append-only inode"));
+        }
+        clear_privileges(stage.volume(), dinode, is_outsider);
     }
     drop_capabilities(stage, dinode).await
 }
@@ -83,6 +88,16 @@ pub fn check_owner(
     Ok(())
 }
 
+/// The sticky bit. The kernel has checked the inode that it found under the name, which a peer may have replaced.
+///
+/// # Errors
+/// `Stale`, after which the kernel looks the name up and checks again.
+pub(super) fn check_sticky(volume: &Volume, dir: &Dinode, entry: Ownership) -> Result<(), FsError> {
+    let credentials = volume.disk.credentials.get().filter(|_| dir.permissions & 0o1000 != 0);
+    let owners = [Ownership { uid: dir.uid, gid: dir.gid }, entry];
+    if credentials.is_none_or(|it| it.may_remove(dir.ino, owners)) { Ok(()) } else { Err(FsError::Stale) }
+}
+
 /// A change of content that would take setuid or setgid away (as [`drop_privileges`]) changes the mode, which that of an
 /// append-only inode may not: it is refused, as on ext4.
 ///
@@ -96,11 +111,11 @@ pub fn check_privileges(dinode: &Dinode, caller: Caller, always: bool) -> Result
     Ok(())
 }
 
-fn clear_privileges(volume: &Volume, dinode: &mut Dinode) {
+fn clear_privileges(volume: &Volume, dinode: &mut Dinode, is_outsider: bool) {
     let before = dinode.permissions;
     dinode.permissions &= !0o4000;
-    // Without execution by the group, the bit means mandatory locking, not privilege.
-    if dinode.permissions & 0o010 != 0 {
+    // Without execution by the group, the bit means mandatory locking, not privilege. Only a member may keep it.
+    if dinode.permissions & 0o010 != 0 || is_outsider {
         dinode.permissions &= !0o2000;
     }
     if dinode.permissions != before {
@@ -130,7 +145,7 @@ fn is_for_owner(change: &SetAttr, dinode: &Dinode) -> bool {
 /// Nothing but times, and they to the current one.
 fn is_touch(change: &SetAttr) -> bool {
     let is_now = |time: Option<NewTime>| matches!(time, None | Some(NewTime::Now));
-    let times = SetAttr { atime: change.atime, mtime: change.mtime, ..SetAttr::default() };
+    let times = SetAttr { atime: change.atime, mtime: change.mtime, counts_as: change.counts_as, ..SetAttr::default() };
     *change == times && is_now(change.atime) && is_now(change.mtime)
 }
 
@@ -170,7 +185,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     }
     // A new owner never inherits them, whoever gives the file away (chown(2)).
     if (change.uid.is_some() || change.gid.is_some()) && dinode.kind != FileKind::Directory {
-        clear_privileges(volume, &mut dinode);
+        clear_privileges(volume, &mut dinode, false);
         drop_capabilities(&mut stage, &mut dinode).await?;
     }
     if let Some(permissions) = change.permissions {

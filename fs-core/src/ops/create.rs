@@ -8,7 +8,6 @@ use crate::error::FsError;
 use crate::format::dinode::{self, Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
-use crate::fs::NewOwner;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
@@ -16,6 +15,7 @@ use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::lookup::check_directory;
 use crate::stage::Stage;
+use crate::types::options::NewOwner;
 use crate::types::{Attr, BlockAddr, Caller, FileKind, InodeNo};
 use crate::volume::{Volume, one_more_link, touch};
 

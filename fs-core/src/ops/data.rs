@@ -5,7 +5,6 @@ use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
-use crate::fs::ReadData;
 use crate::glock::service::{Mode, Name};
 use crate::inode::{behind, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
@@ -13,6 +12,7 @@ use crate::ops::overwrite::{DINODE, overwrite};
 use crate::ops::shortage::Shortage;
 use crate::ranges::Access;
 use crate::stage::Stage;
+use crate::types::read_data::ReadData;
 use crate::types::{Caller, FileKind, InodeNo, SeekTarget, WriteFlags};
 use crate::volume::{Volume, touch};
 

@@ -15,11 +15,12 @@ use crate::format::rgrp::{RgrpHeader, RgrpPlace};
 use crate::geometry::{ALIGN_BYTES, RgrpShape, rgrp_bytes_default};
 use crate::glock::service::{Mode, Name};
 use crate::inode::content;
-use crate::mount::peers::{self, Unreported};
-use crate::mount::{counts, groups};
+use crate::mount::counts;
+use crate::ops::device_size::{self, Unreported};
 use crate::ops::journals;
 use crate::stage::Stage;
 use crate::types::BlockAddr;
+use crate::volume::groups;
 use crate::volume::{Volume, touch};
 
 /// Resource groups that one transaction adds.
@@ -56,7 +57,7 @@ pub async fn grow_with(volume: &Volume, unreported: Unreported) -> Result<u64, F
     let places = places(volume, journals)?;
     if let Some(last) = places.last() {
         let needed_bytes = last.end().0.saturating_mul(volume.block_size().bytes_u64());
-        peers::check_size(volume, journals, needed_bytes, unreported).await?;
+        device_size::check_size(volume, journals, needed_bytes, unreported).await?;
     }
     for some in places.chunks(GROUPS_MAX) {
         add(volume, some).await?;

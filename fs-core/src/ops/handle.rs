@@ -7,9 +7,8 @@ use crate::error::FsError;
 use crate::format::dinode::flags;
 use crate::format::rgrp::BlockState;
 use crate::glock::service::{Mode, Name};
-use crate::mount::groups;
 use crate::types::{Attr, InodeNo};
-use crate::volume::Volume;
+use crate::volume::{Volume, groups};
 
 /// The inode of this number, with one more reference to it.
 ///
@@ -20,7 +19,7 @@ pub async fn by_number(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
     find(volume, ino, None, Orphan::Stale).await
 }
 
-/// How [`reopen`] treats an inode that is unlinked and still allocated.
+/// How `reopen` treats an inode that is unlinked and still allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Orphan {
     /// As gone.

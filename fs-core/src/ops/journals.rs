@@ -9,13 +9,13 @@ use crate::blocks::{Blocks, Edit};
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
-use crate::format::log::{self, NewHeader, StatfsDelta, Writer};
+use crate::format::log::{self, NewHeader};
 use crate::format::meta::BlockKind;
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, RawInumRange, RawStatfs};
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::inode::map::{self, Extent};
-use crate::mount;
+use crate::mount::counts;
 use crate::ops::create::add_name;
 use crate::ops::shortage::Shortage;
 use crate::stage::Stage;
@@ -51,7 +51,7 @@ pub async fn add(volume: &Volume, when: When) -> Result<(), FsError> {
         return Err(FsError::Unmounting);
     }
     let _passage = volume.gate.try_pass().ok_or(FsError::Frozen)?;
-    mount::counts::look(volume).await?;
+    counts::look(volume).await?;
     let master = volume.superblock.master;
     let (jindex, per_node) = (child(volume, master, "jindex").await?, child(volume, master, "per_node").await?);
     let mut shortage = Shortage::new(volume);
@@ -224,23 +224,8 @@ async fn write_headers(volume: &Volume, journal: InodeNo, jid: u32, extent: &Ext
         let block_bytes = volume.block_size().bytes();
         let mut image = IoBuf::zeroed(usize::try_from(count).unwrap_or(0) * block_bytes);
         for (index, block) in (done..).zip(image.chunks_exact_mut(block_bytes)) {
-            let position = extent.first + index;
-            let blkno = u32::try_from(position).map_err(|_| FsError::TooLarge)?;
-            let header = NewHeader {
-                writer: Writer::ALONE,
-                jid,
-                sequence: position,
-                flags: log::flags::UNMOUNT,
-                tail: blkno,
-                blkno,
-                addr: start.0 + index,
-                time: volume.env.now(),
-                jinode: journal.get(),
-                statfs_addr: 0,
-                quota_addr: 0,
-                local: StatfsDelta::default(),
-            };
-            write(block, &header);
+            let blkno = u32::try_from(extent.first + index).map_err(|_| FsError::TooLarge)?;
+            write(block, &NewHeader::clean(jid, journal.get(), blkno, start.0 + index, volume.env.now()));
         }
         volume.disk.write(BlockAddr(start.0 + done), image, Durability::Cached).await?;
         volume.disk.note_staged_write();

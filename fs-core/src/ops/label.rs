@@ -6,7 +6,7 @@ use crate::error::FsError;
 use crate::format::superblock::{
     LOCK_PROTOCOL, NAME_BYTES, OFFSET_BYTES, Superblock, set_lock_protocol, set_lock_table,
 };
-use crate::mount::{REPAIR, read_superblock};
+use crate::mount::system::{REPAIR, read_superblock};
 use crate::types::Capabilities;
 use crate::volume::Volume;
 

@@ -8,6 +8,7 @@ pub mod child;
 pub mod copy;
 pub mod create;
 pub mod data;
+pub(crate) mod device_size;
 pub mod flags;
 pub mod glimpse;
 pub mod grow;

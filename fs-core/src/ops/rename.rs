@@ -9,13 +9,13 @@ use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
-use crate::ops::attrs::{check_changeable, check_not_immutable};
+use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
 use crate::ops::child::{Below, ancestors};
 use crate::ops::create::{New, Staged, stage_inode};
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
 use crate::stage::Stage;
-use crate::types::{Caller, FileKind, InodeNo, RenameMode};
+use crate::types::{Caller, FileKind, InodeNo, Ownership, RenameMode};
 use crate::volume::{Volume, one_link_less, one_more_link, touch};
 
 /// A name in a directory.
@@ -195,6 +195,8 @@ async fn attempt<'a>(
         let inode = locked.get(link.ino)?;
         check_target(&link, inode)?;
         check_changeable(inode)?;
+        let owner = Ownership { uid: inode.uid, gid: inode.gid };
+        check_sticky(volume, locked.get(place.dir)?, owner)?;
     }
     check_changeable(locked.get(from.dir)?)?;
     // A directory that can only be added to may get a new name, and does not lose one.

@@ -1,12 +1,13 @@
 //! What is done about room that is short, before an operation fails for it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::alloc::trim::QuietGuard;
 use crate::error::FsError;
 use crate::interrupt::patiently;
 use crate::volume::Volume;
+pub use crate::volume::patience::Patience;
 
 /// What has been done already for one operation, or for one step of it.
 pub struct Shortage<'v> {
@@ -28,30 +29,6 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const WAIT: Duration = Duration::from_millis(20);
 /// Who finds other nodes in his way so often asks for less, which one resource group may have.
 const CONTENDED_MAX: u32 = 4;
-
-/// How long an operation gives other nodes time at most, in milliseconds. Less where that was in vain lately: else each failure on a full volume
-/// would take as long.
-#[derive(Debug)]
-pub struct Patience(AtomicU64);
-
-impl Patience {
-    const MAX_MS: u64 = 500;
-
-    /// Some time has gone by.
-    pub fn recover(&self) {
-        self.0.store((self.0.load(Ordering::Relaxed) * 2).min(Self::MAX_MS), Ordering::Relaxed);
-    }
-
-    fn was_vain(&self) {
-        self.0.store((self.0.load(Ordering::Relaxed) / 2).max(1), Ordering::Relaxed);
-    }
-}
-
-impl Default for Patience {
-    fn default() -> Self {
-        Self(AtomicU64::new(Self::MAX_MS))
-    }
-}
 
 impl<'v> Shortage<'v> {
     /// Nothing yet.
@@ -75,7 +52,10 @@ impl<'v> Shortage<'v> {
                 self.for_a_while(self.volume.delete_orphans()).await?;
                 self.quota_relieved = true;
             }
-            FsError::NoSpace if self.may_come_from_others() => self.volume.env.sleep(WAIT).await,
+            FsError::NoSpace if self.may_come_from_others() => {
+                let patience = Duration::from_millis(self.volume.patience.0.load(Ordering::Relaxed));
+                self.volume.env.sleep(WAIT.min(patience)).await;
+            }
             FsError::NoSpace | FsError::QuotaExceeded { .. } if *blocks > 1 => *blocks /= 2,
             error => {
                 self.contended += 1;
@@ -100,7 +80,7 @@ impl<'v> Shortage<'v> {
         }
         let now = self.volume.env.now().as_ms();
         let waited_ms = now.abs_diff(*self.short_since_ms.get_or_insert(now));
-        self.is_full = waited_ms > self.volume.patience.0.load(Ordering::Relaxed);
+        self.is_full = waited_ms >= self.volume.patience.0.load(Ordering::Relaxed);
         if self.is_full {
             self.volume.patience.was_vain();
         }

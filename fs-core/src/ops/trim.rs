@@ -6,11 +6,10 @@ use crate::error::FsError;
 use crate::format::rgrp::RgrpPlace;
 use crate::gate::Passage;
 use crate::interrupt::{Steps, unless_interrupted};
-use crate::mount::groups;
 use crate::ops::allocate::GoOn;
 use crate::stage::Stage;
 use crate::types::Capabilities;
-use crate::volume::Volume;
+use crate::volume::{Volume, groups};
 
 /// Blocks that are out of reach at once, about: few enough that who allocates meanwhile finds others.
 const APART_BLOCKS: u32 = 16_384;

@@ -7,11 +7,11 @@ use crate::format::dinode::Dinode;
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::service::Mode;
-use crate::ops::attrs::check_changeable;
+use crate::ops::attrs::{check_changeable, check_sticky};
 use crate::ops::child::Below;
 use crate::ops::lookup::{check_directory, check_target, find};
 use crate::stage::Stage;
-use crate::types::{FileKind, InodeNo};
+use crate::types::{FileKind, InodeNo, Ownership};
 use crate::volume::{Volume, one_link_less, touch};
 
 /// Removes the name of anything but a directory. The inode is freed when it has no name and no user any more.
@@ -63,6 +63,7 @@ async fn attempt(
     check_target(&link, &inode)?;
     check_changeable(&dir)?;
     check_changeable(&inode)?;
+    check_sticky(volume, &dir, Ownership { uid: inode.uid, gid: inode.gid })?;
     if directory && !dir::is_empty(&inode)? {
         return Err(FsError::NotEmpty);
     }

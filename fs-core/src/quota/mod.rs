@@ -41,36 +41,8 @@ use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::stage::Stage;
 use crate::types::InodeNo;
-pub use crate::types::quota::{Kind, QuotaId};
+pub use crate::types::quota::{Kind, Mode, QuotaId};
 use crate::volume::Volume;
-
-/// What a mount does about quotas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Mode {
-    /// Nothing: what the volume says of usage is wrong from the first change on.
-    #[default]
-    Off,
-    /// Counts what everybody has.
-    Account,
-    /// Counts, and keeps to the limits.
-    On,
-    /// The same, without lines in the log.
-    Quiet,
-}
-
-impl Mode {
-    /// Usage is counted.
-    #[must_use]
-    pub const fn accounts(self) -> bool {
-        !matches!(self, Self::Off)
-    }
-
-    /// Limits count.
-    #[must_use]
-    pub const fn enforces(self) -> bool {
-        matches!(self, Self::On | Self::Quiet)
-    }
-}
 
 /// A record of the quota file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

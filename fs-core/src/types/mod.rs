@@ -4,6 +4,8 @@ pub mod addr;
 pub mod attr;
 pub mod block;
 pub mod lock;
+pub(crate) mod options;
 pub mod quota;
+pub(crate) mod read_data;
 
 pub use self::{addr::*, attr::*};

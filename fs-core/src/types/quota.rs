@@ -1,4 +1,32 @@
-//! The subject of a quota.
+//! The quota mode of a mount, and the subject of a quota.
+
+/// What a mount does about quotas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Mode {
+    /// Nothing: what the volume says of usage is wrong from the first change on.
+    #[default]
+    Off,
+    /// Counts what everybody has.
+    Account,
+    /// Counts, and keeps to the limits.
+    On,
+    /// The same, without lines in the log.
+    Quiet,
+}
+
+impl Mode {
+    /// Usage is counted.
+    #[must_use]
+    pub const fn accounts(self) -> bool {
+        !matches!(self, Self::Off)
+    }
+
+    /// Limits count.
+    #[must_use]
+    pub const fn enforces(self) -> bool {
+        matches!(self, Self::On | Self::Quiet)
+    }
+}
 
 /// Whose quota: of a user or of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -58,7 +58,7 @@ impl Found {
 }
 
 /// The blocks of records, in order.
-async fn record_blocks(blocks: &impl Blocks, dinode: &Dinode) -> Result<Vec<BlockAddr>, FsError> {
+pub(crate) async fn record_blocks(blocks: &impl Blocks, dinode: &Dinode) -> Result<Vec<BlockAddr>, FsError> {
     let Some(eattr) = dinode.eattr else { return Ok(Vec::new()) };
     if dinode.flags & flags::EA_INDIRECT == 0 {
         return Ok(vec![eattr]);

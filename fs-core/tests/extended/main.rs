@@ -21,3 +21,5 @@ mod journal_fixtures;
 mod one_node;
 #[path = "../operations/main.rs"]
 mod operations;
+#[path = "../scrub_rules.rs"]
+mod scrub_rules;

@@ -5,8 +5,7 @@
 
 use zerocopy::FromBytes;
 
-use super::read_dinode;
-use crate::blocks::Blocks;
+use crate::blocks::{Blocks, read_dinode};
 use crate::disk::Disk;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
@@ -56,7 +55,7 @@ pub(crate) async fn look_locked(volume: &Volume) -> Result<Dinode, FsError> {
 
 /// The resource groups, in order. Read piece by piece up to the first entry that is wrong, so memory goes only to groups
 /// for which there is room on the device.
-pub(super) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> Result<Vec<RgrpPlace>, FsError> {
+pub(crate) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> Result<Vec<RgrpPlace>, FsError> {
     let at = rindex.ino.addr();
     let entry_bytes = RINDEX_ENTRY_BYTES as u64;
     let size_max = disk.block_count() / RGRP_BLOCKS_MIN * entry_bytes;

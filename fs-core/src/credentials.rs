@@ -1,0 +1,11 @@
+//! The credentials of the process behind an operation, beyond its user and primary group.
+
+use crate::types::{InodeNo, Ownership};
+
+/// Answers for the operation that is being polled. The glocks are held, so no method may wait for the volume.
+pub trait Credentials: std::fmt::Debug + Send + Sync {
+    /// Whether the process is in the group of a file that it changes.
+    fn is_in_group(&self, gid: u32) -> bool;
+    /// Whether it may remove an entry of a sticky `directory`. `owners` are those of the directory and of the entry.
+    fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool;
+}

@@ -1,0 +1,4 @@
+//! Serves the requests of other nodes. It calls the operations, and no operation calls it.
+
+pub(crate) mod asked;
+pub(crate) mod demote;

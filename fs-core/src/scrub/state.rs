@@ -1,0 +1,103 @@
+//! The settings, progress and findings of one scrub.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::types::{BlockAddr, InodeNo};
+
+/// The most corrupt blocks that a scrub lists, and the most unreadable ones.
+pub const FINDINGS_MAX: usize = 1000;
+/// A scrub that has fallen behind its rate makes up for at most this time.
+const BURST: Duration = Duration::from_millis(100);
+
+/// A corrupt or unreadable block.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// Its address.
+    pub block: BlockAddr,
+    /// `None` for the superblock and resource groups.
+    pub inode: Option<InodeNo>,
+    /// One path of the inode, once the scrub has found it. That of a system file starts with `<master>`.
+    pub path: Option<Vec<u8>>,
+    /// The first rule that the block breaks, or `None` if it is unreadable.
+    pub corruption: Option<String>,
+}
+
+/// The work that a scrub has done.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Progress {
+    /// Resource groups that are complete.
+    pub groups: u64,
+    /// Resource groups at the start.
+    pub groups_total: u64,
+    /// Inodes that are complete.
+    pub inodes: u64,
+    /// Read from the disk.
+    pub read_bytes: u64,
+    /// In the order of discovery, one for each block.
+    pub findings: Vec<Finding>,
+    /// There are findings beyond [`FINDINGS_MAX`].
+    pub is_truncated: bool,
+}
+
+/// One run of `Fs::scrub`, which other tasks can watch.
+#[derive(Debug)]
+pub struct Scrub {
+    reads_data: bool,
+    bytes_per_s: Option<NonZeroU64>,
+    progress: Mutex<Progress>,
+    /// The time at which the rate allows the next read.
+    due: Mutex<Option<Duration>>,
+}
+
+impl Scrub {
+    /// A rate limit needs a host with a monotonic clock.
+    #[must_use]
+    pub fn new(reads_data: bool, bytes_per_s: Option<NonZeroU64>) -> Self {
+        Self { reads_data, bytes_per_s, progress: Mutex::default(), due: Mutex::default() }
+    }
+
+    /// The state now.
+    pub fn progress(&self) -> Progress {
+        self.progress.lock().clone()
+    }
+
+    /// For how long no step has ended, apart from the pauses of the rate limit. `now` is the host's monotonic time.
+    pub fn stalled_for(&self, now: Duration) -> Duration {
+        self.due.lock().map_or(Duration::ZERO, |due| now.saturating_sub(due))
+    }
+
+    pub(super) const fn reads_data(&self) -> bool {
+        self.reads_data
+    }
+
+    pub(super) fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress.lock());
+    }
+
+    pub(super) fn add(&self, finding: Finding) {
+        let Progress { findings, is_truncated, .. } = &mut *self.progress.lock();
+        if findings.iter().any(|known| known.block == finding.block) {
+            return;
+        }
+        let alike = findings.iter().filter(|known| known.corruption.is_some() == finding.corruption.is_some());
+        if alike.count() < FINDINGS_MAX {
+            findings.push(finding);
+        } else {
+            *is_truncated = true;
+        }
+    }
+
+    /// Counts a read, and returns the pause that has to follow it.
+    pub(super) fn charge(&self, bytes: u64, now: Duration) -> Duration {
+        self.progress.lock().read_bytes += bytes;
+        let cost = self.bytes_per_s.map_or(0, |rate| bytes.saturating_mul(1_000_000_000) / rate);
+        let mut due = self.due.lock();
+        let next = due.unwrap_or(now).max(now.saturating_sub(BURST)).saturating_add(Duration::from_nanos(cost));
+        due.insert(next).saturating_sub(now)
+    }
+}

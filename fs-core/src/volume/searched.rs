@@ -1,0 +1,78 @@
+//! The state of the scan for unlinked inodes, and the journals that it closes.
+
+use block::device::{Durability, IoBuf};
+
+use crate::error::FsError;
+use crate::format::log::{self, LogHeader, NewHeader};
+use crate::glock::service::{Mode, Name};
+use crate::journal::extents::JournalMap;
+use crate::journal::head;
+use crate::volume::Volume;
+
+/// The last header of a clean journal.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct LogEnd {
+    pub(crate) position: u32,
+    pub(crate) sequence: u64,
+    /// Recovery has closed the journal, or a kernel that does not look for inodes without names, and nobody has used it since.
+    pub(crate) leaves_orphans: bool,
+    /// Another node writes it, or is dead and being recovered.
+    pub(crate) in_use: bool,
+}
+
+impl LogEnd {
+    pub(crate) const fn of(header: &LogHeader) -> Self {
+        let LogHeader { blkno: position, sequence, flags, .. } = *header;
+        let leaves_orphans = header.is_clean() && flags & (log::flags::RECOVERY | log::flags::OF_KERNEL) != 0;
+        Self { position, sequence, leaves_orphans, in_use: false }
+    }
+}
+
+/// What remains to be said once the volume has been searched for inodes without names.
+pub struct Searched {
+    /// Journals of other nodes that recovery has closed.
+    pub(crate) others: Vec<(JournalMap, LogEnd)>,
+    /// The resource group at which an interrupted scan resumes.
+    pub(crate) next_group: usize,
+}
+
+impl Searched {
+    /// Whether this scan began after all journals of `other` were closed, so that it finds their orphans too.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let is_known = |jid, end| self.others.iter().any(|(known, known_end)| (known.jid(), known_end) == (jid, end));
+        other.others.iter().all(|(journal, end)| is_known(journal.jid(), end))
+    }
+
+    /// Closes these journals like a node that unmounts: as long as the last header says that recovery has closed them,
+    /// every mount searches again. Whatever the search has freed is durable before.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    pub async fn settle(self, volume: &Volume) -> Result<(), FsError> {
+        volume.journal.sync().await?;
+        if volume.refs.has_unlinked() {
+            // This node may die before it writes anything else.
+            volume.journal.tell_of_orphans().await?;
+        }
+        volume.journal.write_clean_header();
+        for (journal, end) in self.others {
+            // Another node may have taken it since.
+            let name = Name::journal(journal.jid());
+            let Some(lock) = volume.glocks.lock_at_once(name, Mode::Exclusive).await? else { continue };
+            if LogEnd::of(&head::find(&**volume.disk.device(), &journal).await?.header) != end {
+                lock.give_back(Mode::Unlocked);
+                continue;
+            }
+            let position = journal.advance(end.position, 1);
+            let addr = journal.addr(position).ok_or(FsError::Bug("log position outside the journal"))?;
+            let clean = NewHeader::clean(0, journal.inode().get(), position, addr.0, volume.env.now());
+            let header = NewHeader { sequence: end.sequence.wrapping_add(1), tail: 0, ..clean };
+            let mut block = IoBuf::zeroed(volume.block_size().bytes());
+            let write = if volume.disk.checksums() { log::write_header } else { log::write_header_unstamped };
+            write(&mut block, &header);
+            volume.disk.write(addr, block, Durability::Durable).await?;
+            lock.give_back(Mode::Unlocked);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Detects programs that go through a directory in order, for lock prefetch.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+
+use crate::glock::service::Mode;
+use crate::types::InodeNo;
+
+/// Walks through directories that are followed at the same time.
+const WALKS_MAX: usize = 16;
+
+/// Walks: programs that look at one name of a directory after the other, in the order in which they are listed, and perhaps change each.
+#[derive(Debug, Default)]
+pub struct Walks(Mutex<VecDeque<Walk>>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Walk {
+    pub(crate) dir: InodeNo,
+    /// What was looked at last, as far as it is known.
+    pub(crate) at: InodeNo,
+    /// What will be looked at next.
+    pub(crate) next: InodeNo,
+    /// The lock that it will need.
+    pub(crate) mode: Mode,
+}
+
+impl Walks {
+    /// The one of which it was to be expected that it looks at `ino` now.
+    pub(crate) fn to(&self, dir: InodeNo, ino: InodeNo) -> Option<Walk> {
+        self.0.lock().iter().find(|walk| (walk.dir, walk.next) == (dir, ino)).copied()
+    }
+
+    /// A walk comes to its next step.
+    pub(crate) fn go_on(&self, before: Option<Walk>, now: Walk) {
+        let mut walks = self.0.lock();
+        walks.retain(|walk| Some(*walk) != before);
+        walks.truncate(WALKS_MAX - 1);
+        walks.push_front(now);
+    }
+
+    /// `ino` is about to be changed, and this node has not the lock for that.
+    pub fn change(&self, ino: InodeNo) {
+        self.0.lock().iter_mut().filter(|walk| walk.at == ino).for_each(|walk| walk.mode = Mode::Exclusive);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_walk_is_known_by_its_second_step_and_by_what_it_does() {
+        let (walks, ino) = (Walks::default(), |number| InodeNo::new(number).unwrap());
+        let step = |dir, at, mode| Walk { dir: ino(dir), at: ino(at), next: ino(at + 1), mode };
+        assert_eq!(walks.to(ino(1), ino(10)), None);
+        walks.go_on(None, step(1, 10, Mode::Shared));
+        assert_eq!(walks.to(ino(2), ino(11)), None, "another directory");
+        walks.change(ino(10));
+        let first = walks.to(ino(1), ino(11));
+        assert_eq!(first, Some(step(1, 10, Mode::Exclusive)));
+        walks.go_on(first, step(1, 11, Mode::Exclusive));
+        assert_eq!(walks.to(ino(1), ino(11)), None, "once");
+        for number in 100..200 {
+            walks.go_on(None, step(1, number, Mode::Shared));
+        }
+        assert_eq!(walks.to(ino(1), ino(101)), None, "forgotten for newer ones");
+        assert!(walks.to(ino(1), ino(200)).is_some());
+        assert_eq!(walks.0.lock().len(), WALKS_MAX);
+    }
+}
