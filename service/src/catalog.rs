@@ -1,14 +1,28 @@
-//! All services of a volume, as stored on it, and the changes that an operator can make.
+//! All services of a volume, as stored on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::definition::{Definition, Invalid, Program, quoted, require, validate_node};
+use crate::definition::{Definition, Invalid, NODES_MAX, Program, quoted, require, validate_node};
+use crate::options::{Options, Spec};
 
+/// The extended attribute of the root directory that holds the catalog. The mount hides it from processes.
+pub const ATTRIBUTE: &[u8] = b"trusted.lunfs.services";
 /// Most services on a volume. A node's status for all of them fits in one lock value block.
 pub const SERVICES_MAX: usize = 16;
 /// Largest encoded catalog, in bytes.
 pub const CATALOG_MAX_BYTES: usize = 32 << 10;
-const VERSION: u32 = 1;
+/// Most names in a handover: each service of a full catalog, and its replacement.
+const HANDOVER_MAX: usize = 2 * SERVICES_MAX;
+/// The time that SIGKILL and the clean-up add to the stop timeout of a service.
+const KILL_ALLOWANCE: Duration = Duration::from_secs(10);
+/// The format of a catalog that 678aa35 can act on. It is used whenever possible.
+const BASIC_VERSION: u32 = 1;
+/// The format with options, standby nodes or a handover.
+const VERSION: u32 = 2;
 
 /// Identifies a service in lock names and in a node's status. It derives from the name, so a service that is removed
 /// and added again waits for its previous instance.
@@ -40,13 +54,6 @@ impl Service {
     pub(crate) fn key(&self) -> Key {
         Key::of(&self.definition.name)
     }
-
-    /// The priority of a node, 0 being the highest. `None`: it may not run the service.
-    pub(crate) fn rank(&self, node: &str) -> Option<usize> {
-        let nodes = &self.definition.nodes;
-        let listed = if nodes.is_empty() { 0 } else { nodes.iter().position(|listed| listed == node)? };
-        Some(if self.moved_to.as_deref() == Some(node) { 0 } else { listed + 1 })
-    }
 }
 
 /// A change of the catalog. The strings are service names.
@@ -70,6 +77,41 @@ pub enum Change {
     },
 }
 
+/// The reason for refusing a catalog or an edit, with the setting at fault.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{reason}")]
+#[non_exhaustive]
+pub struct Rejection {
+    /// The name of the service, and the name of its option.
+    pub setting: Option<(String, String)>,
+    /// A message for the operator.
+    pub reason: String,
+}
+
+impl Rejection {
+    pub(crate) fn of(service: &str, option: &str, reason: String) -> Self {
+        Self { setting: Some((service.to_owned(), option.to_owned())), reason }
+    }
+}
+
+impl From<String> for Rejection {
+    fn from(reason: String) -> Self {
+        Self { setting: None, reason }
+    }
+}
+
+impl From<Invalid> for Rejection {
+    fn from(Invalid(reason): Invalid) -> Self {
+        reason.into()
+    }
+}
+
+impl From<Rejection> for Invalid {
+    fn from(rejection: Rejection) -> Self {
+        Self(rejection.reason)
+    }
+}
+
 /// The services of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
@@ -78,11 +120,28 @@ pub struct Catalog {
     pub revision: u64,
     /// In the order in which they were added.
     pub services: Vec<Service>,
+    /// The UUID of the volume on which it was stored. 678aa35 ignores and drops it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) volume: Option<String>,
+    /// By service name. Services with the default options have no entry.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) options: BTreeMap<String, Options>,
+    /// The nodes that run no services.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) standby: BTreeSet<String>,
+    /// Services, present or removed, that could share a unit, an address or data with an outdated instance. None of them
+    /// runs until the locks of all have been free.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) handover: BTreeSet<String>,
+    /// The addresses that were added in a subnet of the host, as opposed to routed ones. 678aa35 ignores and drops it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) on_link: BTreeSet<IpAddr>,
 }
 
 impl Default for Catalog {
     fn default() -> Self {
-        Self { version: VERSION, revision: 0, services: Vec::new() }
+        let (services, volume, options, standby, handover, on_link) = Default::default();
+        Self { version: BASIC_VERSION, revision: 0, services, volume, options, standby, handover, on_link }
     }
 }
 
@@ -99,10 +158,11 @@ impl Catalog {
         require!(bytes.len() <= CATALOG_MAX_BYTES, "the definitions exceed {CATALOG_MAX_BYTES} bytes");
         let malformed = |error: serde_json::Error| Invalid(quoted(&error.to_string()));
         let Header { version } = serde_json::from_slice(bytes).map_err(malformed)?;
-        require!(version == VERSION, "format version {version} needs a newer release of lunfs");
-        let catalog: Self = serde_json::from_slice(bytes).map_err(malformed)?;
-        catalog.validate()?;
-        Ok(catalog)
+        require!(
+            (BASIC_VERSION..=VERSION).contains(&version),
+            "format version {version} needs a newer release of lunfs"
+        );
+        Ok(serde_json::from_slice::<Self>(bytes).map_err(malformed)?.validated()?)
     }
 
     /// The bytes to store.
@@ -118,72 +178,150 @@ impl Catalog {
         Ok(bytes)
     }
 
-    /// The catalog after `change`.
-    ///
-    /// # Errors
-    /// The service is unknown, or the result would be invalid.
-    pub fn with(&self, change: &Change) -> Result<Self, Invalid> {
-        let revision = self.revision.wrapping_add(1);
-        let mut next = Self { revision, ..self.clone() };
-        match change {
-            Change::Add(definition) => next.services.push(Service {
-                definition: definition.clone(),
-                enabled: true,
-                moved_to: None,
-                moved_at: 0,
-                reset_at: revision,
-            }),
-            Change::Remove(name) => {
-                next.find(name)?;
-                next.services.retain(|service| service.definition.name != *name);
-            }
-            Change::Enable(name) => {
-                let service = next.find(name)?;
-                (service.enabled, service.reset_at) = (true, revision);
-            }
-            Change::Disable(name) => next.find(name)?.enabled = false,
-            Change::Move { name, node } => {
-                let service = next.find(name)?;
-                require!(service.enabled, "service {name} is disabled; enable it first");
-                (service.moved_to, service.moved_at, service.reset_at) = (Some(node.clone()), revision, revision);
-            }
+    /// Whether a node of 678aa35 can act on it.
+    pub(crate) fn is_basic(&self) -> bool {
+        self.options.is_empty() && self.standby.is_empty() && self.handover.is_empty()
+    }
+
+    pub(crate) fn service(&self, name: &str) -> Option<&Service> {
+        self.services.iter().find(|service| service.definition.name == name)
+    }
+
+    pub(crate) fn options(&self, service: &Service) -> &Options {
+        static DEFAULT: Options = Options::DEFAULT;
+        self.options.get(&service.definition.name).unwrap_or(&DEFAULT)
+    }
+
+    pub(crate) fn spec(&self, service: &Service) -> Spec {
+        Spec::new(service.definition.clone(), self.options(service).clone())
+    }
+
+    /// The services that `service` starts after.
+    pub(crate) fn prerequisites(&self, service: &Service) -> impl Iterator<Item = &Service> {
+        self.options(service).after.iter().filter_map(|name| self.service(name))
+    }
+
+    /// The services, each after its prerequisites. Those in or behind a cycle are missing.
+    pub(crate) fn in_start_order(&self) -> Vec<&Service> {
+        let mut ordered: Vec<&Service> = Vec::new();
+        while let Some(next) = self.services.iter().find(|service| {
+            let is_listed = |service: &Service| ordered.iter().any(|listed| std::ptr::eq(*listed, service));
+            !is_listed(service) && self.prerequisites(service).all(is_listed)
+        }) {
+            ordered.push(next);
         }
-        next.validate()?;
-        Ok(next)
+        ordered
     }
 
-    fn find(&mut self, name: &str) -> Result<&mut Service, Invalid> {
-        let found = self.services.iter_mut().find(|service| service.definition.name == name);
-        found.ok_or_else(|| Invalid(format!("no service is called '{}'; see 'lunfs service list'", quoted(name))))
+    /// The sets of services that `after` connects, each in start order.
+    pub(crate) fn groups(&self) -> Vec<Vec<&Service>> {
+        let mut groups: Vec<Vec<&Service>> = Vec::new();
+        for service in self.in_start_order() {
+            let after = &self.options(service).after;
+            let is_joined = |group: &mut Vec<&Service>| group.iter().any(|it| after.contains(&it.definition.name));
+            let group = groups.extract_if(.., is_joined).flatten().chain([service]).collect();
+            groups.push(group);
+        }
+        groups
     }
 
-    fn validate(&self) -> Result<(), Invalid> {
+    /// The longest time that it takes to stop all services of a node, each after its dependents.
+    pub(crate) fn stop_timeout(&self) -> Duration {
+        let of = |service: &Service| self.options(service).stop_timeout() + KILL_ALLOWANCE;
+        self.groups().into_iter().map(|group| group.into_iter().map(of).sum()).max().unwrap_or_default()
+    }
+
+    /// Checks the catalog, and selects the oldest format that can hold it.
+    pub(crate) fn validated(mut self) -> Result<Self, Rejection> {
+        let names: BTreeSet<&String> = self.services.iter().map(|service| &service.definition.name).collect();
+        self.options.retain(|name, options| names.contains(name) && *options != Options::DEFAULT);
+        self.version = if self.is_basic() { BASIC_VERSION } else { VERSION };
+        self.check_limits()?;
+        for (index, service) in self.services.iter().enumerate() {
+            self.check_service(service)?;
+            let mut earlier = self.services.iter().take(index);
+            earlier.try_for_each(|earlier| check_disjoint(&earlier.definition, &service.definition))?;
+        }
+        self.check_dependencies()?;
+        Ok(self)
+    }
+
+    fn check_limits(&self) -> Result<(), Invalid> {
         require!(self.services.len() <= SERVICES_MAX, "a volume can have at most {SERVICES_MAX} services");
-        for (index, Service { definition, moved_to, .. }) in self.services.iter().enumerate() {
-            definition.validate()?;
-            if let Some(node) = moved_to {
-                validate_node(node)?;
-                let (name, nodes) = (&definition.name, definition.nodes.join(", "));
-                require!(definition.allows(node), "service {name} may not run on {node}; its nodes are {nodes}");
-            }
-            self.services.iter().take(index).try_for_each(|earlier| check_disjoint(&earlier.definition, definition))?;
+        require!(self.standby.len() <= NODES_MAX, "at most {NODES_MAX} nodes can be in standby");
+        require!(self.handover.len() <= HANDOVER_MAX, "too many removed services may still run; see 'lunfs status'");
+        self.standby.iter().try_for_each(|node| validate_node(node))
+    }
+
+    fn check_service(&self, service: &Service) -> Result<(), Invalid> {
+        let Service { definition, moved_to, .. } = service;
+        self.spec(service).validate()?;
+        if let Some(node) = moved_to {
+            validate_node(node)?;
+            let (name, nodes) = (&definition.name, definition.nodes.join(", "));
+            require!(definition.allows(node), "service {name} may not run on {node}; its nodes are {nodes}");
         }
         Ok(())
     }
+
+    fn check_dependencies(&self) -> Result<(), Rejection> {
+        for (name, options) in &self.options {
+            if let Some(missing) = options.after.iter().find(|after| self.service(after).is_none()) {
+                let reason = format!("service {name} starts after '{}', which would not be defined", quoted(missing));
+                return Err(Rejection::of(name, "after", reason));
+            }
+        }
+        if let Some(cycle) = self.cycle() {
+            let reason = format!("the start order has a cycle: {}", cycle.join(" after "));
+            return Err(Rejection::of(cycle.first().unwrap_or(&""), "after", reason));
+        }
+        for group in self.groups() {
+            let mut listed = group.iter().flat_map(|service| &service.definition.nodes).peekable();
+            if listed.peek().is_some() && !listed.any(|node| group.iter().all(|it| it.definition.allows(node))) {
+                let names: Vec<&str> = group.iter().map(|service| service.definition.name.as_str()).collect();
+                let reason = format!("services {} must run on one node, but have no node in common", names.join(", "));
+                return Err(Rejection::of(names.last().unwrap_or(&""), "nodes", reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// The names in a cycle of prerequisites, with the first one repeated at the end.
+    fn cycle(&self) -> Option<Vec<&str>> {
+        let ordered = self.in_start_order();
+        let is_unordered = |service: &&Service| !ordered.contains(service);
+        let (mut service, mut path) = (self.services.iter().find(is_unordered)?, Vec::new());
+        loop {
+            let name = service.definition.name.as_str();
+            let first = path.iter().position(|visited| *visited == name);
+            path.push(name);
+            if let Some(first) = first {
+                return Some(path.split_off(first));
+            }
+            service = self.prerequisites(service).find(is_unordered)?;
+        }
+    }
 }
 
-/// Two services that shared an address or a unit could run it on two nodes.
-fn check_disjoint(earlier: &Definition, later: &Definition) -> Result<(), Invalid> {
+/// The option and the value that two services have in common, and which could therefore be active on two nodes.
+pub(crate) fn shared(first: &Definition, second: &Definition) -> Option<(&'static str, String)> {
+    if let Some(address) = second.addresses.iter().find(|it| first.addresses.iter().any(|used| used.ip == it.ip)) {
+        return Some(("address", address.ip.to_string()));
+    }
+    let (Program::Unit(used), Program::Unit(unit)) = (&first.program, &second.program) else { return None };
+    (used.trim_end_matches(".service") == unit.trim_end_matches(".service")).then(|| ("unit", unit.clone()))
+}
+
+fn check_disjoint(earlier: &Definition, later: &Definition) -> Result<(), Rejection> {
     let name = &earlier.name;
-    require!(*name != later.name, "service {name} already exists; remove it first to change its definition");
-    require!(Key::of(name) != Key::of(&later.name), "the name has the same hash as service {name}; choose another");
-    for address in &later.addresses {
-        let is_free = earlier.addresses.iter().all(|used| used.ip != address.ip);
-        require!(is_free, "address {} already belongs to service {name}", address.ip);
-    }
-    if let (Program::Unit(used), Program::Unit(unit)) = (&earlier.program, &later.program) {
-        let differs = used.trim_end_matches(".service") != unit.trim_end_matches(".service");
-        require!(differs, "unit {unit} already belongs to service {name}");
-    }
-    Ok(())
+    let (option, reason) = if *name == later.name {
+        ("", format!("service {name} already exists; change it with 'lunfs service set'"))
+    } else if Key::of(name) == Key::of(&later.name) {
+        ("", format!("the name has the same hash as service {name}; choose another"))
+    } else if let Some((option, value)) = shared(earlier, later) {
+        (option, format!("{option} {value} already belongs to service {name}"))
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::of(&later.name, option, reason))
 }

@@ -1,42 +1,86 @@
-//! Kills the processes of a systemd unit through its control group, which works while systemd is slow or hangs.
+//! Lists and kills processes through their control groups, which works while systemd is slow or hangs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The mount points of systemd's hierarchy in the unified, hybrid and legacy layouts.
-const HIERARCHIES: [&str; 3] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"];
+/// A killed process never runs again, but its exit can wait for the volume indefinitely.
+pub(crate) const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The mount points of systemd's hierarchy in the unified, hybrid and legacy layouts, each with its controller field in
+/// `/proc/PID/cgroup`. The last one serves hosts with cgroup v1 and without systemd.
+const HIERARCHIES: [(&str, &str); 4] = [
+    ("/sys/fs/cgroup", ""),
+    ("/sys/fs/cgroup/unified", ""),
+    ("/sys/fs/cgroup/systemd", "name=systemd"),
+    ("/sys/fs/cgroup/pids", "pids"),
+];
 /// The most directories that one search visits.
 const GROUPS_MAX: usize = 4096;
 
-/// Sends SIGKILL to all processes of the system unit with the full name `unit`.
-pub(crate) fn kill(unit: &str) {
-    for hierarchy in HIERARCHIES {
-        let slices = descend(Path::new(hierarchy), |group| group.extension().is_some_and(|kind| kind == "slice"));
-        // systemd prefixes a name that could clash with a file of the kernel.
-        let groups = slices.iter().flat_map(|slice| [slice.join(unit), slice.join(format!("_{unit}"))]);
-        groups.filter(|group| group.is_dir()).for_each(|group| kill_group(&group));
+/// The groups of this process, the preferred hierarchy first.
+pub(crate) fn own() -> Vec<PathBuf> {
+    let memberships = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let group = |(hierarchy, controllers): (&str, &str)| {
+        let path =
+            |line: &'_ str| Some(line.split_once(':')?.1.strip_prefix(controllers)?.strip_prefix(":/")?.to_owned());
+        Some(Path::new(hierarchy).join(memberships.lines().find_map(path)?))
+    };
+    HIERARCHIES.into_iter().filter_map(group).filter(|group| group.join("cgroup.procs").exists()).collect()
+}
+
+/// The groups of the units with the full names `units`, except one that contains this process.
+pub(crate) fn of_units(units: &[String]) -> Vec<PathBuf> {
+    let is_slice = |group: &Path| group.extension().is_some_and(|kind| kind == "slice");
+    let slices = HIERARCHIES.into_iter().flat_map(|(hierarchy, _)| descend(Path::new(hierarchy), is_slice));
+    // systemd prefixes a name that could clash with a file of the kernel.
+    let names: Vec<String> = units.iter().flat_map(|unit| [unit.clone(), format!("_{unit}")]).collect();
+    let groups = slices.flat_map(|slice| names.iter().map(move |name| slice.join(name)));
+    let own = own();
+    groups.filter(|group| group.is_dir() && !own.iter().any(|own| own.starts_with(group))).collect()
+}
+
+/// The processes of the group whose path within systemd's hierarchy is `path`.
+pub(crate) fn processes_at(path: &str) -> Vec<Pid> {
+    let Some(path) = path.strip_prefix('/').filter(|path| !path.is_empty()) else { return Vec::new() };
+    let mut lists = HIERARCHIES.into_iter().map(|(hierarchy, _)| processes(&Path::new(hierarchy).join(path)));
+    lists.find(|list| !list.is_empty()).unwrap_or_default()
+}
+
+/// The processes of `group` and of the groups below it.
+pub(crate) fn processes(group: &Path) -> Vec<Pid> {
+    let lists: Vec<String> =
+        descend(group, |_| true).iter().flat_map(|at| std::fs::read_to_string(at.join("cgroup.procs"))).collect();
+    lists.iter().flat_map(|list| list.lines()).filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect()
+}
+
+/// Sends SIGKILL to all processes of `group` and of the groups below it.
+pub(crate) fn kill(group: &Path) {
+    // The file needs cgroup v2 and Linux 5.14.
+    if std::fs::write(group.join("cgroup.kill"), "1").is_err() {
+        kill_all(|| processes(group));
     }
 }
 
-fn kill_group(group: &Path) {
-    // The file needs cgroup v2 and Linux 5.14.
-    if std::fs::write(group.join("cgroup.kill"), "1").is_ok() {
-        return;
-    }
-    // A killed process cannot fork, so the search ends.
-    let mut killed = BTreeSet::new();
-    loop {
-        let before = killed.len();
-        for list in descend(group, |_| true).iter().flat_map(|at| std::fs::read_to_string(at.join("cgroup.procs"))) {
-            let new = list.lines().filter_map(|line| line.parse().ok()).filter(|process| killed.insert(*process));
-            new.filter_map(Pid::from_raw).for_each(|process| _ = kill_process(process, Signal::KILL));
-        }
-        if killed.len() == before {
-            return;
+/// Sends SIGKILL to the processes that `search` finds, until it finds no new one. A killed process cannot fork, so that
+/// happens.
+pub(crate) fn kill_all(search: impl Fn() -> Vec<Pid>) {
+    let (mut killed, mut quiet_rounds) = (BTreeSet::new(), 0);
+    // A process that is created or reparented during one search is found by the next.
+    while quiet_rounds < 2 {
+        quiet_rounds += 1;
+        for process in search().into_iter().filter(|process| killed.insert(process.as_raw_pid())) {
+            kill_process(process, Signal::KILL).ok();
+            quiet_rounds = 0;
         }
     }
+}
+
+/// Removes `group` and the groups below it, and returns whether it is gone. Only an empty group can be removed.
+pub(crate) fn remove(group: &Path) -> bool {
+    descend(group, |_| true).iter().rev().for_each(|at| _ = std::fs::remove_dir(at));
+    !group.exists()
 }
 
 /// `top`, and the directories below it that are reached through those that `enters` accepts.

@@ -1,12 +1,20 @@
-//! The clock of leases and service deadlines (`CLOCK_BOOTTIME`), which all processes of a host share.
-#![allow(unsafe_code)] // The standard library has no clock that includes the time spent suspended.
+//! The clocks that all processes of a host share.
 
 use cluster::id::Tick;
+use rustix::time::{ClockId, clock_gettime};
 
+/// The clock of leases and service deadlines. It includes the time spent suspended.
 pub(crate) fn now() -> Tick {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call fills a valid timespec. It fails only for unknown clocks.
-    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    Tick(micros(ClockId::Boottime))
+}
+
+/// The clock of systemd's timestamps.
+pub(crate) fn monotonic_micros() -> u64 {
+    micros(ClockId::Monotonic)
+}
+
+fn micros(clock: ClockId) -> u64 {
+    let time = clock_gettime(clock);
     let (seconds, nanos) = (u64::try_from(time.tv_sec).unwrap_or(0), u64::try_from(time.tv_nsec).unwrap_or(0));
-    Tick(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000))
+    seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000)
 }

@@ -9,6 +9,8 @@ use crate::status::{Cause, Entry, Phase, Status};
 
 /// The first stored format. Later releases must read it.
 const STORED: &str = r#"{"version":1,"revision":2,"services":[{"definition":{"name":"web","nodes":["a","b"],"addresses":["192.0.2.80/24"],"failback":true,"check":"tcp://localhost:80","program":{"unit":"apache2"}},"enabled":true,"moved_to":"b","moved_at":2,"reset_at":2}]}"#;
+/// The second one.
+const EXTENDED: &str = r#"{"version":2,"revision":2,"services":[{"definition":{"name":"a","nodes":[],"addresses":[],"failback":true,"check":null,"program":{"command":["x"]}},"enabled":true,"moved_to":null,"moved_at":0,"reset_at":2}],"volume":"0f","options":{"a":{"after":[],"user":"u","env":{"A":"b"},"start_timeout_ms":null,"stop_timeout_ms":90000,"check_interval_ms":null,"failback_delay_ms":null}},"standby":["n1"],"handover":["b"]}"#;
 
 fn adding(name: &str, program: Program) -> Change {
     let (nodes, addresses) = Default::default();
@@ -18,14 +20,17 @@ fn adding(name: &str, program: Program) -> Change {
 #[test]
 fn the_stored_format_is_stable_and_newer_versions_are_refused() {
     let catalog = Catalog::decode(STORED.as_bytes()).unwrap();
-    assert_eq!(["b", "a", "c"].map(|node| catalog.services[0].rank(node)), [Some(0), Some(1), None]);
+    assert_eq!(catalog.services[0].moved_to.as_deref(), Some("b"));
     assert_eq!(catalog.encode().unwrap(), STORED.as_bytes());
-    assert!(Catalog::decode(br#"{"version":2}"#).unwrap_err().to_string().contains("newer release"));
+    let extended = Catalog::decode(EXTENDED.as_bytes()).unwrap();
+    assert_eq!(extended.options(&extended.services[0]).stop_timeout().as_secs(), 90);
+    assert_eq!(extended.encode().unwrap(), EXTENDED.as_bytes());
+    assert!(Catalog::decode(br#"{"version":3}"#).unwrap_err().to_string().contains("newer release"));
 }
 
 #[test]
 fn the_status_encoding_is_stable() {
-    let entry = Entry { phase: Phase::Running, is_sticky: true, cause: Some(Cause::Exit) };
+    let entry = Entry { phase: Phase::Running, is_sticky: true, cause: Some(Cause::Exit), ..Entry::default() };
     let status = Status { is_available: true, revision: 7, entries: [(Key::of("123456789"), entry)].into() };
     assert_eq!(status.encode(), [1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0x83, 0x92, 0x06, 0xe3, 0x2b]);
 }
@@ -76,10 +81,11 @@ proptest! {
 
     #[test]
     fn a_damaged_catalog_is_refused_or_valid(
-        edits in prop::collection::vec((0..STORED.len(), prop_oneof![any::<u8>(), b'.'..=b'9']), 1..3),
+        stored in prop::sample::select(&[STORED, EXTENDED][..]),
+        edits in prop::collection::vec((0..EXTENDED.len(), prop_oneof![any::<u8>(), b'.'..=b'9']), 1..3),
     ) {
-        let mut bytes = STORED.as_bytes().to_vec();
-        edits.into_iter().for_each(|(at, byte)| bytes[at] = byte);
+        let mut bytes = stored.as_bytes().to_vec();
+        edits.into_iter().for_each(|(at, byte)| bytes[at % stored.len()] = byte);
         match Catalog::decode(&bytes) {
             Ok(catalog) => prop_assert_eq!(Catalog::decode(&catalog.encode().unwrap()), Ok(catalog)),
             Err(error) => prop_assert!(!error.to_string().contains(char::is_control)),

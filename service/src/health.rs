@@ -1,13 +1,13 @@
 //! Decides whether failed health checks warrant a restart. A state machine without I/O or a clock.
 
+use std::time::Duration;
+
 use cluster::id::{Span, Tick};
 
 /// A check that takes longer has failed.
 pub(crate) const CHECK_TIMEOUT: Span = Span::ms(5000);
 /// This number of consecutive failures restarts the service.
 const FAILURES_MAX: u32 = 3;
-/// Until the first success, failures do not count for this long.
-const START_GRACE: Span = Span::ms(30_000);
 /// A check that ends this soon after a stall may have been delayed by it.
 const STALL_GRACE: Span = Span::ms(2000).plus(CHECK_TIMEOUT);
 /// A longer gap between two observations means that the host or the daemon was paused.
@@ -17,33 +17,38 @@ const PAUSE_MIN: Span = Span::ms(1500);
 #[derive(Debug)]
 pub(crate) struct Health {
     failures: u32,
-    /// The end of the start grace period, unless a check has passed.
-    starting_until: Option<Tick>,
+    /// The beginning of the start grace period, unless a check has passed.
+    starting_since: Option<Tick>,
+    has_checked: bool,
     stalled_at: Option<Tick>,
     observed_at: Tick,
 }
 
 impl Health {
     pub(crate) const fn new(now: Tick) -> Self {
-        let starting_until = Some(Tick(now.0.saturating_add(START_GRACE.0)));
-        Self { failures: 0, starting_until, stalled_at: None, observed_at: now }
+        Self { failures: 0, starting_since: Some(now), has_checked: false, stalled_at: None, observed_at: now }
     }
 
     /// Records whether the volume is stalled. Call it several times a second, and before [`Self::on_check`].
     pub(crate) fn observe(&mut self, is_stalled: bool, now: Tick) {
         if is_stalled || now.since(self.observed_at) >= PAUSE_MIN {
-            let starting_until = Self::new(now).starting_until.filter(|_| self.starting_until.is_some());
-            (self.stalled_at, self.failures, self.starting_until) = (Some(now), 0, starting_until);
+            (self.stalled_at, self.failures, self.starting_since) = (Some(now), 0, self.starting_since.and(Some(now)));
         }
         self.observed_at = now;
     }
 
-    /// Records the result of a check, and returns whether the service has failed.
-    pub(crate) fn on_check(&mut self, has_passed: bool, now: Tick) -> bool {
-        let is_excused = self.starting_until.is_some_and(|until| now < until)
-            || self.stalled_at.is_some_and(|at| now.since(at) < STALL_GRACE);
+    /// Records the result of a check, and returns whether the service has failed. Until the first success, failures do
+    /// not count for `start_timeout`.
+    pub(crate) fn on_check(&mut self, has_passed: bool, start_timeout: Duration, now: Tick) -> bool {
+        // The checks of a unit begin only when systemd has started it.
+        if !std::mem::replace(&mut self.has_checked, true) {
+            self.starting_since = Some(now);
+        }
+        let is_excused =
+            self.starting_since.is_some_and(|since| Duration::from_micros(now.since(since).0) < start_timeout)
+                || self.stalled_at.is_some_and(|at| now.since(at) < STALL_GRACE);
         if has_passed {
-            (self.failures, self.starting_until) = (0, None);
+            (self.failures, self.starting_since) = (0, None);
         } else if !is_excused {
             self.failures = self.failures.saturating_add(1);
         }
@@ -65,8 +70,14 @@ mod tests {
         seconds.into_iter().find(|second| {
             let now = Tick(second * 1_000_000);
             health.observe(is_stalled(*second), now);
-            health.on_check(passes(*second), now)
+            health.on_check(passes(*second), Duration::from_secs(30), now)
         })
+    }
+
+    #[test]
+    fn the_grace_period_begins_with_the_first_check() {
+        let (mut health, second) = (Health::new(Tick(0)), |second: u64| Tick(second * 1_000_000));
+        assert_eq!((40..100).find(|now| health.on_check(false, Duration::from_secs(30), second(*now))), Some(72));
     }
 
     #[test]

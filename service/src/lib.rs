@@ -1,7 +1,7 @@
 //! Keeps programs and their floating addresses on exactly one node of a cluster.
 //!
 //! ```text
-//!   admin ──▶ catalog (on the volume) ──▶ manager ──▶ placement      which node should own a service
+//!   admin ──▶ catalog (on the volume) ──▶ manager ──▶ scheduler      which node should own a service
 //!                                           │  └────▶ locks          ownership, and the peers' status
 //!                                           ▼
 //!                                         runner ══ socket ══▶ supervisor process ──▶ program, addresses, check
@@ -19,19 +19,28 @@ pub mod catalog;
 mod cgroup;
 mod clock;
 pub mod definition;
+pub mod edit;
+#[cfg(test)]
+mod edit_test;
+pub mod event;
 #[cfg(test)]
 mod formats_test;
+mod group;
 mod health;
 mod interlock;
 pub mod locks;
 pub mod manager;
 pub mod node;
+pub mod options;
 mod placement;
-#[cfg(test)]
-mod placement_test;
 mod protocol;
+pub mod readiness;
 mod runner;
+mod scheduler;
+#[cfg(test)]
+mod scheduler_test;
 pub mod status;
+mod store;
 pub mod supervisor;
 mod unit;
 

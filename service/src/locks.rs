@@ -35,10 +35,17 @@ impl Beacon {
     pub(crate) const ALL: [Self; 3] = [Self::Status, Self::PeerChanged, Self::CatalogChanged];
 
     fn of(self, node: NodeId) -> ResourceName {
-        let number = (self as u64) << 48 | u64::from(node.slot) << 32 | u64::from(node.generation);
-        ResourceName { class: BEACON, number, generation: 0 }
+        beacon_name(self as u8, node)
     }
 }
+
+pub(crate) fn beacon_name(kind: u8, node: NodeId) -> ResourceName {
+    let number = u64::from(kind) << 48 | u64::from(node.slot) << 32 | u64::from(node.generation);
+    ResourceName { class: BEACON, number, generation: 0 }
+}
+
+/// Replies to a node's glimpse, instead of the status. It must not block or use [`Locks`].
+pub(crate) type Responder = Arc<dyn Fn(NodeId) -> Option<Vec<u8>> + Send + Sync>;
 
 /// The notifications received since the last call of [`Locks::take_notices`].
 #[derive(Debug, Default)]
@@ -51,12 +58,13 @@ struct Request {
     /// `Some(false)`: refused. Without a receiver, the [`Claim`] was dropped before the reply.
     reply: watch::Sender<Option<bool>>,
     beacon: Option<Beacon>,
+    responder: Option<Responder>,
 }
 
 #[derive(Default)]
 struct Table {
     requests: BTreeMap<LockId, Request>,
-    glimpses: BTreeMap<GlimpseId, oneshot::Sender<Option<Status>>>,
+    glimpses: BTreeMap<GlimpseId, oneshot::Sender<Option<Arc<[u8]>>>>,
     published: Option<Status>,
     notices: Notices,
 }
@@ -98,6 +106,11 @@ impl Locks {
             }
             Output::Show { asker, glimpse, lock } => {
                 let Some(request) = table.requests.get(lock) else { return false };
+                if let Some(responder) = request.responder.clone() {
+                    drop(table);
+                    self.manager.submit(Input::Show { asker: *asker, glimpse: *glimpse, value: responder(*asker) });
+                    return true;
+                }
                 match request.beacon {
                     Some(Beacon::PeerChanged) => _ = table.notices.changed_peers.insert(*asker),
                     Some(Beacon::CatalogChanged) => table.notices.catalog_changed = true,
@@ -108,7 +121,7 @@ impl Locks {
             }
             Output::Glimpsed { glimpse, value } => {
                 let Some(reply) = table.glimpses.remove(glimpse) else { return false };
-                reply.send(value.as_deref().and_then(Status::decode)).ok();
+                reply.send(value.clone()).ok();
                 return true;
             }
             _ => return false,
@@ -150,12 +163,18 @@ impl Locks {
     /// Sends a glimpse at once. It yields `None` if the peer runs no services or its lock is being recovered, and stays
     /// pending while the peer hangs.
     pub(crate) fn glimpse(&self, peer: NodeId, beacon: Beacon) -> impl Future<Output = Option<Status>> + use<> {
+        let reply = self.ask(beacon.of(peer));
+        async move { Status::decode(&reply.await?) }
+    }
+
+    /// The same for any resource, with the reply as bytes.
+    pub(crate) fn ask(&self, name: ResourceName) -> impl Future<Output = Option<Arc<[u8]>>> + use<> {
         let (sender, reply) = oneshot::channel();
         let mut glimpse = GlimpseId(0);
         let submitted = self.manager.submit_new(Box::new(|id| {
             glimpse = GlimpseId(id);
             self.table.lock().glimpses.insert(glimpse, sender);
-            Input::Glimpse { glimpse, name: beacon.of(peer) }
+            Input::Glimpse { glimpse, name }
         }));
         if submitted.is_err() {
             self.table.lock().glimpses.remove(&glimpse);
@@ -171,16 +190,31 @@ impl Locks {
         self.claim(ResourceName { class: CATALOG, number: 0, generation: 0 }, None)
     }
 
+    /// Waits for an exclusive lock of another part of the node, which lasts until the result is dropped.
+    #[doc(hidden)]
+    pub async fn hold(self: &Arc<Self>, name: ResourceName) -> Option<impl Send + use<>> {
+        let claim = self.claim(name, None);
+        claim.granted().await.then_some(claim)
+    }
+
     pub(crate) fn claim_beacon(self: &Arc<Self>, own: NodeId, beacon: Beacon) -> Claim {
         self.claim(beacon.of(own), Some(beacon))
     }
 
+    pub(crate) fn claim_responder(self: &Arc<Self>, name: ResourceName, responder: Responder) -> Claim {
+        self.request(name, None, Some(responder))
+    }
+
     fn claim(self: &Arc<Self>, name: ResourceName, beacon: Option<Beacon>) -> Claim {
+        self.request(name, beacon, None)
+    }
+
+    fn request(self: &Arc<Self>, name: ResourceName, beacon: Option<Beacon>, responder: Option<Responder>) -> Claim {
         let (sender, reply) = watch::channel(None);
         let mut lock = LockId(0);
         let submitted = self.manager.submit_new(Box::new(|id| {
             lock = LockId(id);
-            self.table.lock().requests.insert(lock, Request { reply: sender, beacon });
+            self.table.lock().requests.insert(lock, Request { reply: sender, beacon, responder });
             Input::Request { lock, name, mode: Mode::Exclusive, manner: Manner::default() }
         }));
         if submitted.is_err() {

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use dlm::{Input, Misuse, NodeId};
 use futures_util::future::BoxFuture;
 
+use crate::event::Event;
+
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -52,6 +54,19 @@ pub trait Node: Send + Sync {
 
     /// Says whether this node holds or requests the lock of a service. Only then does it need a long service deadline.
     fn set_runs_services(&self, runs_services: bool);
+
+    /// The UUID of the volume. Definitions that were stored on another volume start no service.
+    fn volume_id(&self) -> Option<String> {
+        None
+    }
+
+    /// The names of the members whose release cannot read a catalog with options or standby nodes.
+    fn older_members(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Records an event. It must not block.
+    fn record(&self, _event: &Event) {}
 
     /// Reads the stored catalog, if there is one. The future must be driven to its end.
     fn load(&self) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>>;

@@ -1,12 +1,8 @@
-//! Decides when this node requests, runs and releases one service. A state machine without I/O or a clock.
-//!
-//! All nodes rank the candidates by the same rule. The best one requests the lock; an owner yields once a better node
-//! is waiting for it. Views that disagree can delay a start, but the lock keeps them from causing a second instance.
+//! The life of one service on this node: its lock, its supervisor and its failures. A state machine without I/O or a
+//! clock. The [scheduler](crate::scheduler) sets its goal.
 
 use cluster::id::{Span, Tick};
-use dlm::NodeId;
 
-use crate::catalog::Service;
 use crate::status::{Cause, Entry, Phase};
 
 /// A node gives up at this number of failures within [`FAILURE_WINDOW`].
@@ -16,37 +12,27 @@ const RESTART_DELAY: Span = Span::ms(250);
 /// After this time a node that gave up tries again, if no other node can run the service.
 const RETRY_AFTER: Span = Span::ms(30_000);
 
-/// A node that runs services, with its published state for this one.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Candidate<'a> {
-    pub(crate) id: NodeId,
-    pub(crate) name: &'a str,
-    pub(crate) is_available: bool,
-    pub(crate) entry: Entry,
-}
-
-/// The node that should own `service`.
-pub(crate) fn best<'a>(service: &Service, nodes: impl Iterator<Item = Candidate<'a>>) -> Option<Candidate<'a>> {
-    let order = |node: Candidate<'a>| {
-        let is_owner = node.entry.phase.is_owner();
-        let is_eligible = is_owner || node.is_available && node.entry.phase != Phase::Failed;
-        let rank = service.rank(node.name).filter(|_| is_eligible)?;
-        Some(((!(is_owner && node.entry.is_sticky), rank, !is_owner, node.id), node))
-    };
-    nodes.filter_map(order).min_by_key(|(order, _)| *order).map(|(_, node)| node)
+/// The goal of a service on this node. `String`s are the causes for the event log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// Request the lock, and run the service.
+    Run,
+    /// Keep a running service until its next node is ready, but do not request it.
+    Keep,
+    /// Request or keep the lock, but have no supervisor.
+    Pause(String),
+    /// Stop the service, and release the lock.
+    Leave(String),
 }
 
 /// The input of one step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Situation<'a> {
-    /// `None`: the service was removed, or this node is about to unmount.
-    pub(crate) service: Option<&'a Service>,
-    pub(crate) id: NodeId,
-    pub(crate) name: &'a str,
-    /// This node could start the service now.
-    pub(crate) is_available: bool,
-    pub(crate) peers: &'a [Candidate<'a>],
-    pub(crate) is_granted: bool,
+    pub(crate) goal: &'a Goal,
+    /// This node has the lock, and could start the service now.
+    pub(crate) may_start: bool,
+    /// A service that starts after this one has a supervisor on this node.
+    pub(crate) has_active_dependent: bool,
     pub(crate) now: Tick,
 }
 
@@ -71,7 +57,11 @@ enum State {
     Active {
         is_ready: bool,
     },
-    Stopping,
+    /// The supervisor stops the service because it has failed.
+    Failing,
+    Stopping {
+        keeps_lock: bool,
+    },
     /// The lock is held and the supervisor has ended.
     Ended {
         restart_at: Option<Tick>,
@@ -82,14 +72,16 @@ enum State {
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
     state: State,
+    /// It is about to be restarted, and only waits for its dependents to stop.
+    is_pausing: bool,
     /// The times of the recent failures.
     failures: Vec<Tick>,
     cause: Option<Cause>,
     gave_up_at: Option<Tick>,
-    is_sticky: bool,
-    /// The last move and the last reset that this node has taken into account.
-    moved_at: u64,
-    reset_at: u64,
+    pub(crate) is_sticky: bool,
+    pub(crate) is_link_down: bool,
+    /// Its check was edited, and has not passed since.
+    pub(crate) is_unverified: bool,
 }
 
 impl Placement {
@@ -97,14 +89,25 @@ impl Placement {
     pub(crate) const fn entry(&self) -> Entry {
         let phase = match self.state {
             State::Standby | State::Ended { .. } if self.gave_up_at.is_some() => Phase::Failed,
+            // A node of 678aa35 does not know the link flag.
+            State::Standby if self.is_link_down => Phase::Failed,
             State::Standby => Phase::Standby,
             State::Waiting => Phase::Waiting,
+            State::Active { .. } if self.is_pausing => Phase::Restarting,
             State::Active { is_ready: true } => Phase::Running,
             State::Active { is_ready: false } => Phase::Starting,
-            State::Ended { restart_at: Some(_) } => Phase::Restarting,
-            State::Stopping | State::Ended { restart_at: None } => Phase::Stopping,
+            State::Failing | State::Stopping { keeps_lock: true } | State::Ended { restart_at: Some(_) } => {
+                Phase::Restarting
+            }
+            State::Stopping { keeps_lock: false } | State::Ended { restart_at: None } => Phase::Stopping,
         };
-        Entry { phase, is_sticky: self.is_sticky, cause: self.cause }
+        Entry {
+            phase,
+            is_sticky: self.is_sticky,
+            cause: self.cause,
+            is_link_down: self.is_link_down,
+            is_unverified: self.is_unverified && matches!(phase, Phase::Running),
+        }
     }
 
     /// This node neither holds nor requests the lock.
@@ -112,20 +115,42 @@ impl Placement {
         self.state == State::Standby
     }
 
+    pub(crate) fn is_ready(&self) -> bool {
+        self.state == State::Active { is_ready: true }
+    }
+
+    pub(crate) const fn has_supervisor(&self) -> bool {
+        matches!(self.state, State::Active { .. } | State::Failing | State::Stopping { .. })
+    }
+
+    pub(crate) const fn has_given_up(&self) -> bool {
+        self.gave_up_at.is_some()
+    }
+
+    pub(crate) fn is_retry_due(&self, now: Tick) -> bool {
+        self.gave_up_at.is_some_and(|at| now.since(at) >= RETRY_AFTER)
+    }
+
+    pub(crate) fn forget_failures(&mut self) {
+        (self.failures, self.cause, self.gave_up_at) = (Vec::new(), None, None);
+    }
+
     /// Returns the next action. Call it until there is none.
-    pub(crate) fn step(&mut self, situation: &Situation<'_>) -> Option<Action> {
-        let service = situation.service.filter(|service| service.enabled);
-        let best = service.and_then(|service| self.choose(service, situation));
-        let is_best = best.is_some_and(|best| best.id == situation.id);
-        // Yielding to a node that does not wait for the lock yet would prolong the outage.
-        let yields = !is_best && best.is_none_or(|best| best.entry.phase == Phase::Waiting);
-        let (state, action) = match self.state {
-            State::Standby if is_best => (State::Waiting, Action::Request),
-            State::Waiting if !is_best => (State::Standby, Action::Release),
-            State::Waiting if situation.is_granted => (State::Active { is_ready: false }, Action::Start),
-            State::Active { .. } if yields => (State::Stopping, Action::Stop),
-            State::Ended { restart_at } if yields || restart_at.is_none() => (State::Standby, Action::Release),
-            State::Ended { restart_at: Some(at) } if at <= situation.now && situation.is_available => {
+    pub(crate) fn step(&mut self, situation: Situation<'_>) -> Option<Action> {
+        let Situation { goal, may_start, has_active_dependent, now } = situation;
+        self.is_pausing = matches!(goal, Goal::Pause(_));
+        let (state, action) = match (self.state, goal) {
+            (State::Standby, Goal::Run | Goal::Pause(_)) => (State::Waiting, Action::Request),
+            (State::Waiting, Goal::Keep | Goal::Leave(_)) => (State::Standby, Action::Release),
+            _ if has_active_dependent => return None,
+            (State::Waiting, Goal::Run) if may_start => (State::Active { is_ready: false }, Action::Start),
+            (State::Active { .. }, Goal::Pause(_) | Goal::Leave(_)) => {
+                (State::Stopping { keeps_lock: self.is_pausing }, Action::Stop)
+            }
+            (State::Ended { restart_at: None }, _) | (State::Ended { .. }, Goal::Leave(_)) => {
+                (State::Standby, Action::Release)
+            }
+            (State::Ended { restart_at: Some(at) }, Goal::Run | Goal::Keep) if at <= now && may_start => {
                 (State::Active { is_ready: false }, Action::Start)
             }
             _ => return None,
@@ -134,35 +159,23 @@ impl Placement {
         Some(action)
     }
 
-    /// Applies the operator's changes, and returns the node that should own the service.
-    fn choose<'a>(&mut self, service: &Service, situation: &Situation<'a>) -> Option<Candidate<'a>> {
-        let &Situation { id, name, is_available, peers, now, .. } = situation;
-        let is_last_resort = self.gave_up_at.is_some_and(|at| now.since(at) >= RETRY_AFTER)
-            && best(service, peers.iter().copied()).is_none();
-        if std::mem::replace(&mut self.reset_at, service.reset_at) != service.reset_at || is_last_resort {
-            (self.failures, self.cause, self.gave_up_at) = (Vec::new(), None, None);
-        }
-        if std::mem::replace(&mut self.moved_at, service.moved_at) != service.moved_at {
-            self.is_sticky = false;
-        }
-        let own = Candidate { id, name, is_available, entry: self.entry() };
-        let best = best(service, peers.iter().copied().chain([own]));
-        self.is_sticky = !service.definition.failback && best.is_some_and(|best| best.id == id);
-        best
-    }
-
-    /// The service has become ready.
-    pub(crate) const fn on_ready(&mut self) {
-        if let State::Active { is_ready } = &mut self.state {
-            *is_ready = true;
+    /// The service is ready or has passed a check, or has failed and begins to stop.
+    pub(crate) const fn set_healthy(&mut self, is_healthy: bool) {
+        match self.state {
+            State::Active { .. } if !is_healthy => self.state = State::Failing,
+            State::Active { .. } => self.state = State::Active { is_ready: true },
+            _ => {}
         }
     }
 
     /// The supervisor has ended, and nothing of the service is left. An end without a `failure` does not count toward
     /// the restart limit.
     pub(crate) fn on_end(&mut self, failure: Option<Cause>, now: Tick) {
-        let was_wanted = matches!(self.state, State::Active { .. });
-        if let Some(cause) = failure.filter(|_| was_wanted) {
+        if let State::Stopping { keeps_lock } = self.state {
+            self.state = State::Ended { restart_at: keeps_lock.then_some(now) };
+            return;
+        }
+        if let Some(cause) = failure {
             self.failures.retain(|at| now.since(*at) < FAILURE_WINDOW);
             self.failures.push(now);
             self.cause = Some(cause);
@@ -170,7 +183,6 @@ impl Placement {
                 self.gave_up_at = Some(now);
             }
         }
-        let restarts = was_wanted && self.gave_up_at.is_none();
-        self.state = State::Ended { restart_at: restarts.then_some(Tick(now.0.saturating_add(RESTART_DELAY.0))) };
+        self.state = State::Ended { restart_at: self.gave_up_at.is_none().then_some(now.after(RESTART_DELAY)) };
     }
 }

@@ -1,7 +1,8 @@
 //! The status that a node publishes to its peers, in one lock value block.
 //!
 //! Encoding: version (1 byte), available (1), catalog revision (8), then per service its key (4) and one byte with the
-//! phase (bits 0-2), the sticky flag (bit 3) and the cause of the last failure (bits 4-7). Integers are little-endian.
+//! phase (bits 0-2), the sticky flag (bit 3), the cause of the last failure (bits 4-6) and the link flag (bit 7).
+//! Cause 7 stands for an edited check that has not passed yet. Integers are little-endian.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::Key;
 
 const VERSION: u8 = 1;
+const UNVERIFIED: u8 = 7;
 const HEADER_BYTES: usize = 10;
 const ENTRY_BYTES: usize = 5;
 const ENTRIES_MAX: usize = (dlm::VALUE_BYTES_MAX - HEADER_BYTES) / ENTRY_BYTES;
@@ -76,6 +78,10 @@ pub(crate) struct Entry {
     /// The owner keeps the service although a node of higher priority is available.
     pub(crate) is_sticky: bool,
     pub(crate) cause: Option<Cause>,
+    /// The link of one of its addresses is unusable on this node.
+    pub(crate) is_link_down: bool,
+    /// Its check was edited, and has not passed since.
+    pub(crate) is_unverified: bool,
 }
 
 /// The status of a node that runs services.
@@ -98,8 +104,10 @@ impl Status {
         bytes.extend(self.revision.to_le_bytes());
         for (key, entry) in self.entries.iter().take(ENTRIES_MAX) {
             bytes.extend(key.0.to_le_bytes());
-            let cause = entry.cause.map_or(0, |cause| cause as u8);
-            bytes.push(entry.phase as u8 | u8::from(entry.is_sticky) << 3 | cause << 4);
+            let cause = if entry.is_unverified { UNVERIFIED } else { entry.cause.map_or(0, |cause| cause as u8) };
+            bytes.push(
+                entry.phase as u8 | u8::from(entry.is_sticky) << 3 | cause << 4 | u8::from(entry.is_link_down) << 7,
+            );
         }
         bytes
     }
@@ -111,8 +119,17 @@ impl Status {
         let (entries, []) = rest.as_chunks::<ENTRY_BYTES>() else { return None };
         let entry = |&[key @ .., state]: &[u8; ENTRY_BYTES]| {
             let phase = Phase::ALL.into_iter().find(|phase| *phase as u8 == state & 7)?;
-            let cause = Cause::ALL.into_iter().find(|cause| *cause as u8 == state >> 4);
-            Some((Key(u32::from_le_bytes(key)), Entry { phase, is_sticky: state & 8 != 0, cause }))
+            let cause = Cause::ALL.into_iter().find(|cause| *cause as u8 == state >> 4 & 7);
+            Some((
+                Key(u32::from_le_bytes(key)),
+                Entry {
+                    phase,
+                    is_sticky: state & 8 != 0,
+                    cause,
+                    is_link_down: state >= 128,
+                    is_unverified: state >> 4 & 7 == UNVERIFIED,
+                },
+            ))
         };
         let entries = entries.iter().map(entry).collect::<Option<_>>()?;
         Some(Self { is_available: available != 0, revision: u64::from_le_bytes(*revision), entries })

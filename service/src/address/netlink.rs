@@ -1,32 +1,56 @@
 //! Address and route requests to the kernel (rtnetlink).
 
-use std::io::{self, Read};
-use std::net::IpAddr;
-use std::time::Duration;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::ControlFlow;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
 };
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo,
+};
+use netlink_packet_route::link::LinkFlags;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::route::{RouteAttribute, RouteMessage};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Socket;
 
+use super::request::{self, HEADER_BYTES, attribute, field};
+use super::{LIFETIME_MAX_S, host_prefix};
 use crate::definition::Address;
 
-/// The kernel's datagrams are at most 32 KiB.
-const DATAGRAM_MAX_BYTES: usize = 64 << 10;
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The metric of a subnet route that belongs to a floating address. The host's own routes take precedence.
+const FLOATING_METRIC: u32 = 65_000;
+const DUMP_ATTEMPTS: usize = 3;
+/// The size of `struct ifinfomsg`.
+const LINK_HEADER_BYTES: usize = 16;
+const IFLA_IFNAME: u16 = 3;
+const IFLA_CARRIER_CHANGES: u16 = 35;
 
 /// An address that the host has.
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Found {
     pub(super) address: Address,
     pub(super) interface: u32,
     /// The remaining lifetime; `u32::MAX` if it is permanent.
     pub(super) lifetime_s: u32,
+    pub(super) is_link_local: bool,
+    /// Duplicate address detection is in progress.
+    pub(super) is_tentative: bool,
+    /// Duplicate address detection has failed.
+    pub(super) is_duplicate: bool,
+}
+
+impl Found {
+    pub(super) const fn is_floating(&self) -> bool {
+        self.lifetime_s <= LIFETIME_MAX_S
+    }
 }
 
 /// How the host would send to an address.
@@ -35,16 +59,23 @@ pub(super) struct Route {
     pub(super) has_gateway: bool,
 }
 
+/// The state of an interface.
+#[derive(Debug, Clone)]
+pub(super) struct Interface {
+    pub(super) name: String,
+    pub(super) is_up: bool,
+    pub(super) has_carrier: bool,
+    pub(super) carrier_changes: u32,
+}
+
 pub(super) struct Netlink(Socket);
 
 impl Netlink {
     pub(super) fn open() -> io::Result<Self> {
-        let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(Protocol::from(libc::NETLINK_ROUTE)))?;
-        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
-        Ok(Self(socket))
+        request::open(libc::NETLINK_ROUTE).map(Self)
     }
 
-    /// Adds an address, or renews its lifetime.
+    /// Adds an address, or renews its lifetime. Only an IPv6 address that is shorter than /128 gets a route.
     pub(super) fn set(&self, address: Address, interface: u32, lifetime_s: u32) -> io::Result<()> {
         let mut message = address_message(address, interface);
         let mut lifetimes = CacheInfo::default();
@@ -52,11 +83,37 @@ impl Netlink {
         (lifetimes.ifa_valid, lifetimes.ifa_preferred) =
             (lifetime_s, if address.ip.is_ipv6() { 0 } else { lifetime_s });
         message.attributes.push(AddressAttribute::CacheInfo(lifetimes));
-        if address.ip.is_ipv6() {
-            // The lock excludes duplicates, and detection would delay the start by a second.
-            message.header.flags = AddressHeaderFlags::Nodad;
+        let mut flags = AddressFlags::empty();
+        // The lock excludes duplicates, and detection would delay the start by a second.
+        flags.set(AddressFlags::Nodad, address.ip.is_ipv6());
+        if address.prefix == host_prefix(address.ip) {
+            flags |= AddressFlags::Noprefixroute;
+        } else {
+            // With the metric of the host's route, the kernel would give that route this address's lifetime.
+            message.attributes.push(AddressAttribute::RoutePriority(FLOATING_METRIC));
         }
+        message.attributes.push(AddressAttribute::Flags(flags));
         self.request(RouteNetlinkMessage::NewAddress(message), NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, |_| ())
+    }
+
+    /// Adds a route to the subnet of a floating IPv4 address. The kernel deletes the route with the address.
+    pub(super) fn add_subnet_route(&self, source: Ipv4Addr, prefix: u8, interface: u32) -> io::Result<()> {
+        let mask = !u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
+        let mut message = RouteMessage::default();
+        let header = &mut message.header;
+        (header.address_family, header.destination_prefix_length) = (AddressFamily::Inet, prefix);
+        (header.table, header.protocol) = (RouteHeader::RT_TABLE_MAIN, RouteProtocol::Kernel);
+        (header.scope, header.kind) = (RouteScope::Link, RouteType::Unicast);
+        message.attributes = vec![
+            RouteAttribute::Destination(IpAddr::V4(Ipv4Addr::from_bits(source.to_bits() & mask)).into()),
+            RouteAttribute::PrefSource(IpAddr::V4(source).into()),
+            RouteAttribute::Oif(interface),
+            RouteAttribute::Priority(FLOATING_METRIC),
+        ];
+        match self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND, |_| ()) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENETDOWN)) => Ok(()),
+            added => added,
+        }
     }
 
     /// Succeeds if the address or its interface is already gone.
@@ -79,46 +136,83 @@ impl Netlink {
         Ok(self.addresses_like(ip)?.into_iter().find(|found| found.address.ip == ip))
     }
 
-    /// The host's addresses in the family of `ip`.
+    /// The host's addresses in the family of `ip`, in the kernel's order.
     pub(super) fn addresses_like(&self, ip: IpAddr) -> io::Result<Vec<Found>> {
         let mut request = AddressMessage::default();
         request.header.family = family(ip);
         let mut found = Vec::new();
-        self.request(RouteNetlinkMessage::GetAddress(request), NLM_F_DUMP, |reply| {
-            let RouteNetlinkMessage::NewAddress(reply) = reply else { return };
-            let (mut own, mut lifetime_s) = (None, u32::MAX);
-            for attribute in reply.attributes {
-                match attribute {
-                    // On a point-to-point link, `Address` is that of the peer.
-                    AddressAttribute::Local(ip) => own = Some(ip),
-                    AddressAttribute::Address(ip) => own = own.or(Some(ip)),
-                    AddressAttribute::CacheInfo(lifetimes) => lifetime_s = lifetimes.ifa_valid,
-                    _ => {}
-                }
+        for _ in 0..DUMP_ATTEMPTS {
+            found.clear();
+            let is_consistent =
+                self.exchange(&RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP, |reply| {
+                    if let RouteNetlinkMessage::NewAddress(reply) = reply {
+                        found.extend(describe_address(reply));
+                    }
+                })?;
+            if is_consistent {
+                break;
             }
-            let (prefix, interface) = (reply.header.prefix_len, reply.header.index);
-            found.extend(own.map(|ip| Found { address: Address { ip, prefix }, interface, lifetime_s }));
-        })?;
+        }
         Ok(found)
     }
 
+    /// `None`: there is no such interface.
+    pub(super) fn interface(&self, index: u32) -> io::Result<Option<Interface>> {
+        // Parsed here, because a parser of all link attributes fails when a kernel extends one of them.
+        let describe = |reply: &[u8]| {
+            let flags = LinkFlags::from_bits_retain(u32::from_ne_bytes(field(reply, HEADER_BYTES + 8).ok()?));
+            let attributes = reply.get(HEADER_BYTES + LINK_HEADER_BYTES..)?;
+            let name = attribute(attributes, IFLA_IFNAME)?.split(|byte| *byte == 0).next()?;
+            let changes = attribute(attributes, IFLA_CARRIER_CHANGES).and_then(|value| field(value, 0).ok());
+            Some(Interface {
+                name: name.escape_ascii().to_string(),
+                is_up: flags.contains(LinkFlags::Up),
+                has_carrier: flags.contains(LinkFlags::LowerUp) && !flags.contains(LinkFlags::Dormant),
+                carrier_changes: changes.map_or(0, u32::from_ne_bytes),
+            })
+        };
+        let (payload, mut interface) = ([&[0; 4][..], &index.to_ne_bytes(), &[0; 8]].concat(), None);
+        let replied = request::exchange(&self.0, (libc::RTM_GETLINK, NLM_F_ACK), &payload, |reply| {
+            interface = describe(reply);
+            ControlFlow::Continue(())
+        });
+        match replied {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
+            replied => replied.map(|_| interface),
+        }
+    }
+
     pub(super) fn route(&self, ip: IpAddr) -> io::Result<Route> {
-        let mut request = RouteMessage::default();
-        request.header.address_family = family(ip);
-        request.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
-        request.attributes.push(RouteAttribute::Destination(ip.into()));
         let (mut interface, mut has_gateway) = (None, false);
+        for attribute in self.look_up(ip, RouteFlags::empty())?.attributes {
+            match attribute {
+                RouteAttribute::Oif(index) => interface = Some(index),
+                RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => has_gateway = true,
+                _ => {}
+            }
+        }
+        Ok(Route { interface: interface.ok_or(io::ErrorKind::NetworkUnreachable)?, has_gateway })
+    }
+
+    /// The prefix length of the route to `ip`. `None`: the route belongs to a floating address.
+    pub(super) fn route_prefix(&self, ip: IpAddr) -> io::Result<Option<u8>> {
+        let route = self.look_up(ip, RouteFlags::FibMatch)?;
+        let is_floating = route.attributes.contains(&RouteAttribute::Priority(FLOATING_METRIC));
+        Ok((!is_floating).then_some(route.header.destination_prefix_length))
+    }
+
+    fn look_up(&self, ip: IpAddr, flags: RouteFlags) -> io::Result<RouteMessage> {
+        let mut request = RouteMessage::default();
+        (request.header.address_family, request.header.flags) = (family(ip), flags);
+        request.header.destination_prefix_length = host_prefix(ip);
+        request.attributes.push(RouteAttribute::Destination(ip.into()));
+        let mut route = None;
         self.request(RouteNetlinkMessage::GetRoute(request), NLM_F_ACK, |reply| {
-            let RouteNetlinkMessage::NewRoute(reply) = reply else { return };
-            for attribute in reply.attributes {
-                match attribute {
-                    RouteAttribute::Oif(index) => interface = Some(index),
-                    RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => has_gateway = true,
-                    _ => {}
-                }
+            if let RouteNetlinkMessage::NewRoute(reply) = reply {
+                route = Some(reply);
             }
         })?;
-        Ok(Route { interface: interface.ok_or(io::ErrorKind::NetworkUnreachable)?, has_gateway })
+        route.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into())
     }
 
     /// The state of the neighbour entry of `ip`, if there is one.
@@ -141,35 +235,55 @@ impl Netlink {
         self.request(RouteNetlinkMessage::NewNeighbour(message), NLM_F_ACK | NLM_F_CREATE, |_| ())
     }
 
-    /// Sends a request, and passes each reply to `handle` until the acknowledgement or the end of the dump.
     fn request(
         &self,
         message: RouteNetlinkMessage,
         flags: u16,
-        mut handle: impl FnMut(RouteNetlinkMessage),
+        handle: impl FnMut(RouteNetlinkMessage),
     ) -> io::Result<()> {
-        let mut request = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(message));
-        request.header.flags = NLM_F_REQUEST | flags;
-        request.finalize();
-        let mut buffer = vec![0; request.buffer_len()];
-        request.serialize(&mut buffer);
-        self.0.send(&buffer)?;
-        buffer.resize(DATAGRAM_MAX_BYTES, 0);
-        loop {
-            let len = (&self.0).read(&mut buffer)?;
-            let mut rest = buffer.get(..len).unwrap_or_default();
-            while !rest.is_empty() {
-                let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest).map_err(io::Error::other)?;
-                match reply.payload {
-                    NetlinkPayload::InnerMessage(reply) => handle(reply),
-                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
-                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(()),
-                    _ => {}
-                }
-                rest = rest.get((reply.header.length as usize).max(1).next_multiple_of(4)..).unwrap_or_default();
+        self.exchange(&message, flags, handle).map(drop)
+    }
+
+    /// [`request::exchange`] with parsed messages.
+    fn exchange(
+        &self,
+        message: &RouteNetlinkMessage,
+        flags: u16,
+        mut handle: impl FnMut(RouteNetlinkMessage),
+    ) -> io::Result<bool> {
+        let (mut payload, mut malformed) = (vec![0; message.buffer_len()], None);
+        message.serialize(&mut payload);
+        let is_consistent = request::exchange(&self.0, (message.message_type(), flags), &payload, |reply| {
+            match NetlinkMessage::<RouteNetlinkMessage>::deserialize(reply).map(|reply| reply.payload) {
+                Ok(NetlinkPayload::InnerMessage(reply)) => handle(reply),
+                Ok(_) => {}
+                Err(error) => malformed = Some(io::Error::other(error)),
             }
+            ControlFlow::Continue(())
+        })?;
+        malformed.map_or(Ok(is_consistent), Err)
+    }
+}
+
+fn describe_address(message: AddressMessage) -> Option<Found> {
+    let (mut own, mut lifetime_s, header) = (None, u32::MAX, message.header);
+    for attribute in message.attributes {
+        match attribute {
+            // On a point-to-point link, `Address` is that of the peer.
+            AddressAttribute::Local(ip) => own = Some(ip),
+            AddressAttribute::Address(ip) => own = own.or(Some(ip)),
+            AddressAttribute::CacheInfo(lifetimes) => lifetime_s = lifetimes.ifa_valid,
+            _ => {}
         }
     }
+    Some(Found {
+        address: Address { ip: own?, prefix: header.prefix_len },
+        interface: header.index,
+        lifetime_s,
+        is_link_local: header.scope == AddressScope::Link,
+        is_tentative: header.flags.contains(AddressHeaderFlags::Tentative),
+        is_duplicate: header.flags.contains(AddressHeaderFlags::Dadfailed),
+    })
 }
 
 const fn family(ip: IpAddr) -> AddressFamily {

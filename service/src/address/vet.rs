@@ -2,17 +2,29 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use netlink_packet_route::neighbour::NeighbourState;
 
-use super::LIFETIME_MAX_S;
 use super::netlink::Netlink;
+use super::{contains, host_prefix};
 use crate::definition::Address;
 
 /// How long another host may take to reply to an ARP request or a neighbour solicitation.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 const REPLY_POLL: Duration = Duration::from_millis(10);
+/// A DMI attribute, text in it, and the cloud that the text identifies.
+const CLOUDS: [(&str, &str, &str); 8] = [
+    ("sys_vendor", "Amazon EC2", "Amazon EC2"),
+    ("bios_version", "amazon", "Amazon EC2"),
+    ("product_name", "Google Compute Engine", "Google Cloud"),
+    ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77", "Azure"),
+    ("chassis_asset_tag", "OracleCloud.com", "Oracle Cloud"),
+    ("sys_vendor", "Alibaba Cloud", "Alibaba Cloud"),
+    ("sys_vendor", "DigitalOcean", "DigitalOcean"),
+    ("sys_vendor", "Hetzner", "Hetzner's network"),
+];
 
 /// Why an address is probably a mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -34,10 +46,10 @@ pub(crate) fn objection(address: Address) -> io::Result<Option<Objection>> {
     if local.iter().any(|found| found.address.ip == ip) {
         return Ok(Some(Objection::Local));
     }
-    let subnets = local.iter().filter(|found| found.lifetime_s > LIFETIME_MAX_S && contains(found.address, ip));
+    let subnets = local.iter().filter(|found| !found.is_floating() && contains(found.address, ip));
     // A host address adds no route, so it fits any subnet.
     if let Some(prefix) = subnets.map(|found| found.address.prefix).max()
-        && ![prefix, bits(ip).1].contains(&address.prefix)
+        && ![prefix, host_prefix(ip)].contains(&address.prefix)
     {
         return Ok(Some(Objection::Prefix(prefix)));
     }
@@ -45,6 +57,13 @@ pub(crate) fn objection(address: Address) -> io::Result<Option<Objection>> {
         Ok(route) if !route.has_gateway => is_answered(&netlink, ip, route.interface)?.then_some(Objection::Remote),
         _ => Some(Objection::OffLink),
     })
+}
+
+/// Whether `address` names a subnet in which this host has an address of its own. Blocks briefly.
+pub(crate) fn is_in_own_subnet(address: Address) -> bool {
+    let local = Netlink::open().and_then(|netlink| netlink.addresses_like(address.ip)).unwrap_or_default();
+    address.prefix < host_prefix(address.ip)
+        && local.iter().any(|found| !found.is_floating() && contains(found.address, address.ip))
 }
 
 fn is_answered(netlink: &Netlink, ip: IpAddr, interface: u32) -> io::Result<bool> {
@@ -63,15 +82,35 @@ fn is_answered(netlink: &Netlink, ip: IpAddr, interface: u32) -> io::Result<bool
     Ok(false)
 }
 
-/// The address as a number, and its length in bits.
-fn bits(ip: IpAddr) -> (u128, u8) {
-    match ip {
-        IpAddr::V4(ip) => (ip.to_bits().into(), 32),
-        IpAddr::V6(ip) => (ip.to_bits(), 128),
-    }
+/// A warning if this host is a guest of a cloud whose network ignores gratuitous ARP.
+pub(crate) fn cloud_warning(service: &str) -> Option<String> {
+    cloud(Path::new("/sys/class/dmi/id")).map(|cloud| {
+        format!(
+            "this host runs in {cloud}, where gratuitous ARP does not move an address, so clients may not reach it. \
+             Use a load balancer that checks /healthz/service/{service} on each node (-o metrics=), or call the \
+             provider's API when the service starts"
+        )
+    })
 }
 
-fn contains(subnet: Address, ip: IpAddr) -> bool {
-    let ((network, len), (host, _)) = (bits(subnet.ip), bits(ip));
-    (network ^ host).checked_shr(len.saturating_sub(subnet.prefix).into()).unwrap_or(0) == 0
+fn cloud(dmi: &Path) -> Option<&'static str> {
+    let has = |file, text| std::fs::read_to_string(dmi.join(file)).is_ok_and(|value| value.contains(text));
+    CLOUDS.into_iter().find(|(file, text, _)| has(*file, *text)).map(|(.., name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cloud_is_recognised_and_a_hypervisor_of_the_same_vendor_is_not() {
+        let dmi = std::env::temp_dir().join(format!("lunfs-dmi-{}", std::process::id()));
+        assert_eq!(cloud(&dmi), None);
+        std::fs::create_dir(&dmi).unwrap();
+        std::fs::write(dmi.join("sys_vendor"), "Microsoft Corporation\n").unwrap();
+        assert_eq!(cloud(&dmi), None);
+        std::fs::write(dmi.join("chassis_asset_tag"), "7783-7084-3265-9085-8269-3286-77\n").unwrap();
+        assert_eq!(cloud(&dmi), Some("Azure"));
+        std::fs::remove_dir_all(&dmi).unwrap();
+    }
 }

@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use dlm::NodeId;
 
-use crate::catalog::Key;
+use crate::group::Candidate;
 use crate::node::Member;
-use crate::placement::Candidate;
 use crate::status::Status;
 
 /// Peers announce their changes. Polling over the network repairs notifications that a lock recovery has lost.
@@ -72,15 +71,12 @@ impl Peers {
         self.0.values().all(|peer| peer.new_since.is_none_or(|since| since.elapsed() >= FIRST_REPLY_TIMEOUT))
     }
 
-    pub(super) fn candidates(&self, key: Key) -> Vec<Candidate<'_>> {
-        let running_services = self.0.iter().filter_map(|(id, peer)| Some((*id, &peer.name, peer.status.as_ref()?)));
-        running_services
-            .map(|(id, name, status)| Candidate {
-                id,
-                name,
-                is_available: status.is_available,
-                entry: status.entry(key),
-            })
-            .collect()
+    /// The peers that run services.
+    pub(super) fn candidates(&self) -> Vec<Candidate<'_>> {
+        let candidates = self
+            .0
+            .iter()
+            .map(|(id, peer)| Some(Candidate { id: *id, name: &peer.name, status: peer.status.as_ref()? }));
+        candidates.flatten().collect()
     }
 }

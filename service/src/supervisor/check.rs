@@ -12,10 +12,9 @@ use super::launch;
 use super::output::Output;
 use crate::definition::{Check, quoted};
 use crate::health::CHECK_TIMEOUT;
-use crate::protocol::Job;
+use crate::protocol::{Job, Tuning};
 
-const INTERVAL: Duration = Duration::from_secs(2);
-/// The interval until the first check has passed.
+/// The longest interval until the first check has passed.
 const STARTING_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_micros(CHECK_TIMEOUT.0);
 const STATUS_LINE_MAX_BYTES: u64 = 200;
@@ -31,13 +30,12 @@ pub(super) struct Checker {
     attempt: Option<Attempt>,
     /// When the attempt began or, without one, when the last one ended.
     since: Instant,
-    interval: Duration,
+    has_passed: bool,
 }
 
 impl Checker {
-    pub(super) fn of(job: &Job) -> Option<Self> {
-        let check = job.definition.check.as_ref()?.parse().ok()?;
-        Some(Self { check, attempt: None, since: Instant::now(), interval: STARTING_INTERVAL })
+    pub(super) fn of(check: Option<&str>) -> Option<Self> {
+        Some(Self { check: check?.parse().ok()?, attempt: None, since: Instant::now(), has_passed: false })
     }
 
     /// The child that this checker will reap.
@@ -46,9 +44,10 @@ impl Checker {
     }
 
     /// Starts a check if one is due, and returns the result of one that has ended.
-    pub(super) fn poll(&mut self, job: &Job) -> Option<Result<(), String>> {
+    pub(super) fn poll(&mut self, job: &Job, tuning: &Tuning) -> Option<Result<(), String>> {
+        let interval = tuning.check_interval.min(if self.has_passed { Duration::MAX } else { STARTING_INTERVAL });
         let result = match self.attempt.take() {
-            None if self.since.elapsed() < self.interval => return None,
+            None if self.since.elapsed() < interval => return None,
             None => match self.start(job) {
                 Ok(attempt) => {
                     (self.attempt, self.since) = (Some(attempt), Instant::now());
@@ -66,9 +65,7 @@ impl Checker {
             },
         };
         self.since = Instant::now();
-        if result.is_ok() {
-            self.interval = INTERVAL;
-        }
+        self.has_passed |= result.is_ok();
         Some(result)
     }
 
@@ -79,7 +76,8 @@ impl Checker {
             }
             Check::Shell(command) => {
                 let (output, pipe) = Output::collect(None)?;
-                let (pid, _tripwire) = launch::spawn(job, &["/bin/sh".to_owned(), "-c".to_owned(), command], pipe)?;
+                let (pid, _tripwire) =
+                    launch::spawn(job, &["/bin/sh".to_owned(), "-c".to_owned(), command], None, pipe)?;
                 Ok(Attempt::Process { pid, output, _tripwire })
             }
         }
@@ -104,7 +102,26 @@ impl Attempt {
     }
 }
 
+/// A static program would crash in the host's name service modules, so it uses the two that glibc has built in.
+#[cfg(target_env = "gnu")]
+#[allow(unsafe_code)] // The libc crate lacks this function of nss.h.
+fn use_builtin_resolver() {
+    unsafe extern "C" {
+        fn __nss_configure_lookup(database: *const libc::c_char, services: *const libc::c_char) -> libc::c_int;
+    }
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    // SAFETY: both strings are static, and no lookup runs before this has returned.
+    ONCE.call_once(|| unsafe {
+        // The address of the dynamic linker.
+        if libc::getauxval(libc::AT_BASE) == 0 {
+            __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr());
+        }
+    });
+}
+
 fn probe(host: &str, port: u16, request: Option<&str>) -> io::Result<()> {
+    #[cfg(target_env = "gnu")]
+    use_builtin_resolver();
     let mut connected = Err(io::Error::other("the host name has no address"));
     for address in (host, port).to_socket_addrs()? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));

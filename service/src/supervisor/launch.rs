@@ -2,22 +2,40 @@
 //! for its execve(2).
 #![allow(unsafe_code)] // rustix has no `PR_SET_IO_FLUSHER`.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::OsString;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use rustix::process::Pid;
+use serde::{Deserialize, Serialize};
 
 use super::failsafe::Tripwire;
-use crate::protocol::Job;
+use super::user;
+use crate::protocol::{Job, line};
+use crate::runner::Marks;
 use crate::unit::search_path;
 
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
+/// The launcher's go-ahead, on its standard input. The variables are neither visible in its command line nor in effect
+/// while it has the daemon's privileges.
+#[derive(Serialize, Deserialize)]
+struct Setup {
+    marks: Option<Marks>,
+    user: Option<String>,
+    env: BTreeMap<String, String>,
+}
+
 /// Starts `words` as the leader of a new process group. The caller reaps it.
-pub(super) fn spawn(job: &Job, words: &[String], output: io::PipeWriter) -> io::Result<(Pid, Tripwire)> {
+pub(super) fn spawn(
+    job: &Job,
+    words: &[String],
+    marks: Option<Marks>,
+    output: io::PipeWriter,
+) -> io::Result<(Pid, Tripwire)> {
     let mut launcher = Command::new("/proc/self/exe")
         .arg0("lunfs")
         .args(&job.launcher)
@@ -35,16 +53,30 @@ pub(super) fn spawn(job: &Job, words: &[String], output: io::PipeWriter) -> io::
         .spawn()?;
     let pid = Pid::from_child(&launcher);
     let tripwire = Tripwire::arm(pid)?;
-    launcher.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(&[0])?;
+    let setup = Setup { marks, user: job.options.user.clone(), env: job.options.env.clone() };
+    launcher.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(&line(&setup))?;
     Ok((pid, tripwire))
 }
 
-/// The launcher: waits for the supervisor's go-ahead, sheds the daemon's special settings and executes the program.
+/// The launcher: waits for the supervisor's go-ahead, sheds the daemon's special settings, changes the user and
+/// executes the program.
 ///
 /// # Errors
-/// The program cannot be executed, or the supervisor is gone.
+/// The user is unknown, the program cannot be executed, or the supervisor is gone.
 pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallible> {
-    io::stdin().read_exact(&mut [0])?;
+    let setup: Setup = serde_json::from_reader(io::stdin().lock())?;
+    setup.marks.iter().for_each(Marks::apply);
+    shed_daemon_settings()?;
+    let identity = setup.user.as_deref().map(user::switch).transpose()?.unwrap_or_default();
+    Err(Command::new(program).args(arguments).envs(identity).envs(setup.env).stdin(Stdio::null()).exec())
+}
+
+/// Gives a child of the daemon the OOM score, memory reclaim, priority and umask of an ordinary process.
+///
+/// # Errors
+/// The priority cannot be changed.
+#[doc(hidden)]
+pub fn shed_daemon_settings() -> io::Result<()> {
     std::fs::write("/proc/self/oom_score_adj", "0").ok();
     // SAFETY: clears a flag of this thread. It fails only without the privilege that setting the flag needs.
     unsafe { libc::prctl(PR_SET_IO_FLUSHER, 0, 0, 0, 0) };
@@ -52,5 +84,5 @@ pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallib
         rustix::process::setpriority_process(None, 0)?;
     }
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    Err(Command::new(program).args(arguments).stdin(Stdio::null()).exec())
+    Ok(())
 }

@@ -9,13 +9,14 @@ use cluster::id::Tick;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::clock::now;
-use crate::protocol::{Job, Order, Report, line};
+use crate::protocol::{Job, Order, Report, Tuning, line};
 
 pub(super) struct Link {
     socket: BufReader<UnixStream>,
     /// The incomplete last line.
     line: Vec<u8>,
     deadline: Tick,
+    tuning: Tuning,
     is_stop_ordered: bool,
 }
 
@@ -29,7 +30,8 @@ impl Link {
         socket.read_until(b'\n', &mut line)?;
         let Order::Start(job) = serde_json::from_slice(&line)? else { return Err(io::ErrorKind::InvalidData.into()) };
         socket.get_ref().set_nonblocking(true)?;
-        Ok((Self { socket, line: Vec::new(), deadline: Tick(job.deadline), is_stop_ordered: false }, *job))
+        let tuning = Tuning::of(&job.definition, &job.options);
+        Ok((Self { socket, line: Vec::new(), deadline: Tick(job.deadline), tuning, is_stop_ordered: false }, *job))
     }
 
     pub(super) const fn deadline(&self) -> Tick {
@@ -38,6 +40,10 @@ impl Link {
 
     pub(super) fn remaining(&self) -> Duration {
         Duration::from_micros(self.deadline.since(now()).0)
+    }
+
+    pub(super) const fn tuning(&self) -> &Tuning {
+        &self.tuning
     }
 
     pub(super) const fn is_stop_ordered(&self) -> bool {
@@ -57,6 +63,7 @@ impl Link {
             // At the end of the stream, the line is empty or incomplete.
             match serde_json::from_slice(&std::mem::take(&mut self.line)).ok()? {
                 Order::Deadline(deadline) => self.deadline = Tick(deadline),
+                Order::Adjust(tuning) => self.tuning = *tuning,
                 Order::Stop => self.is_stop_ordered = true,
                 Order::Start(_) => return None,
             }

@@ -10,6 +10,7 @@ mod launch;
 mod link;
 mod output;
 mod processes;
+mod user;
 
 use std::convert::Infallible;
 use std::io;
@@ -18,22 +19,20 @@ use std::time::{Duration, Instant};
 
 use self::check::Checker;
 use self::failsafe::KillTimer;
-pub use self::launch::launch;
+pub use self::launch::{launch, shed_daemon_settings};
 use self::link::Link;
 use self::processes::Processes;
 use crate::address::Addresses;
 use crate::definition::Program;
 use crate::protocol::{End, Job, Report};
 use crate::status::Cause;
-use crate::unit::Unit;
+use crate::unit::{Polled, Unit, Watch};
 
 const TICK: Duration = Duration::from_millis(100);
 const STOP_POLL: Duration = Duration::from_millis(5);
 const UNIT_POLL: Duration = Duration::from_secs(1);
 /// A program without a check is ready when it has run this long.
 const READY_AFTER: Duration = Duration::from_millis(300);
-/// The time between SIGTERM and SIGKILL.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Supervises the service that the daemon describes on standard input, until nothing of it is left.
 ///
@@ -55,8 +54,17 @@ pub fn run() -> io::Result<()> {
         unit: None,
     };
     let Err(mut end) = supervisor.serve(&job);
-    if end == End::Stopped {
-        end = supervisor.stop().err().unwrap_or(end);
+    if matches!(end, End::Failed(..)) {
+        supervisor.guard.link.report(&Report::Failing);
+    }
+    // The workers of a command that has lost its main process cannot stop in order, but the members of a unit can.
+    let is_orderly = match end {
+        End::Stopped | End::Failed(Cause::Address, _) => true,
+        End::Failed(..) => supervisor.unit.is_some(),
+        End::Killed => false,
+    };
+    if is_orderly && supervisor.stop() == Err(End::Killed) && end == End::Stopped {
+        end = End::Killed;
     }
     supervisor.kill();
     supervisor.guard.link.report(&Report::Ended(end));
@@ -81,8 +89,13 @@ impl Guard {
         if self.link.is_stop_ordered() && !self.is_stopping {
             return Err(End::Stopped);
         }
-        self.addresses.keep(remaining).map_err(|detail| End::Failed(Cause::Address, detail))
+        let kept = self.addresses.keep(remaining);
+        if self.is_stopping { Ok(()) } else { kept.map_err(|detail| End::Failed(Cause::Address, detail)) }
     }
+}
+
+const fn not_started(detail: String) -> End {
+    End::Failed(Cause::Start, detail)
 }
 
 struct Supervisor {
@@ -94,16 +107,22 @@ struct Supervisor {
 
 impl Supervisor {
     fn serve(&mut self, job: &Job) -> Result<Infallible, End> {
-        self.start(job)?;
-        let mut checker = Checker::of(job);
-        let (started, mut unit_polled, mut is_ready) = (Instant::now(), Instant::now(), false);
+        let mut watch = self.start(job)?;
+        let (mut check, mut checker) = (None, None);
+        let (started, mut unit_polled, mut is_ready) = (Instant::now(), None::<Instant>, false);
         loop {
             self.guard.wait(TICK)?;
-            let checked = checker.as_mut().and_then(|checker| checker.poll(job));
+            let tuning = self.guard.link.tuning();
+            if check != tuning.check {
+                (check, checker) = (tuning.check.clone(), Checker::of(tuning.check.as_deref()));
+                self.guard.link.report(&Report::Checking(check.clone()));
+            }
+            let checked = checker.as_mut().and_then(|checker| checker.poll(job, tuning));
             self.processes.poll(checker.as_ref().and_then(Checker::process))?;
-            if unit_polled.elapsed() >= UNIT_POLL {
-                self.poll_unit()?;
-                unit_polled = Instant::now();
+            let interval = if is_ready || started.elapsed() > UNIT_POLL { UNIT_POLL } else { TICK };
+            if let Some(watch) = watch.as_mut().filter(|_| unit_polled.is_none_or(|at| at.elapsed() >= interval)) {
+                self.poll_unit(watch)?;
+                unit_polled = Some(Instant::now());
             }
             let passes = if checker.is_some() { checked == Some(Ok(())) } else { started.elapsed() >= READY_AFTER };
             if passes && !std::mem::replace(&mut is_ready, true) {
@@ -115,55 +134,86 @@ impl Supervisor {
         }
     }
 
-    fn start(&mut self, job: &Job) -> Result<(), End> {
-        let not_started = |detail| End::Failed(Cause::Start, detail);
+    fn start(&mut self, job: &Job) -> Result<Option<Watch>, End> {
         self.guard.wait(Duration::ZERO)?;
         let added = self.guard.addresses.add(&job.definition.addresses, self.guard.link.remaining());
         added.map_err(|detail| End::Failed(Cause::Address, detail))?;
         match &job.definition.program {
-            Program::Command(words) => self.processes.start(job, words).map_err(|error| not_started(error.to_string())),
+            Program::Command(words) => {
+                self.processes.start(job, words).map(|()| None).map_err(|error| not_started(error.to_string()))
+            }
             Program::Unit(_) => {
                 let unit = job.unit.clone().ok_or_else(|| not_started("systemctl not found".to_owned()))?;
-                let wait = &mut |time| self.guard.wait(time);
-                // A unit whose state is unknown could never be confirmed as stopped.
-                unit.state(wait)?.map_err(not_started)?;
-                self.unit.insert(unit).start(wait)?.map_err(not_started)
+                self.start_unit(unit).map(Some)
             }
         }
     }
 
-    fn poll_unit(&mut self) -> Result<(), End> {
-        let Some(unit) = &self.unit else { return Ok(()) };
+    fn start_unit(&mut self, mut unit: Unit) -> Result<Watch, End> {
         let wait = &mut |time| self.guard.wait(time);
-        let Some(state) = unit.state(wait)?.ok().filter(|state| Unit::is_stopped(state)) else { return Ok(()) };
-        let cause = if unit.is_host_stopping(wait)? { Cause::Shutdown } else { Cause::Exit };
-        Err(End::Failed(cause, format!("unit {} is {state}", unit.name)))
+        // The daemon's sweep logs a failure, and makes up for a missing drop-in.
+        unit.confine(wait)?.ok();
+        // A unit whose state is unknown could never be confirmed as stopped.
+        unit.is_active(wait)?.map_err(not_started)?;
+        self.guard.link.report(&Report::Unit(Box::new(unit.clone())));
+        let (started, name, unit) = (Instant::now(), unit.name.clone(), self.unit.insert(unit));
+        let watch = unit.start(&mut |time| {
+            let timeout = self.guard.link.tuning().unit_start_timeout;
+            if started.elapsed() < timeout {
+                return self.guard.wait(time);
+            }
+            Err(not_started(format!("unit {name} did not start within {} s; see --start-timeout", timeout.as_secs())))
+        });
+        self.guard.link.report(&Report::Unit(Box::new(unit.clone())));
+        watch?.map_err(not_started)
     }
 
-    /// Asks the program to exit, and waits for at most [`STOP_TIMEOUT`]. The addresses stay meanwhile.
+    fn poll_unit(&mut self, watch: &mut Watch) -> Result<(), End> {
+        let Some(unit) = &mut self.unit else { return Ok(()) };
+        let (before, wait) = (unit.clone(), &mut |time| self.guard.wait(time));
+        match unit.poll(watch, wait)? {
+            Polled::Running(processes) => self.processes.arm_tripwires(processes),
+            Polled::Failed(detail) if unit.is_host_stopping(wait)? => return Err(End::Failed(Cause::Shutdown, detail)),
+            Polled::Failed(detail) => return Err(End::Failed(Cause::Exit, detail)),
+        }
+        if *unit != before {
+            self.guard.link.report(&Report::Unit(Box::new(unit.clone())));
+        }
+        Ok(())
+    }
+
+    /// Asks the program to exit. Returns an error at the stop timeout. The addresses stay meanwhile.
     fn stop(&mut self) -> Result<(), End> {
         self.guard.is_stopping = true;
-        if let Some(unit) = &self.unit {
-            if unit.stop(STOP_TIMEOUT, &mut |time| self.guard.wait(time))? {
-                self.unit = None;
-            }
+        let started = Instant::now();
+        let wait = |guard: &mut Guard, time| {
+            if started.elapsed() < guard.link.tuning().stop_timeout { guard.wait(time) } else { Err(End::Stopped) }
+        };
+        if let Some(unit) = &mut self.unit {
+            unit.stop(&mut |time| wait(&mut self.guard, time))?;
+            self.unit = None;
             return Ok(());
         }
-        self.processes.terminate();
-        let started = Instant::now();
-        while !self.processes.have_exited() && started.elapsed() < STOP_TIMEOUT {
-            self.guard.wait(STOP_POLL)?;
+        while !self.processes.have_exited() {
+            // A main process may not pass the signal on, like a shell that waits for a command. Its children then get
+            // the last third of the time.
+            if started.elapsed() < self.guard.link.tuning().stop_timeout * 2 / 3 {
+                self.processes.terminate_mains();
+            } else {
+                self.processes.terminate_all();
+            }
+            wait(&mut self.guard, STOP_POLL)?;
         }
         Ok(())
     }
 
     /// Ends whatever is left.
     fn kill(&mut self) {
+        self.unit.iter().for_each(|unit| _ = unit.kill_processes());
         self.processes.kill();
-        self.unit.iter().for_each(Unit::kill_processes);
         let await_addresses = self.guard.addresses.remove();
         self.guard.timer = None;
-        self.unit.iter().for_each(Unit::kill);
+        self.unit.iter_mut().for_each(Unit::kill);
         await_addresses();
         self.processes.await_exit();
     }

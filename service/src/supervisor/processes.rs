@@ -1,4 +1,8 @@
 //! The processes of a service. The supervisor is a subreaper, so they stay its descendants even if they daemonize.
+//!
+//! The *main* process is the one that the supervisor started. If a main process exits with status 0, the orphans that it
+//! leaves take its place. That follows a double fork, a script that starts several daemons, and a server that replaces
+//! its own executable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,7 +16,9 @@ use rustix::process::{
 use super::failsafe::Tripwire;
 use super::launch;
 use super::output::Output;
+use crate::cgroup::{self, EXIT_TIMEOUT};
 use crate::protocol::{End, Job};
+use crate::runner::Marks;
 use crate::status::Cause;
 
 /// Each tripwire takes two descriptors. Further process groups have none.
@@ -21,21 +27,28 @@ const TRIPWIRES_MAX: usize = 256;
 const SCAN_EVERY: Duration = Duration::from_secs(1);
 /// Programs daemonize during this time, so each poll searches for new process groups.
 const STARTUP: Duration = Duration::from_secs(3);
-/// A killed process never runs again, but its exit can wait for the volume indefinitely.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The process that the supervisor started.
-struct Main {
-    pid: Pid,
-    status: Option<WaitStatus>,
+/// The command of a service.
+struct Command {
+    first: Pid,
     output: Output,
+    marks: Option<Marks>,
     started: Instant,
     scanned: Instant,
 }
 
 #[derive(Default)]
 pub(super) struct Processes {
-    main: Option<Main>,
+    command: Option<Command>,
+    mains: BTreeSet<RawPid>,
+    /// The children that were adopted while their main process was alive.
+    strays: BTreeSet<RawPid>,
+    /// The main process that failed or, if none did, exited last.
+    exit: Option<(Pid, WaitStatus)>,
+    /// The process group of the latest check.
+    check: Option<Pid>,
+    /// The processes that have been sent SIGTERM.
+    terminated: BTreeSet<RawPid>,
     /// By process group.
     tripwires: BTreeMap<RawPid, Tripwire>,
 }
@@ -43,44 +56,66 @@ pub(super) struct Processes {
 impl Processes {
     pub(super) fn start(&mut self, job: &Job, words: &[String]) -> io::Result<()> {
         let (output, pipe) = Output::collect(Some(job.definition.name.clone()))?;
-        let (pid, tripwire) = launch::spawn(job, words, pipe)?;
-        self.tripwires.insert(pid.as_raw_pid(), tripwire);
-        self.main = Some(Main { pid, status: None, output, started: Instant::now(), scanned: Instant::now() });
+        let (first, tripwire) = launch::spawn(job, words, job.marks.clone(), pipe)?;
+        self.tripwires.insert(first.as_raw_pid(), tripwire);
+        self.mains.insert(first.as_raw_pid());
+        let (marks, started) = (job.marks.clone(), Instant::now());
+        self.command = Some(Command { first, output, marks, started, scanned: started });
         Ok(())
     }
 
-    /// Reaps all children except `check`. Returns an error if the command has failed, or has left no process behind.
+    /// Reaps all children except `check`. Returns an error if a main process has failed, or no process is left.
     pub(super) fn poll(&mut self, check: Option<Pid>) -> Result<(), End> {
+        self.check = check.or(self.check);
         let is_empty = self.reap(check);
-        let Some(main) = &mut self.main else { return Ok(()) };
-        if let Some(status) = main.status.filter(|status| is_empty || status.exit_status() != Some(0)) {
-            return Err(End::Failed(Cause::Exit, main.output.describe(status)));
+        let Some(command) = &mut self.command else { return Ok(()) };
+        if let Some((pid, status)) = self.exit.filter(|(_, status)| is_empty || status.exit_status() != Some(0)) {
+            let subject = if pid == command.first { String::new() } else { format!("daemon process {pid}: ") };
+            return Err(End::Failed(Cause::Exit, subject + &command.output.describe(status)));
         }
-        if main.started.elapsed() < STARTUP || main.scanned.elapsed() >= SCAN_EVERY {
-            main.scanned = Instant::now();
-            self.arm_tripwires();
+        if command.started.elapsed() < STARTUP || command.scanned.elapsed() >= SCAN_EVERY {
+            command.scanned = Instant::now();
+            self.arm_tripwires(descendants());
         }
         Ok(())
     }
 
     /// Returns whether there was no child except `check`. A reaped child counts, because it may have left orphans.
     fn reap(&mut self, check: Option<Pid>) -> bool {
-        let children: Vec<Pid> = children(getpid()).into_iter().filter(|child| Some(*child) != check).collect();
-        for child in &children {
-            if let Ok(Some((pid, status))) = waitpid(Some(*child), WaitOptions::NOHANG)
-                && let Some(main) = self.main.as_mut().filter(|main| main.pid == pid)
-            {
-                main.status.get_or_insert(status);
+        let list = || children(getpid()).into_iter().filter(|child| Some(*child) != check).collect::<Vec<_>>();
+        let reap = |child: &Pid| waitpid(Some(*child), WaitOptions::NOHANG).ok().flatten();
+        let found = list();
+        let (mains, others): (Vec<Pid>, Vec<Pid>) =
+            found.iter().partition(|child| self.mains.contains(&child.as_raw_pid()));
+        let exits: Vec<_> = mains.iter().filter_map(reap).collect();
+        if exits.is_empty() {
+            self.strays = others.iter().filter(|child| reap(child).is_none()).map(|child| child.as_raw_pid()).collect();
+            return found.is_empty();
+        }
+        for (pid, status) in exits {
+            self.mains.remove(&pid.as_raw_pid());
+            self.exit = self.exit.filter(|(_, status)| status.exit_status() != Some(0)).or(Some((pid, status)));
+            // The first process may have started daemons long before its exit.
+            if self.command.as_ref().is_some_and(|command| command.first == pid) {
+                self.strays.clear();
             }
         }
-        children.is_empty()
+        let is_of_check = |child: &Pid| self.check.is_some() && getpgid(Some(*child)).ok() == self.check;
+        let orphans: BTreeSet<RawPid> =
+            list().into_iter().filter(|child| !is_of_check(child)).map(Pid::as_raw_pid).collect();
+        self.mains.extend(orphans.difference(&self.strays));
+        if self.mains.is_empty() {
+            self.mains = orphans;
+        }
+        false
     }
 
-    fn arm_tripwires(&mut self) {
+    /// Makes the death of the supervisor kill the process groups of `processes`.
+    pub(super) fn arm_tripwires(&mut self, processes: Vec<Pid>) {
         let exists =
             |group| Pid::from_raw(group).is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH));
         self.tripwires.retain(|group, _| exists(*group));
-        for group in descendants().into_iter().filter_map(|process| getpgid(Some(process)).ok()) {
+        for group in processes.into_iter().filter_map(|process| getpgid(Some(process)).ok()) {
             if self.tripwires.len() < TRIPWIRES_MAX
                 && group != getpid()
                 && !self.tripwires.contains_key(&group.as_raw_pid())
@@ -91,8 +126,18 @@ impl Processes {
         }
     }
 
-    pub(super) fn terminate(&self) {
-        for process in descendants() {
+    /// Sends SIGTERM to the main processes, and so to any other process once its parent has exited.
+    pub(super) fn terminate_mains(&mut self) {
+        self.terminate(self.mains.iter().copied().filter_map(Pid::from_raw).collect());
+    }
+
+    pub(super) fn terminate_all(&mut self) {
+        self.terminate(descendants());
+    }
+
+    /// Signals each process only once, because some programs take a second SIGTERM as an order to abort.
+    fn terminate(&mut self, processes: Vec<Pid>) {
+        for process in processes.into_iter().filter(|process| self.terminated.insert(process.as_raw_pid())) {
             kill_process(process, Signal::TERM).and_then(|()| kill_process(process, Signal::CONT)).ok();
         }
     }
@@ -101,18 +146,10 @@ impl Processes {
         self.reap(None)
     }
 
-    /// Sends SIGKILL to every process. A killed process cannot fork, so the search ends.
+    /// Sends SIGKILL to every process.
     pub(super) fn kill(&mut self) {
         self.tripwires.clear();
-        let (mut killed, mut quiet_rounds) = (BTreeSet::new(), 0);
-        // A process that is reparented during one search is found by the next.
-        while quiet_rounds < 2 {
-            quiet_rounds += 1;
-            for process in descendants().into_iter().filter(|process| killed.insert(process.as_raw_pid())) {
-                kill_process(process, Signal::KILL).ok();
-                quiet_rounds = 0;
-            }
-        }
+        cgroup::kill_all(descendants);
     }
 
     /// Gives killed processes time to release their ports and files.
@@ -122,6 +159,8 @@ impl Processes {
             self.kill();
             std::thread::sleep(Duration::from_millis(2));
         }
+        // The daemon may be gone.
+        self.command.iter().flat_map(|command| &command.marks).for_each(|marks| _ = marks.remove_group());
     }
 }
 

@@ -1,0 +1,252 @@
+//! The operator's commands. They work on any member, whether or not it runs services.
+
+mod report;
+mod review;
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+pub use self::report::{Failure, Item, Overview, Report};
+pub use self::review::Review;
+use crate::catalog::{Catalog, Change, Rejection};
+use crate::definition::{Definition, quoted};
+use crate::edit::{Edit, Effect};
+use crate::event::{Event, Kind};
+use crate::locks::Locks;
+use crate::manager::Manager;
+use crate::node::{Node, View};
+pub use crate::store::LoadError;
+use crate::store::{LOCK_TIMEOUT, REPLY_TIMEOUT, Store};
+
+/// The outcome of an edit.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The effect on each service: first the removed ones, then the others in start order.
+    pub effects: Vec<(String, Effect)>,
+    /// Only for a dry run: the probable mistakes, each with the name of its service if it has one.
+    pub reviews: Vec<(Option<String>, Review)>,
+}
+
+/// Lists and changes the services of a volume. Errors are messages for the operator.
+pub struct Admin {
+    store: Store,
+    manager: Option<Manager>,
+    /// Held during a read for a report, so that blocked reads do not pile up.
+    reading: Arc<Mutex<()>>,
+}
+
+/// An edit that the cluster can carry out.
+struct Draft {
+    previous: Catalog,
+    next: Catalog,
+    /// Why the stored catalog, which the edit replaces as a whole, is unusable.
+    discarded: Option<String>,
+    view: View,
+}
+
+impl Admin {
+    /// `manager` is given if this node runs services.
+    #[must_use]
+    pub fn new(node: Arc<dyn Node>, locks: Arc<Locks>, manager: Option<Manager>) -> Self {
+        Self { store: Store { node, locks }, manager, reading: Arc::default() }
+    }
+
+    /// The reports of [`Self::overview`].
+    ///
+    /// # Errors
+    /// The definitions cannot be read.
+    pub async fn list(&self) -> Result<Vec<Report>, LoadError> {
+        Ok(self.overview().await?.services.into_iter().map(|item| item.report).collect())
+    }
+
+    /// Reports on all services. While the volume is blocked, it uses the manager's copy of the definitions.
+    ///
+    /// # Errors
+    /// The definitions cannot be read.
+    pub async fn overview(&self) -> Result<Overview, LoadError> {
+        let store = self.store.clone();
+        let read = async {
+            let reading = Arc::clone(&self.reading).lock_owned().await;
+            // The task finishes the read even after a timeout.
+            tokio::spawn(async move { (store.load().await, reading).0 }).await
+        };
+        let catalog = match timeout(REPLY_TIMEOUT, read).await {
+            Ok(Ok(loaded)) => Some(loaded?),
+            _ => self.manager.as_ref().and_then(Manager::catalog),
+        };
+        let blocked = "cannot read the service definitions because the volume is blocked; see 'lunfs status'";
+        let catalog = catalog.ok_or_else(|| LoadError::Unreadable(blocked.to_owned()))?;
+        let standby = catalog.standby.iter().cloned().collect();
+        let removed = catalog.handover.iter().filter(|name| catalog.service(name).is_none()).map(|name| quoted(name));
+        let mut overview = Overview {
+            services: Vec::new(),
+            standby,
+            removed: removed.collect(),
+            is_foreign: self.store.is_foreign(&catalog),
+        };
+        if !catalog.services.is_empty() {
+            let view = self.view().map_err(LoadError::Unreadable)?;
+            let survey = self.survey(&view).await;
+            overview.services = catalog.services.iter().map(|it| self.item(&catalog, it, &view, &survey)).collect();
+        }
+        Ok(overview)
+    }
+
+    /// Compares a new service with the members and with this host's network. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Self::change`] would refuse to add it.
+    pub async fn review(&self, definition: &Definition) -> Result<Review, String> {
+        let plan = self.plan(&Edit::Change(Change::Add(definition.clone()))).await.map_err(|it| it.reason)?;
+        Ok(plan.reviews.into_iter().next().map(|(_, review)| review).unwrap_or_default())
+    }
+
+    /// [`Self::edit`] for a [`Change`].
+    ///
+    /// # Errors
+    /// The change is invalid or cannot be stored, or the service has not stopped in time.
+    pub async fn change(&self, change: &Change) -> Result<(), String> {
+        self.edit(&Edit::Change(change.clone())).await.map(drop).map_err(|rejection| rejection.reason)
+    }
+
+    /// The effects and the probable mistakes of an edit. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Self::edit`] would refuse it.
+    pub async fn plan(&self, edit: &Edit) -> Result<Plan, Rejection> {
+        let Draft { previous, next, discarded, view } = &self.draft(edit).await?;
+        let review = async |definition: &Definition| {
+            (Some(definition.name.clone()), self.review_service(definition, previous, view).await)
+        };
+        let definitions = next.services.iter().map(|service| &service.definition);
+        let changed = definitions.filter(|new| previous.service(&new.name).is_none_or(|old| old.definition != **new));
+        let mut reviews = join_all(changed.map(review).collect::<Vec<_>>()).await;
+        if let Edit::Standby { node, .. } = edit {
+            reviews.push((None, self.review_standby(node, previous, next, view).await));
+        }
+        if let Some(error) = discarded {
+            let objections = vec![format!("this discards the definitions on the volume, which are invalid: {error}")];
+            reviews.push((None, Review { objections, ..Review::default() }));
+        }
+        Ok(Plan { effects: next.effects_since(previous), reviews })
+    }
+
+    /// Stores an edit and announces it. Returns when the services that it removes or disables have stopped.
+    ///
+    /// # Errors
+    /// The edit is invalid or cannot be stored, or a service has not stopped in time.
+    pub async fn edit(&self, edit: &Edit) -> Result<Plan, Rejection> {
+        let lock = self.store.lock().await?;
+        let Draft { previous, mut next, discarded, view } = self.draft(edit).await?;
+        next.on_link = review::on_link(&previous, &next).await;
+        let effects = next.effects_since(&previous);
+        if next.revision == previous.revision && discarded.is_none() {
+            drop(lock);
+        } else {
+            self.store.commit(next.clone(), &events(edit, &effects, &view.own.name), lock).await?;
+        }
+        let deadline = Instant::now() + LOCK_TIMEOUT.max(previous.stop_timeout());
+        let is_disabled = |name: &String| matches!(edit, Edit::Change(Change::Disable(disabled)) if disabled == name);
+        let is_stopping = |(name, effect): &&(String, Effect)| {
+            *effect == Effect::Disabled
+                || is_disabled(name)
+                || *effect == Effect::Removed && !next.handover.contains(name)
+        };
+        let stopping: Vec<String> = effects.iter().filter(is_stopping).map(|(name, _)| name.clone()).collect();
+        let still_running = |names: Vec<String>| {
+            format!("the change is stored, but service {} may still be running; see 'lunfs status'", names.join(" or "))
+        };
+        if !self.store.have_stopped(stopping.iter(), deadline - Instant::now()).await {
+            return Err(still_running(stopping).into());
+        }
+        let failed = |error| format!("the change is stored, but has not taken effect yet: {error}");
+        while next.handover != previous.handover && !self.store.end_handover().await.map_err(failed)? {
+            if Instant::now() >= deadline {
+                return Err(still_running(next.handover.into_iter().collect()).into());
+            }
+            tokio::time::sleep(REPLY_TIMEOUT / 100).await;
+        }
+        Ok(Plan { effects, reviews: Vec::new() })
+    }
+
+    async fn draft(&self, edit: &Edit) -> Result<Draft, Rejection> {
+        let (store, view) = (self.store.clone(), self.view()?);
+        let blocked = |_| "cannot read the service definitions; nothing was changed. See 'lunfs status'".to_owned();
+        // The task finishes the read even after a timeout.
+        let loaded = timeout(LOCK_TIMEOUT, tokio::spawn(async move { store.load().await })).await.map_err(blocked)?;
+        let (previous, discarded) = match loaded.map_err(|error| error.to_string())? {
+            Ok(catalog) => (catalog, None),
+            Err(LoadError::Invalid(error)) if matches!(edit, Edit::Apply { prune: true, .. }) => {
+                // The nodes still act on their last valid catalog, and must see a revision that they do not know.
+                let mut last = self.manager.as_ref().and_then(Manager::catalog).unwrap_or_default();
+                let known = self.survey(&view).await.candidates().map(|node| node.status.revision).max();
+                last.revision = known.unwrap_or(0).max(last.revision).wrapping_add(1);
+                (last, Some(error.to_string()))
+            }
+            Err(error) => return Err(error.to_string().into()),
+        };
+        let next = self.negotiate(previous.edited(edit)?.with_handover_from(&previous)?)?;
+        next.encode()?;
+        self.check(edit, &previous, &next, &view).await?;
+        Ok(Draft { previous, next, discarded, view })
+    }
+
+    /// Refuses a catalog that an older member would misread.
+    fn negotiate(&self, catalog: Catalog) -> Result<Catalog, Rejection> {
+        let older = self.store.node.older_members();
+        if older.is_empty() || catalog.is_basic() {
+            return Ok(catalog);
+        }
+        let feature = if !catalog.options.is_empty() {
+            "the options after, user, env, start-timeout, stop-timeout, check-interval and failback-delay need"
+        } else if !catalog.standby.is_empty() {
+            "standby needs"
+        } else if catalog.handover.iter().any(|name| catalog.service(name).is_some()) {
+            "replacing one service with another in a single change needs"
+        } else {
+            return catalog.without_handover();
+        };
+        let older = quoted(&older.join(", "));
+        Err(format!("{feature} lunfs 0.2.0 on all mounted nodes; nothing was changed. Upgrade {older} first").into())
+    }
+
+    fn view(&self) -> Result<View, String> {
+        let view = self.store.node.view();
+        view.ok_or_else(|| "this node is not a cluster member at present; see 'lunfs status'".to_owned())
+    }
+}
+
+/// The events of an edit that the operator has made on `node`.
+fn events(edit: &Edit, effects: &[(String, Effect)], node: &str) -> Vec<Event> {
+    let changed = |service: &String, cause: String| Event::Service {
+        service: service.clone(),
+        kind: Kind::Changed,
+        node: node.to_owned(),
+        previous: None,
+        cause,
+    };
+    match edit {
+        Edit::Standby { node, is_standby } => vec![Event::Standby { node: node.clone(), is_standby: *is_standby }],
+        Edit::Change(Change::Move { name, node }) => {
+            vec![changed(name, format!("the operator has moved it to {node}"))]
+        }
+        Edit::Change(Change::Enable(name)) => vec![changed(name, "the operator has enabled it".to_owned())],
+        Edit::Unmove(name) => vec![changed(name, "the operator has returned it to its priorities".to_owned())],
+        _ => {
+            let verb = |effect| match effect {
+                Effect::Unchanged | Effect::RestartedWithPrerequisite => None,
+                Effect::Restarted | Effect::Changed => Some("edited"),
+                effect => Some(effect.name()),
+            };
+            let event = |(name, effect): &(String, Effect)| {
+                Some(changed(name, format!("the operator has {} it", verb(*effect)?)))
+            };
+            effects.iter().filter_map(event).collect()
+        }
+    }
+}

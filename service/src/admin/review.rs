@@ -1,0 +1,158 @@
+//! Compares an edit with the members of the cluster and with this host's network.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::Admin;
+use crate::address::vet::{self, Objection};
+use crate::catalog::{Catalog, Change, Rejection, Service};
+use crate::definition::{Address, Definition, quoted};
+use crate::edit::Edit;
+use crate::node::{Member, View};
+use crate::runner;
+use crate::store::REPLY_TIMEOUT;
+
+/// The probable mistakes in a valid definition, as one node sees them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Review {
+    /// Reasons to refuse it, unless the operator insists.
+    pub objections: Vec<String>,
+    /// Findings that may be intended.
+    pub warnings: Vec<String>,
+    /// This node may run the service, so its host must meet the service's needs.
+    pub is_candidate: bool,
+}
+
+/// The value of [`Catalog::on_link`] after an edit on this host. Unchanged addresses keep their classification.
+pub(super) async fn on_link(previous: &Catalog, next: &Catalog) -> BTreeSet<IpAddr> {
+    let addresses = |catalog: &Catalog| -> Vec<Address> {
+        catalog.services.iter().flat_map(|service| service.definition.addresses.clone()).collect()
+    };
+    let (old, new, known) = (addresses(previous), addresses(next), previous.on_link.clone());
+    let is_on_link = move |address: &Address| {
+        if old.contains(address) { known.contains(&address.ip) } else { vet::is_in_own_subnet(*address) }
+    };
+    let classify = move || new.into_iter().filter(is_on_link).map(|address| address.ip).collect();
+    tokio::task::spawn_blocking(classify).await.unwrap_or_default()
+}
+
+fn members(view: &View) -> impl Iterator<Item = &Member> {
+    view.peers.iter().chain([&view.own])
+}
+
+/// The addresses of `definition` that no service of `previous` has.
+fn new_addresses(definition: &Definition, previous: &Catalog) -> Vec<Address> {
+    let used = || previous.services.iter().flat_map(|service| &service.definition.addresses);
+    definition.addresses.iter().copied().filter(|address| used().all(|used| used.ip != address.ip)).collect()
+}
+
+fn unknown_node(node: &str, view: &View) -> Option<String> {
+    let names: Vec<&str> = members(view).map(|member| member.name.as_str()).collect();
+    let listed = quoted(&names.join(", "));
+    (!names.contains(&node)).then(|| format!("no mounted node is called {node}; the nodes are {listed}"))
+}
+
+impl Admin {
+    /// Refuses an edit that the cluster cannot carry out.
+    pub(super) async fn check(
+        &self,
+        edit: &Edit,
+        previous: &Catalog,
+        next: &Catalog,
+        view: &View,
+    ) -> Result<(), Rejection> {
+        for definition in next.services.iter().map(|service| &service.definition) {
+            for Address { ip, .. } in new_addresses(definition, previous) {
+                if let Some(member) = members(view).find(|member| member.addresses.contains(&ip)) {
+                    let node = quoted(&member.name);
+                    let reason = format!("address {ip} belongs to node {node}; choose an unused address");
+                    return Err(Rejection::of(&definition.name, "address", reason));
+                }
+            }
+        }
+        self.check_units(previous, next).await?;
+        if let Edit::Change(Change::Move { name, node }) = edit {
+            // A node that has just mounted needs a moment to read the definitions.
+            let is_available = async {
+                while !self.survey(view).await.candidates().any(|it| it.name == node && it.status.is_available) {
+                    tokio::time::sleep(REPLY_TIMEOUT / 10).await;
+                }
+            };
+            if timeout(REPLY_TIMEOUT * 3, is_available).await.is_err() {
+                return Err(format!("node {node} is not available; mount the volume there with -o services").into());
+            }
+            let group = next.groups().into_iter().find(|group| group.iter().any(|it| it.definition.name == *name));
+            let survey = self.survey(view).await;
+            let is_cut_off = |service: &&Service| {
+                let mut targets = survey.candidates().filter(|it| it.name == node);
+                service.enabled && targets.any(|it| it.status.entry(service.key()).is_link_down)
+            };
+            if let Some(service) = group.into_iter().flatten().find(is_cut_off) {
+                let name = &service.definition.name;
+                return Err(format!("the network link of service {name} is down on {node}; nothing was changed").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a new unit that, on this host, has a member in common with another service. Each node repeats this
+    /// check before a start.
+    async fn check_units(&self, previous: &Catalog, next: &Catalog) -> Result<(), Rejection> {
+        let Some(manager) = &self.manager else { return Ok(()) };
+        let (context, previous, next) = (Arc::clone(&manager.context), previous.clone(), next.clone());
+        let find = move || {
+            let is_new =
+                |new: &&Definition| previous.service(&new.name).is_none_or(|old| old.definition.program != new.program);
+            let mut new = next.services.iter().map(|service| &service.definition).filter(is_new);
+            new.find_map(|new| Some(Rejection::of(&new.name, "unit", runner::unit_conflict(&context, new, &next)?)))
+        };
+        tokio::task::spawn_blocking(find).await.ok().flatten().map_or(Ok(()), Err)
+    }
+
+    /// Reviews the parts of `definition` that are new since `previous`.
+    pub(super) async fn review_service(&self, definition: &Definition, previous: &Catalog, view: &View) -> Review {
+        let is_candidate = self.manager.is_some() && definition.allows(&view.own.name);
+        let mut review = Review { is_candidate, ..Review::default() };
+        let listed = previous.service(&definition.name).map(|old| old.definition.nodes.as_slice()).unwrap_or_default();
+        let nodes = definition.nodes.iter().filter(|node| !listed.contains(node));
+        review.warnings.extend(nodes.filter_map(|node| unknown_node(node, view)));
+        if !new_addresses(definition, previous).is_empty() {
+            review.warnings.extend(vet::cloud_warning(&definition.name));
+        }
+        let vet = async |address| (address, tokio::task::spawn_blocking(move || vet::objection(address)).await);
+        for (address, vetted) in join_all(new_addresses(definition, previous).into_iter().map(vet)).await {
+            match vetted.map_err(std::io::Error::other).flatten() {
+                Ok(None) => {}
+                Ok(Some(objection)) => {
+                    let is_binding = is_candidate || objection != Objection::OffLink;
+                    let findings = if is_binding { &mut review.objections } else { &mut review.warnings };
+                    findings.push(format!("address {address} {objection}"));
+                }
+                Err(error) => review.warnings.push(format!("cannot check whether address {address} is free: {error}")),
+            }
+        }
+        review
+    }
+
+    /// Reviews a change of the standby state of `node`.
+    pub(super) async fn review_standby(&self, node: &str, previous: &Catalog, next: &Catalog, view: &View) -> Review {
+        let mut review = Review::default();
+        let is_listed = previous.services.iter().any(|service| service.definition.nodes.iter().any(|it| it == node));
+        if !is_listed && !previous.standby.contains(node) {
+            review.objections.extend(unknown_node(node, view));
+        }
+        let survey = self.survey(view).await;
+        for service in &next.services {
+            if survey.target(previous, service).is_some() && survey.target(next, service).is_none() {
+                review.warnings.push(format!("service {} stops: no other node can run it", service.definition.name));
+            }
+        }
+        review
+    }
+}

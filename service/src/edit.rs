@@ -1,0 +1,254 @@
+//! The changes that an operator can make to a catalog, and their effect on running services.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{Catalog, Change, Rejection, Service, shared};
+use crate::definition::{Invalid, quoted, require, validate_node};
+use crate::options::{Options, Spec};
+
+/// A change of the catalog. It takes effect as a whole or not at all.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Edit {
+    /// A change that 678aa35 has too.
+    Change(Change),
+    /// Adds an enabled service.
+    Add(Box<Spec>),
+    /// Replaces the settings of a service.
+    Set {
+        /// The settings that the operator has seen. The edit is refused if they are outdated.
+        old: Box<Spec>,
+        /// The new settings, with the same name.
+        new: Box<Spec>,
+    },
+    /// Adds or replaces services.
+    Apply {
+        /// Each service, and whether it is enabled. `None` keeps the state of an existing service.
+        services: Vec<(Spec, Option<bool>)>,
+        /// Whether to remove all other services.
+        prune: bool,
+    },
+    /// Returns a service to its priorities.
+    Unmove(String),
+    /// Keeps all services off a node, or ends that.
+    Standby {
+        /// The name of the node.
+        node: String,
+        /// Its new state.
+        is_standby: bool,
+    },
+}
+
+/// The effect of an edit on one service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Effect {
+    /// It is new.
+    Added,
+    /// It stops, and its definition is deleted.
+    Removed,
+    /// It was disabled, and starts.
+    Enabled,
+    /// It stops.
+    Disabled,
+    /// Its settings change, and it restarts.
+    Restarted,
+    /// Its settings stay, but it restarts because a service that it starts after does.
+    RestartedWithPrerequisite,
+    /// Its settings change without a restart. It moves if its priorities call for that.
+    Changed,
+    /// None.
+    Unchanged,
+}
+
+impl Effect {
+    /// The name in output and events.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Added => "added",
+            Self::Removed => "removed",
+            Self::Enabled => "enabled",
+            Self::Disabled => "disabled",
+            Self::Restarted | Self::RestartedWithPrerequisite => "restarted",
+            Self::Changed => "changed",
+            Self::Unchanged => "unchanged",
+        }
+    }
+}
+
+impl Catalog {
+    /// The catalog after `change`.
+    ///
+    /// # Errors
+    /// The service is unknown, or the result would be invalid.
+    pub fn with(&self, change: &Change) -> Result<Self, Invalid> {
+        Ok(self.edited(&Edit::Change(change.clone()))?)
+    }
+
+    /// The catalog after `edit`. It keeps its revision if nothing changes.
+    pub(crate) fn edited(&self, edit: &Edit) -> Result<Self, Rejection> {
+        let mut next = self.clone();
+        next.revision = self.revision.wrapping_add(1);
+        next.apply(edit)?;
+        let next = next.validated()?;
+        let is_same = (&next.services, &next.options, &next.standby) == (&self.services, &self.options, &self.standby);
+        Ok(if is_same { self.clone() } else { next })
+    }
+
+    fn apply(&mut self, edit: &Edit) -> Result<(), Invalid> {
+        let revision = self.revision;
+        match edit {
+            Edit::Change(Change::Add(definition)) => self.add(&Spec::new(definition.clone(), Options::DEFAULT)),
+            Edit::Add(spec) => self.add(spec),
+            Edit::Change(Change::Remove(name)) => {
+                self.find(name)?;
+                self.services.retain(|service| service.definition.name != *name);
+            }
+            Edit::Change(Change::Enable(name)) => {
+                let service = self.find(name)?;
+                (service.enabled, service.reset_at) = (true, revision);
+            }
+            Edit::Change(Change::Disable(name)) => self.find(name)?.enabled = false,
+            Edit::Change(Change::Move { name, node }) => {
+                require!(self.find(name)?.enabled, "service {name} is disabled; enable it first");
+                require!(!self.standby.contains(node), "node {node} is in standby; run 'lunfs unstandby' first");
+                for service in self.group_of(name) {
+                    (service.moved_to, service.moved_at, service.reset_at) = (Some(node.clone()), revision, revision);
+                }
+            }
+            Edit::Unmove(name) => {
+                self.find(name)?;
+                self.group_of(name).for_each(|service| (service.moved_to, service.moved_at) = (None, revision));
+            }
+            Edit::Set { old, new } => {
+                let name = &new.definition.name;
+                let current = self.find(name)?.clone();
+                require!(self.spec(&current) == **old, "service {name} was changed meanwhile; repeat the command");
+                self.replace(new, None)?;
+            }
+            Edit::Apply { services, prune } => {
+                let mut names = BTreeSet::new();
+                for (spec, enabled) in services {
+                    let name = &spec.definition.name;
+                    require!(names.insert(name), "service {} is defined twice", quoted(name));
+                    if self.service(name).is_none() {
+                        self.add(spec);
+                    }
+                    self.replace(spec, *enabled)?;
+                }
+                self.services.retain(|service| !prune || names.contains(&service.definition.name));
+            }
+            Edit::Standby { node, is_standby } => {
+                validate_node(node)?;
+                self.standby.retain(|listed| listed != node);
+                self.standby.extend(is_standby.then(|| node.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, spec: &Spec) {
+        let (definition, reset_at) = (spec.definition.clone(), self.revision);
+        self.options.insert(definition.name.clone(), spec.options.clone());
+        self.services.push(Service { definition, enabled: true, moved_to: None, moved_at: 0, reset_at });
+    }
+
+    fn replace(&mut self, new: &Spec, enabled: Option<bool>) -> Result<(), Invalid> {
+        let (name, revision) = (&new.definition.name, self.revision);
+        let old_options = self.options.insert(name.clone(), new.options.clone()).unwrap_or_default();
+        let service = self.find(name)?;
+        let old = Spec::new(std::mem::replace(&mut service.definition, new.definition.clone()), old_options);
+        let may_fix_a_failure = old.needs_restart_for(new)
+            || old.definition.check != new.definition.check
+            || old.options.start_timeout() != new.options.start_timeout()
+            || !service.enabled && enabled == Some(true);
+        if may_fix_a_failure {
+            service.reset_at = revision;
+        }
+        service.enabled = enabled.unwrap_or(service.enabled);
+        service.moved_to.take_if(|node| !new.definition.allows(node));
+        Ok(())
+    }
+
+    fn find(&mut self, name: &str) -> Result<&mut Service, Invalid> {
+        let found = self.services.iter_mut().find(|service| service.definition.name == name);
+        found.ok_or_else(|| Invalid(format!("no service is called '{}'; see 'lunfs service list'", quoted(name))))
+    }
+
+    fn group_of(&mut self, name: &str) -> impl Iterator<Item = &mut Service> {
+        let group = self.groups().into_iter().find(|group| group.iter().any(|it| it.definition.name == name));
+        let keys: Vec<_> = group.into_iter().flatten().map(Service::key).collect();
+        self.services.iter_mut().filter(move |service| keys.contains(&service.key()))
+    }
+
+    /// Starts or extends the handover, so that no service starts beside an instance of `previous` that it replaces.
+    /// A new program may replace any that is dropped, because two programs can use the same data.
+    pub(crate) fn with_handover_from(mut self, previous: &Self) -> Result<Self, Rejection> {
+        let name = |service: &Service| service.definition.name.clone();
+        let mut handover = std::mem::take(&mut self.handover);
+        for old in &previous.services {
+            let has_new_program = |new: &Service| {
+                previous
+                    .service(&new.definition.name)
+                    .is_none_or(|old| old.definition.program != new.definition.program)
+            };
+            let drops_program = self.service(&old.definition.name).is_some_and(has_new_program);
+            let is_heir = |new: &&Service| {
+                new.key() != old.key()
+                    && (shared(&old.definition, &new.definition).is_some() || drops_program && has_new_program(new))
+            };
+            let heirs: Vec<String> = self.services.iter().filter(is_heir).map(name).collect();
+            if !heirs.is_empty() || self.service(&old.definition.name).is_none() {
+                handover.extend(heirs.into_iter().chain([name(old)]));
+            }
+        }
+        if !handover.is_empty() {
+            let is_new = |new: &&Service| {
+                let old = previous.service(&new.definition.name);
+                old.map(|old| &old.definition).is_none_or(|old| {
+                    old.program != new.definition.program
+                        || new.definition.addresses.iter().any(|address| !old.addresses.contains(address))
+                })
+            };
+            handover.extend(self.services.iter().filter(is_new).map(name));
+        }
+        self.handover = handover;
+        self.validated()
+    }
+
+    /// The catalog without its handover.
+    pub(crate) fn without_handover(mut self) -> Result<Self, Rejection> {
+        self.handover.clear();
+        self.validated()
+    }
+
+    /// The effect on each service of replacing `previous`: first the removed ones, then the others in start order.
+    pub(crate) fn effects_since(&self, previous: &Self) -> Vec<(String, Effect)> {
+        let names = previous.services.iter().map(|service| &service.definition.name);
+        let removed = names.filter(|name| self.service(name).is_none());
+        let mut effects: Vec<_> = removed.map(|name| (name.clone(), Effect::Removed)).collect();
+        for new in self.in_start_order() {
+            let (name, spec) = (&new.definition.name, self.spec(new));
+            let follows = effects.iter().any(|(other, effect)| {
+                let starts = matches!(effect, Effect::Added | Effect::Restarted | Effect::RestartedWithPrerequisite);
+                starts && spec.options.after.contains(other)
+            });
+            let effect = match previous.service(name).map(|old| (old.enabled, previous.spec(old))) {
+                None => Effect::Added,
+                Some((false, _)) if new.enabled => Effect::Enabled,
+                Some((true, _)) if !new.enabled => Effect::Disabled,
+                Some((true, old)) if old == spec && follows => Effect::RestartedWithPrerequisite,
+                Some((true, old)) if old.needs_restart_for(&spec) || follows => Effect::Restarted,
+                Some((_, old)) if old != spec => Effect::Changed,
+                Some(_) => Effect::Unchanged,
+            };
+            effects.push((name.clone(), effect));
+        }
+        effects
+    }
+}

@@ -1,0 +1,416 @@
+//! The manager's event loop.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dlm::NodeId;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+
+use super::Context;
+use super::peers::Peers;
+use super::reload::Reload;
+use super::resources::{Instance, Resources};
+use crate::address::connections::replication::Replication;
+use crate::address::link::Links;
+use crate::catalog::{Catalog, Key, Service};
+use crate::clock::now;
+use crate::definition::Program;
+use crate::event::{Event, Kind};
+use crate::locks::{Beacon, Claim, Locks};
+use crate::node::View;
+use crate::placement::Action;
+use crate::protocol::End;
+use crate::runner;
+use crate::scheduler::{Input, Scheduler, Slot};
+use crate::status::Status;
+use crate::store::{LoadError, REPLY_TIMEOUT, Store};
+
+const TICK: Duration = Duration::from_millis(250);
+
+pub(super) enum Message {
+    Loaded(Result<Catalog, LoadError>),
+    HandoverAttempted,
+    Polled(NodeId, Option<Status>),
+    Cleaned(Vec<Program>),
+    Swept(Key, Program),
+    LinksChecked(Key, Links, Option<String>),
+    Health(Key, bool, Option<String>),
+    Ended(Key, End),
+    Drain(oneshot::Sender<()>),
+    Resume,
+    Exit,
+}
+
+pub(super) struct Task {
+    context: Arc<Context>,
+    store: Store,
+    messages: mpsc::UnboundedSender<Message>,
+    reload: Reload,
+    is_ending_handover: bool,
+    /// The programs that were defined when this host was last cleaned of all others.
+    cleaned: Option<Vec<Program>>,
+    is_cleaning: bool,
+    epoch: Option<u64>,
+    /// The end of the last stall, or the start of the epoch.
+    stable_since: Instant,
+    /// The identity after which the beacons are named.
+    incarnation: Option<NodeId>,
+    name: String,
+    peers: Peers,
+    scheduler: Scheduler,
+    resources: BTreeMap<Key, Resources>,
+    beacons: Vec<Claim>,
+    replication: Replication,
+    /// The peers that were there first have replied and the links are checked, so this node knows where services belong.
+    has_surveyed: bool,
+    runs_services: bool,
+    /// Set while this node is drained, with the callers that wait for that.
+    drain: Option<Vec<oneshot::Sender<()>>>,
+}
+
+impl Task {
+    pub(super) fn new(context: Arc<Context>, locks: Arc<Locks>, messages: mpsc::UnboundedSender<Message>) -> Self {
+        Self {
+            store: Store { node: Arc::clone(&context.node), locks },
+            context,
+            messages,
+            reload: Reload::default(),
+            is_ending_handover: false,
+            cleaned: None,
+            is_cleaning: false,
+            epoch: None,
+            stable_since: Instant::now(),
+            incarnation: None,
+            name: String::new(),
+            peers: Peers::default(),
+            scheduler: Scheduler::default(),
+            resources: BTreeMap::new(),
+            beacons: Vec::new(),
+            replication: Replication::default(),
+            has_surveyed: false,
+            runs_services: false,
+            drain: None,
+        }
+    }
+
+    pub(super) async fn run(mut self, mut messages: mpsc::UnboundedReceiver<Message>) {
+        while !self.context.interlock.is_closed() {
+            // A node that is resuming after an eviction is not a member for a moment.
+            if let Some(view) = self.context.node.view() {
+                self.refresh(&view);
+                self.place(&view);
+            }
+            tokio::select! {
+                message = messages.recv() => match message {
+                    Some(Message::Exit) | None => break,
+                    Some(message) => self.handle(message),
+                },
+                () = self.store.locks.changed() => {}
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+        // Before the channel closes, which `exit` waits for.
+        drop(self);
+    }
+
+    fn handle(&mut self, message: Message) {
+        match message {
+            Message::Loaded(loaded) => {
+                let is_new = self.reload.end(loaded.as_ref().err());
+                match loaded {
+                    Ok(catalog) => *self.context.catalog.lock() = Some(Arc::new(catalog)),
+                    Err(error) if is_new => {
+                        tracing::error!(%error, "cannot load the service definitions; keeping the previous ones");
+                    }
+                    Err(_) => {}
+                }
+            }
+            Message::HandoverAttempted => self.is_ending_handover = false,
+            Message::Polled(peer, status) => {
+                let own = self.context.catalog.lock().as_ref().map(|catalog| catalog.revision);
+                if self.peers.on_reply(peer, status).is_some_and(|revision| Some(revision) != own) {
+                    self.reload.request();
+                }
+            }
+            Message::Cleaned(programs) => (self.cleaned, self.is_cleaning) = (Some(programs), false),
+            Message::Swept(key, program) => self.resources.entry(key).or_default().end_sweep(program),
+            Message::LinksChecked(key, links, problem) => {
+                self.resources.entry(key).or_default().end_link_check(links);
+                self.set_link_problem(key, problem);
+            }
+            Message::Health(key, is_healthy, check) => {
+                if let Some(slot) = self.scheduler.slots.get_mut(&key) {
+                    slot.placement.is_unverified &= is_healthy && check != slot.spec.definition.check;
+                    slot.placement.set_healthy(is_healthy);
+                }
+            }
+            Message::Ended(key, end) => self.on_end(key, end),
+            Message::Drain(waiter) => self.drain.get_or_insert_default().push(waiter),
+            Message::Resume => self.drain = None,
+            Message::Exit => {}
+        }
+    }
+
+    fn set_link_problem(&mut self, key: Key, problem: Option<String>) {
+        let Some(slot) = self.scheduler.slots.get_mut(&key) else { return };
+        if std::mem::replace(&mut slot.placement.is_link_down, problem.is_some()) != problem.is_some() {
+            let service = &slot.spec.definition.name;
+            match problem {
+                Some(problem) => tracing::warn!(service, problem, "this node cannot serve a floating address"),
+                None => tracing::info!(service, "this node can serve the floating addresses again"),
+            }
+        }
+    }
+
+    fn on_end(&mut self, key: Key, end: End) {
+        self.resources.entry(key).or_default().instance = None;
+        self.scheduler.on_end(key, &end, &self.name, now());
+        if let (End::Failed(cause, detail), Some(slot)) = (end, self.scheduler.slots.get(&key)) {
+            let service = &slot.spec.definition.name;
+            tracing::warn!(service, %cause, %detail, "service failed");
+            self.context.failures.lock().insert(key, detail);
+            if slot.placement.has_given_up() {
+                tracing::error!(
+                    service,
+                    "service gave up on this node; fix the cause, then run 'lunfs service enable'"
+                );
+            }
+        }
+        self.record_events();
+    }
+
+    fn record_events(&mut self) {
+        for event in self.scheduler.events.drain(..) {
+            if !matches!(event, Event::Service { kind: Kind::Failed | Kind::GaveUp, .. }) {
+                tracing::info!("{event}");
+            }
+            self.context.node.record(&event);
+        }
+    }
+
+    /// Starts the reads that bring the catalog and the peers' status up to date.
+    fn refresh(&mut self, view: &View) {
+        let locks = Arc::clone(&self.store.locks);
+        self.replication.refresh(view, &locks);
+        let notices = locks.take_notices();
+        self.name.clone_from(&view.own.name);
+        self.peers.set_members(&view.peers);
+        notices.changed_peers.into_iter().for_each(|peer| self.peers.invalidate(peer));
+        if view.is_stalled || self.epoch != Some(view.epoch) {
+            self.stable_since = Instant::now();
+        }
+        for peer in self.peers.begin_polls(self.stable_since.elapsed()) {
+            let reply = locks.glimpse(peer, Beacon::Status);
+            self.spawn(async move { Message::Polled(peer, reply.await) });
+        }
+        // A node may have died between changing the catalog and announcing the change.
+        if self.epoch.replace(view.epoch) != Some(view.epoch) || notices.catalog_changed {
+            self.reload.request();
+        }
+        if self.incarnation.replace(view.own.id) != Some(view.own.id) {
+            self.beacons = Beacon::ALL.map(|beacon| locks.claim_beacon(view.own.id, beacon)).into();
+        }
+        self.resources.values_mut().for_each(|resources| resources.notice_grant(&mut self.reload));
+        // A change between the first read and the grant of the beacons would go unnoticed.
+        if self.beacons.iter().all(Claim::is_granted) && self.reload.begin() {
+            let store = self.store.clone();
+            self.spawn(async move { Message::Loaded(store.load().await) });
+        }
+    }
+
+    /// Carries out the scheduler's decisions, and publishes the result.
+    fn place(&mut self, view: &View) {
+        let catalog = self.context.catalog.lock().clone();
+        if let Some(catalog) = catalog {
+            self.follow(&catalog);
+            let status = self.schedule(&catalog, view);
+            self.record_events();
+            if self.store.locks.publish(status) {
+                view.peers.iter().for_each(|peer| drop(self.store.locks.glimpse(peer.id, Beacon::PeerChanged)));
+            }
+        }
+        let runs_services = self.scheduler.slots.values().any(|slot| !slot.placement.is_idle());
+        if std::mem::replace(&mut self.runs_services, runs_services) != runs_services {
+            self.context.node.set_runs_services(runs_services);
+        }
+        if let Some(waiters) = self.drain.as_mut().filter(|_| !runs_services) {
+            waiters.clear();
+        }
+    }
+
+    /// Passes the catalog on to the scheduler and the supervisors, and starts the checks of this host that are due.
+    fn follow(&mut self, catalog: &Catalog) {
+        self.scheduler.follow(catalog);
+        self.resources.retain(|key, resources| self.scheduler.slots.contains_key(key) || !resources.is_quiet());
+        self.context.failures.lock().retain(|key, _| self.scheduler.slots.contains_key(key));
+        self.clean_host();
+        let mut knows_links = true;
+        for key in catalog.services.iter().map(Service::key) {
+            let (resources, slot) = (self.resources.entry(key).or_default(), self.scheduler.slots.get_mut(&key));
+            if let Some((instance, slot)) = resources.instance.as_ref().zip(slot)
+                && !slot.is_outdated()
+                && *instance.spec.borrow() != slot.spec
+            {
+                let (old, check) = (instance.spec.send_replace(slot.spec.clone()), &slot.spec.definition.check);
+                if old.definition.check != *check {
+                    slot.placement.is_unverified = check.is_some();
+                }
+            }
+            self.sweep(key, catalog);
+            knows_links &= self.check_links(key, catalog);
+        }
+        self.has_surveyed |= self.peers.are_known() && knows_links && self.cleaned.is_some();
+        if !catalog.handover.is_empty() && !std::mem::replace(&mut self.is_ending_handover, true) {
+            self.attempt_handover();
+        }
+    }
+
+    /// Stops the unit of a service if it is active on this host without a supervisor.
+    fn sweep(&mut self, key: Key, catalog: &Catalog) {
+        let Some((resources, Slot { spec, .. })) = self.resources.get_mut(&key).zip(self.scheduler.slots.get(&key))
+        else {
+            return;
+        };
+        // During a handover, the unit may still belong to another service.
+        let may_sweep = !catalog.handover.contains(&spec.definition.name) && !self.is_cleaning;
+        if may_sweep && resources.begin_sweep(&spec.definition.program) {
+            let (context, spec, messages) = (Arc::clone(&self.context), spec.clone(), self.messages.clone());
+            spawn_blocking(move || {
+                runner::stop_stray_unit(&context, &spec);
+                messages.send(Message::Swept(key, spec.definition.program)).ok();
+            });
+        }
+    }
+
+    /// Starts a check of the links of a service if one is due, and returns whether their state is known.
+    fn check_links(&mut self, key: Key, catalog: &Catalog) -> bool {
+        let Some((resources, slot)) = self.resources.get_mut(&key).zip(self.scheduler.slots.get(&key)) else {
+            return true;
+        };
+        let addresses = slot.spec.definition.addresses.clone();
+        if addresses.is_empty() || !slot.spec.definition.allows(&self.name) {
+            self.set_link_problem(key, None);
+            return true;
+        }
+        if let Some(mut links) = resources.begin_link_check() {
+            links.on_link.clone_from(&catalog.on_link);
+            let (messages, is_owner) = (self.messages.clone(), slot.placement.entry().phase.is_owner());
+            spawn_blocking(move || {
+                let problem = links.problem(&addresses, is_owner);
+                messages.send(Message::LinksChecked(key, links, problem)).ok();
+            });
+        }
+        resources.has_checked_links()
+    }
+
+    /// Removes what former services have left on this host, once no instance and no sweep of them is in progress.
+    fn clean_host(&mut self) {
+        let slots = || self.scheduler.slots.values();
+        let programs: Vec<Program> = slots().map(|slot| slot.spec.definition.program.clone()).collect();
+        let is_busy =
+            self.is_cleaning || slots().any(Slot::is_outdated) || self.resources.values().any(Resources::is_sweeping);
+        if is_busy || self.cleaned.as_ref() == Some(&programs) {
+            return;
+        }
+        self.is_cleaning = true;
+        let specs: Vec<_> = slots().map(|slot| slot.spec.clone()).collect();
+        let (context, messages) = (Arc::clone(&self.context), self.messages.clone());
+        spawn_blocking(move || {
+            runner::clean_host(&context, &specs);
+            messages.send(Message::Cleaned(programs)).ok();
+        });
+    }
+
+    fn attempt_handover(&self) {
+        let store = self.store.clone();
+        self.spawn(async move {
+            match store.end_handover().await {
+                // This node may have missed the notification.
+                Ok(true) => store.locks.notify_catalog_changed(),
+                Ok(false) => {}
+                Err(error) => tracing::debug!(error, "cannot end the handover between services"),
+            }
+            drop(store);
+            tokio::time::sleep(REPLY_TIMEOUT).await;
+            Message::HandoverAttempted
+        });
+    }
+
+    /// Returns the status to publish.
+    fn schedule(&mut self, catalog: &Catalog, view: &View) -> Status {
+        let all_peers = std::mem::take(&mut self.peers);
+        let peers = all_peers.candidates();
+        let startable: Vec<Key> = self
+            .resources
+            .iter()
+            .filter(|(key, resources)| {
+                let service = catalog.services.iter().find(|service| service.key() == **key);
+                service.is_some_and(|service| resources.may_start(service, &self.reload, &peers))
+            })
+            .map(|(key, _)| *key)
+            .collect();
+        let mut input = Input {
+            catalog,
+            id: view.own.id,
+            name: &view.own.name,
+            is_available: view.has_lease && self.has_surveyed && *self.context.deadline.borrow() > now(),
+            is_draining: self.drain.is_some(),
+            peers: &peers,
+            startable,
+            now: now(),
+        };
+        while let Some((key, action)) = self.scheduler.step(&input) {
+            input.startable.retain(|startable| *startable != key);
+            self.perform(key, action);
+        }
+        let mut status = self.scheduler.status(&input);
+        // See `Resources::may_start`.
+        status.entries.retain(|key, entry| {
+            let known = self.resources.get(key).zip(self.scheduler.slots.get(key));
+            entry.phase.is_owner() || known.is_some_and(|(it, slot)| it.is_swept(&slot.spec.definition.program))
+        });
+        self.peers = all_peers;
+        status
+    }
+
+    fn perform(&mut self, key: Key, action: Action) {
+        let (Some(resources), Some(slot)) = (self.resources.get_mut(&key), self.scheduler.slots.get(&key)) else {
+            return;
+        };
+        match action {
+            Action::Request => resources.claim = Some(Arc::new(self.store.locks.claim_service(key))),
+            Action::Release => resources.release(),
+            Action::Stop => resources.instance.iter_mut().for_each(|instance| instance.stop = None),
+            Action::Start => {
+                let ((stop, stopped), (spec, edits)) = (oneshot::channel(), watch::channel(slot.spec.clone()));
+                resources.instance = Some(Instance { spec, stop: Some(stop) });
+                let (messages, claim) = (self.messages.clone(), resources.claim.clone());
+                let set_healthy = move |is_healthy, check| _ = messages.send(Message::Health(key, is_healthy, check));
+                let run = runner::run(Arc::clone(&self.context), edits, self.name.clone(), stopped, set_healthy);
+                let run = Arc::clone(&self.replication.connections).track(slot.spec.definition.addresses.clone(), run);
+                let cause =
+                    "it was killed, because its supervision had lapsed or the node could have been evicted".to_owned();
+                let (killed, node) = (slot.event(Kind::Stopped, &self.name, cause), Arc::clone(&self.context.node));
+                // The daemon saves its last events once the interlock is idle.
+                let permit = self.context.interlock.permit();
+                self.spawn(async move {
+                    let end = run.await;
+                    // Not in `on_end`: after an eviction, the manager has exited by now.
+                    if end == End::Killed {
+                        tracing::warn!("{killed}");
+                        node.record(&killed);
+                    }
+                    drop((permit, claim, node));
+                    Message::Ended(key, end)
+                });
+            }
+        }
+    }
+
+    fn spawn(&self, work: impl Future<Output = Message> + Send + 'static) {
+        let messages = self.messages.clone();
+        tokio::spawn(async move { messages.send(work.await).ok() });
+    }
+}

@@ -1,0 +1,305 @@
+//! Decides when this node requests, runs and releases each service. A state machine without I/O or a clock.
+//!
+//! All nodes rank the candidates for a [`Group`] by the same rule. The best one requests the locks; an owner yields once
+//! a better node is waiting. Views that disagree can delay a start, but the locks keep them from causing a second
+//! instance.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cluster::id::Tick;
+use dlm::NodeId;
+
+use crate::catalog::{Catalog, Key, Service};
+use crate::event::{Event, Kind};
+use crate::group::{Candidate, Group};
+use crate::options::Spec;
+use crate::placement::{Action, FAILURES_MAX, Goal, Placement, Situation};
+use crate::protocol::End;
+use crate::status::{Phase, Status};
+
+/// The input of one step.
+pub(crate) struct Input<'a> {
+    pub(crate) catalog: &'a Catalog,
+    pub(crate) id: NodeId,
+    pub(crate) name: &'a str,
+    /// This node could start a service now.
+    pub(crate) is_available: bool,
+    /// This node is about to unmount, or to restart its daemon.
+    pub(crate) is_draining: bool,
+    pub(crate) peers: &'a [Candidate<'a>],
+    /// The services whose lock this node has, and whose start nothing else delays.
+    pub(crate) startable: Vec<Key>,
+    pub(crate) now: Tick,
+}
+
+impl<'a> Input<'a> {
+    const fn own(&self, status: &'a Status) -> Candidate<'a> {
+        Candidate { id: self.id, name: self.name, status }
+    }
+}
+
+/// One service on this node.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    /// The latest settings. A removed service keeps its last ones until it has stopped.
+    pub(crate) spec: Spec,
+    pub(crate) placement: Placement,
+    /// The settings with which the supervisor was started.
+    running: Option<Spec>,
+    /// The last move and the last reset that this node has taken into account.
+    moved_at: u64,
+    reset_at: u64,
+    /// The operator has moved the service, and the move has not ended yet.
+    is_moving: bool,
+    /// The node that would get the service but for the failback delay, and since when.
+    outranked: Option<(NodeId, Tick)>,
+    /// The peer that had the service last, unless it has run here since.
+    previous: Option<(NodeId, String)>,
+    /// The cause of the next start, and of the stop in progress.
+    start_cause: String,
+    stop_cause: String,
+}
+
+/// The services of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Scheduler {
+    pub(crate) slots: BTreeMap<Key, Slot>,
+    /// For the event log. The caller takes them.
+    pub(crate) events: Vec<Event>,
+}
+
+impl Scheduler {
+    /// Creates the slots of new services, updates the others, and drops those of removed services once they are idle.
+    pub(crate) fn follow(&mut self, catalog: &Catalog) {
+        self.slots.retain(|_, slot| catalog.service(&slot.spec.definition.name).is_some() || !slot.placement.is_idle());
+        for service in &catalog.services {
+            let slot = self.slots.entry(service.key()).or_insert_with(|| Slot::new(catalog.spec(service), service));
+            slot.spec = catalog.spec(service);
+            if std::mem::replace(&mut slot.reset_at, service.reset_at) != service.reset_at {
+                slot.placement.forget_failures();
+            }
+            if std::mem::replace(&mut slot.moved_at, service.moved_at) != service.moved_at {
+                (slot.placement.is_sticky, slot.is_moving) = (false, true);
+            }
+        }
+    }
+
+    /// The status to publish.
+    pub(crate) fn status(&self, input: &Input<'_>) -> Status {
+        let entry = |service: &Service| Some((service.key(), self.slots.get(&service.key())?.placement.entry()));
+        Status {
+            is_available: input.is_available && !input.is_draining,
+            revision: input.catalog.revision,
+            entries: input.catalog.services.iter().filter_map(entry).collect(),
+        }
+    }
+
+    /// Returns the next action. Call it until there is none.
+    pub(crate) fn step(&mut self, input: &Input<'_>) -> Option<(Key, Action)> {
+        let mut goals = BTreeMap::new();
+        for group in Group::all(input.catalog).iter().filter(|_| !input.is_draining) {
+            self.retry_as_last_resort(group, input);
+            self.set_goals(group, input, &mut goals);
+        }
+        let active = self.slots.values().filter(|slot| slot.placement.has_supervisor());
+        let needed: Vec<String> = active.flat_map(|slot| slot.spec.options.after.clone()).collect();
+        for (key, slot) in &mut self.slots {
+            let goal = goals.remove(key).unwrap_or_else(|| {
+                (slot.previous, slot.start_cause) = (None, String::new());
+                Goal::Leave(why_unwanted(&slot.spec.definition.name, input))
+            });
+            let situation = Situation {
+                goal: &goal,
+                may_start: input.is_available && input.startable.contains(key),
+                has_active_dependent: needed.contains(&slot.spec.definition.name),
+                now: input.now,
+            };
+            if let Some(action) = slot.placement.step(situation) {
+                self.events.extend(slot.on_action(action, goal, input));
+                return Some((*key, action));
+            }
+        }
+        None
+    }
+
+    /// The supervisor of a service has ended on this node, which is called `node`.
+    pub(crate) fn on_end(&mut self, key: Key, end: &End, node: &str, now: Tick) {
+        let Some(slot) = self.slots.get_mut(&key) else { return };
+        let failure = if let End::Failed(cause, _) = end { Some(*cause) } else { None };
+        slot.placement.on_end(failure, now);
+        slot.running = None;
+        let stop_cause = std::mem::take(&mut slot.stop_cause);
+        match failure {
+            Some(cause) => {
+                slot.start_cause = "it is restarted after a failure".to_owned();
+                self.events.push(slot.event(Kind::Failed, node, cause.to_string()));
+            }
+            None if *end == End::Stopped => self.events.push(slot.event(Kind::Stopped, node, stop_cause)),
+            // The manager records a kill, which it may not outlive.
+            None => slot.start_cause = "it is restarted after a kill".to_owned(),
+        }
+        if let Some(cause) = failure.filter(|_| slot.placement.has_given_up()) {
+            let cause = format!("{cause}, and a node tries at most {FAILURES_MAX} times");
+            self.events.push(slot.event(Kind::GaveUp, node, cause));
+        }
+    }
+
+    /// Lets a service that no other node can run try again, unless that would move the rest of its group.
+    fn retry_as_last_resort(&mut self, group: &Group<'_>, input: &Input<'_>) {
+        if input.peers.iter().any(|peer| group.is_on(*peer)) {
+            return;
+        }
+        for key in group.members.iter().map(|service| service.key()) {
+            let can_run = |peer: &Candidate<'_>| group.admits(*peer) && group.runnable_on(*peer).contains(&key);
+            if let Some(slot) = self.slots.get_mut(&key).filter(|slot| slot.placement.is_retry_due(input.now))
+                && !input.peers.iter().any(can_run)
+            {
+                slot.placement.forget_failures();
+            }
+        }
+    }
+
+    /// Returns the best node, and decides whether this node keeps the group from a node of higher priority.
+    fn choose(&mut self, group: &Group<'_>, input: &Input<'_>) -> Option<NodeId> {
+        let best = |own: &Status| group.best(input.peers.iter().copied().chain([input.own(own)])).map(|node| node.id);
+        let mut status = self.status(input);
+        let chosen = best(&status);
+        status.entries.values_mut().for_each(|entry| entry.is_sticky = false);
+        let rival = best(&status).filter(|id| *id != input.id);
+        // The target of a move may not have cleared its failures yet.
+        let moved_at = group.last_moved().map_or(0, |service| service.moved_at);
+        let may_stick = chosen == Some(input.id) && input.peers.iter().all(|peer| peer.status.revision >= moved_at);
+        let delay = group.failback_delay();
+        for service in &group.members {
+            let Some(slot) = self.slots.get_mut(&service.key()) else { continue };
+            let known = slot.outranked.filter(|(id, _)| Some(*id) == rival);
+            slot.outranked = known.or_else(|| rival.map(|id| (id, input.now)));
+            let waited = slot.outranked.map_or(Duration::ZERO, |(_, at)| Duration::from_micros(input.now.since(at).0));
+            slot.placement.is_sticky = may_stick && delay.is_none_or(|delay| waited < delay);
+        }
+        best(&self.status(input))
+    }
+
+    fn set_goals(&mut self, group: &Group<'_>, input: &Input<'_>, goals: &mut BTreeMap<Key, Goal>) {
+        let best = self.choose(group, input);
+        let status = self.status(input);
+        let (own, successor) = (input.own(&status), input.peers.iter().copied().find(|peer| Some(peer.id) == best));
+        let is_link_down = group.members.iter().any(|service| status.entry(service.key()).is_link_down);
+        // Yielding to a node that does not wait for the lock yet would prolong the outage. A node with another
+        // revision may have misjudged its rank.
+        let is_successor_ready = successor.is_some_and(|successor| {
+            is_link_down || group.is_awaited_by(successor) && successor.status.revision == status.revision
+        });
+        let runnable = group.runnable_on(own);
+        for service in &group.members {
+            let key = service.key();
+            let unready = input.catalog.prerequisites(service).find(|prerequisite| {
+                let is_ready = self.slots.get(&prerequisite.key()).is_some_and(|slot| slot.placement.is_ready());
+                !(is_ready && matches!(goals.get(&prerequisite.key()), Some(Goal::Run | Goal::Keep)))
+            });
+            let Some(slot) = self.slots.get_mut(&key) else { continue };
+            slot.watch_owner(group, best, input);
+            let pause = match unready {
+                Some(prerequisite) => Some(format!("service {} is not ready", prerequisite.definition.name)),
+                None => slot.is_outdated().then(|| "its settings have changed".to_owned()),
+            };
+            let may_linger =
+                best.is_some() && !is_successor_ready && (group.admits(own) || slot.placement.has_supervisor());
+            let goal = match (best == Some(input.id), pause) {
+                (true, pause) if runnable.contains(&key) => pause.map_or(Goal::Run, Goal::Pause),
+                (false, None) if runnable.contains(&key) && may_linger => Goal::Keep,
+                _ => Goal::Leave(why_not_on(own, successor.map(|node| node.name), group, slot, input)),
+            };
+            goals.insert(key, goal);
+        }
+    }
+}
+
+impl Slot {
+    fn new(spec: Spec, service: &Service) -> Self {
+        let (placement, running, outranked, previous, start_cause, stop_cause) = Default::default();
+        let (moved_at, reset_at, is_moving) = (service.moved_at, service.reset_at, false);
+        Self { spec, placement, running, moved_at, reset_at, is_moving, outranked, previous, start_cause, stop_cause }
+    }
+
+    /// The supervisor was started with settings that it cannot change.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.needs_restart_for(&self.spec))
+    }
+
+    pub(crate) fn event(&self, kind: Kind, node: &str, cause: String) -> Event {
+        let previous = self.previous.as_ref().filter(|_| kind == Kind::Moved).map(|(_, name)| name.clone());
+        Event::Service { service: self.spec.definition.name.clone(), kind, node: node.to_owned(), previous, cause }
+    }
+
+    /// Remembers the peer that has the service and, while this node is next, why that peer loses it.
+    fn watch_owner(&mut self, group: &Group<'_>, best: Option<NodeId>, input: &Input<'_>) {
+        let (key, own) = (Key::of(&self.spec.definition.name), self.placement.entry().phase);
+        let has_it = |phase: Phase| phase.is_owner() || phase == Phase::Stopping;
+        let owner = input.peers.iter().find(|peer| has_it(peer.status.entry(key).phase)).filter(|_| !has_it(own));
+        if let Some(owner) = owner {
+            self.previous = Some((owner.id, owner.name.to_owned()));
+        }
+        if let Some((id, name)) = self.previous.as_ref().filter(|_| self.placement.is_idle()) {
+            self.start_cause = match input.peers.iter().find(|peer| peer.id == *id) {
+                Some(previous) => why_not_on(*previous, Some(input.name), group, self, input),
+                None => format!("node {name} has failed or left"),
+            };
+        }
+        let has_arrived = owner.is_some_and(|owner| Some(owner.id) == best) || best == Some(input.id) && own.is_owner();
+        self.is_moving &= !(has_arrived && input.peers.iter().all(|peer| peer.status.revision >= self.moved_at));
+    }
+
+    fn on_action(&mut self, action: Action, goal: Goal, input: &Input<'_>) -> Option<Event> {
+        match (action, goal) {
+            (Action::Start, _) => {
+                self.running = Some(self.spec.clone());
+                let kind = if self.previous.is_some() { Kind::Moved } else { Kind::Started };
+                let cause = Some(std::mem::take(&mut self.start_cause)).filter(|cause| !cause.is_empty());
+                let event = self.event(kind, input.name, cause.unwrap_or_else(|| "no node was running it".to_owned()));
+                self.previous = None;
+                return Some(event);
+            }
+            (Action::Stop, Goal::Pause(cause)) => {
+                (self.start_cause, self.stop_cause) = ("it was stopped for a restart".to_owned(), cause);
+            }
+            (Action::Stop, Goal::Leave(cause)) => self.stop_cause = cause,
+            _ => {}
+        }
+        None
+    }
+}
+
+/// Why a service should run on no node, or why this node runs none.
+fn why_unwanted(name: &str, input: &Input<'_>) -> String {
+    match input.catalog.service(name) {
+        None => "the operator has removed it".to_owned(),
+        Some(service) if !service.enabled => "the operator has disabled it".to_owned(),
+        Some(_) if input.is_draining => format!("node {} is unmounting or restarting its daemon", input.name),
+        Some(_) if input.catalog.handover.contains(name) => "its settings have changed".to_owned(),
+        Some(_) => "a service that it starts after is stopping".to_owned(),
+    }
+}
+
+/// Why a service leaves `node` for the node called `next`.
+fn why_not_on(node: Candidate<'_>, next: Option<&str>, group: &Group<'_>, slot: &Slot, input: &Input<'_>) -> String {
+    let name = node.name;
+    let obstacle = group.members.iter().find_map(|service| {
+        let (entry, service, is_allowed) =
+            (node.status.entry(service.key()), &service.definition.name, service.definition.allows(name));
+        match entry.phase {
+            _ if !is_allowed => Some(format!("service {service} may not run on {name}")),
+            _ if entry.is_link_down => Some(format!("the network link of service {service} is down on {name}")),
+            Phase::Failed => Some(format!("service {service} has failed on {name}")),
+            _ => None,
+        }
+    });
+    match (obstacle, next) {
+        _ if input.catalog.standby.contains(name) => format!("node {name} is in standby"),
+        (Some(obstacle), _) => obstacle,
+        _ if slot.is_moving => "the operator has moved it".to_owned(),
+        (None, Some(next)) if node.status.is_available => format!("node {next} has a higher priority"),
+        _ => format!("node {name} is unmounting or restarting its daemon"),
+    }
+}
