@@ -1,0 +1,377 @@
+//! The control socket: how commands talk to the daemon of a mounted volume.
+//!
+//! A unix stream socket beside the daemon's record in /run/lunfs. A client sends one JSON object on a line of its own and
+//! reads one back, as often as it likes:
+//!
+//! ```text
+//! → {"version":1,"command":"freeze"}
+//! ← {"version":1,"result":null}
+//! → {"version":1,"command":"freeze"}
+//! ← {"version":1,"error":{"errno":16,"message":"the volume is frozen: thaw it first"}}
+//! ```
+//!
+//! Laws
+//! * Everybody may connect; who the client is, the kernel tells. What changes something is root's.
+//! * A client can neither make the daemon wait for it nor allocate without bound: lines, and the connections of users
+//!   without privileges, are limited.
+//! * Who hangs up, or closes only its sending side, has given up: what can be interrupted is.
+//! * A daemon answers what it does not know with an error, and every version with its own.
+//!
+//! The items that this documentation shows are a stable interface. Those marked `#[doc(hidden)]` are internal to lunfs
+//! and may change in any release; their JSON form is stable like the rest of the protocol.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use fs_core::error::FsError;
+use fs_core::fs::Fs;
+use fs_core::mount::peers::Unreported;
+pub use node::status::{Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub use self::client::Client;
+
+pub mod activity;
+mod client;
+#[doc(hidden)]
+pub mod faults;
+pub mod fence;
+#[doc(hidden)]
+pub mod latency;
+#[doc(hidden)]
+pub mod loss;
+#[doc(hidden)]
+pub mod roster;
+#[doc(hidden)]
+pub mod scrub;
+mod services;
+
+/// Version of the protocol. It rises when a field changes its meaning or goes away.
+pub const VERSION: u32 = 1;
+/// Longest line, in bytes.
+#[doc(hidden)]
+pub const LINE_MAX_BYTES: u64 = 64 << 10;
+
+/// One line of a client.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// [`VERSION`].
+    pub version: u32,
+    /// What is to be done.
+    #[serde(flatten)]
+    pub command: Command,
+}
+
+/// A [`Request`] with an [`ExtendedCommand`].
+#[derive(Debug, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct ExtendedRequest {
+    pub version: u32,
+    #[serde(flatten)]
+    pub command: ExtendedCommand,
+}
+
+/// What a daemon can be asked for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case")]
+pub enum Command {
+    /// What is mounted, and how it is: a [`Volume`].
+    Volume,
+    /// Who has the volume mounted: [`Nodes`].
+    Nodes,
+    /// What the node waits for, and locks of files: [`Locks`].
+    Locks,
+    /// A node is dead, on somebody's word: its journal is recovered, and its locks go. No result.
+    Bury {
+        /// Its name, or slot and generation (`3.1`).
+        node: String,
+    },
+    /// Everything on disk, and no change until a thaw. No result.
+    Freeze,
+    /// Lets changes go on. No result.
+    Thaw,
+    /// How many nodes can have the volume mounted: [`Journals`], after some have been added.
+    Journals {
+        /// How many.
+        add: u32,
+    },
+    /// The volume takes what its device has become larger by: [`Grown`].
+    Grow,
+    /// The volume gets another label. No result.
+    Label {
+        /// The label.
+        label: String,
+    },
+    /// The device is told what is free: [`Trimmed`]. Ends when the client hangs up.
+    Trim {
+        /// Where to begin, in bytes from the start of the device.
+        start_bytes: u64,
+        /// How far to go, in bytes.
+        len_bytes: u64,
+        /// Shorter ranges are left alone, in bytes.
+        min_bytes: u64,
+    },
+    /// Changes are refused from now on, or not any more. No result.
+    ReadOnly {
+        /// Whether they are refused.
+        read_only: bool,
+    },
+}
+
+/// Commands that release 0.1.0 does not have. On the socket, they have the same form as a [`Command`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ExtendedCommand {
+    /// Makes all changes of this node durable, including page writeback that the kernel has already sent. No result.
+    Sync,
+    /// As [`Command::Grow`]. Only daemons that check the device size of their peers know this command.
+    GrowChecked {
+        /// Peers that do not report their device size do not prevent the grow.
+        assume_rescanned: bool,
+    },
+    /// Why the mount fails every access although its daemon runs: a string, or null if it does not.
+    Failure,
+    /// The fencing state of the node: a [`fence::FenceReport`].
+    Fencing,
+    /// Stores the volume's fencing policy: a [`fence::FenceReport`].
+    SetFencing {
+        /// The methods, as `lunfs fence set` takes them, without values.
+        methods: Vec<String>,
+    },
+    /// Changes the cluster key on all members. No result.
+    RotateKey {
+        /// Returns to the key that the volume was made with.
+        reset: bool,
+    },
+    /// Fences a member: a [`fence::FenceTest`].
+    TestFencing {
+        /// Its name, or slot and generation.
+        node: String,
+    },
+    /// Lists, changes or drains services.
+    Service {
+        /// The subcommand.
+        request: ServiceRequest,
+    },
+    /// The services with all their settings: a [`service::admin::Overview`].
+    Services,
+    /// Changes the services: a `Result` of a [`service::admin::Plan`] or a [`service::catalog::Rejection`].
+    EditServices {
+        /// The change.
+        edit: service::edit::Edit,
+        /// Only reviews it.
+        dry_run: bool,
+    },
+    /// The FUSE requests since the mount: an object with a count for each opcode name that has occurred. Messages
+    /// without a reply (FORGET) are not counted, nor is anything with `transport=fuser`.
+    RequestCounts,
+    /// The counters of the daemon: an [`activity::Activity`].
+    Activity,
+    /// The most contended glocks of the cluster: an [`activity::Contention`].
+    Contention {
+        /// Only the glock of this inode, contended or not.
+        inode: Option<u64>,
+    },
+    /// Makes the daemon exit, and its guardian start `program` in its place. The reply comes when the daemon has
+    /// stopped serving, unless it exits first. No result.
+    Restart {
+        /// The executable.
+        program: PathBuf,
+        /// The versions of a connection's state that it can take over.
+        ledger_versions: Vec<u64>,
+    },
+    /// How the daemon has taken over the mount: a `fuse_mount::control::restart::Takeover`, or null if it is the first one.
+    Takeover,
+    /// The faults of all nodes: [`faults::Faults`]. Only root gets paths and processes.
+    Faults,
+    /// Clears faults, and ends this node's refusal of changes: a [`faults::Cleared`].
+    Clear,
+    /// As [`Command::Volume`]: a [`Space`].
+    Space,
+    /// The versions of the nodes, and the offline nodes: a [`roster::Roster`].
+    Roster,
+    /// Drops an offline node from the list. No result.
+    Forget {
+        /// Its name.
+        node: String,
+    },
+    /// An object that tells for each service whether it is running and ready on this node. It never waits.
+    Readiness,
+    /// Starts, shows or cancels the online check.
+    #[doc(hidden)]
+    Scrub {
+        /// The subcommand.
+        request: scrub::Request,
+    },
+}
+
+/// A command about services. Only `List` and `Review` have a result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceRequest {
+    /// A list of [`service::admin::Report`].
+    List,
+    /// A [`service::admin::Review`] of a service that is about to be added.
+    Review(service::definition::Definition),
+    /// Changes the definitions.
+    Change(service::catalog::Change),
+    /// Moves all services away from this node, before an unmount.
+    Drain,
+    /// Undoes `Drain` after a failed unmount.
+    Resume,
+}
+
+impl Command {
+    /// Whether only root may ask for it.
+    #[doc(hidden)]
+    pub const fn needs_root(&self) -> bool {
+        match self {
+            Self::Volume | Self::Nodes | Self::Locks | Self::Journals { add: 0 } => false,
+            Self::Bury { .. } | Self::Freeze | Self::Thaw | Self::Journals { .. } | Self::ReadOnly { .. } => true,
+            Self::Grow | Self::Label { .. } | Self::Trim { .. } => true,
+        }
+    }
+}
+
+impl ExtendedCommand {
+    #[doc(hidden)]
+    pub const fn needs_root(&self) -> bool {
+        match self {
+            Self::Sync | Self::Failure | Self::Fencing | Self::RequestCounts => false,
+            Self::Activity | Self::Contention { .. } | Self::Takeover | Self::Faults | Self::Space => false,
+            Self::Service { request } => !matches!(request, ServiceRequest::List),
+            Self::Services => false,
+            Self::EditServices { .. } | Self::RotateKey { .. } => true,
+            Self::Scrub { request } => !matches!(request, scrub::Request::Status { .. }),
+            Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
+            Self::Restart { .. } | Self::Clear | Self::Forget { .. } => true,
+            Self::Roster | Self::Readiness => false,
+        }
+    }
+}
+
+/// One line of a daemon.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Response {
+    /// [`VERSION`] of the daemon.
+    pub version: u32,
+    /// What came of it.
+    #[serde(flatten)]
+    pub outcome: Outcome,
+}
+
+/// What came of a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// It was done; the command says what this is.
+    Result(Value),
+    /// It was not done.
+    Error(Refusal),
+}
+
+/// A mounted volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Volume {
+    /// Device or image.
+    pub device: PathBuf,
+    /// Where it was mounted.
+    pub mounted_on: PathBuf,
+    /// Process of the daemon.
+    pub pid: u32,
+    /// Label; may be empty.
+    pub label: String,
+    /// Block size, in bytes.
+    pub block_size_bytes: u32,
+    /// Blocks for data and metadata.
+    pub blocks_total: u64,
+    /// Those that are free.
+    pub blocks_free: u64,
+    /// Inodes in use.
+    pub inodes_used: u64,
+    /// Changes are refused.
+    pub read_only: bool,
+    /// Changes wait for a thaw.
+    pub frozen: bool,
+    /// The node that has frozen it, if that is another one.
+    pub frozen_by: Option<String>,
+    /// What a remount cannot change. Daemons before this field do not tell it.
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
+}
+
+/// A mounted volume, and whether its figures are up to date.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct Space {
+    /// The volume.
+    pub volume: Volume,
+    /// The figures are the last known ones, because a failed node is not recovered or the disk does not respond.
+    pub is_stale: bool,
+}
+
+/// The journals of a volume: one for each node that has it mounted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Journals {
+    /// How many.
+    pub journals: u32,
+    /// Size of each new one, in bytes.
+    pub journal_bytes: u64,
+}
+
+impl Journals {
+    /// Those of a volume, after some have been added.
+    ///
+    /// # Errors
+    /// As [`Fs::add_journal`].
+    pub async fn of(fs: &Fs, add: u32) -> Result<Self, FsError> {
+        if add > 1 {
+            // Journals cannot be removed, so a request that does not fit must not fill the volume first.
+            let (space, journals) = (fs.statfs().await?, fs.journals().await?);
+            let free_bytes = space.blocks_free.saturating_mul(space.block_size_bytes.into());
+            if journals.size_bytes.saturating_mul(add.into()) > free_bytes {
+                return Err(FsError::NoSpace);
+            }
+        }
+        for _ in 0..add {
+            fs.add_journal().await?;
+        }
+        let fs_core::fs::journals::Journals { count, size_bytes, .. } = fs.journals().await?;
+        Ok(Self { journals: count, journal_bytes: size_bytes })
+    }
+}
+
+/// A volume that was to become as large as its device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grown {
+    /// What it can hold more than before, in bytes.
+    pub added_bytes: u64,
+    /// What it can hold, in bytes.
+    pub size_bytes: u64,
+}
+
+impl Grown {
+    /// Makes it so.
+    ///
+    /// # Errors
+    /// As [`Fs::grow`].
+    pub async fn by(fs: &Fs) -> Result<Self, FsError> {
+        Self::with(fs, Unreported::Refuse).await
+    }
+
+    #[doc(hidden)]
+    pub async fn with(fs: &Fs, unreported: Unreported) -> Result<Self, FsError> {
+        let added_bytes = fs.grow_with(unreported).await?;
+        let space = fs.statfs().await?;
+        Ok(Self { added_bytes, size_bytes: space.blocks_total.saturating_mul(space.block_size_bytes.into()) })
+    }
+}
+
+/// What a device was told.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trimmed {
+    /// How much is free, in bytes; what was said before, is not said again.
+    pub trimmed_bytes: u64,
+}

@@ -1,0 +1,45 @@
+//! The report of the changes and file locks that a mount has lost with an earlier daemon.
+
+use serde::{Deserialize, Serialize};
+
+/// What a node has lost since it was mounted, or since `lunfs clear`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    /// When the latest loss was found, in seconds since 1970.
+    pub time_s: u64,
+    /// The node refuses changes, and the lost files fail with EIO.
+    pub is_refusing: bool,
+    /// The first [`Loss::LISTED_MAX`] lost files.
+    pub files: Vec<LostFile>,
+    /// The number of all lost files.
+    pub file_count: usize,
+    /// The first [`Loss::LISTED_MAX`] processes that were using the mount at the failure and still run.
+    pub processes: Vec<Process>,
+    /// The number of all those processes.
+    pub process_count: usize,
+}
+
+impl Loss {
+    /// The limit of each list.
+    pub const LISTED_MAX: usize = 50;
+}
+
+/// A file or directory entry that has lost a change or a lock.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostFile {
+    /// Its path from the root of the volume, with a leading slash, or `inode N` if that is unknown.
+    pub path: String,
+    /// Acknowledged changes may be missing.
+    pub changes: bool,
+    /// File locks were lost.
+    pub locks: bool,
+}
+
+/// A process of the node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    /// In the daemon's PID namespace.
+    pub pid: u32,
+    /// Its command name.
+    pub name: String,
+}
