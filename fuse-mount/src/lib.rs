@@ -14,6 +14,7 @@ mod compat;
 pub mod control;
 pub mod daemon;
 pub mod faults;
+mod guardian;
 pub mod handlers;
 mod host;
 pub mod kernel;
@@ -21,7 +22,11 @@ pub mod log;
 pub mod mount;
 mod proxy;
 pub mod quota;
+#[doc(hidden)]
+pub mod simulation;
 mod system;
+#[doc(hidden)]
+pub mod units;
 
 pub use compat::*;
 pub use node::error;

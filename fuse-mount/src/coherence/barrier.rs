@@ -2,29 +2,26 @@
 //!
 //! Invalidating a dentry takes the directory's inode lock, which a local request may hold while it waits for a peer. A
 //! demotion therefore invalidates only the directory's attributes. The kernel refreshes them before it uses a dentry,
-//! and that request waits here, holding no glock.
-
-use std::time::{Duration, Instant};
+//! and that request waits here, holding no glock. A create or an unlink refreshes them once more, with the inode lock
+//! held. That request uses no further dentry, so it passes a blocked barrier, and gets attributes without a timeout.
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::Attr;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
+use futures_util::FutureExt;
 
-use super::cache::KernelCache;
-use super::metadata::{Step, Ticket};
+use super::cache::{KernelCache, POLL};
+use super::kernel::Origin;
+use super::metadata::{Dentries, GRACE, Step, Ticket};
 use super::mutant::Mutant;
-use crate::kernel::{NO_NAME, NodeId, Notifier, requester};
-
-/// The requester may itself hold the inode lock. It then waits until the dentries have expired, plus this allowance for
-/// the delay with which the kernel started their timeouts.
-const EXPIRY_SLACK: Duration = Duration::from_millis(250);
-/// The wait for dentries that have expired already.
-const WAIT_MIN: Duration = Duration::from_millis(50);
+use super::pages::ALL;
+use super::table::Time;
+use crate::kernel::{NO_NAME, NodeId, requester};
 
 impl KernelCache {
     /// Returns when the kernel has no dentry in `node` that a completed operation has outdated. `attr` was read after
-    /// `ticket`.
+    /// `ticket`. The reply to a LOOKUP need not wait, because a GETATTR follows it.
     ///
     /// # Errors
     /// Those of reading the directory.
@@ -33,60 +30,96 @@ impl KernelCache {
         fs: &Fs,
         (node, attr): (NodeId, &Attr),
         ticket: Ticket,
+        is_lookup: bool,
     ) -> Result<(), FsError> {
-        let Some(checker) = self.metadata.lock().checker(node) else { return Ok(()) };
-        if self.inodes.serves_probe() || Mutant::SkipDirectoryBarrier.is_enabled() {
+        let Some(checker) = self.table.lock().checker(node) else { return Ok(()) };
+        if self.serves_probe() || Mutant::SkipDirectoryBarrier.is_enabled() {
             return Ok(());
         }
-        let (_turn, suspects) = loop {
-            let turn = checker.lock().await;
-            let step = self.metadata.lock().next_step(node, requester::thread(), Instant::now());
+        let exemption = self.until_exempt(is_lookup).shared();
+        let checked = loop {
+            let Some(turn) = unless(exemption.clone(), checker.lock()).await else { break None };
+            let step = self.table.lock().next_step(node, requester::thread(), self.now());
             match step {
                 None => return Ok(()),
-                Some(Step::Compare(suspects)) => break (turn, suspects),
+                Some(Step::Compare(suspects)) => {
+                    let changed = self.changed_dentries(fs, attr.ino, suspects).await?;
+                    // An unchanged dentry must stay: invalidating it would detach mounts below it and break getcwd(3).
+                    let names = changed.iter().map(|(name, _)| name.clone()).collect();
+                    if let Some(expiry) = changed.iter().map(|(_, record)| record.expiry).max()
+                        && unless(exemption.clone(), self.invalidate_dentries(expiry, node, names)).await.is_none()
+                    {
+                        break None;
+                    }
+                    // A local rename may have moved one of them to another name first.
+                    if self.table.lock().drop_records(node, &changed, self.now()) {
+                        break Some(turn);
+                    }
+                }
                 Some(Step::AwaitChange(change)) => {
                     // The thread that made the change may need the barrier for its next one, with the inode lock held.
                     drop(turn);
                     // No directory has this name, so the notification only passes through the inode lock.
-                    self.notify_until(change.expiry, move |kernel| _ = kernel.invalidate_entry(node, &NO_NAME)).await;
-                    self.metadata.lock().applied(node, change);
+                    let passed = self.invalidate_dentries(change.expiry, node, vec![NO_NAME.into()]);
+                    let Some(()) = unless(exemption.clone(), passed).await else { break None };
+                    self.table.lock().applied(node, change);
                 }
             }
         };
-        let names: Vec<&[u8]> = suspects.iter().map(|(name, _)| &**name).collect();
-        let found = if names.is_empty() { Vec::new() } else { fs.resolve(attr.ino, &names).await? };
-        let target = |ino: Option<InodeNo>| ino.map(|ino| self.node_of(ino.get()));
-        let compared = suspects.into_iter().zip(found);
-        let changed: Vec<_> =
-            compared.filter(|((_, record), found)| record.target != target(*found)).map(|(entry, _)| entry).collect();
-        if let Some(expiry) = changed.iter().map(|(_, record)| record.expiry).max() {
-            // An unchanged dentry must stay: invalidating it would detach mounts below it and break getcwd(3).
-            let names: Vec<_> = changed.iter().map(|(name, _)| name.clone()).collect();
-            let invalidate =
-                move |kernel: &Notifier| names.iter().for_each(|name| _ = kernel.invalidate_entry(node, name));
-            self.notify_until(expiry, invalidate).await;
-        }
-        if self.metadata.lock().has_outdated_listing_in_use(node) {
+        self.repeat_missed_invalidations();
+        if self.table.lock().has_outdated_listing_in_use(node) {
             self.invalidate_listing(node).await;
         }
-        self.metadata.lock().finish_check(node, &changed, (!attr.is_passing).then_some(ticket), Instant::now());
+        self.table.lock().finish_check(node, (checked.is_some() && !attr.is_passing).then_some(ticket));
         Ok(())
     }
 
-    /// Sends notifications, and waits until they have returned or the dentries that end at `expiry` have expired.
-    async fn notify_until(&self, expiry: Instant, notify: impl FnOnce(&Notifier) + Send + 'static) {
-        let Some(kernel) = self.notifier().cloned() else { return };
-        let deadline = (expiry + EXPIRY_SLACK).max(Instant::now() + WAIT_MIN);
-        let sent = tokio::task::spawn_blocking(move || notify(&kernel));
-        if tokio::time::timeout_at(deadline.into(), sent).await.is_err() {
-            tracing::debug!("a local operation blocked the invalidation of dentries until they expired");
+    /// Ready after a moment if the running request need not wait for the barrier, and otherwise never.
+    async fn until_exempt(&self, is_lookup: bool) {
+        self.clock.sleep(POLL).await;
+        let is_exempt = is_lookup || self.origin().await == Some(Origin::Other) || Mutant::ExemptPathWalk.is_enabled();
+        if !is_exempt || Mutant::BlockLockHolder.is_enabled() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    pub(super) async fn origin(&self) -> Option<Origin> {
+        self.kernel()?.origin(requester::thread()).await
+    }
+
+    async fn changed_dentries(&self, fs: &Fs, directory: InodeNo, suspects: Dentries) -> Result<Dentries, FsError> {
+        let names: Vec<&[u8]> = suspects.iter().map(|(name, _)| &**name).collect();
+        let found = if names.is_empty() { Vec::new() } else { fs.resolve(directory, &names).await? };
+        let target = |ino: Option<InodeNo>| ino.map(|ino| self.node_of(ino.get()));
+        let compared = suspects.into_iter().zip(found);
+        Ok(compared.filter(|((_, record), found)| record.target != target(*found)).map(|(entry, _)| entry).collect())
+    }
+
+    /// Returns when the dentries are invalidated or, if the inode lock stays held for that long, have expired.
+    async fn invalidate_dentries(&self, expiry: Time, parent: NodeId, names: Vec<Box<[u8]>>) {
+        let Some(kernel) = self.kernel() else { return };
+        let wait = (expiry + GRACE).saturating_sub(self.now());
+        if self.clock.timeout(wait, kernel.invalidate_entries(parent, names)).await.is_none() && wait >= GRACE {
+            tracing::info!(
+                inode = parent.0,
+                "lookups waited for cached names to expire. A local call that holds the directory was blocked, or the \
+                 daemon cannot read its /proc/PID/stack"
+            );
         }
     }
 
     /// Drops the kernel's cached listing of `node`.
     pub(super) async fn invalidate_listing(&self, node: NodeId) {
-        if let Some(kernel) = self.notifier().cloned().filter(|_| !Mutant::KeepListing.is_enabled()) {
-            tokio::task::spawn_blocking(move || kernel.invalidate_pages(node, 0, 0)).await.ok();
+        if let Some(kernel) = self.kernel().filter(|_| !Mutant::KeepListing.is_enabled()) {
+            kernel.invalidate_pages(node, ALL).await;
         }
+    }
+}
+
+async fn unless<T>(exemption: impl Future<Output = ()>, wait: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        result = wait => Some(result),
+        () = exemption => None,
     }
 }

@@ -1,158 +1,176 @@
 //! The state of the kernel's caches that requests and demotions share, and the demotion itself.
 
-use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
+use fs_core::env::Env;
 use fs_core::glock::service::{self, Done};
-use node::linux::clock::now;
 use node::runtime::Gate;
+use node::runtime::platform::Clock;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
-use super::guard_table::GuardTable;
-use super::inodes::KernelInodes;
+use super::Mode;
+use super::kernel::{Kernel, Probe};
 use super::locations::Location;
-use super::metadata::{Metadata, TIMEOUT_MAX};
+use super::metadata::TIMEOUT_MAX;
 use super::mutant::Mutant;
-use super::pages::{ALL, Pages, Recall};
-use super::prune::Pruner;
-use crate::kernel::{Field, Ledger, NodeId, Notifier, TICK_MAX};
-use crate::system::connection;
-use crate::system::mountinfo::FsId;
+use super::pages::{ALL, Recall};
+use super::table::{Table, Time};
+use crate::kernel::{Field, Ledger, NodeId, TICK_MAX};
 
 /// The interval of polls for something that the kernel does not signal.
-const POLL: Duration = Duration::from_millis(1);
+pub(super) const POLL: Duration = Duration::from_millis(1);
 /// How long a lookup waits for the invalidation of a moved directory's old location.
 const RELOCATION_WAIT: Duration = Duration::from_millis(100);
 /// Lookups do not wait for such an invalidation once it has been blocked for this long.
 const RELOCATION_STUCK: Duration = Duration::from_secs(1);
 
-/// Everything that the kernel may have cached of one mount.
-#[derive(Debug)]
+/// Everything that the kernel may have cached of one shared mount.
 pub(crate) struct KernelCache {
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Its monotonic time is that of the ledger, which all daemons of the mount share.
+    pub(super) env: Arc<dyn Env>,
     /// The node's lease, which no cache timeout may outlast.
     pub(crate) lease: OnceLock<Arc<Gate>>,
-    /// The connection, and the inode that the kernel knows as [`NodeId::ROOT`].
-    kernel: OnceLock<(Notifier, u64)>,
-    fs: OnceLock<FsId>,
-    pub(super) metadata: Mutex<Metadata>,
-    pub(super) inodes: KernelInodes,
-    pub(crate) pages: Arc<Pages>,
-    pub(crate) table: Arc<GuardTable>,
+    /// The connection, the inode that the kernel knows as [`NodeId::ROOT`], and the mode.
+    connection: OnceLock<(Arc<dyn Kernel>, u64, Mode)>,
+    pub(super) table: Mutex<Table>,
+    /// Signalled when a READ or an invalidation of pages ends.
+    pub(super) changed: Notify,
+    pub(super) probes: Mutex<Vec<Weak<Probe>>>,
+    pub(super) has_warned_of_probes: AtomicBool,
     pub(super) ledger: OnceLock<Arc<Ledger>>,
     /// A restart is waiting for the timeouts to expire.
     pub(super) is_uncached: AtomicBool,
-    pruner: Arc<Pruner>,
+    pub(super) is_handed_over: watch::Sender<bool>,
     /// The number of old locations that are being invalidated, and when the last one began.
-    relocations: Arc<watch::Sender<(usize, Option<Instant>)>>,
+    relocations: Arc<watch::Sender<(usize, Time)>>,
+}
+
+impl std::fmt::Debug for KernelCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KernelCache").finish_non_exhaustive()
+    }
 }
 
 impl KernelCache {
-    /// `note` is the name under which peers on this host look for the guard table.
-    ///
-    /// # Errors
-    /// Those of memfd_create(2).
-    pub(crate) fn new(note: &str) -> io::Result<Self> {
-        let table = Arc::new(GuardTable::new(note)?);
-        Ok(Self {
-            lease: OnceLock::new(),
-            kernel: OnceLock::new(),
-            fs: OnceLock::new(),
-            metadata: Mutex::new(Metadata::new(Arc::clone(&table), Instant::now())),
-            inodes: KernelInodes::default(),
-            pages: Arc::new(Pages::default()),
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        let (lease, connection, changed, probes, has_warned_of_probes, ledger, is_uncached, relocations) =
+            Default::default();
+        let table = Mutex::new(Table::new());
+        Self {
+            env: clock.env(),
+            clock,
+            lease,
+            connection,
             table,
-            ledger: OnceLock::new(),
-            is_uncached: AtomicBool::new(false),
-            pruner: Arc::default(),
-            relocations: Arc::default(),
-        })
+            changed,
+            probes,
+            has_warned_of_probes,
+            ledger,
+            is_uncached,
+            is_handed_over: watch::Sender::new(false),
+            relocations,
+        }
     }
 
     /// Called before the first request.
-    pub(super) fn connect(&self, notifier: Notifier, root: u64) {
-        self.pages.connect(notifier.clone());
-        self.inodes.connect(notifier.clone());
-        self.kernel.set((notifier, root)).ok();
+    pub(super) fn connect(&self, kernel: Arc<dyn Kernel>, root: u64, mode: Mode) {
+        self.connection.set((kernel, root, mode)).ok();
     }
 
-    pub(super) fn mounted_as(&self, fs: FsId) {
-        self.fs.set(fs).ok();
-        self.pruner.mounted_as(fs);
-        self.inodes.mounted_as(fs);
+    pub(super) fn kernel(&self) -> Option<&dyn Kernel> {
+        self.connection.get().map(|(kernel, ..)| &**kernel)
     }
 
-    pub(super) fn notifier(&self) -> Option<&Notifier> {
-        self.kernel.get().map(|(notifier, _)| notifier)
+    pub(super) fn now(&self) -> Time {
+        Time::from_micros(self.clock.now().0)
     }
 
-    pub(super) fn node_of(&self, number: u64) -> NodeId {
-        if self.kernel.get().is_some_and(|(_, root)| *root == number) { NodeId::ROOT } else { NodeId(number) }
+    pub(crate) fn node_of(&self, number: u64) -> NodeId {
+        if self.connection.get().is_some_and(|(_, root, _)| *root == number) { NodeId::ROOT } else { NodeId(number) }
     }
 
     /// The longest timeout that a reply may get now. Four fifths of a lease is how long peers on the same host wait
     /// after a daemon has died without its guardian.
     pub(super) fn timeout_limit(&self) -> Duration {
-        let lease = self.lease.get().filter(|_| !self.is_uncached.load(Ordering::SeqCst));
+        let caches = matches!(self.connection.get(), Some((.., Mode::Cached)));
+        let lease = self.lease.get().filter(|_| caches && !self.is_uncached.load(Ordering::SeqCst));
         let limit = (lease.map_or(Duration::ZERO, |lease| lease.rest()) * 4 / 5).min(TIMEOUT_MAX);
         if let Some(ledger) = self.ledger.get().filter(|_| !limit.is_zero()) {
-            ledger.raise(Field::CacheExpiry, now().0 + u64::try_from(limit.as_micros()).unwrap_or(0));
+            ledger.raise(Field::CacheExpiry, u64::try_from((self.env.monotonic() + limit).as_micros()).unwrap_or(0));
         }
         limit.saturating_sub(TICK_MAX)
     }
 
     /// A peer wants to deallocate an inode.
     pub(crate) fn prune(&self, number: u64) {
-        if let Some(notifier) = self.notifier() {
-            self.pruner.prune(notifier.clone(), number);
-        }
+        self.kernel().inspect(|kernel| kernel.prune(NodeId(number)));
     }
 
     /// Begins to give up an inode's glock, except for shared access if `keeps_shared`.
-    pub(crate) fn demote(&self, number: u64, keeps_shared: bool) -> Demotion<'_> {
+    pub(crate) fn demote(self: &Arc<Self>, number: u64, keeps_shared: bool) -> Demotion<'_> {
         let node = self.node_of(number);
         if !keeps_shared {
-            self.metadata.lock().begin_demotion(node, Instant::now());
+            self.table.lock().begin_demotion(node, self.now());
         }
-        Demotion { cache: self, node, keeps_shared, pages: self.pages.recall(number, ALL, keeps_shared) }
+        let mut pages = self.recall(node, ALL, keeps_shared);
+        pages.passes_inode_lock = true;
+        Demotion { cache: self, node, keeps_shared, pages }
     }
 
     /// Invalidates all attributes, and with them all dentries. For a node whose locks peers get before its lease ends.
     pub(crate) fn invalidate_all_attributes(&self) {
-        let nodes = self.metadata.lock().with_timeout(Instant::now());
-        if let Some(notifier) = self.notifier() {
-            nodes.into_iter().for_each(|node| _ = notifier.invalidate_attributes(node));
+        let nodes = self.table.lock().with_timeout(self.now());
+        self.kernel().inspect(|kernel| nodes.into_iter().for_each(|node| _ = kernel.invalidate_attributes(node)));
+    }
+
+    /// Leaves an invalidation to the requests through which a process reaches the inode, and to a task.
+    fn defer_invalidation(self: &Arc<Self>, kernel: &dyn Kernel, node: NodeId) {
+        let mut table = self.table.lock();
+        let (has_task, parents) = (!table.missed.is_empty(), table.miss_invalidation(node, self.now()));
+        drop(table);
+        parents.into_iter().for_each(|parent| _ = kernel.invalidate_attributes(parent));
+        let cache = Arc::clone(self);
+        if !has_task {
+            self.clock.spawn(async move {
+                while !cache.table.lock().missed.is_empty() {
+                    cache.clock.sleep(POLL).await;
+                    cache.repeat_missed_invalidations();
+                }
+            });
         }
     }
 
-    /// Whether a process may still use the mount, and get cached attributes, although the connection has ended.
-    fn is_serving_after_abort(&self) -> bool {
-        self.notifier().is_some_and(Notifier::is_over)
-            && Instant::now() < self.metadata.lock().last_expiry + TICK_MAX
-            && self.fs.get().is_some_and(|fs| connection::is_alive(*fs) != Some(false))
+    pub(super) fn repeat_missed_invalidations(&self) {
+        let missed = self.table.lock().missed.clone();
+        let is_done = |node: &NodeId| self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(*node));
+        missed.into_iter().filter(is_done).for_each(|node| _ = self.table.lock().missed.remove(&node));
     }
 
     /// The session has ended. Returns when the kernel answers nothing from its caches, so that the locks can go.
-    pub(crate) async fn drain(&self) {
-        drop(self.pages.invalidate_open_files().await);
-        while self.is_serving_after_abort() {
-            tokio::time::sleep(POLL).await;
+    pub(crate) async fn drain(self: &Arc<Self>) {
+        drop(self.recall_pages().await);
+        let has_timeouts = || self.now() < self.table.lock().last_expiry + TICK_MAX;
+        while has_timeouts() && self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
+            self.clock.sleep(POLL).await;
         }
-        self.metadata.lock().forget_timeouts();
+        // The kernel sends no FORGET now.
+        self.table.lock().inodes.values_mut().for_each(|inode| inode.grant.expiry = None);
+        self.table.lock().missed.clear();
     }
 
     /// Invalidates the old location of a directory that a peer has moved. If the requester holds that directory's inode
     /// lock, its lookup fails with ESTALE, and the kernel's retry waits for the invalidation.
     pub(super) async fn invalidate_location(&self, (parent, name): Location) {
-        let Some(notifier) = self.notifier().cloned() else { return };
+        let Some(kernel) = self.kernel() else { return };
         let relocations = Arc::clone(&self.relocations);
-        relocations.send_modify(|(count, began)| (*count, *began) = (*count + 1, Some(Instant::now())));
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = notifier.invalidate_entry(parent, &name) {
-                tracing::debug!(%error, "cannot invalidate the old dentry of a moved directory");
-            }
+        relocations.send_modify(|(count, began)| (*count, *began) = (*count + 1, self.now()));
+        let invalidation = kernel.invalidate_entries(parent, vec![name.into()]);
+        self.clock.spawn(async move {
+            invalidation.await;
             relocations.send_modify(|(count, _)| *count -= 1);
         });
         self.await_relocations().await;
@@ -160,16 +178,16 @@ impl KernelCache {
 
     pub(super) async fn await_relocations(&self) {
         let (count, began) = *self.relocations.borrow();
-        if count > 0 && began.is_some_and(|began| began.elapsed() < RELOCATION_STUCK) {
+        if count > 0 && self.now() < began + RELOCATION_STUCK {
             let mut relocations = self.relocations.subscribe();
-            tokio::time::timeout(RELOCATION_WAIT, relocations.wait_for(|(count, _)| *count == 0)).await.ok();
+            self.clock.timeout(RELOCATION_WAIT, async { relocations.wait_for(|it| it.0 == 0).await.is_ok() }).await;
         }
     }
 }
 
 /// A demotion of an inode's glock. No reply gets a timeout for the inode until this is dropped.
 pub(crate) struct Demotion<'a> {
-    cache: &'a KernelCache,
+    cache: &'a Arc<KernelCache>,
     node: NodeId,
     keeps_shared: bool,
     pages: Recall,
@@ -188,16 +206,22 @@ impl Demotion<'_> {
 
     async fn invalidate_attributes(&self) {
         let (cache, node) = (self.cache, self.node);
-        let Some(kernel) = cache.notifier() else { return };
-        if self.keeps_shared || !cache.metadata.lock().is_known(node) || Mutant::KeepAttributes.is_enabled() {
+        let Some(kernel) = cache.kernel() else { return };
+        if self.keeps_shared || !cache.table.lock().is_known(node) || Mutant::KeepAttributes.is_enabled() {
             return;
         }
-        cache.inodes.yield_to_barrier(node).await;
+        cache.yield_to_barrier(node).await;
         // This fails while the reply that names the inode, or the FORGET that ends it, is in flight.
-        while kernel.invalidate_attributes(node).is_err() && cache.metadata.lock().has_timeout(node, Instant::now()) {
-            tokio::time::sleep(POLL).await;
+        while !kernel.invalidate_attributes(node) && !Mutant::InvalidateOnce.is_enabled() {
+            let Some(expiry) = cache.table.lock().grant(node).and_then(|grant| grant.expiry) else { break };
+            // A listing is applied after the lookups of its names, which can wait for the peer that wants this glock.
+            if cache.now() >= expiry {
+                cache.defer_invalidation(kernel, node);
+                break;
+            }
+            cache.clock.sleep(POLL).await;
         }
-        cache.metadata.lock().invalidated(node);
+        cache.table.lock().grant(node).into_iter().for_each(|grant| grant.expiry = None);
     }
 
     /// Called while no operation holds the glock. False: the kernel has cached pages again.
@@ -205,9 +229,9 @@ impl Demotion<'_> {
         if !self.pages.is_complete() && !Mutant::KeepPages.is_enabled() {
             return false;
         }
-        let is_cached = self.cache.metadata.lock().complete_demotion(self.node, self.keeps_shared, Instant::now());
-        if let Some(kernel) = self.cache.notifier().filter(|_| is_cached) {
-            kernel.invalidate_attributes(self.node).ok();
+        let is_cached = self.cache.table.lock().complete_demotion(self.node, self.keeps_shared, self.cache.now());
+        if let Some(kernel) = self.cache.kernel().filter(|_| is_cached) {
+            kernel.invalidate_attributes(self.node);
         }
         true
     }
@@ -225,6 +249,9 @@ impl service::Recall for Demotion<'_> {
 
 impl service::Recall for Recall {
     fn taken_back(&mut self) -> Done<'_> {
+        if Mutant::IgnoreBlockedPages.is_enabled() {
+            return Box::pin(async { _ = self.cache.clock.timeout(POLL, self.invalidate()).await });
+        }
         Box::pin(self.invalidate())
     }
 
@@ -236,7 +263,7 @@ impl service::Recall for Recall {
 impl Drop for Demotion<'_> {
     fn drop(&mut self) {
         if !self.keeps_shared {
-            self.cache.metadata.lock().end_demotion(self.node, Instant::now());
+            self.cache.table.lock().end_demotion(self.node, self.cache.now());
         }
     }
 }

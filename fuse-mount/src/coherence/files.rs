@@ -1,20 +1,21 @@
 //! Opens, reads and writes.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, Caller, OpenFlags, WriteFlags};
 use fs_core::fs::ReadData;
 
-use super::inodes::Updating;
-use super::kernels::Mappings;
+use super::attributes::Updating;
+use super::generations::{Mappings, zeroes_beyond_size};
+use super::kernel::Destination;
 use super::metadata::ListingUse;
 use super::mutant::Mutant;
 use super::pages::{ALL, Recall};
 use super::size::Effect;
-use super::{Coherence, KernelCache, Mode};
+use super::{Coherence, KernelCache, Mode, Policy};
 use crate::kernel::requester::{self, Access};
 use crate::kernel::{Errno, NodeId, Opened, Process, Reader};
 
@@ -55,20 +56,27 @@ impl Coherence {
     /// OPEN.
     pub(crate) async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         let (node, opened) = (NodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
-        self.size_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
+        if let Some(cache) = self.shared() {
+            cache.repeat_missed_invalidations();
+            cache.attribute_barrier(node).await.inspect_err(|_| self.close(node, opened.handle))?;
+        }
         Ok(opened)
     }
 
     /// CREATE of a file that a peer has created since the kernel's lookup. The reply sets the size.
     pub(crate) async fn open_existing(&self, found: &Attr, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
         let node = NodeId(found.ino.get());
-        if let Some(cache) = self.shared() {
-            cache.inodes.report(node, found);
-        }
-        self.await_tail(node).await?;
-        // The request does not name this inode, so it may not have been adopted.
-        self.drop_inherited_pages(node).await;
-        self.open_without_barrier(found.ino, flags, caller).await
+        let Some(cache) = self.shared() else { return self.open_without_barrier(found.ino, flags, caller).await };
+        // The request does not name this inode, so the kernel may not hold it, or it may not have been adopted.
+        cache.report(node, found, 1);
+        let open = async {
+            cache.await_tail(node).await?;
+            self.drop_inherited_pages(node).await;
+            self.open_without_barrier(found.ino, flags, caller).await
+        };
+        let opened = open.await;
+        cache.table.lock().forget(node, 1);
+        opened
     }
 
     async fn open_without_barrier(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
@@ -96,11 +104,10 @@ impl Coherence {
     }
 
     fn register(&self, node: NodeId) -> Opened {
-        let Some(cache) = self.shared() else {
-            return Opened { keep_cache: !self.failed_writes.is_invalidating(node), direct: false, handle: 0 };
-        };
-        cache.inodes.opened(node);
-        cache.pages.open(node.0);
+        match &self.policy {
+            Policy::Unshared(unshared) => return unshared.open(node),
+            Policy::Shared(cache) => cache.open(node),
+        }
         Opened { keep_cache: true, direct: true, handle: self.handle(READER) }
     }
 
@@ -109,12 +116,12 @@ impl Coherence {
         let (mappings, intent) = (Mappings::of(kernel.protocol()), requester::intent());
         let can_map = matches!(intent.access, Access::ReadWrite | Access::ReadAppend);
         if flags.write {
-            cache.pages.add_writer(node.0, can_map).await;
+            cache.add_writer(node, can_map).await;
             opened.handle = self.handle(if can_map { MAPPER } else { WRITER });
         }
         if self.mode == Mode::Cached {
-            let has_writers = cache.pages.has_writers(node.0);
-            let pays = !has_writers && !cache.metadata.lock().is_contended(node, Instant::now());
+            let has_writers = cache.has_writers(node);
+            let pays = !has_writers && !cache.table.lock().is_contended(node, cache.now());
             // On a frozen volume, READs for pages that a mapping could dirty wait for the thaw.
             let needs_daemon =
                 !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
@@ -145,10 +152,10 @@ impl Coherence {
     /// OPENDIR. Returns a handle if the kernel may cache the listing.
     pub(crate) async fn open_directory(&self, node: NodeId) -> Option<u64> {
         let cache = self.shared().filter(|_| self.mode == Mode::Cached && !self.fs.records_each_access(true))?;
-        let how = cache.metadata.lock().open_listing(node, Instant::now());
+        let how = cache.table.lock().open_listing(node, cache.now());
         if how == ListingUse::AfterClearing {
             cache.invalidate_listing(node).await;
-            cache.metadata.lock().listing_cleared(node, Instant::now());
+            cache.table.lock().listing_cleared(node, cache.now());
         }
         (how != ListingUse::Uncached).then(|| self.handle(LISTING))
     }
@@ -157,20 +164,9 @@ impl Coherence {
     pub(crate) fn close(&self, node: NodeId, handle: u64) {
         let Some(cache) = self.shared() else { return };
         match kind_of(handle) {
-            LISTING => cache.metadata.lock().close_listing(node),
-            kind @ (READER | WRITER | MAPPER) => {
-                cache.pages.close(node.0, kind != READER, kind == MAPPER);
-                cache.inodes.closed(node);
-            }
+            LISTING => cache.table.lock().close_listing(node),
+            kind @ (READER | WRITER | MAPPER) => cache.close(node, kind != READER, kind == MAPPER),
             _ => {}
-        }
-    }
-
-    /// Returns when the kernel's `i_size` of an open file is at least as recent as the last size that was reported.
-    pub(super) async fn size_barrier(&self, node: NodeId) -> Result<(), Errno> {
-        match self.shared() {
-            Some(cache) => cache.inodes.size_barrier(node).await,
-            None => Ok(()),
         }
     }
 
@@ -178,51 +174,108 @@ impl Coherence {
     /// back writeback during that one.
     pub(crate) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
         match self.shared() {
-            Some(cache) => cache.pages.await_tail(node.0).await,
+            Some(cache) => cache.await_tail(node).await,
             None => Ok(()),
+        }
+    }
+
+    /// To be awaited between a truncation and its reply.
+    pub(crate) async fn truncated(&self, node: NodeId, size: u64) {
+        if let Some(cache) = self.shared() {
+            cache.drop_cut_page(node, size).await;
         }
     }
 
     /// A file lock was granted: gives the kernel the file's current size before the process continues.
     pub(crate) async fn locked(&self, node: NodeId, ino: InodeNo) -> Result<(), Errno> {
-        let Some(KernelCache { inodes, .. }) = self.shared() else { return Ok(()) };
-        self.read_attributes(node, ino).await?;
+        let Some(cache) = self.shared() else { return Ok(()) };
+        cache.read_and_report(node, async { self.fs.getattr(ino).await.map_err(Errno::from) }).await?;
         // On a frozen volume, a pending update waits for the thaw with the inode lock held.
-        if self.fs.is_frozen() { inodes.size_barrier(node).await } else { inodes.lock_barrier(node).await }
+        if self.fs.is_frozen() { cache.attribute_barrier(node).await } else { cache.lock_barrier(node).await }
     }
 
     /// READ.
     pub(crate) async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
-        let Some(cache) = self.shared().filter(|_| reader == Reader::PageCache) else {
-            return self.fs.read(ino, offset, len).await.map_err(Errno::from);
-        };
-        let reading = cache.pages.begin_read(ino.get(), offset..offset.saturating_add(len.into())).await?;
+        let Some(cache) = self.shared() else { return self.fs.read(ino, offset, len).await.map_err(Errno::from) };
+        let range = offset..offset.saturating_add(len.into());
+        if reader == Reader::Process {
+            return self.read_directly(cache, ino, range, len).await;
+        }
+        let reading = cache.begin_read(NodeId(ino.get()), range).await?;
         let data = self.fs.read_pages(ino, offset, len, reading.is_writable).await?;
+        let end = offset.saturating_add(data.len() as u64);
+        cache.note_read(NodeId(ino.get()), end);
         if (data.len() as u64) < u64::from(len) {
-            cache.inodes.short_read(NodeId(ino.get()), offset.saturating_add(data.len() as u64)).await;
+            cache.short_read(&self.fs, ino, end).await?;
+        }
+        if reading.is_writable && !data.is_empty() && cache.kernel().is_some_and(|it| zeroes_beyond_size(it.protocol()))
+        {
+            cache.writable_read(&self.fs, ino, end).await?;
         }
         Ok(data)
+    }
+
+    async fn read_directly(
+        &self,
+        cache: &Arc<KernelCache>,
+        ino: InodeNo,
+        range: Range<u64>,
+        len: u32,
+    ) -> Result<ReadData, Errno> {
+        let node = NodeId(ino.get());
+        // A kernel that can map a direct open writes the range back itself.
+        if cache.kernel().is_some_and(|it| Mappings::of(it.protocol()) != Mappings::Direct)
+            && !Mutant::ReadPastStores.is_enabled()
+        {
+            cache.collect_stores(node, &range).await;
+        }
+        let data = self.fs.read(ino, range.start, len).await?;
+        // The mapped file may be lost or stale, which only a new page fault finds out.
+        if cache.has_lost_buffer(node, range.start, data.len()).await {
+            return Err(Errno::INTR);
+        }
+        let Some(destinations) = cache.destinations(node, range.start, data.len()).await else { return Ok(data) };
+        for Destination { ino, offset, part } in destinations {
+            let index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
+            let Some((ino, part)) = InodeNo::new(ino).zip(data.get(index(part.start)..index(part.end))) else {
+                continue;
+            };
+            self.fs.until_thawed().await;
+            let _recall = cache.exclude(NodeId(ino.get()), offset..offset.saturating_add(part.len() as u64)).await;
+            // The ledger has no record of this change, so a crash must not lose it.
+            self.fs.write_back(ino, offset, part.to_vec(), WriteFlags { sync: true, ..WriteFlags::default() }).await?;
+        }
+        cache.end_disturbed_read();
+        Ok(data)
+    }
+
+    /// Whether a mapping has changed the file. msync(2) arrives as fdatasync(2), and must make the new mtime durable.
+    pub(crate) fn has_writeback(&self, node: NodeId) -> bool {
+        match &self.policy {
+            Policy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
+            Policy::Shared(cache) => cache.has_writeback(node) && !Mutant::LoseMappedMtime.is_enabled(),
+        }
     }
 
     /// The kernel has no page of `range` from the return until the result is dropped.
     pub(crate) async fn exclude_pages(&self, node: NodeId, range: Range<u64>) -> Option<Recall> {
         let cache = self.shared().filter(|_| !Mutant::KeepOverwrittenPages.is_enabled())?;
-        Some(cache.pages.exclude(node.0, range).await)
+        Some(cache.exclude(node, range).await)
     }
 
     /// Begins a request that may extend the file to `end`, and changes `excluded` behind the page cache.
     pub(crate) async fn overwrite(&self, node: NodeId, end: u64, excluded: Option<Range<u64>>) -> Overwrite<'_> {
         let mut updating = None;
         if let Some(cache) = self.shared() {
-            cache.inodes.yield_to_barrier(node).await;
-            updating = Some(cache.inodes.update(node, Effect::AtLeast(end)));
+            cache.yield_to_barrier(node).await;
+            updating = Some(cache.update(node, Effect::AtLeast(end)));
         }
         let mut recall = None;
         if let Some(range) = excluded {
             // A recall would park the file's READs until the thaw.
             self.fs.until_thawed().await;
             if let Some(cache) = self.shared() {
-                cache.pages.yield_to_reads(node.0).await;
+                cache.yield_to_reads(node).await;
             }
             recall = self.exclude_pages(node, range).await;
         }
@@ -233,7 +286,7 @@ impl Coherence {
     pub(crate) async fn write(
         &self,
         ino: InodeNo,
-        (offset, data): (u64, Vec<u8>),
+        (offset, mut data): (u64, Vec<u8>),
         flags: WriteFlags,
         process: Process,
     ) -> Result<u32, Errno> {
@@ -250,9 +303,10 @@ impl Coherence {
         let mut overwrite = self.overwrite(node, end, excluded).await;
         let written = match cached {
             Some(cache) if !Mutant::LoseWrittenPages.is_enabled() => {
-                let mut through = cache.pages.begin_write_through(node.0, offset, &data).await;
-                // O_APPEND was set after the open, and the kernel's `i_size` may be outdated.
-                if flags.append {
+                let was_zeroed = !flags.append && cache.restore_zeroed(node, offset, &mut data).await?;
+                let mut through = cache.begin_write_through(node, offset, &data).await;
+                // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
+                if flags.append || was_zeroed {
                     through.doubt();
                 }
                 self.fs.write_through(ino, offset, data, flags, process.caller).await
@@ -267,14 +321,14 @@ impl Coherence {
         if let Some(recall) = &overwrite.recall {
             recall.invalidate_after_reads().await;
         }
-        match (&written, self.kernel.get()) {
+        match (&written, &self.policy, self.kernel.get()) {
             // The kernel counts from the offset that it sent, also for an append.
-            (Ok(len), _) if offset.saturating_add((*len).into()) == end => {
+            (Ok(len), ..) if offset.saturating_add((*len).into()) == end => {
                 overwrite.updating.take().into_iter().for_each(|updating| updating.succeeded(Effect::AtLeast(end)));
             }
             // The kernel turns a short asynchronous write into EIO.
             _ if self.mode.is_shared() => self.failed_writes.expect_truncation(node, process),
-            (Err(_), Some(kernel)) => self.failed_writes.invalidate(kernel.clone(), node, offset..end),
+            (Err(_), Policy::Unshared(unshared), Some(kernel)) => unshared.write_failed(&**kernel, node, offset..end),
             _ => {}
         }
         written.map_err(Errno::from)
@@ -288,21 +342,30 @@ impl Coherence {
         data: Vec<u8>,
         flags: WriteFlags,
     ) -> Result<u32, Errno> {
-        // Before Linux 6.16 the kernel holds back writeback during a truncation, and the daemon cannot wait for that.
-        if let Some(cache) = self.shared()
-            && !cache.pages.covers_writeback(ino.get(), &range).await
-        {
+        let node = NodeId(ino.get());
+        let cache = match &self.policy {
+            Policy::Shared(cache) => cache,
+            Policy::Unshared(unshared) => {
+                unshared.written_back.lock().insert(node);
+                return Ok(self.fs.write_back(ino, range.start, data, flags).await?.len);
+            }
+        };
+        cache.note_writeback(node);
+        if !cache.covers_writeback(node, &range).await {
+            if cache.precedes_write_through(node, &range).await {
+                return Ok(self.fs.write_through(ino, range.start, data, flags, Caller::default()).await?);
+            }
             tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");
             return Err(Errno::IO);
         }
         let written = self.fs.write_back(ino, range.start, data, flags).await?;
         // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
         // peer has appended.
-        if let Some(cache) = self.shared()
-            && !range.end.is_multiple_of(rustix::param::page_size() as u64)
+        if !range.end.is_multiple_of(rustix::param::page_size() as u64)
             && range.end < written.size_bytes
+            && !Mutant::KeepStaleTail.is_enabled()
         {
-            cache.pages.invalidate_tail(ino.get(), range.end - 1);
+            cache.invalidate_tail(node, range.end - 1);
         }
         Ok(written.len)
     }

@@ -9,48 +9,51 @@
 //! | Concern | Module |
 //! | --- | --- |
 //! | The calls that handlers make | `replies`, `files` |
+//! | A mount without peers | `unshared` |
 //! | Demotion, loss of the lease, end of the mount | `cache` |
-//! | Attributes, dentries, listings | `metadata`, `barrier`, `locations`, `prune` |
-//! | `i_size` and owner | `inodes`, `size`, `probe` |
+//! | The record of each inode | `table` |
+//! | Timeouts of attributes, dentries and listings | `metadata`, `barrier`, `locations` |
+//! | `i_size`, mode and owner | `attributes`, `size`, `credentials` |
 //! | Pages | `pages`, `failed_writes` |
 //! | Inodes from an earlier daemon | `adoption` |
-//! | The guardian's input | `guard_table`, `guarded` |
-//! | Differences between kernels | `kernels` |
+//! | The kernel: its interface, a real one, differences between versions | `kernel`, `linux`, `generations` |
 //!
 //! `docs/internals/coherence.md` describes the protocol.
 
 mod adoption;
+mod attributes;
 mod barrier;
 mod cache;
+mod credentials;
 mod failed_writes;
 mod files;
-mod guard_table;
-pub(crate) mod guarded;
-mod inodes;
-mod kernels;
+mod generations;
+#[doc(hidden)]
+pub(crate) mod kernel;
+mod linux;
 mod locations;
 mod metadata;
 mod mutant;
 mod pages;
-mod probe;
-mod prune;
 mod replies;
 mod size;
+mod table;
+mod unshared;
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use fs_core::fs::Fs;
 
-use crate::kernel::{NodeId, Notifier};
-use crate::system::mountinfo::FsId;
-pub(crate) use adoption::until_expiry;
+use crate::kernel::NodeId;
 pub(crate) use cache::KernelCache;
 use failed_writes::FailedWrites;
-pub(crate) use guard_table::{GuardTable, InheritedTable};
+use kernel::Kernel;
+pub(crate) use linux::{Linux, Uptime, execute_probe};
+pub use metadata::TIMEOUT_MAX;
 pub(crate) use mutant::Mutant;
 pub(crate) use pages::ALL;
-pub(crate) use probe::execute as execute_probe;
+use unshared::Unshared;
 
 /// Who else can change the volume, and so what the kernel may cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,13 +76,17 @@ impl Mode {
     }
 }
 
+enum Policy {
+    Unshared(Unshared),
+    Shared(Arc<KernelCache>),
+}
+
 /// Decides what the kernel may cache of each reply.
 pub(crate) struct Coherence {
     pub(crate) mode: Mode,
     fs: Arc<Fs>,
-    /// Present if the node is a cluster member.
-    cache: Option<Arc<KernelCache>>,
-    kernel: OnceLock<Notifier>,
+    policy: Policy,
+    kernel: OnceLock<Arc<dyn Kernel>>,
     failed_writes: FailedWrites,
     /// Numbers the open descriptions.
     opens: AtomicU64,
@@ -87,53 +94,38 @@ pub(crate) struct Coherence {
 }
 
 impl Coherence {
+    /// A cluster member has a `cache`.
     pub(crate) fn new(fs: Arc<Fs>, mode: Mode, cache: Option<Arc<KernelCache>>) -> Self {
-        Self {
-            mode,
-            fs,
-            cache,
-            kernel: OnceLock::new(),
-            failed_writes: FailedWrites::default(),
-            opens: AtomicU64::new(0),
-            has_warned_of_mappings: AtomicBool::new(false),
-        }
+        let unshared = || Policy::Unshared(Unshared::new(mode));
+        let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, Policy::Shared);
+        let (kernel, failed_writes, opens, has_warned_of_mappings) = Default::default();
+        Self { mode, fs, policy, kernel, failed_writes, opens, has_warned_of_mappings }
     }
 
     /// The cache, if peers can change the volume.
-    fn shared(&self) -> Option<&KernelCache> {
-        self.cache.as_deref().filter(|_| self.mode.is_shared())
+    const fn shared(&self) -> Option<&Arc<KernelCache>> {
+        match &self.policy {
+            Policy::Shared(cache) => Some(cache),
+            Policy::Unshared(_) => None,
+        }
     }
 
     /// Called before the first request.
-    pub(crate) fn connect(&self, notifier: Notifier) {
-        if let Some(cache) = &self.cache {
-            cache.connect(notifier.clone(), self.fs.root().get());
-            if self.mode != Mode::Strict
-                && let Err(error) = cache.table.arm()
-            {
-                tracing::warn!(%error, "cannot tell peers on this host that this mount caches attributes");
-            }
-            if self.mode == Mode::Single {
-                cache.metadata.lock().guard_while_known(NodeId::ROOT);
-            }
+    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
+        self.fs.check_credentials(Box::new(credentials::Requester(self.shared().cloned())));
+        if let Some(cache) = self.shared() {
+            cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
         }
-        self.kernel.set(notifier).ok();
-    }
-
-    pub(crate) fn mounted_as(&self, fs: FsId) {
-        if let Some(cache) = &self.cache {
-            cache.mounted_as(fs);
-        }
+        self.kernel.set(kernel).ok();
     }
 
     /// A request has changed attributes in a way that the kernel does not expect.
     pub(crate) fn invalidate_attributes(&self, node: NodeId) {
-        // This fails only if the kernel has evicted the inode.
         self.kernel.get().map(|kernel| kernel.invalidate_attributes(node));
     }
 
     /// Whether the running request comes from the daemon's own probe.
     pub(crate) fn serves_probe(&self) -> bool {
-        self.shared().is_some_and(|cache| cache.inodes.serves_probe())
+        self.shared().is_some_and(|cache| cache.serves_probe())
     }
 }

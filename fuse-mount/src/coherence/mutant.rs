@@ -2,7 +2,7 @@
 //!
 //! Only a build with debug assertions reads `LUNFS_MUTANT`, a comma-separated list of variant names.
 
-use std::sync::LazyLock;
+use std::cell::RefCell;
 
 /// A deliberate deviation from the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,18 +27,81 @@ pub(crate) enum Mutant {
     LoseWrittenPages,
     /// A write-through leaves refilled pages in the page cache.
     KeepRefilledPages,
+    /// A reply gets a timeout although the glock was lost after it was read.
+    IgnoreTickets,
+    /// An invalidation of attributes that the kernel does not have yet is not repeated.
+    InvalidateOnce,
+    /// The reply to SETATTR gets a timeout.
+    CacheReplacement,
+    /// No request waits for the kernel to hold the current size.
+    SkipSizeBarrier,
+    /// A lock grant does not wait for a local update of the size.
+    SkipLockBarrier,
+    /// A short read is returned while the kernel's size is larger.
+    SkipShortRead,
+    /// A page that the kernel has zeroed beyond its outdated size stays cached.
+    KeepStaleTail,
+    /// A recall does not wait for the copies of pages that an old kernel writes back.
+    SkipLateWriteback,
+    /// The directory barrier does not wait for the kernel to apply a local change.
+    SkipUnappliedChange,
+    /// The first writer of a file leaves its read-only pages in the kernel.
+    KeepReadOnlyPages,
+    /// No request waits for the kernel to hold a changed mode or owner.
+    SkipAccessBarrier,
+    /// A direct read ignores that its buffer is a mapping whose pages were invalidated.
+    IgnoreReadDestination,
+    /// A direct read does not have the stores to a mapping written back first.
+    ReadPastStores,
+    /// A demotion does not wait for the writeback that an old kernel holds back during a resize or a sync.
+    SkipHeldWriteback,
+    /// The writeback of a page whose write-through has not arrived yet is refused.
+    RefuseEarlyWriteback,
+    /// A lookup returns a file that the thread holds under its name from before a peer's rename.
+    IgnoreOldName,
+    /// The old attributes stay cached until the kernel has applied the reply to a local change.
+    KeepAttributesInUpdate,
     /// The guardian confirms that it has invalidated the attributes without doing so.
     GuardianKeepsAttributes,
+    /// The holder of a directory's inode lock waits for the invalidation that it blocks.
+    BlockLockHolder,
+    /// A path walk passes a blocked directory barrier.
+    ExemptPathWalk,
+    /// A write-through stores the zeroes that a new size has put into its page.
+    TrustZeroedWrite,
+    /// msync(2) does not make the new mtime durable.
+    LoseMappedMtime,
+    /// A write by a user outside the file's group keeps the setgid bit.
+    KeepSetgid,
+    /// A removal from a sticky directory relies on the kernel's check.
+    TrustStickyCheck,
+    /// A SETATTR that carries the checked owner is not recognised as a touch.
+    MissTouch,
+    /// A node without a lease goes on although its pages cannot be invalidated.
+    IgnoreBlockedPages,
     /// Not a fault: the mount behaves as on a kernel that cannot map a direct open.
     NoDirectMappings,
     /// Not a fault: a write-through begins late, which leaves time for a refill.
     SlowWriteThrough,
+    /// Not a fault: a truncation begins late, and the kernel holds back writeback meanwhile.
+    SlowTruncation,
 }
 
-static ENABLED: LazyLock<String> = LazyLock::new(|| std::env::var("LUNFS_MUTANT").unwrap_or_default());
+thread_local!(static ENABLED: RefCell<String> = RefCell::new(std::env::var("LUNFS_MUTANT").unwrap_or_default()));
 
 impl Mutant {
+    /// Replaces `LUNFS_MUTANT` for this thread.
+    pub(crate) fn enable(names: &str) {
+        ENABLED.set(names.to_owned());
+    }
+
     pub(crate) fn is_enabled(self) -> bool {
-        cfg!(debug_assertions) && !ENABLED.is_empty() && ENABLED.split(',').any(|name| name == format!("{self:?}"))
+        Self::is_listed(&self)
+    }
+
+    pub(crate) fn is_listed(mutant: &dyn std::fmt::Debug) -> bool {
+        let names_this =
+            |names: &String| !names.is_empty() && names.split(',').any(|name| name == format!("{mutant:?}"));
+        cfg!(debug_assertions) && ENABLED.with_borrow(names_this)
     }
 }

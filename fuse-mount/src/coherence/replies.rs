@@ -1,63 +1,96 @@
 //! Replies with attributes or dentries, and local changes of directories.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, DirEntry, FileKind, Ownership, SetAttr};
+use fs_core::fs::Fs;
+use futures_util::future::OptionFuture;
 
-use super::inodes::Updating;
-use super::metadata::{HeldName, Ticket};
+use super::attributes::Updating;
+use super::metadata::{GRACE, HeldName, Ticket, Verdict};
 use super::mutant::Mutant;
 use super::size::Effect;
-use super::{Coherence, Mode};
-use crate::kernel::{Attributes, Entry, Errno, NodeId, Process, requester};
+use super::table::Time;
+use super::{Coherence, KernelCache, Policy};
+use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, Process, requester};
 
 /// The kernel itself drops what its own requests change.
-const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// The timeout of [`Mode::Unseen`], and the limit for a new inode: the kernel applies the reply that creates one even
+pub(super) const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// The timeout of `Mode::Unseen`, and the limit for a new inode: the kernel applies the reply that creates one even
 /// if it was invalidated a moment earlier.
-const SHORT: Duration = Duration::from_millis(200);
+pub(super) const SHORT: Duration = Duration::from_millis(200);
 
 /// A directory and a name in it.
 type Name<'a> = (NodeId, &'a [u8]);
 
+impl KernelCache {
+    fn attribute_timeout(&self, node: NodeId, attr: &Attr, ticket: Ticket, limit: Duration) -> Duration {
+        // A probe may repeat an earlier reply.
+        if self.is_in_doubt(node) || self.serves_probe() {
+            return Duration::ZERO;
+        }
+        self.table.lock().grant_attributes((node, attr), ticket, limit.min(self.timeout_limit()), self.now())
+    }
+
+    /// To be awaited between reading attributes and replying with them.
+    async fn barriers(&self, fs: &Fs, attr: &Attr, ticket: Ticket, is_lookup: bool) -> Result<(), Errno> {
+        let node = self.node_of(attr.ino.get());
+        match attr.kind {
+            FileKind::Directory => {
+                self.directory_barrier(fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
+            }
+            // A short read waits for this, and the invalidation of the tail for that read.
+            _ if self.lowers_size(attr.size_bytes) => Ok(()),
+            _ => self.await_tail(node).await,
+        }
+    }
+
+    async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
+        let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
+        let has_one_name = attr.kind != FileKind::Directory && attr.nlink == 1 && name.1 != b".";
+        let is_repetition = self.table.lock().repeats_rename(thread);
+        if thread == 0 || !has_one_name && !is_repetition || Mutant::IgnoreOldName.is_enabled() {
+            return Verdict::Show;
+        }
+        let is_moved = has_one_name && self.table.lock().may_hold_old_name(thread, name, node, self.now());
+        // The record of a dentry that the thread has used before a long lookup may have ended.
+        let is_late = has_one_name && !is_repetition && self.now() >= began + GRACE / 2;
+        let origin = if is_moved || is_late || is_repetition { self.origin().await } else { None };
+        let is_moved = is_moved || is_late && origin.is_some();
+        self.table.lock().judge_lookup((thread, origin), name, (node, is_moved), self.now())
+    }
+
+    async fn locate(&self, (parent, name): Name<'_>, entry: &Entry) {
+        if entry.attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
+            let old = self.table.lock().locations.found(entry.node, parent, name);
+            OptionFuture::from(old.map(|old| self.invalidate_location(old))).await;
+        }
+    }
+}
+
 impl Coherence {
     /// To be taken before a request reads what it replies with.
     pub(crate) fn ticket(&self) -> Ticket {
-        self.shared().map_or_else(Ticket::default, |cache| cache.metadata.lock().ticket())
+        self.shared().map_or_else(Ticket::default, |cache| cache.table.lock().clock)
     }
 
     /// The timeout of whatever no glock backs.
     const fn plain_timeout(&self) -> Duration {
-        match self.mode {
-            Mode::Private | Mode::Single => FOREVER,
-            Mode::Unseen => SHORT,
-            Mode::Strict | Mode::Cached => Duration::ZERO,
-        }
-    }
-
-    fn attribute_timeout(&self, node: NodeId, attr: &Attr, ticket: Ticket, limit: Duration) -> Duration {
-        match self.shared().filter(|_| self.mode == Mode::Cached) {
-            // A probe may repeat an earlier reply.
-            Some(cache) if cache.inodes.may_resize(node) || cache.inodes.serves_probe() => Duration::ZERO,
-            Some(cache) => {
-                let limit = limit.min(cache.timeout_limit());
-                cache.metadata.lock().grant_attributes((node, attr), ticket, limit, Instant::now())
-            }
-            None => self.plain_timeout(),
+        match &self.policy {
+            Policy::Unshared(unshared) => unshared.timeout,
+            Policy::Shared(_) => Duration::ZERO,
         }
     }
 
     /// The timeout of a dentry that was read after `ticket`; `None` is a negative one.
-    pub(crate) fn dentry_timeout(&self, name: Name<'_>, target: Option<(NodeId, &Attr)>, ticket: Ticket) -> Duration {
-        match self.shared().filter(|_| self.mode == Mode::Cached) {
-            Some(_) if matches!(name.1, b"." | b"..") => Duration::ZERO,
-            Some(cache) => {
-                let limit = cache.timeout_limit();
-                cache.metadata.lock().grant_dentry(name, target, ticket, limit, Instant::now())
-            }
-            None => self.plain_timeout(),
-        }
+    fn dentry_timeout(&self, name: Name<'_>, target: Option<(NodeId, &Attr)>, ticket: Ticket) -> Duration {
+        let Some(cache) = self.shared().filter(|_| !matches!(name.1, b"." | b"..")) else {
+            return self.plain_timeout();
+        };
+        let limit = cache.timeout_limit();
+        cache.table.lock().grant_dentry(name, target, ticket, limit, cache.now())
     }
 
     fn node_of(&self, ino: InodeNo) -> NodeId {
@@ -67,109 +100,90 @@ impl Coherence {
     /// A reply that passes one of the filesystem's references to the kernel. `limit` bounds the attributes' timeout.
     fn entry(&self, attr: Attr, ticket: Ticket, limit: Duration) -> Entry {
         let node = self.node_of(attr.ino);
-        if let Some(cache) = &self.cache {
-            let mut metadata = cache.metadata.lock();
-            metadata.count_lookup(node);
-            if self.mode == Mode::Single {
-                metadata.guard_while_known(node);
+        let attr_valid = match &self.policy {
+            Policy::Unshared(unshared) => {
+                unshared.count_lookup(node);
+                unshared.timeout
             }
-        }
-        if let Some(cache) = self.shared() {
-            cache.inodes.report(node, &attr);
-        }
+            Policy::Shared(cache) => {
+                cache.report(node, &attr, 1);
+                cache.attribute_timeout(node, &attr, ticket, limit)
+            }
+        };
         // The kernel's root has generation 0, and would take any other for a different inode.
         let attr = if node == NodeId::ROOT { Attr { generation: 0, ..attr } } else { attr };
-        Entry {
-            node,
-            attr,
-            valid: self.plain_timeout(),
-            attr_valid: self.attribute_timeout(node, &attr, ticket, limit),
-        }
+        Entry { node, attr, valid: self.plain_timeout(), attr_valid }
     }
 
     /// FORGET.
     pub(crate) fn forget(&self, node: NodeId, count: u64) {
         // The kernel never returns its first reference to the root.
         let Some(ino) = InodeNo::new(node.0).filter(|_| node != NodeId::ROOT) else { return };
-        if let Some(cache) = &self.cache {
-            // Under one lock, so that a concurrent lookup comes before or after both.
-            let mut metadata = cache.metadata.lock();
-            if metadata.forget(node, count) {
-                cache.pages.forget(node.0);
-            }
+        match &self.policy {
+            Policy::Unshared(unshared) => unshared.forget(node, count),
+            Policy::Shared(cache) => cache.table.lock().forget(node, count),
         }
-        self.release(ino, count);
-    }
-
-    /// Drops references to an inode that the kernel does not hold.
-    pub(crate) fn release(&self, ino: InodeNo, count: u64) {
         self.fs.forget(ino, count);
-        if let Some(cache) = self.shared() {
-            cache.inodes.forget(self.node_of(ino), || !self.fs.is_known(ino));
-        }
-    }
-
-    /// To be awaited between reading attributes and replying with them.
-    async fn barriers(&self, attr: &Attr, ticket: Ticket) -> Result<(), Errno> {
-        let Some(cache) = self.shared() else { return Ok(()) };
-        if attr.kind != FileKind::Directory {
-            return cache.pages.await_tail(attr.ino.get()).await;
-        }
-        let passed = cache.directory_barrier(&self.fs, (self.node_of(attr.ino), attr), ticket).await;
-        passed.map_err(Errno::from)
-    }
-
-    /// Reads attributes on behalf of a request that goes on to a size barrier.
-    pub(super) async fn read_attributes(&self, node: NodeId, ino: InodeNo) -> Result<Attr, Errno> {
-        let read = async { self.fs.getattr(ino).await.map_err(Errno::from) };
-        match self.shared() {
-            Some(cache) => cache.inodes.read_and_report(node, read).await,
-            None => read.await,
-        }
     }
 
     /// GETATTR.
     pub(crate) async fn attributes(&self, node: NodeId, ino: InodeNo) -> Result<Attributes, Errno> {
-        if let Some(cache) = self.shared().filter(|cache| !cache.inodes.serves_probe()) {
-            cache.pages.yield_to_invalidation(node.0).await;
+        let read = async { self.fs.getattr(ino).await.map_err(Errno::from) };
+        let Some(cache) = self.shared() else {
+            return Ok(Attributes { attr: read.await?, valid: self.plain_timeout() });
+        };
+        if !cache.serves_probe() {
+            cache.yield_to_invalidation(node).await;
         }
         let ticket = self.ticket();
-        let attr = self.read_attributes(node, ino).await?;
-        self.barriers(&attr, ticket).await?;
-        self.size_barrier(node).await?;
-        Ok(Attributes { attr, valid: self.attribute_timeout(node, &attr, ticket, FOREVER) })
+        let attr = cache.read_and_report(node, read).await?;
+        cache.barriers(&self.fs, &attr, ticket, false).await?;
+        cache.attribute_barrier(node).await?;
+        Ok(Attributes { attr, valid: cache.attribute_timeout(node, &attr, ticket, FOREVER) })
     }
 
-    /// The ticket of a LOOKUP.
-    pub(crate) async fn begin_lookup(&self) -> Ticket {
+    /// The ticket of a LOOKUP, and its time.
+    pub(crate) async fn begin_lookup(&self) -> (Ticket, Time) {
         if let Some(cache) = self.shared() {
             cache.await_relocations().await;
         }
-        self.ticket()
+        (self.ticket(), self.shared().map_or(Time::ZERO, |cache| cache.now()))
     }
 
     /// The reply to a LOOKUP. It consumes the reference to the inode, even if it fails.
-    pub(crate) async fn found(&self, name: Name<'_>, attr: Attr, ticket: Ticket) -> Result<Entry, Errno> {
-        self.barriers(&attr, ticket).await.inspect_err(|_| self.release(attr.ino, 1))?;
+    pub(crate) async fn found(
+        &self,
+        name: Name<'_>,
+        attr: Attr,
+        (ticket, began): (Ticket, Time),
+    ) -> Result<Found, Errno> {
+        let Some(cache) = self.shared() else { return Ok(Found::Entry(self.entry(attr, ticket, FOREVER))) };
+        let verdict = cache.judge_lookup(name, &attr, began).await;
+        if verdict != Verdict::Show {
+            self.fs.forget(attr.ino, 1);
+            return if verdict == Verdict::Hide {
+                Ok(Found::Nothing { valid: Duration::ZERO })
+            } else {
+                Err(Errno::STALE)
+            };
+        }
+        cache.barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
         let mut entry = self.entry(attr, ticket, FOREVER);
-        self.locate(name, &entry).await;
+        cache.locate(name, &entry).await;
         entry.valid = self.dentry_timeout(name, Some((entry.node, &attr)), ticket);
-        Ok(entry)
+        Ok(Found::Entry(entry))
     }
 
-    async fn locate(&self, (parent, name): Name<'_>, entry: &Entry) {
-        let is_named_directory = entry.attr.kind == FileKind::Directory && !matches!(name, b"." | b"..");
-        let Some(cache) = self.shared().filter(|_| is_named_directory) else { return };
-        let old = cache.metadata.lock().locations.found(entry.node, parent, name);
-        if let Some(old) = old {
-            cache.invalidate_location(old).await;
-        }
+    /// The reply to a LOOKUP that has found nothing.
+    pub(crate) fn not_found(&self, name: Name<'_>, ticket: Ticket) -> Found {
+        self.shared().inspect(|cache| cache.table.lock().end_lookups(requester::thread()));
+        Found::Nothing { valid: self.dentry_timeout(name, None, ticket) }
     }
 
     /// The reply for a new inode.
     pub(crate) async fn created(&self, name: Name<'_>, attr: Attr, ticket: Ticket) -> Entry {
         let entry = self.entry(attr, ticket, SHORT);
-        self.locate(name, &entry).await;
+        OptionFuture::from(self.shared().map(|cache| cache.locate(name, &entry))).await;
         entry
     }
 
@@ -190,16 +204,16 @@ impl Coherence {
         let node = self.node_of(attr.ino);
         let directory = self.shared().filter(|_| attr.kind == FileKind::Directory);
         // The kernel ignores the attributes of "." and "..". Those of an unchecked directory need its barrier.
-        if name.is_special() || directory.is_some_and(|cache| cache.metadata.lock().is_unchecked(node)) {
+        if name.is_special() || directory.is_some_and(|cache| cache.table.lock().is_unchecked(node)) {
             if !name.is_special() {
-                self.release(attr.ino, 1);
+                self.fs.forget(attr.ino, 1);
             }
             return add(&Entry::omitted(attr));
         }
         let mut entry = self.entry(attr, ticket, FOREVER);
         entry.valid = self.dentry_timeout((parent, &name.name), Some((node, &attr)), ticket);
         if let Some(cache) = directory {
-            cache.metadata.lock().locations.listed(node, parent, &name.name);
+            cache.table.lock().locations.listed(node, parent, &name.name);
         }
         let is_added = add(&entry);
         if !is_added {
@@ -210,24 +224,25 @@ impl Coherence {
 
     /// Begins a SETATTR, a LINK or a CREATE of an existing file: the kernel applies their replies unconditionally.
     pub(crate) fn replace_attributes(&self, node: NodeId) -> Replacement<'_> {
-        Replacement { coherence: self, updating: self.shared().map(|cache| cache.inodes.update(node, Effect::Unknown)) }
+        Replacement { coherence: self, updating: self.shared().map(|cache| cache.update(node, Effect::Unknown)) }
     }
 
     /// Whether a SETATTR is the kernel's reaction to a failed write, and must not be executed.
     pub(crate) async fn is_kernel_truncation(&self, node: NodeId, change: &SetAttr, process: Process) -> bool {
-        self.failed_writes.is_kernel_truncation(node, change, process).await
+        let kernel = self.kernel.get().filter(|_| self.failed_writes.is_expected(node, change, process));
+        OptionFuture::from(kernel.map(|kernel| kernel.truncates_in_write(process.pid))).await == Some(true)
     }
 
     /// The kernel is about to read an ACL.
     pub(crate) fn reads_acl(&self, node: NodeId) {
         if let Some(cache) = self.shared() {
-            cache.metadata.lock().read_acl(node);
+            cache.table.lock().grant(node).into_iter().for_each(|grant| grant.has_acl = true);
         }
     }
 
     /// The owner against which the kernel has checked the running request, if that is certain.
     pub(crate) fn checked_owner(&self, node: NodeId) -> Option<Ownership> {
-        self.shared()?.inodes.owner(node)
+        self.shared()?.owner(node)
     }
 
     /// Authorises a request that the kernel may have checked against a previous owner.
@@ -238,7 +253,7 @@ impl Coherence {
         // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. After ESTALE it
         // checks and repeats a call that names a path.
         match self.shared() {
-            Some(cache) if cache.inodes.confirm_owner(node, owner).await => Err(Errno::STALE),
+            Some(cache) if cache.confirm_owner(node, owner).await => Err(Errno::STALE),
             _ => Err(Errno::PERM),
         }
     }
@@ -246,9 +261,8 @@ impl Coherence {
     /// Begins a local change of directory entries. It ends when the result is dropped, before the reply.
     pub(crate) fn change<'a, const N: usize>(&'a self, names: [Name<'a>; N]) -> Change<'a, N> {
         let mut names = names.map(|(parent, name)| HeldName { parent, name, record: None });
-        let begin = |cache: &super::KernelCache| {
-            cache.metadata.lock().begin_change(&mut names, requester::thread(), Instant::now())
-        };
+        let begin =
+            |cache: &Arc<KernelCache>| cache.table.lock().begin_change(&mut names, requester::thread(), cache.now());
         Change { coherence: self, began: self.shared().and_then(begin), names, has_succeeded: false }
     }
 }
@@ -260,12 +274,21 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl Replacement<'_> {
+    /// The request sets the size.
+    pub(crate) async fn truncates(&mut self) {
+        self.updating.iter_mut().for_each(Updating::truncates);
+        if let Some(cache) = self.coherence.shared().filter(|_| Mutant::SlowTruncation.is_enabled()) {
+            cache.clock.sleep(SHORT * 10).await;
+        }
+    }
+
     /// The reply to SETATTR.
     pub(crate) fn attributes(self, attr: Attr) -> Attributes {
         if let Some(updating) = self.updating {
             updating.replies_with(&attr);
         }
-        Attributes { attr, valid: self.coherence.plain_timeout() }
+        let limit = self.coherence.shared().filter(|_| Mutant::CacheReplacement.is_enabled());
+        Attributes { attr, valid: limit.map_or(self.coherence.plain_timeout(), |cache| cache.timeout_limit()) }
     }
 
     /// The reply to LINK or CREATE. It consumes a reference to the inode.
@@ -293,7 +316,7 @@ impl Change<'_, 1> {
     /// The same for RMDIR.
     pub(crate) fn removed_directory(self) {
         if let (Some(cache), [held]) = (self.coherence.shared(), &self.names) {
-            cache.metadata.lock().locations.clear(&(held.parent, held.name.to_vec()));
+            cache.table.lock().locations.clear(&(held.parent, held.name.to_vec()));
         }
         self.succeeded();
     }
@@ -309,7 +332,7 @@ impl Change<'_, 2> {
         target.record.take_if(|_| Mutant::LoseRenamedRecord.is_enabled());
         if let Some(cache) = self.coherence.shared() {
             let [source, target] = [source, target].map(|held| (held.parent, held.name.to_vec()));
-            cache.metadata.lock().locations.renamed(source, target, is_exchange);
+            cache.table.lock().locations.renamed(source, target, is_exchange);
         }
     }
 }
@@ -319,7 +342,7 @@ impl<const N: usize> Drop for Change<'_, N> {
         if let Some(cache) = self.coherence.shared() {
             // A failed request may have changed the directory all the same.
             let began = self.began.filter(|_| self.has_succeeded);
-            let unchecked = cache.metadata.lock().end_change(&self.names, began, Instant::now());
+            let unchecked = cache.table.lock().end_change(&self.names, began, cache.now());
             unchecked.into_iter().for_each(|node| self.coherence.invalidate_attributes(node));
         }
     }

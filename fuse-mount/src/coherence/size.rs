@@ -9,10 +9,12 @@
 //! Asynchronous direct writes look like other writes, but can overlap later updates. Those within `i_size` never change
 //! it. An extending one holds the inode lock, and the kernel applies its parts together after the last reply.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// An update counts as applied this long after its reply, if no earlier event proves it.
-const APPLIED_WITHIN: Duration = Duration::from_secs(10);
+use super::table::Time;
+
+/// A probe confirms an update this long after its reply, if no earlier event proves that it is applied.
+const CONFIRM_AFTER: Duration = Duration::from_secs(10);
 
 /// What an update does to `i_size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +38,7 @@ struct Update {
     version: u64,
     /// The kernel may have taken this write for one within `i_size`.
     is_optional: bool,
-    replied: Option<Instant>,
+    replied: Option<Time>,
 }
 
 /// The kernel's `i_size`, not counting the pending update.
@@ -76,6 +78,26 @@ impl SizeState {
         self.update.filter(changes).map(|update| update.id)
     }
 
+    /// Whether the reply to a SETATTR or LINK may still replace the kernel's attributes.
+    pub(super) fn is_replacing(&self) -> bool {
+        self.update.is_some_and(|update| !matches!(update.effect, Effect::AtLeast(_)))
+    }
+
+    /// Whether `i_size` can be `size` before the pending update.
+    pub(super) const fn may_be(&self, size: u64) -> bool {
+        !self.is_exact || self.size == size
+    }
+
+    /// Whether `i_size` can be larger than the size that was last reported.
+    pub(super) const fn may_be_larger(&self) -> bool {
+        !self.is_exact && self.size < self.shrunk_from
+    }
+
+    /// Whether `i_size` can be below `end`, now or after the pending update.
+    pub(super) fn may_be_below(&self, end: u64) -> bool {
+        !self.is_exact || self.size < end || self.is_replacing() && self.pending_change().is_some()
+    }
+
     /// The value to pass to [`SizeState::confirm`].
     pub(super) const fn version(&self) -> u64 {
         self.version
@@ -93,12 +115,16 @@ impl SizeState {
     }
 
     /// `thread` sent a request from a new system call, so its earlier update is applied.
-    pub(super) fn returned(&mut self, thread: u32, now: Instant) {
-        self.apply_if(|update| {
-            update.replied.is_some_and(|replied| {
-                (thread != 0 && update.thread == thread) || now.saturating_duration_since(replied) >= APPLIED_WITHIN
-            })
-        });
+    pub(super) fn returned(&mut self, thread: u32) {
+        self.apply_if(|update| update.replied.is_some() && thread != 0 && update.thread == thread);
+    }
+
+    /// The update that a probe is to confirm now.
+    pub(super) fn take_overdue(&mut self, now: Time) -> Option<u64> {
+        let update =
+            self.update.as_mut().filter(|update| update.replied.is_some_and(|at| now >= at + CONFIRM_AFTER))?;
+        update.replied = Some(now);
+        Some(update.id)
     }
 
     /// The file has no open description left, so no write is in progress.
@@ -151,7 +177,7 @@ impl SizeState {
     }
 
     /// The daemon is about to reply to update `id`. `effect` is `None` if the request failed or did less than planned.
-    pub(super) fn reply(&mut self, id: u64, effect: Option<Effect>, now: Instant) {
+    pub(super) fn reply(&mut self, id: u64, effect: Option<Effect>, now: Time) {
         let Some(mut update) = self.update.filter(|update| update.id == id) else {
             // A complete write that a later update has replaced adds nothing to that one.
             if !matches!(effect, Some(Effect::AtLeast(_))) {

@@ -55,7 +55,7 @@ struct Model {
     attr_version: u64,
     sequence: u64,
     threads: [Option<Call>; 4],
-    now: Instant,
+    now: Time,
 }
 
 impl Model {
@@ -90,7 +90,7 @@ impl Model {
         match call {
             Call::Issued { started, probe } => Some(Call::Read { started, probe, size: self.disk }),
             Call::Read { started, probe, size } => {
-                self.state.returned(thread, self.now);
+                self.state.returned(thread);
                 self.state.report(size);
                 Some(Call::Reported { started, probe, size })
             }
@@ -146,7 +146,7 @@ fn a_settled_size_is_the_size_in_the_kernel() {
     for seed in 1..=3000_u64 {
         let mut rng = test_kit::Rng::new(seed);
         let mut below = |limit: u64| rng.below(limit);
-        let (state, now) = (SizeState::new(1), Instant::now());
+        let (state, now) = (SizeState::new(1), Time::ZERO);
         let mut model = Model { state, disk: 1, kernel: 1, attr_version: 0, sequence: 0, threads: [None; 4], now };
         for step in 0..300 {
             // Few sizes, so that a file often returns to a size that it had before.
@@ -167,12 +167,12 @@ fn a_settled_size_is_the_size_in_the_kernel() {
 
 #[test]
 fn a_writer_that_checks_its_own_appends_needs_no_probe() {
-    let (mut state, now) = (SizeState::new(0), Instant::now());
+    let (mut state, now) = (SizeState::new(0), Time::ZERO);
     for end in [10, 20, 30] {
         let id = state.begin(7, end, Effect::AtLeast(end));
         state.reply(id, Some(Effect::AtLeast(end)), now);
         assert!(!state.is_settled());
-        state.returned(7, now);
+        state.returned(7);
         state.report(end);
         assert!(state.is_settled());
     }
@@ -181,26 +181,26 @@ fn a_writer_that_checks_its_own_appends_needs_no_probe() {
 #[test]
 fn the_parts_of_an_extending_write_are_pending_together_in_any_order() {
     for parts in [[10, 20], [20, 10]] {
-        let (mut state, now) = (SizeState::new(0), Instant::now());
+        let (mut state, now) = (SizeState::new(0), Time::ZERO);
         for end in parts {
             let id = state.begin(7, end, Effect::AtLeast(end));
             state.reply(id, Some(Effect::AtLeast(end)), now);
             assert!(!state.is_settled());
         }
-        state.returned(7, now);
+        state.returned(7);
         assert!(state.is_settled() && state.size == 20);
     }
 }
 
 #[test]
-fn an_update_of_an_idle_thread_expires() {
-    let (mut state, now) = (SizeState::new(5), Instant::now());
+fn the_update_of_an_idle_thread_is_confirmed_and_never_assumed() {
+    let (mut state, now) = (SizeState::new(5), Time::ZERO);
     let id = state.begin(7, 1, Effect::Unknown);
-    state.returned(8, now + APPLIED_WITHIN);
-    assert_eq!(state.pending_change(), Some(id), "a request without a reply never expires");
+    assert_eq!(state.take_overdue(now + CONFIRM_AFTER), None, "the request has no reply");
     state.reply(id, Some(Effect::Exactly(0)), now);
-    state.returned(8, now);
+    assert_eq!([now, CONFIRM_AFTER, CONFIRM_AFTER].map(|now| state.take_overdue(now)), [None, Some(id), None]);
+    state.returned(8);
     assert!(!state.is_settled());
-    state.returned(8, now + APPLIED_WITHIN);
+    state.unlocked(id);
     assert!(state.is_settled());
 }

@@ -2,22 +2,26 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use block::claim::Claim;
 use cluster::id::Tick;
 use fs_core::fs::Fs;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
+use node::linux::clock::now;
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 
-use super::detach::Reporter;
+use super::plan::{Plan, Role};
 use super::registry::Record;
-use super::serve::Volume;
+use super::superblock;
 use super::takeover::reclaim::follow_epochs;
 use super::takeover::{Description, Inheritance, Takeover};
-use super::{Places, again, superblock};
+use super::volume::Volume;
 use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::handlers::Handlers;
@@ -37,6 +41,8 @@ pub(super) struct Attached {
     pub(super) fs: FsId,
     pub(super) mount_id: u32,
     pub(super) kind: FsType,
+    /// If the node is a cluster member.
+    pub(super) ledger: Option<Arc<Ledger>>,
     /// On a shared mount.
     pub(super) tracker: Option<Arc<Tracker>>,
     pub(super) inheritance: Option<Inheritance>,
@@ -49,34 +55,38 @@ fn transport_options(options: &Options) -> TransportOptions {
 
 /// Continues the connection of an earlier daemon.
 pub(super) fn take_over(
-    volume: Volume<'_>,
+    plan: &Plan<'_>,
+    runtime: &Runtime,
+    volume: &Volume,
     takeover: &Takeover,
-    locks: &FileLocks,
-    options: &Options,
-) -> Result<Attached, MountError> {
-    let (Volume { runtime, fs: filesystem, handlers, is_superseded, .. }, found) = (volume, takeover.description);
+) -> io::Result<Attached> {
+    let found = takeover.description;
     let (fs, kind) = (found.fs(), if found.is_fuseblk { FsType::FuseBlk } else { FsType::Fuse });
-    if superblock::needs_idle_commit(kind, options) {
-        filesystem.enable_idle_commit();
+    if superblock::needs_idle_commit(kind, &plan.options) {
+        volume.fs.enable_idle_commit();
     }
+    let handlers = handlers(plan, volume, fs);
+    let (fuse, tracker, mut inheritance) = takeover.claim(runtime, volume, &handlers)?;
+    inheritance.loss = apply_policy(&tracker, fs, plan);
+    let ledger = Some(Arc::clone(tracker.ledger()));
+    let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(&plan.options));
+    let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
+    Ok(Attached { session, fs, mount_id: found.mount_id, kind, ledger, tracker, inheritance })
+}
+
+fn handlers(plan: &Plan<'_>, volume: &Volume, fs: FsId) -> Arc<Handlers> {
+    let sharing = volume.sharing.as_ref().map(|sharing| (sharing, &*volume.host));
+    let handlers = Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, sharing, plan.options.allows_idmap());
     handlers.mounted_as(fs);
-    let attached = takeover.claim(runtime, (&filesystem, &handlers, locks), is_superseded).and_then(
-        |(fuse, tracker, mut inheritance)| {
-            inheritance.loss = apply_policy(&tracker, fs, options);
-            let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(options));
-            let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
-            Ok(Attached { session, fs, mount_id: found.mount_id, kind, tracker, inheritance })
-        },
-    );
-    attached.map_err(MountError::system("taking over the mount"))
+    Arc::new(handlers)
 }
 
 /// Applies `on_loss=` to what the previous daemon of `fs` has lost, and returns that. Blocks.
-fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, options: &Options) -> Option<Loss> {
+fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, plan: &Plan<'_>) -> Option<Loss> {
     if !tracker.has_new_loss() {
         return None;
     }
-    if options.continues_on_loss() {
+    if plan.continues_on_loss {
         tracker.end_refusal()
     } else {
         tracker.enforce((fs.major, fs.minor))
@@ -86,59 +96,53 @@ fn apply_policy(tracker: &Arc<Tracker>, fs: FsId, options: &Options) -> Option<L
 
 /// Makes a new mount.
 pub(super) fn attach(
-    volume: Volume<'_>,
+    plan: &Plan<'_>,
+    runtime: &Runtime,
+    volume: &Volume,
+    fuse: OwnedFd,
     claim: &mut Claim,
-    places: &Places,
-    options: &Options,
-    reporter: &Reporter,
 ) -> Result<Attached, MountError> {
-    if !reporter.is_awaited() {
-        return Err(MountError::Interrupted);
-    }
-    let target = &places.target;
-    let Volume { runtime, fs: filesystem, handlers, fuse, is_superseded, .. } = volume;
-    let mut options = options.clone();
+    let (places, target, filesystem) = (&plan.places, &plan.places.target, &volume.fs);
+    let mut options = plan.options.clone();
     // If it is not there, somebody has unmounted it.
     let dead = || leftover::dead_at(target).ok_or(MountError::Interrupted);
-    let dead = again::is_asked_for().then(dead).transpose()?;
+    let dead = matches!(plan.role, Role::Remount).then(dead).transpose()?;
     if let Some(dead) = &dead {
         // It may have been remounted since it was mounted first.
         options.flags = flags_of(dead);
     }
-    let kind = superblock::create(&fuse, claim, &filesystem, places, &options)?;
+    let kind = superblock::create(&fuse, claim, filesystem, places, &options)?;
     if let Some(dead) = &dead {
         syscall::take_place(target).map_err(MountError::system("replacing the dead mount"))?;
         Record::forget(dead.fs);
     }
     let opened = syscall::mounted_at(target).and_then(|mount| {
-        handlers.mounted_as(mount.fs);
+        let handlers = handlers(plan, volume, mount.fs);
         let number = rustix::fs::makedev(mount.fs.major, mount.fs.minor);
         if !rustix::fs::stat(&places.device).is_ok_and(|device| device.st_rdev == number) {
             // The superblock is on an anchor.
             handlers.hide_blocks();
         }
-        let track = || {
-            let (ledger, fs, is_fuseblk) =
-                (Arc::new(Ledger::create()?), (mount.fs.major, mount.fs.minor), kind == FsType::FuseBlk);
-            ledger.describe(&serde_json::to_vec(&Description {
-                fs,
-                mount_id: mount.id,
-                is_fuseblk,
-                volume: filesystem.uuid(),
-            })?)?;
-            let service = handlers.successor(&ledger, is_superseded, Tick(0), HashSet::new());
-            let tracker = Arc::new(Tracker::new(ledger, service));
+        let ledger = volume.sharing.as_ref().map(|_| Ledger::create().map(Arc::new)).transpose()?;
+        ledger.iter().filter(|_| options.single).for_each(|ledger| handlers.record_in(ledger));
+        let track = |ledger: Arc<Ledger>| {
+            let (fs, is_fuseblk) = ((mount.fs.major, mount.fs.minor), kind == FsType::FuseBlk);
+            let description = Description { fs, mount_id: mount.id, is_fuseblk, volume: filesystem.uuid() };
+            ledger.describe(&serde_json::to_vec(&description)?)?;
+            let service = handlers.successor(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
+            let tracker = Arc::new(Tracker::new(ledger, service, volume.host.machine.clone()));
             // Programs that still use the dead mount can reach this one by name.
             if let Some(dead) = dead.as_ref().filter(|_| !options.fs.read_only) {
                 tracker.assume_loss();
-                apply_policy(&tracker, dead.fs, &options);
+                apply_policy(&tracker, dead.fs, plan);
             }
             io::Result::Ok(tracker)
         };
-        let (tracker, options) = ((!options.single).then(track).transpose()?, transport_options(&options));
+        let tracker = ledger.clone().filter(|_| !options.single).map(track).transpose()?;
+        let options = transport_options(&options);
         let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
         syscall::set_readahead(mount.fs, options.write_max_bytes);
-        Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, tracker, inheritance: None })
+        Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, ledger, tracker, inheritance: None })
     });
     opened.map_err(|source| {
         syscall::unmount(target, UnmountFlags::DETACH).ok();
@@ -147,53 +151,58 @@ pub(super) fn attach(
 }
 
 /// Starts the tasks of a connection that has a ledger. On return, the background work cannot deallocate an inherited
-/// file, or one of a peer that is restarting.
-pub(super) fn start_tracking(
-    runtime: &Runtime,
-    (fs, tracker, locks): (&Arc<Fs>, &Arc<Tracker>, &Arc<FileLocks>),
+/// file, or one of a peer that is restarting. A successor adopts the open files, and then ends the grace period.
+pub(crate) async fn start_tracking(
+    fs: &Arc<Fs>,
+    tracker: &Arc<Tracker>,
+    locks: &Arc<FileLocks>,
     inheritance: Option<&Inheritance>,
 ) {
-    let (protected, is_protected) = oneshot::channel();
-    runtime.spawn(follow_epochs(Arc::clone(tracker), Arc::clone(&locks.witness)));
-    runtime.spawn(Arc::clone(&locks.witness).testify());
-    runtime.spawn(Arc::clone(tracker).follow_users());
-    let parts = (Arc::clone(fs), Arc::clone(tracker), Arc::clone(locks));
-    let (fs, tracker, locks) = parts.clone();
-    runtime.spawn(async move { tracker.follow_commits().await });
-    let inherited = match inheritance {
-        Some(inheritance) => Ok(inheritance.complete(parts, protected)),
-        None => Err(protected),
-    };
-    runtime.spawn(async move {
-        match inherited {
-            Ok(complete) => complete.await,
-            Err(protected) => locks.grace.observe_running(&fs, protected).await,
+    let (clock, (protected, is_protected)) = (&tracker.host.clock, oneshot::channel());
+    clock.spawn(follow_epochs(Arc::clone(tracker), Arc::clone(&locks.witness)));
+    clock.spawn(Arc::clone(&locks.witness).testify().map(drop));
+    clock.spawn(Arc::clone(tracker).follow_users());
+    let (fs, locks, tracker, commits) = (Arc::clone(fs), Arc::clone(locks), Arc::clone(tracker), Arc::clone(tracker));
+    clock.spawn(async move { commits.follow_commits().await });
+    let orphans_until = inheritance.map(|inheritance| inheritance.orphans_until);
+    clock.spawn(async move {
+        if let Some(until) = orphans_until {
+            let suspended = fs.suspend_deallocation().await;
+            drop(protected);
+            let (clock, (running, adopted)) = (Arc::clone(&tracker.host.clock), oneshot::channel::<()>());
+            clock.spawn(async move { tracker.adopt_open_files().map(|()| drop(running)).await });
+            clock.timeout(Duration::from_micros(until.since(now()).0), adopted).await;
+            drop(suspended);
+            // Also after a crash, which may have interrupted a restart.
+            locks.grace.end().await;
+        } else {
+            locks.grace.observe_running(&fs, protected).await;
         }
         locks.grace.observe(&fs).await;
     });
-    runtime.block_on(is_protected).ok();
+    is_protected.await.ok();
 }
 
 /// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their shared locks.
-pub(super) fn watch_peers(runtime: &Runtime, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
-    let (runtime, tracker) = (runtime.handle().clone(), Arc::downgrade(tracker));
-    let locks = host.file_locks.get().map(Arc::downgrade).unwrap_or_default();
+pub(crate) fn watch_peers(host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
+    let (clock, tracker) = (Arc::clone(&tracker.host.clock), Arc::downgrade(tracker));
+    let locks = host.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
     let on_failure = move || {
         let Some((tracker, locks)) = tracker.upgrade().zip(locks.upgrade()) else { return };
         let files = tracker.doubt_mappings();
         if !files.is_empty() {
-            let locked = runtime.spawn_blocking(move || tracker.revoke_mappings(&files, (fs.major, fs.minor)));
-            runtime.spawn(async move {
+            let locked = tracker.inspect(move |tracker| tracker.revoke_mappings(&files, (fs.major, fs.minor)));
+            clock.spawn(async move {
                 let locked = locked.await.unwrap_or_default();
-                join_all(locked.into_iter().map(|(node, handle)| locks.released(node, handle))).await
+                join_all(locked.into_iter().map(|(node, handle)| locks.released(node, handle))).await;
             });
         }
     };
     host.on_peer_failed.set(Box::new(on_failure)).ok();
 }
 
-pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inheritance>) {
-    let (device, mount_point) = (places.device.display(), places.target.display());
+pub(super) fn log_start(plan: &Plan<'_>, fs: FsId, inheritance: Option<&Inheritance>) {
+    let (device, mount_point) = (plan.places.device.display(), plan.places.target.display());
     match inheritance.map(|inheritance| (&inheritance.report, &inheritance.loss)) {
         Some((_, Some(loss))) => {
             let files: Vec<String> = loss.files.iter().take(LOGGED_MAX).map(|file| file.path.clone()).collect();
@@ -216,7 +225,7 @@ pub(super) fn log_start(places: &Places, fs: FsId, inheritance: Option<&Inherita
             %device, %mount_point, open_files = report.open_files, revoked_files = report.revoked_files,
             file_locks = report.file_locks, "a new daemon has taken over the mount; no acknowledged change or file lock was lost"
         ),
-        None if again::is_asked_for() => {
+        None if !matches!(plan.role, Role::First) => {
             tracing::warn!(%device, %mount_point, %fs, "remounted automatically; programs must reopen their files");
         }
         None => tracing::info!(%device, %mount_point, %fs, "mounted"),

@@ -29,11 +29,12 @@ use crate::control::{
     Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
     Space, Trimmed, VERSION, Volume, Waiting,
 };
-use crate::daemon::activity;
 use crate::daemon::faults::Keeper;
 use crate::daemon::follow::Following;
 use crate::daemon::restart::Restart;
+use crate::daemon::scrub::Scrubber;
 use crate::daemon::services::Services;
+use crate::daemon::{activity, roster};
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{NodeId, Tracker, UnderWay, Wish};
 use crate::system::settings::Settings;
@@ -76,6 +77,9 @@ pub(crate) struct Served {
     pub(crate) restart: Option<Arc<Restart>>,
     pub(crate) takeover: Option<Takeover>,
     pub(crate) faults: Keeper,
+    pub(crate) scrubber: Arc<Scrubber>,
+    /// Present with `nodes`.
+    pub(crate) roster: Option<Arc<roster::Keeper>>,
 }
 
 /// Who has made a request, while that is carried out.
@@ -231,12 +235,24 @@ impl Served {
         let place = self.mounted_on.to_string_lossy();
         match command {
             ExtendedCommand::Service { request } => self.services.handle(request, is_root).await,
+            ExtendedCommand::Services => reply(self.services.overview(is_root).await?),
+            ExtendedCommand::EditServices { edit, dry_run } => reply(self.services.edit(&edit, dry_run).await?),
+            ExtendedCommand::RotateKey { reset } => reply(self.nodes()?.rotate_key(reset).await?),
             ExtendedCommand::RequestCounts => reply(self.requests.counts()),
             ExtendedCommand::Activity => reply(activity::activity(&self.fs, &self.requests)),
             ExtendedCommand::Contention { inode } => {
                 let nodes = self.nodes()?.report(&self.fs).await;
                 reply(activity::contention(&self.fs, &nodes, inode, is_root.then_some(&self.mounted_on)).await)
             }
+            ExtendedCommand::Roster => reply(self.roster()?.report().await),
+            ExtendedCommand::Forget { node } => reply(self.roster()?.forget(&node).await?),
+            ExtendedCommand::Readiness => {
+                let none = || refusal(Errno::OPNOTSUPP, "this node runs no services".to_owned());
+                let manager = self.services.manager().ok_or_else(none)?;
+                let unread = || refusal(Errno::AGAIN, "this node has not read the service definitions".to_owned());
+                reply(self.nodes()?.service_readiness(manager).ok_or_else(unread)?)
+            }
+            ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
             ExtendedCommand::Takeover => reply(&self.takeover),
             ExtendedCommand::Space => {
                 let space = self.until_unmounting(self.space()).await?;
@@ -290,6 +306,7 @@ impl Served {
                 }
                 Ok(Value::Null)
             }
+            _ => Err(refusal(Errno::INVAL, format!("{NOT_UNDERSTOOD}: unknown variant"))),
         }
     }
 
@@ -313,6 +330,11 @@ impl Served {
     fn nodes(&self) -> Result<&Neighbourhood, Refusal> {
         let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
         self.nodes.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
+    }
+
+    fn roster(&self) -> Result<&Arc<roster::Keeper>, Refusal> {
+        self.nodes()?;
+        self.roster.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, "this mount keeps no list of nodes".to_owned()))
     }
 
     async fn thaw(&self) -> Result<(), Refusal> {

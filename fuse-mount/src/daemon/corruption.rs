@@ -59,7 +59,7 @@ impl Flag {
 
     /// Sets the flag if `cause` is corruption. Only the first call writes; later ones wait for it.
     pub(super) async fn record(&self, cause: Option<&FsError>) {
-        let (Some(device), Some(cause @ FsError::Corrupt { addr, kind })) = (&self.device, cause) else { return };
+        let (Some(_), Some(cause @ FsError::Corrupt { addr, kind })) = (&self.device, cause) else { return };
         let write = async || {
             self.nodes.iter().for_each(|nodes| nodes.log_event(&format!("detected corruption: {cause}")));
             let (node, _) = self.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
@@ -67,15 +67,22 @@ impl Flag {
             let path = self.fs.get().and_then(|fs| fs.upgrade()?.path_of_lock(inode));
             let path = path.map(|path| shortened(&String::from_utf8_lossy(&path)));
             let found = Corruption { node, time_s: now_s(), block: addr.0, problem: kind.to_string(), path };
-            match tokio::time::timeout(WRITE_MAX, corruption::record(&**device, found)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::warn!(error = %one_line(&error), "cannot flag the volume as corrupt; run fsck.lunfs -f")
-                }
-                Err(_) => tracing::warn!("timed out flagging the volume as corrupt; run fsck.lunfs -f"),
-            }
+            self.write(vec![found]).await;
             OptionFuture::from(self.nodes.as_ref().map(Neighbourhood::flush_events)).await;
         };
         self.written.get_or_init(write).await;
+    }
+
+    /// Sets the flag and notes the blocks, unless this mount must not write. Returns false if the write has failed.
+    pub(super) async fn write(&self, found: Vec<Corruption>) -> bool {
+        let Some(device) = &self.device else { return true };
+        match tokio::time::timeout(WRITE_MAX, corruption::record(&**device, found)).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(error)) => {
+                tracing::warn!(error = %one_line(&error), "cannot flag the volume as corrupt; run fsck.lunfs -f")
+            }
+            Err(_) => tracing::warn!("timed out flagging the volume as corrupt; run fsck.lunfs -f"),
+        }
+        false
     }
 }

@@ -33,8 +33,3 @@ pub(super) fn record_in(ledger: &Arc<Ledger>) {
         }
     }
 }
-
-/// Whether the daemon `pid` has crashed.
-pub(super) fn has_crashed(ledger: &Ledger, pid: u32) -> bool {
-    ledger.get(Field::Crashed) == u64::from(pid)
-}

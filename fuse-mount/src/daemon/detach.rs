@@ -44,6 +44,7 @@ pub fn start(arguments: &[OsString]) -> Result<(), MountError> {
     let mut daemon = Command::new(program)
         .arg0(name)
         .args(arguments)
+        .env_remove(crate::guardian::successor::AGAIN)
         .stdin(Stdio::null())
         .stdout(Stdio::from(sender))
         .spawn()

@@ -52,15 +52,8 @@ impl Following {
     }
 }
 
-/// The mount that the daemon has made.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Own {
-    pub(super) fs: FsId,
-    pub(super) mount_id: u32,
-}
-
-/// Makes the volume follow its mount until [`Following::end`].
-pub(super) async fn follow(volume: Arc<Fs>, own: Own, following: Arc<Following>) {
+/// Makes the volume follow the mount `mount_id` of `fs`, which the daemon has made, until [`Following::end`].
+pub(super) async fn follow(volume: Arc<Fs>, fs: FsId, mount_id: u32, following: Arc<Following>) {
     let events = match events() {
         Ok(events) => events,
         Err(error) => {
@@ -72,7 +65,7 @@ pub(super) async fn follow(volume: Arc<Fs>, own: Own, following: Arc<Following>)
     loop {
         {
             let _turn = following.turn().await;
-            is_seen = apply(&volume, own, is_seen).await;
+            is_seen = apply(&volume, fs, mount_id, is_seen).await;
         }
         tokio::select! {
             () = tokio::time::sleep(GATHER) => {}
@@ -101,7 +94,7 @@ fn events() -> io::Result<AsyncFd<File>> {
 }
 
 /// Does what the mounts of the filesystem ask for. Whether there are any; `was_seen` is what it was before.
-async fn apply(volume: &Fs, own: Own, was_seen: bool) -> bool {
+async fn apply(volume: &Fs, fs: FsId, mount_id: u32, was_seen: bool) -> bool {
     let mounts = match mountinfo::read() {
         Ok(mounts) => mounts,
         Err(error) => {
@@ -109,7 +102,7 @@ async fn apply(volume: &Fs, own: Own, was_seen: bool) -> bool {
             return was_seen;
         }
     };
-    let of_fs = || mounts.iter().filter(|mount| mount.fs == own.fs && mount.is_ours());
+    let of_fs = || mounts.iter().filter(|mount| mount.fs == fs && mount.is_ours());
     let Some(any) = of_fs().next() else {
         // What waits for a thaw would keep it from ending.
         if was_seen && volume.thaw() {
@@ -118,7 +111,7 @@ async fn apply(volume: &Fs, own: Own, was_seen: bool) -> bool {
         return false;
     };
     // Flags of other mounts (bind mounts) are their own; who reads through which, the kernel does not tell.
-    if let Some(mount) = of_fs().find(|mount| mount.id == own.mount_id) {
+    if let Some(mount) = of_fs().find(|mount| mount.id == mount_id) {
         volume.set_access_times(mount.access_times());
     }
     follow_read_only(volume, any).await;

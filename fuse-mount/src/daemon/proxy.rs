@@ -1,4 +1,4 @@
-//! Starts the daemon's [proxy](crate::proxy), and is the entry point of that process.
+//! Starts the daemon's proxy, and is the entry point of that process.
 
 #![allow(unsafe_code)] // signal(2)
 

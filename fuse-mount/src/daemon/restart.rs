@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::services::Services;
-use super::ward::Signaller;
-use crate::coherence::guarded::Word;
-use crate::coherence::{KernelCache, until_expiry};
+use super::ward::Guardian;
+use crate::coherence::KernelCache;
+use crate::guardian::machine::Ending;
 use crate::host::{FileLocks, HeldLock, Protection};
 use crate::kernel::{LEDGER_VERSION, Ledger, Notifier, Tracker};
 
@@ -53,7 +53,7 @@ pub(crate) struct Restart {
     pub(super) cache: Arc<KernelCache>,
     pub(super) locks: Arc<FileLocks>,
     pub(super) services: Arc<Services>,
-    pub(super) guardian: Signaller,
+    pub(super) guardian: Arc<Guardian>,
     pub(super) turn: tokio::sync::Mutex<()>,
     /// Set when the restart can no longer be refused.
     pub(super) note: Mutex<Option<Note>>,
@@ -64,7 +64,7 @@ impl Restart {
     ///
     /// # Errors
     /// Why the daemon goes on.
-    pub(crate) async fn run(&self, program: PathBuf, ledger_versions: &[u64]) -> Result<(), String> {
+    pub(crate) async fn run(self: &Arc<Self>, program: PathBuf, ledger_versions: &[u64]) -> Result<(), String> {
         if !ledger_versions.contains(&LEDGER_VERSION) {
             return Err(
                 "this program cannot take over from the running daemon; unmount the volume and mount it again".into()
@@ -97,9 +97,9 @@ impl Restart {
         }
     }
 
-    async fn stop(&self, program: PathBuf) -> Result<(), String> {
+    async fn stop(self: &Arc<Self>, program: PathBuf) -> Result<(), String> {
         // Programs go on during these waits.
-        tokio::time::sleep(until_expiry(self.tracker.ledger())).await;
+        tokio::time::sleep(self.cache.until_expiry(self.tracker.ledger())).await;
         if !self.services.drain().await {
             return Err("a service has not stopped; see 'lunfs service list'".into());
         }
@@ -110,11 +110,8 @@ impl Restart {
                 announcement.keep();
                 *self.note.lock() =
                     Some(Note { program, paused_at, protection, locks: Vec::new(), has_orphans: false });
-                let (tracker, guardian) = (Arc::clone(&self.tracker), self.guardian.clone());
-                let close = move || {
-                    tracker.close();
-                    guardian.end(Word::Restarts);
-                };
+                let restart = Arc::clone(self);
+                let close = move || restart.hand_over(Ending::Restart);
                 tokio::task::spawn_blocking(close).await.map_err(|error| error.to_string())
             }
             Err(cause) => {
@@ -166,6 +163,12 @@ impl Restart {
         while !self.tracker.is_idle() || self.kernel.is_busy() {
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Leaves the connection to the guardian. Blocks.
+    pub(super) fn hand_over(&self, ending: Ending) {
+        self.tracker.close();
+        self.guardian.dismiss(ending);
     }
 
     /// Whether the daemon is exiting for a restart.

@@ -11,22 +11,23 @@ use node::linux::supervisors;
 use node::runtime::Sharing;
 use rustix::io::Errno;
 use serde_json::Value;
-use service::admin::{Admin, LoadError};
+use service::admin::{Admin, Item, LoadError, Overview, Plan};
+use service::catalog::Rejection;
 use service::definition::Program;
+use service::edit::Edit;
 use service::manager::{Manager, Settings};
 use tokio::time::timeout;
 
 use crate::control::{Refusal, ServiceRequest};
 use crate::system::mountinfo::{self, FsId};
-use crate::system::options::Options;
 
 /// The hidden subcommand of `lunfs service` that calls [`run_as_supervisor`].
 pub const SUPERVISE: &str = "supervise";
 /// The hidden subcommand that calls [`service::supervisor::launch`].
 pub const LAUNCH: &str = "launch";
 
-/// Longer than a graceful stop that ends with SIGKILL.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+/// The shortest limit of a drain. It covers a service that has been removed and is still stopping.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
 /// A node that is still mounted this long after a drain resumes, because the umount helper must have been killed.
 const RESUME_AFTER: Duration = Duration::from_secs(30);
 
@@ -40,6 +41,10 @@ pub fn run_as_supervisor() -> io::Result<()> {
     crate::log::start(!is_null);
     super::memory::stay_beside_daemon();
     service::supervisor::run()
+}
+
+fn refusal(errno: Errno) -> impl Fn(String) -> Refusal {
+    move |message| Refusal { errno: errno.raw_os_error(), message }
 }
 
 struct Started {
@@ -59,8 +64,9 @@ pub(crate) struct Services {
 
 impl Services {
     /// Call it within the runtime, once the volume is attached to `mount`.
-    pub(super) fn start(&self, sharing: &Sharing, volume: &Arc<Fs>, (fs, mount): (FsId, &Path), options: &Options) {
-        let locked = (options.runs_services() && !options.single).then(supervisors::lock).and_then(|locked| {
+    pub(super) fn start(&self, sharing: &Sharing, volume: &Arc<Fs>, fs: FsId, plan: &super::plan::Plan) {
+        let mount = &plan.places.target;
+        let locked = plan.runs_services.then(supervisors::lock).and_then(|locked| {
             locked
                 .inspect_err(|error| tracing::error!(%error, "cannot write to /run/lunfs; this node runs no services"))
                 .ok()
@@ -71,10 +77,15 @@ impl Services {
             supervisor: ["service", SUPERVISE].map(String::from).into(),
             launcher: ["service", LAUNCH, "--"].map(String::from).into(),
             exit_lock,
-            logs_to_stderr: options.foreground,
+            logs_to_stderr: plan.options.foreground,
         });
         let (admin, manager) = sharing.services(volume, settings);
         self.started.set(Started { admin, running: manager.zip(path), fs, mount: mount.to_owned() }).ok();
+    }
+
+    /// The manager, if this node runs services.
+    pub(super) fn manager(&self) -> Option<&Manager> {
+        self.running().map(|(manager, _)| manager)
     }
 
     fn running(&self) -> Option<&(Manager, PathBuf)> {
@@ -85,7 +96,7 @@ impl Services {
     pub(super) async fn drain(&self) -> bool {
         self.drains.fetch_add(1, Ordering::Relaxed);
         let Some((manager, _)) = self.running() else { return true };
-        timeout(DRAIN_TIMEOUT, manager.drain()).await.is_ok()
+        timeout(DRAIN_TIMEOUT.max(manager.drain_timeout()), manager.drain()).await.is_ok()
     }
 
     /// Stops all services and releases their locks. Call it before the volume is closed.
@@ -98,29 +109,38 @@ impl Services {
         std::fs::remove_file(lock_file).ok();
     }
 
+    fn started(&self) -> Result<&Started, Refusal> {
+        let message = "this mount is not a cluster member, so it has no services; see 'lunfs adopt'";
+        self.started.get().ok_or_else(|| refusal(Errno::OPNOTSUPP)(message.to_owned()))
+    }
+
+    pub(super) async fn overview(&self, is_root: bool) -> Result<Overview, Refusal> {
+        let mut overview = self.started()?.admin.overview().await.map_err(|error| {
+            let errno = if matches!(error, LoadError::Invalid(_)) { Errno::BADMSG } else { Errno::IO };
+            refusal(errno)(error.to_string())
+        })?;
+        // Commands, their variables and their output may contain secrets.
+        for Item { report, options, .. } in overview.services.iter_mut().filter(|_| !is_root) {
+            let definition = &mut report.service.definition;
+            (definition.program, definition.check) = (Program::Command(Vec::new()), None);
+            options.env.clear();
+            report.failures.iter_mut().chain(&mut report.last_failure).for_each(|failure| failure.detail = None);
+        }
+        Ok(overview)
+    }
+
+    pub(super) async fn edit(&self, edit: &Edit, dry_run: bool) -> Result<Result<Plan, Rejection>, Refusal> {
+        let admin = &self.started()?.admin;
+        Ok(if dry_run { admin.plan(edit).await } else { admin.edit(edit).await })
+    }
+
     /// Carries out a control command.
     pub(crate) async fn handle(self: &Arc<Self>, request: ServiceRequest, is_root: bool) -> Result<Value, Refusal> {
-        let refusal = |errno: Errno| move |message: String| Refusal { errno: errno.raw_os_error(), message };
-        let Some(started) = self.started.get() else {
-            let message = "this mount is not a cluster member, so it has no services; see 'lunfs adopt'";
-            return Err(refusal(Errno::OPNOTSUPP)(message.to_owned()));
-        };
+        let started = self.started()?;
         match request {
             ServiceRequest::List => {
-                let mut reports = started.admin.list().await.map_err(|error| {
-                    let errno = if matches!(error, LoadError::Invalid(_)) { Errno::BADMSG } else { Errno::IO };
-                    refusal(errno)(error.to_string())
-                })?;
-                // Commands and their output may contain secrets.
-                for report in reports.iter_mut().filter(|_| !is_root) {
-                    let definition = &mut report.service.definition;
-                    (definition.program, definition.check) = (Program::Command(Vec::new()), None);
-                    report
-                        .failures
-                        .iter_mut()
-                        .chain(&mut report.last_failure)
-                        .for_each(|failure| failure.detail = None);
-                }
+                let items = self.overview(is_root).await?.services;
+                let reports: Vec<_> = items.into_iter().map(|item| item.report).collect();
                 return serde_json::to_value(reports).map_err(|error| refusal(Errno::IO)(error.to_string()));
             }
             ServiceRequest::Review(definition) => {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use block::claim::Claim;
 use fs_core::fs::Fs;
 
-use super::Places;
+use super::plan::Places;
 use crate::error::MountError;
 use crate::kernel::{Ended, Transport};
 use crate::system::options::Options;
@@ -100,11 +100,10 @@ pub(super) fn pin_namespace_for_child() -> Option<OwnedFd> {
 }
 
 /// The reply to DESTROY, for which umount(2) waits on `fuseblk`. It is sent when this is dropped.
-pub(super) enum DestroyReply {
-    /// Not before that.
-    Held { _ended: Ended },
-    /// Or after a timeout, by a thread.
-    Timed { now: mpsc::Sender<()>, thread: Option<JoinHandle<()>> },
+pub(super) struct DestroyReply {
+    _held: Option<Ended>,
+    /// The thread that sends it after a timeout, or when the channel is closed.
+    timer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
 impl DestroyReply {
@@ -112,24 +111,19 @@ impl DestroyReply {
     /// interrupted, even with `MNT_DETACH`, and blocks sync(2) for the whole host meanwhile.
     pub(super) fn new(ended: Ended, is_shared: bool) -> Self {
         if !is_shared {
-            return Self::Held { _ended: ended };
+            return Self { _held: Some(ended), timer: None };
         }
         let (now, due) = mpsc::channel();
-        let reply = move || {
-            due.recv_timeout(UMOUNT_WAIT_MAX).ok();
-            drop(ended);
-        };
-        Self::Timed { now, thread: std::thread::Builder::new().name("lunfs-destroy".to_owned()).spawn(reply).ok() }
+        let reply = move || drop((due.recv_timeout(UMOUNT_WAIT_MAX), ended));
+        let thread = std::thread::Builder::new().name("lunfs-destroy".to_owned()).spawn(reply);
+        Self { _held: None, timer: thread.ok().map(|thread| (now, thread)) }
     }
 }
 
 impl Drop for DestroyReply {
     fn drop(&mut self) {
-        if let Self::Timed { now, thread } = self {
-            now.send(()).ok();
-            if let Some(thread) = thread.take() {
-                thread.join().ok();
-            }
-        }
+        let Some((now, thread)) = self.timer.take() else { return };
+        drop(now);
+        thread.join().ok();
     }
 }

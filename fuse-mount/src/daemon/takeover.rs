@@ -1,15 +1,14 @@
-//! A daemon that continues the connection of an earlier one. [`super::standby`] is the other side.
+//! A daemon that continues the connection of an earlier one. [`crate::guardian::successor`] is the other side.
 
 #![allow(unsafe_code)] // Inherited descriptors are known only by their numbers.
 
-pub(super) mod reclaim;
+pub(crate) mod reclaim;
 
 use std::fs::File;
 use std::io::{self, BufRead, Read, Write};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cluster::id::Tick;
 use fs_core::fs::Fs;
@@ -18,15 +17,14 @@ use rustix::fs::FileType;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
-use tokio::sync::oneshot;
 
 use super::restart::Note;
-use super::standby::{GO, READY, STOPPED};
-use crate::coherence::until_expiry;
+use super::volume::Volume;
 use crate::control::loss::Loss;
 use crate::control::restart::Takeover as Report;
+use crate::guardian::successor::{GO, READY, STOPPED};
 use crate::handlers::{Handlers, IsSuperseded};
-use crate::host::FileLocks;
+use crate::host::KernelHost;
 use crate::kernel::{Field, Ledger, Tracker};
 use crate::system::mountinfo::FsId;
 use reclaim::{Reclaim, Reclaimed};
@@ -92,40 +90,13 @@ impl Takeover {
     pub(super) fn claim(
         &self,
         runtime: &Runtime,
-        (fs, handlers, locks): (&Arc<Fs>, &Arc<Handlers>, &FileLocks),
-        is_superseded: IsSuperseded,
+        volume: &Volume,
+        handlers: &Arc<Handlers>,
     ) -> io::Result<(OwnedFd, Arc<Tracker>, Inheritance)> {
-        let ledger = &self.ledger;
-        let note = Note::of(ledger);
-        ledger.map_new_chunks()?;
-        let reclaim = Reclaim { fs, locks };
-        let Reclaimed { locks: kept, pinned, protection } = runtime.block_on(reclaim.run(ledger, note.as_ref()));
-        std::thread::sleep(until_expiry(ledger));
-        if let Err(error) = self.await_go() {
-            // Peers would otherwise keep their file locks waiting for the rest of the period.
-            runtime.block_on(locks.grace.end());
-            return Err(error);
-        }
-        ledger.reload()?;
-        let is_recorded = ledger.is_extended();
-        ledger.begin_incarnation();
-        let orphans_until = protection.map_or(Tick(0), |protection| protection.until());
-        let service = handlers.successor(ledger, is_superseded, orphans_until, pinned);
-        let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, note.is_some()));
-        let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
-        let lost_locks = tracker.settle_locks(&restored, is_recorded);
-        let (open_files, revoked_files) = tracker.count_handles();
-        let report = Report {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            pid: std::process::id(),
-            is_restart: note.is_some(),
-            pause_ms: note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms()),
-            open_files,
-            revoked_files,
-            file_locks: kept.len(),
-            is_intact: note.as_ref().is_some_and(|note| lost_locks == 0 && (protection.is_some() || !note.has_orphans)),
-        };
-        Ok((self.fuse.try_clone()?, tracker, Inheritance { orphans_until, loss: None, report }))
+        let go = async { self.await_go() };
+        let inherited = inherit(&self.ledger, &volume.fs, &volume.host, handlers, volume.is_superseded(), go);
+        let (tracker, inheritance) = runtime.block_on(inherited)?;
+        Ok((self.fuse.try_clone()?, tracker, inheritance))
     }
 
     fn await_go(&self) -> io::Result<()> {
@@ -141,34 +112,52 @@ impl Takeover {
     }
 }
 
+/// Reclaims the file locks of `ledger`, and loads it once `go` has made the guardian stop reading the connection.
+pub(crate) async fn inherit(
+    ledger: &Arc<Ledger>,
+    fs: &Arc<Fs>,
+    host: &KernelHost,
+    handlers: &Arc<Handlers>,
+    is_superseded: IsSuperseded,
+    go: impl Future<Output = io::Result<()>>,
+) -> io::Result<(Arc<Tracker>, Inheritance)> {
+    let note = Note::of(ledger);
+    ledger.map_new_chunks()?;
+    let (clock, locks) = (&*host.machine.clock, &host.locks().ok_or(io::ErrorKind::Unsupported)?);
+    let reclaim = Reclaim { fs, locks, clock };
+    let Reclaimed { locks: kept, pinned, protection } = reclaim.run(ledger, note.as_ref()).await;
+    clock.sleep(host.cache.until_expiry(ledger)).await;
+    if let Err(error) = go.await {
+        // Peers would otherwise keep their file locks waiting for the rest of the period.
+        locks.grace.end().await;
+        return Err(error);
+    }
+    ledger.reload()?;
+    let is_recorded = ledger.is_extended();
+    ledger.begin_incarnation();
+    let orphans_until = protection.map_or(Tick(0), |protection| protection.until());
+    let service = handlers.successor(ledger, is_superseded, orphans_until, pinned);
+    let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, host.machine.clone(), note.is_some()));
+    let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
+    let lost_locks = tracker.settle_locks(&restored, is_recorded);
+    let (open_files, revoked_files) = tracker.count_handles();
+    let report = Report {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        pid: std::process::id(),
+        is_restart: note.is_some(),
+        pause_ms: note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms()),
+        open_files,
+        revoked_files,
+        file_locks: kept.len(),
+        is_intact: note.as_ref().is_some_and(|note| lost_locks == 0 && (protection.is_some() || !note.has_orphans)),
+    };
+    Ok((tracker, Inheritance { orphans_until, loss: None, report }))
+}
+
 /// What a takeover has found.
-pub(super) struct Inheritance {
-    orphans_until: Tick,
+pub(crate) struct Inheritance {
+    pub(super) orphans_until: Tick,
     /// Present if this daemon has found a loss.
     pub(super) loss: Option<Loss>,
     pub(super) report: Report,
-}
-
-impl Inheritance {
-    /// Adopts the open files, and then ends the grace period. Drops `protected` once this node deallocates nothing.
-    pub(super) fn complete(
-        &self,
-        (fs, tracker, locks): (Arc<Fs>, Arc<Tracker>, Arc<FileLocks>),
-        protected: oneshot::Sender<()>,
-    ) -> impl Future<Output = ()> + use<> {
-        let orphans_until = self.orphans_until;
-        async move {
-            let suspended = fs.suspend_deallocation().await;
-            drop(protected);
-            let mut adopted = tokio::spawn(async move { tracker.adopt_open_files().await });
-            tokio::time::timeout(time_until(orphans_until), &mut adopted).await.ok();
-            drop(suspended);
-            // Also after a crash, which may have interrupted a restart.
-            locks.grace.end().await;
-        }
-    }
-}
-
-fn time_until(deadline: Tick) -> Duration {
-    Duration::from_micros(deadline.since(now()).0)
 }

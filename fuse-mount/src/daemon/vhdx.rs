@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use block::vhdx::{checkpoint_of, is_vhdx};
+use node::admin::runtime;
 
-use super::runtime;
 use crate::error::MountError;
 
 /// Whether live nodes have the volume in this file mounted. Writes nothing.

@@ -12,15 +12,19 @@ pub(crate) async fn read(device: &dyn BlockDevice) -> Result<Faults, DeviceError
     Ok(Faults { is_corrupt: state.needs_check, corruption, ..Faults::default() })
 }
 
-/// Flags the volume for a check, and notes the block if it is new and there is room. Of two nodes that do this at
-/// once, one may lose its note.
-pub(crate) async fn record(device: &dyn BlockDevice, found: Corruption) -> Result<(), DeviceError> {
+/// Flags the volume for a check, and notes new blocks and paths as far as they fit. Of two nodes that do this at once,
+/// one may lose its note.
+pub(crate) async fn record(device: &dyn BlockDevice, found: Vec<Corruption>) -> Result<(), DeviceError> {
     let (state, old_note) = RepairState::read_with_note(device).await.unwrap_or_default();
     let mut blocks = decode(&old_note);
-    if blocks.iter().all(|known| known.block != found.block) {
-        blocks.push(found);
+    for found in found {
+        match blocks.iter_mut().find(|known| known.block == found.block) {
+            Some(known) => known.path = found.path.or(known.path.take()),
+            None => blocks.push(found),
+        }
     }
-    let note = serde_json::to_vec(&blocks).ok().filter(|note| note.len() <= NOTE_BYTES_MAX).unwrap_or(old_note);
+    let notes = (1..=blocks.len()).map_while(|count| serde_json::to_vec(blocks.get(..count)?).ok());
+    let note = notes.take_while(|note| note.len() <= NOTE_BYTES_MAX).last().unwrap_or(old_note);
     RepairState { needs_check: true, ..state }.write_with_note(device, &note).await
 }
 
@@ -38,7 +42,7 @@ mod tests {
     async fn the_first_blocks_stay_on_record_until_the_state_is_reset() {
         let device = MemDevice::new(1 << 20);
         for block in [7, 7].into_iter().chain(8..100) {
-            record(&device, Corruption { block, ..Corruption::default() }).await.unwrap();
+            record(&device, vec![Corruption { block, ..Corruption::default() }]).await.unwrap();
         }
         let faults = read(&device).await.unwrap();
         assert!(faults.is_corrupt && faults.corruption.len() < 90);

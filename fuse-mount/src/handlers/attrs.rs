@@ -4,6 +4,7 @@ use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
 
 use super::{Handlers, refused, statfs};
+use crate::coherence::Mutant;
 use crate::kernel::{Attributes, Errno, NodeId, Process};
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
@@ -11,13 +12,22 @@ impl Handlers {
     /// GETATTR.
     pub async fn getattr(&self, node: NodeId) -> Result<Attributes, Errno> {
         let attributes = self.coherence.attributes(node, self.inode(node)?);
-        if node == NodeId::ROOT { Box::pin(statfs::unless_df_waits(attributes)).await } else { attributes.await }
+        match self.clock.as_deref().filter(|_| node == NodeId::ROOT) {
+            Some(clock) => Box::pin(statfs::unless_df_waits(clock, attributes)).await,
+            None => attributes.await,
+        }
     }
 
     /// SETATTR.
     pub async fn setattr(&self, node: NodeId, change: &SetAttr, process: Process) -> Result<Attributes, Errno> {
-        let replacement = self.coherence.replace_attributes(node);
+        let mut replacement = self.coherence.replace_attributes(node);
+        if change.size_bytes.is_some() {
+            replacement.truncates().await;
+        }
         let attr = self.change_attributes(node, change, process).await?;
+        if let Some(size) = change.size_bytes {
+            self.coherence.truncated(node, size).await;
+        }
         Ok(replacement.attributes(attr))
     }
 
@@ -29,6 +39,7 @@ impl Handlers {
             return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });
         }
         change.counts_as = self.coherence.checked_owner(node);
+        change.drop_privileges |= change.counts_as.is_some() && Mutant::MissTouch.is_enabled();
         loop {
             match self.fs.setattr(ino, &change, process.caller).await {
                 Err(FsError::NotOwner(owner)) => match process.identified() {

@@ -54,6 +54,9 @@ impl Handlers {
 
     /// FSYNC for fdatasync(2).
     pub async fn fdatasync(&self, node: NodeId) -> Result<(), Errno> {
+        if self.coherence.has_writeback(node) {
+            return self.fsync(node).await;
+        }
         self.coherence.await_tail(node).await?;
         self.fs.fdatasync(self.inode(node)?).await.map_err(refused)
     }

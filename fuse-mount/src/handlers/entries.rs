@@ -20,17 +20,15 @@ impl Handlers {
         if name.len() >= NO_NAME.len() {
             return Err(refused(FsError::NameTooLong));
         }
-        let ticket = self.coherence.begin_lookup().await;
+        let start @ (ticket, _) = self.coherence.begin_lookup().await;
         match self.fs.lookup(self.inode(parent)?, name).await {
             // The root by its number: no handle that the kernel gave out says that.
             Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != NodeId::ROOT => {
                 self.fs.forget(attr.ino, 1);
                 Err(Errno::STALE)
             }
-            Ok(attr) => self.coherence.found((parent, name), attr, ticket).await.map(Found::Entry),
-            Err(FsError::NotFound) => {
-                Ok(Found::Nothing { valid: self.coherence.dentry_timeout((parent, name), None, ticket) })
-            }
+            Ok(attr) => self.coherence.found((parent, name), attr, start).await,
+            Err(FsError::NotFound) => Ok(self.coherence.not_found((parent, name), ticket)),
             Err(error) => Err(refused(error)),
         }
     }
@@ -95,7 +93,7 @@ impl Handlers {
             // Then it looks once more, and does what is right.
             _ => Err(Errno::STALE),
         };
-        let opened = opened.inspect_err(|_| self.coherence.release(found.ino, 1))?;
+        let opened = opened.inspect_err(|_| self.fs.forget(found.ino, 1))?;
         // Opening may have truncated it.
         let replacement = self.coherence.replace_attributes(NodeId(found.ino.get()));
         let attr = self.fs.getattr(found.ino).await.unwrap_or(found);
@@ -131,7 +129,7 @@ impl Handlers {
     pub async fn link(&self, node: NodeId, parent: NodeId, name: &[u8], caller: Caller) -> Result<Entry, Errno> {
         let (replacement, change) = (self.coherence.replace_attributes(node), self.coherence.change([(parent, name)]));
         let linked = self.fs.link(self.inode(node)?, self.inode(parent)?, name, caller).await.map_err(refused)?;
-        self.coherence.await_tail(node).await.inspect_err(|_| self.coherence.release(linked.ino, 1))?;
+        self.coherence.await_tail(node).await.inspect_err(|_| self.fs.forget(linked.ino, 1))?;
         change.succeeded();
         Ok(replacement.entry(linked))
     }

@@ -2,14 +2,16 @@
 //!
 //! One file per group of requests. Nothing here knows how requests arrive.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use fs_core::addr::InodeNo;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use node::runtime::Sharing;
+use node::runtime::platform::Clock;
 
+use crate::coherence::kernel::Kernel;
 use crate::coherence::{Coherence, Mode};
 use crate::host::{FileLocks, KernelHost};
 use crate::kernel::{Errno, NodeId};
@@ -32,7 +34,11 @@ pub(crate) use takeover::IsSuperseded;
 /// All handlers of one mounted volume.
 pub struct Handlers {
     fs: Arc<Fs>,
-    coherence: Coherence,
+    pub(crate) coherence: Coherence,
+    /// Set when the mount has appeared.
+    mount: Arc<OnceLock<FsId>>,
+    /// Present if the node is a cluster member.
+    clock: Option<Arc<dyn Clock>>,
     /// Whether a peer has failed or is stalled.
     is_degraded: Box<dyn Fn() -> bool + Send + Sync>,
     /// The locks that programs of all nodes have on files.
@@ -59,18 +65,31 @@ impl Handlers {
     ) -> Self {
         let with_peers = sharing.filter(|_| mode.is_shared());
         Self {
-            coherence: Coherence::new(Arc::clone(&fs), mode, sharing.map(|(_, host)| Arc::clone(&host.cache))),
+            coherence: Coherence::new(Arc::clone(&fs), mode, with_peers.map(|(_, host)| Arc::clone(&host.cache))),
+            mount: Arc::default(),
+            clock: sharing.map(|(_, host)| Arc::clone(&host.cache.clock)),
             fs,
             is_degraded: with_peers.map_or_else(|| Box::new(|| false) as _, |(sharing, _)| sharing.is_degraded()),
-            file_locks: with_peers.and_then(|(_, host)| host.file_locks.get().cloned()),
+            file_locks: with_peers.and_then(|(_, host)| host.locks()),
             allows_idmap,
             hides_blocks: AtomicBool::new(mode.is_shared()),
         }
     }
 
+    /// Called before the first request.
+    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
+        self.file_locks.iter().for_each(|locks| locks.connect(Arc::clone(&kernel)));
+        self.coherence.connect(kernel);
+    }
+
     /// As what the kernel knows the filesystem.
     pub(crate) fn mounted_as(&self, fs: FsId) {
-        self.coherence.mounted_as(fs);
+        self.mount.set(fs).ok();
+    }
+
+    /// Lists the kernel's inodes in the ledger of a `single` mount.
+    pub(crate) fn record_in(&self, ledger: &Arc<crate::kernel::Ledger>) {
+        self.coherence.record_in(ledger);
     }
 
     /// Refuses BMAP, and so swapon(2), which would write to the superblock's device directly.

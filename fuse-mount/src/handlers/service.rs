@@ -1,5 +1,6 @@
 //! The handlers as a transport calls them: each request has one.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use fs_core::attr::{Allocation, Caller, DirEntry, OpenFlags, RenameMode, SeekTarget, SetAttr, SetXattr, WriteFlags};
@@ -7,7 +8,7 @@ use fs_core::fs::ReadData;
 use fs_core::quota;
 
 use super::{Handlers, refused};
-use crate::coherence::Mode;
+use crate::coherence::{Linux, Mode};
 use crate::kernel::{
     Asker, Attributes, Entry, Errno, Found, Interruption, Ioctl, IoctlAnswer, Lock, NodeId, Notifier, Opened, Process,
     Reader, Service, StatfsAnswer,
@@ -17,10 +18,7 @@ impl Service for Handlers {
     type Data = ReadData;
 
     fn tell_by(&self, notifier: Notifier) {
-        if let Some(locks) = &self.file_locks {
-            locks.tell_by(notifier.clone());
-        }
-        self.coherence.connect(notifier);
+        self.connect(Arc::new(Linux::new(notifier, Arc::clone(&self.mount))));
     }
 
     fn ending(&self) {

@@ -3,6 +3,7 @@
 use std::pin::{Pin, pin};
 
 use fs_core::interrupt::{self, Interrupt, interruptible};
+use node::runtime::platform::Clock;
 use tokio::sync::watch;
 
 use super::{Handlers, refused};
@@ -19,11 +20,14 @@ impl Interrupt for GivenUp {
 
 /// Runs a request for the attributes of the root directory, whose glock a failed node may hold. df(1) calls stat(2)
 /// before statfs(2), and gets ETIMEDOUT after a while. Every other program waits, as each of its paths needs the reply.
-pub(super) async fn unless_df_waits<T>(request: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+pub(super) async fn unless_df_waits<T>(
+    clock: &dyn Clock,
+    request: impl Future<Output = Result<T, Errno>>,
+) -> Result<T, Errno> {
     let (give_up, given_up) = watch::channel(false);
     let mut request = pin!(interruptible(Box::new(GivenUp(given_up)), request));
     let is_late_df = async {
-        tokio::time::sleep(bounded::WAIT_MAX).await;
+        clock.sleep(bounded::WAIT_MAX).await;
         std::fs::read(format!("/proc/{}/comm", requester::thread())).is_ok_and(|name| name == b"df\n")
     };
     let is_timed_out = tokio::select! {

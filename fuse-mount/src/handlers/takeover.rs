@@ -89,6 +89,10 @@ impl Successor for Continuation {
         Box::pin(self.handlers.fs.until_written())
     }
 
+    fn handed_over(&self) {
+        self.handlers.coherence.handed_over();
+    }
+
     fn is_superseded(&self) -> bool {
         (self.is_superseded)()
     }

@@ -2,27 +2,46 @@
 
 use fs_core::attr::{Caller, SetXattr};
 use fs_core::error::FsError;
+use service::catalog::ATTRIBUTE;
 
 use super::{Handlers, refused};
 use crate::kernel::{Errno, NodeId, Process};
 
 /// How the names of both access control lists begin.
 const LISTS: &[u8] = b"system.posix_acl_";
+/// On the root directory, the attribute that processes call [`ATTRIBUTE`] is stored under this name. File tools therefore
+/// never reach the service definitions, and restoring a backup that contains some succeeds and starts nothing.
+const INERT: &[u8] = b"trusted.lunfs.services.inert";
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
 impl Handlers {
+    /// The name under which an attribute of `node` is stored.
+    fn stored_name<'a>(&self, node: NodeId, name: &'a [u8]) -> Result<&'a [u8], Errno> {
+        match name {
+            ATTRIBUTE if self.inode(node)? == self.fs.root() => Ok(INERT),
+            INERT if self.inode(node)? == self.fs.root() => Err(Errno::OPNOTSUPP),
+            _ => Ok(name),
+        }
+    }
+
     /// GETXATTR: the whole value, however much of it was asked for.
     pub async fn getxattr(&self, node: NodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let ino = self.inode(node)?;
         if name.starts_with(LISTS) {
             self.coherence.reads_acl(node);
         }
-        self.fs.getxattr(ino, name).await.map_err(refused)
+        self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(refused)
     }
 
     /// LISTXATTR: all names, each ended by a zero.
     pub async fn listxattr(&self, node: NodeId, caller: Caller) -> Result<Vec<u8>, Errno> {
-        self.fs.listxattr(self.inode(node)?, caller).await.map_err(refused)
+        let ino = self.inode(node)?;
+        let names = self.fs.listxattr(ino, caller).await.map_err(refused)?;
+        if ino != self.fs.root() {
+            return Ok(names);
+        }
+        let visible = names.split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != ATTRIBUTE);
+        Ok(visible.flat_map(|name| [if name == INERT { ATTRIBUTE } else { name }, b"\0"]).flatten().copied().collect())
     }
 
     /// SETXATTR.
@@ -37,7 +56,7 @@ impl Handlers {
         let (ino, mut how) =
             (self.inode(node)?, SetXattr { counts_as: self.coherence.checked_owner(node), ..how.clone() });
         loop {
-            match self.fs.setxattr(ino, name, value, &how, process.caller).await {
+            match self.fs.setxattr(ino, self.stored_name(node, name)?, value, &how, process.caller).await {
                 Err(FsError::NotOwner(owner)) => {
                     self.coherence.check_owner(node, process, owner).await?;
                     how.counts_as = Some(owner);
@@ -57,6 +76,6 @@ impl Handlers {
             // Who may do that depends on whose the file is, as for a list without entries.
             return self.setxattr(node, name, &[], &SetXattr::default(), process).await;
         }
-        self.fs.removexattr(self.inode(node)?, name).await.map_err(refused)
+        self.fs.removexattr(self.inode(node)?, self.stored_name(node, name)?).await.map_err(refused)
     }
 }

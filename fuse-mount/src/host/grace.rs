@@ -10,6 +10,7 @@
 //! | Turn | The restarting node, EX | |
 //! | Running | Each peer during a grace period, PR | A node that has just joined waits for the end |
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -20,9 +21,9 @@ use fs_core::fs::Fs;
 use futures_util::future::join_all;
 use node::linux::clock::now;
 use node::runtime::member::Member;
+use node::runtime::platform::Clock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{RwLock, RwLockReadGuard, oneshot, watch};
-use tokio::time::timeout;
 
 use super::node_locks::{Event, Held, NodeLocks, resource_of};
 
@@ -50,6 +51,7 @@ pub(super) fn admissions(epoch: &Epoch) -> u64 {
 /// This node's part in grace periods.
 pub(crate) struct Grace {
     member: Member,
+    clock: Arc<dyn Clock>,
     locks: NodeLocks,
     /// Write-locked during a peer's grace period.
     passes: RwLock<()>,
@@ -88,9 +90,9 @@ impl Announcement<'_> {
 }
 
 impl Grace {
-    pub(super) fn new(member: Member) -> Self {
+    pub(super) fn new(member: Member, clock: Arc<dyn Clock>) -> Self {
         let (passes, is_suspended) = (RwLock::default(), watch::Sender::new(false));
-        Self { locks: NodeLocks::new(member.clone()), member, passes, is_suspended, periods: AtomicU64::new(0) }
+        Self { locks: NodeLocks::new(member.clone()), member, clock, passes, is_suspended, periods: AtomicU64::new(0) }
     }
 
     /// Waits for the end of a grace period. A file lock may be requested while the result is held.
@@ -131,7 +133,8 @@ impl Grace {
     pub(crate) async fn observe_running(&self, fs: &Fs, protected: oneshot::Sender<()>) {
         let is_over = |try_only| self.locks.acquire(RUNNING, Mode::ConcurrentWrite, try_only);
         // While a node awaits recovery, a refusal can have another cause.
-        let is_running = self.census().is_some() && matches!(timeout(SUBSCRIBE_MAX, is_over(true)).await, Ok(None));
+        let is_running =
+            self.census().is_some() && matches!(self.clock.timeout(SUBSCRIBE_MAX, is_over(true)).await, Some(None));
         if !is_running {
             return;
         }
@@ -140,7 +143,8 @@ impl Grace {
         let suspended = (self.passes.write().await, fs.suspend_deallocation().await);
         drop(protected);
         tokio::select! {
-            _ = timeout(PERIOD, is_over(false)) => {}
+            biased;
+            _ = self.clock.timeout(PERIOD, is_over(false)) => {}
             () = fs.until_unmounting() => {}
         }
         drop(suspended);
@@ -158,6 +162,7 @@ impl Grace {
         let me = self.locks.me()?;
         let mut subscribed = self.locks.acquire(resource_of(CLASS, me), Mode::Exclusive, false).await?;
         tokio::select! {
+            biased;
             ended = end.until(Event::Blocking) => return ended,
             begun = subscribed.until(Event::Blocking) => begun?,
         }
@@ -167,13 +172,15 @@ impl Grace {
             let _running = self.locks.acquire(RUNNING, Mode::ProtectedRead, false).await;
             drop(subscribed);
             tokio::select! {
-                () = tokio::time::sleep(PERIOD) => {
+                biased;
+                () = self.clock.sleep(PERIOD) => {
                     tracing::warn!("a peer has not completed its restart; its file locks are no longer reserved");
                 }
                 () = fs.until_unmounting() => {}
             }
         };
         tokio::select! {
+            biased;
             () = suspend => {}
             _ = end.until(Event::Blocking) => {}
         }
@@ -204,7 +211,7 @@ impl Grace {
             self.is_suspended.subscribe().wait_for(|is_suspended| !is_suspended).await.ok().map(|_| turn)
         };
         let mut locks =
-            vec![timeout(TURN_MAX, turn).await.ok().flatten().ok_or("another node is restarting or has failed")?];
+            vec![self.clock.timeout(TURN_MAX, turn).await.flatten().ok_or("another node is restarting or has failed")?];
         let announce = async {
             let (peers, admissions) = self.census().ok_or("a failed node has not been recovered yet")?;
             let until = now().after(Span::ms(PERIOD.as_secs() * 900)).0;
@@ -215,9 +222,9 @@ impl Grace {
             let protection = if absent.is_empty() { Ok(Protection { admissions, until }) } else { Err(absent) };
             Ok(Announcement { _locks: locks, protection })
         };
-        match timeout(CONFIRM_MAX, announce).await {
-            Ok(announced) => announced,
-            Err(_) => {
+        match self.clock.timeout(CONFIRM_MAX, announce).await {
+            Some(announced) => announced,
+            None => {
                 self.end().await;
                 Err("a peer is not responding")
             }
@@ -229,10 +236,10 @@ impl Grace {
         let name = resource_of(CLASS, peer);
         let subscribed = async {
             while self.locks.acquire(name, Mode::ProtectedRead, true).await.is_some() {
-                tokio::time::sleep(RETRY_AFTER).await;
+                self.clock.sleep(RETRY_AFTER).await;
             }
         };
-        timeout(SUBSCRIBE_MAX, subscribed).await.ok()?;
+        self.clock.timeout(SUBSCRIBE_MAX, subscribed).await?;
         self.locks.acquire(name, Mode::ProtectedRead, false).await
     }
 
@@ -244,6 +251,6 @@ impl Grace {
 
     /// Ends the grace period that this mount has begun.
     pub(crate) async fn end(&self) {
-        timeout(CONFIRM_MAX, self.locks.acquire(END, Mode::Exclusive, false)).await.ok();
+        self.clock.timeout(CONFIRM_MAX, self.locks.acquire(END, Mode::Exclusive, false)).await;
     }
 }

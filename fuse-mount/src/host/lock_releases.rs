@@ -13,10 +13,12 @@ use std::time::Duration;
 
 use dlm::{Class, GlimpseId, Input, Output, ResourceName};
 use node::runtime::member::Member;
+use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot};
 
-use crate::kernel::{NodeId, Notifier};
+use crate::coherence::kernel::Kernel;
+use crate::kernel::NodeId;
 
 /// The first class that the format does not use.
 const BEACON: Class = Class(10);
@@ -35,19 +37,16 @@ pub(super) fn beacon(node: dlm::NodeId) -> ResourceName {
 /// The releases in progress on this node, and its questions to other nodes.
 pub(super) struct Releases {
     member: Member,
-    kernel: OnceLock<Notifier>,
+    clock: Arc<dyn Clock>,
+    pub(super) kernel: OnceLock<Arc<dyn Kernel>>,
     /// Each is locked until its release has reached the lock's master.
     running: Mutex<Vec<Weak<AsyncMutex<()>>>>,
     questions: Mutex<HashMap<GlimpseId, oneshot::Sender<Output>>>,
 }
 
 impl Releases {
-    pub(super) fn new(member: Member) -> Self {
-        Self { member, kernel: OnceLock::new(), running: Mutex::default(), questions: Mutex::default() }
-    }
-
-    pub(super) fn tell_by(&self, notifier: Notifier) {
-        self.kernel.set(notifier).ok();
+    pub(super) fn new(member: Member, clock: Arc<dyn Clock>) -> Self {
+        Self { member, clock, kernel: OnceLock::new(), running: Mutex::default(), questions: Mutex::default() }
     }
 
     /// A release runs until the result is dropped. To be called before the handler of RELEASE first waits.
@@ -63,8 +62,8 @@ impl Releases {
     /// Returns when the releases that the kernel had queued have reached their masters. `files` are those that may
     /// still be open.
     pub(super) async fn finish(&self, files: Vec<NodeId>) {
-        if let Some(kernel) = self.kernel.get().cloned() {
-            tokio::task::spawn_blocking(move || files.into_iter().any(|file| kernel.wait_for_queued(file))).await.ok();
+        if let Some(kernel) = self.kernel.get() {
+            kernel.await_queued(files).await;
         }
         let running: Vec<_> = self.running.lock().iter().filter_map(Weak::upgrade).collect();
         for release in running {
@@ -83,7 +82,7 @@ impl Releases {
     pub(super) async fn ask(&self, holder: dlm::NodeId) {
         let reply = self.question(|glimpse| Input::Glimpse { glimpse, name: beacon(holder) }).await;
         if matches!(reply, Some(Output::Glimpsed { value: None, .. })) {
-            tokio::time::sleep(WITHOUT_BEACON).await;
+            self.clock.sleep(WITHOUT_BEACON).await;
         }
     }
 
@@ -104,7 +103,7 @@ impl Releases {
             input(glimpse)
         });
         let reply = match sent {
-            Ok(()) => tokio::time::timeout(REPLY_MAX, reply).await.ok().and_then(Result::ok),
+            Ok(()) => self.clock.timeout(REPLY_MAX, reply).await.and_then(Result::ok),
             Err(_) => None,
         };
         self.questions.lock().remove(&id?);

@@ -17,41 +17,50 @@ use node::runtime::{Gate, Host};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::coherence::{ALL, KernelCache};
-use crate::error::MountError;
+use crate::coherence::{ALL, KernelCache, Uptime};
+use crate::kernel::processes::Proc;
+use crate::kernel::takeover;
 pub(crate) use file_locks::{FileLocks, HeldLock};
 pub(crate) use grace::Protection;
 pub(crate) use witness::{Census, Witness};
 
 /// The kernel's side of one mount.
 pub(crate) struct KernelHost {
-    runtime: Handle,
     pub(crate) cache: Arc<KernelCache>,
-    /// Set when the node has joined.
-    pub(crate) file_locks: OnceLock<Arc<FileLocks>>,
+    pub(crate) machine: takeover::Host,
+    /// Set when the node has joined. They refer to the node, which refers to this host.
+    pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
     /// Called before this node is granted a lock of a peer that has failed. Must not block.
     pub(crate) on_peer_failed: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    epoch: Mutex<Option<Epoch>>,
+    pub(crate) epoch: Mutex<Option<Epoch>>,
 }
 
 impl KernelHost {
-    pub(crate) fn new(runtime: Handle) -> Result<Self, MountError> {
-        let cache = KernelCache::new(&node::linux::under_way::name(std::process::id()));
-        let cache = Arc::new(cache.map_err(MountError::system("setting up the record of cached inodes"))?);
-        Ok(Self {
-            runtime,
-            cache,
-            file_locks: OnceLock::new(),
+    pub(crate) fn new(runtime: Handle) -> Self {
+        let clock = Arc::new(Uptime(runtime.clone(), std::time::Instant::now()));
+        Self::on(takeover::Host { clock, processes: Arc::new(Proc(runtime)) })
+    }
+
+    pub(crate) fn locks(&self) -> Option<Arc<FileLocks>> {
+        self.file_locks.lock().clone()
+    }
+
+    pub(crate) fn on(machine: takeover::Host) -> Self {
+        Self {
+            cache: Arc::new(KernelCache::new(Arc::clone(&machine.clock))),
+            machine,
+            file_locks: Mutex::default(),
             on_peer_failed: OnceLock::new(),
             epoch: Mutex::default(),
-        })
+        }
     }
 }
 
 impl Host for KernelHost {
     fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
         self.cache.lease.set(Arc::clone(lease)).ok();
-        self.file_locks.set(Arc::new(FileLocks::new(member.clone(), Arc::clone(lease)))).ok();
+        let locks = Arc::new(FileLocks::new(member.clone(), Arc::clone(lease), Arc::clone(&self.cache.clock)));
+        self.file_locks.lock().get_or_insert(locks);
     }
 
     fn on_epoch(&self, epoch: &Epoch, predecessor: Option<NodeId>) {
@@ -67,11 +76,11 @@ impl Host for KernelHost {
     }
 
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {
-        self.cache.pages.cache(inode, range_bytes);
+        self.cache.cache_pages(self.cache.node_of(inode), range_bytes);
     }
 
     fn has_cached_pages(&self, inode: u64) -> bool {
-        self.cache.pages.has_cached(inode, &ALL)
+        self.cache.has_cached(self.cache.node_of(inode), &ALL)
     }
 
     fn prune(&self, inode: u64) {
@@ -83,11 +92,11 @@ impl Host for KernelHost {
     }
 
     fn freeze(&self) -> Done<'_> {
-        Box::pin(self.cache.pages.freeze())
+        Box::pin(self.cache.freeze())
     }
 
     fn thaw(&self) {
-        self.cache.pages.thaw();
+        self.cache.thaw();
     }
 
     fn invalidate_all_attributes(&self) {
@@ -95,7 +104,7 @@ impl Host for KernelHost {
     }
 
     fn invalidate_open_files(&self) -> Vec<Box<dyn Recall>> {
-        self.cache.pages.recall_open_files().into_iter().map(|recall| Box::new(recall) as _).collect()
+        self.cache.recall_open_files().into_iter().map(|recall| Box::new(recall) as _).collect()
     }
 
     fn drain(&self) -> Done<'_> {
@@ -103,18 +112,18 @@ impl Host for KernelHost {
     }
 
     fn on_lock_event(&self, event: &dlm::Output) -> bool {
-        self.file_locks.get().is_some_and(|locks| locks.witness.on_event(event) || locks.hear(event, &self.runtime))
+        self.locks().is_some_and(|locks| locks.witness.on_event(event) || locks.hear(event))
     }
 
     fn file_locks(&self) -> Vec<node::status::FileLock> {
-        self.file_locks.get().map_or(Vec::new(), |locks| locks.list())
+        self.locks().map_or(Vec::new(), |locks| locks.list())
     }
 
     fn release_file_locks(&self) {
-        self.file_locks.get().inspect(|locks| locks.witness.close()).inspect(|locks| locks.give_all_back());
+        self.locks().inspect(|locks| locks.witness.close()).inspect(|locks| locks.give_all_back());
     }
 
     fn end_file_locks(&self) {
-        self.file_locks.get().inspect(|locks| locks.witness.close()).inspect(|locks| locks.end());
+        self.locks().inspect(|locks| locks.witness.close()).inspect(|locks| locks.end());
     }
 }

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_task::{Runnable, ScheduleInfo, WithInfo};
+use futures_util::FutureExt;
+use node::runtime::platform::Clock;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
@@ -24,8 +26,14 @@ thread_local! {
 /// that has to wait continues on the device thread that completes its I/O, or else on the runtime.
 #[derive(Debug, Clone)]
 pub(super) struct Driver {
-    runtime: Handle,
+    executor: Executor,
     underway: Arc<Underway>,
+}
+
+#[derive(Debug, Clone)]
+enum Executor {
+    Runtime(Handle),
+    Simulation(Arc<dyn Clock>),
 }
 
 /// How many operations have been started and have not ended.
@@ -57,7 +65,15 @@ impl Drop for Turn {
 
 impl Driver {
     pub(super) fn new(runtime: Handle) -> Self {
-        Self { runtime, underway: Arc::default() }
+        Self { executor: Executor::Runtime(runtime), underway: Arc::default() }
+    }
+
+    pub(super) fn simulated(clock: Arc<dyn Clock>) -> Self {
+        Self { executor: Executor::Simulation(clock), underway: Arc::default() }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        *self.underway.count.lock() == 0
     }
 
     /// Waits until every operation that was started has ended, and says so when that takes long. To be called when no
@@ -81,8 +97,14 @@ impl Driver {
     }
 
     /// One type for all operations: a task of each would be most of what the compiler has to do for this crate.
-    fn start(&self, operation: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        let runtime = self.runtime.clone();
+    fn start(&self, mut operation: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        let first = match &self.executor {
+            Executor::Runtime(runtime) => runtime,
+            Executor::Simulation(clock) => {
+                return (&mut operation).now_or_never().unwrap_or_else(|| clock.spawn_boxed(operation));
+            }
+        };
+        let runtime = first.clone();
         let schedule = move |task, info: ScheduleInfo| {
             if info.woken_while_running && POLLS_AGAIN.get() {
                 return AGAIN.set(Some(task));
@@ -94,7 +116,7 @@ impl Driver {
         };
         let (task, handle) = async_task::spawn(operation, WithInfo(schedule));
         handle.detach();
-        poll(task, &self.runtime);
+        poll(task, first);
     }
 }
 

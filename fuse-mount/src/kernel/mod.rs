@@ -3,6 +3,7 @@
 //! Everything outside of this folder speaks in the types of this file and of `fs-core`. A transport turns the protocol
 //! into calls of a [`Service`], and the results into answers. There are two, and no handler knows which one is in use.
 
+use control::{latency, loss};
 use std::time::Duration;
 
 use fs_core::attr::{Attr, Caller, Ownership};
@@ -14,13 +15,12 @@ mod fuser;
 mod groups;
 mod interruption;
 mod ioctl;
-pub(crate) mod latency;
 mod linux;
 mod lock;
-pub(crate) mod loss;
 mod native;
 mod patience;
-mod processes;
+#[doc(hidden)]
+pub(crate) mod processes;
 pub(crate) mod requester;
 mod service;
 mod session;
@@ -31,13 +31,13 @@ pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
 pub(crate) use linux::state_of;
 pub use lock::{Lock, LockKind};
 pub use native::{FUSE_MINOR_OLDEST, LEDGER_VERSION, Notifier, Pages, supports_shared_mappings};
-pub(crate) use native::{Field, Ledger, READER_NAME, Standby, Tracker, listed};
+pub(crate) use native::{Field, Inventory, Ledger, READER_NAME, Standby, Tracker, listed, stepped};
 pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};
 
 /// How the kernel names an inode: [`NodeId::ROOT`] for the root of the mount, else the inode's number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
@@ -91,9 +91,6 @@ impl From<FsError> for Errno {
     }
 }
 
-/// How often a process that seems to run is looked at again, in milliseconds.
-const RUNNING_MAX: u32 = 1000;
-
 /// A process that asks for something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
@@ -116,31 +113,6 @@ impl Process {
         self.caller.gid == gid || groups::of_process(self.pid).contains(&gid)
     }
 
-    /// Whether it is in a system call that writes, or is one of the kernel's threads for asynchronous I/O.
-    pub(crate) async fn is_in_write_call(&self) -> bool {
-        use libc::{SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
-        let calls = [SYS_io_submit, SYS_io_uring_enter, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
-        for _ in 0..RUNNING_MAX {
-            let call = std::fs::read_to_string(format!("/proc/{}/syscall", self.pid)).unwrap_or_default();
-            let words: Vec<&str> = call.split_ascii_whitespace().collect();
-            match words[..] {
-                // It is just about to wait for the answer.
-                ["running"] => tokio::time::sleep(Duration::from_millis(1)).await,
-                // Such a thread has no stack of its own, and runs no program.
-                [.., "0x0", "0x0"] => return true,
-                [number, ..] => return number.parse().is_ok_and(|number| calls.contains(&number)),
-                [] => return false,
-            }
-        }
-        false
-    }
-
-    /// It is about to cut a file because a program has asked for that, as far as it can be seen from here.
-    pub(crate) fn is_in_truncate(&self) -> bool {
-        let stack = std::fs::read_to_string(format!("/proc/{}/stack", self.pid)).unwrap_or_default();
-        stack.split_ascii_whitespace().any(|function| function.starts_with("do_truncate+"))
-    }
-
     /// It counts as the owner of what belongs to these, and as one of the group.
     #[must_use]
     pub fn counts_as(&self, owner: Ownership) -> bool {
@@ -150,13 +122,14 @@ impl Process {
 
 /// The features of a connection that cache coherence depends on.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Protocol {
+#[doc(hidden)]
+pub struct Protocol {
     /// The kernel's minor version of FUSE 7.
-    pub(crate) minor: u32,
+    pub minor: u32,
     /// A direct open can be mapped with `MAP_SHARED`.
-    pub(crate) maps_direct_opens: bool,
+    pub maps_direct_opens: bool,
     /// The daemon can wait for the writeback of invalidated pages.
-    pub(crate) orders_writeback: bool,
+    pub orders_writeback: bool,
 }
 
 /// From this version (Linux 5.14), a cached write keeps at most its last page locked until the reply.

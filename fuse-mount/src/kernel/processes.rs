@@ -1,5 +1,6 @@
 //! The processes of this host, as `/proc` shows them. All calls may block, and none sends a request to a FUSE mount.
 
+use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path};
@@ -11,16 +12,92 @@ use rustix::time::{ClockId, clock_gettime};
 const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// The device number of a filesystem.
-pub(crate) type Device = (u32, u32);
+pub type Device = (u32, u32);
 
 /// A process that has not exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Running {
-    pub(super) pid: u32,
-    pub(super) parent: u32,
-    /// On the clock of [`now_ticks`]. It distinguishes processes with the same PID.
-    pub(super) started: u64,
-    pub(super) name: String,
+pub struct Running {
+    pub pid: u32,
+    pub parent: u32,
+    /// In clock ticks since the boot. It distinguishes processes with the same PID.
+    pub started: u64,
+    pub name: String,
+}
+
+/// `Proc`, or the programs of a simulation.
+pub trait Processes: std::fmt::Debug + Send + Sync {
+    fn all(&self) -> Vec<u32>;
+    /// Blocks while the process closes files in exec(2).
+    fn running(&self, pid: u32) -> Option<Running>;
+    /// The process of a thread, and that process's parent.
+    fn family(&self, thread: u32) -> Option<(u32, u32)>;
+    /// Whether an open file, the working directory, the root or the executable of a process is on `device`.
+    fn has_open(&self, pid: u32, device: Device) -> bool;
+    fn has_mapped(&self, pid: u32, device: Device) -> bool;
+    /// The inodes that any process has mapped shared and writable.
+    fn all_shared_mappings(&self, device: Device) -> HashSet<u64>;
+    /// The ID of a thread's control group. A group that is created later has a higher one.
+    fn control_group(&self, thread: u32) -> Option<u64>;
+    /// Whether a thread belongs to this daemon or works for it.
+    fn is_own(&self, thread: u32) -> bool;
+    /// Starts `work` where it may block.
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>);
+}
+
+#[derive(Debug)]
+pub(crate) struct Proc(pub(crate) tokio::runtime::Handle);
+
+impl Processes for Proc {
+    fn all(&self) -> Vec<u32> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    }
+
+    fn running(&self, pid: u32) -> Option<Running> {
+        parse_stat(pid, &text(pid, "stat")?)
+    }
+
+    fn family(&self, thread: u32) -> Option<(u32, u32)> {
+        let status = text(thread, "status")?;
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
+        field("Tgid:").zip(field("PPid:"))
+    }
+
+    fn has_open(&self, pid: u32, device: Device) -> bool {
+        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path());
+        ["cwd", "root", "exe"].into_iter().map(|link| format!("/proc/{pid}/{link}").into()).chain(files).any(|link| {
+            rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT, StatxFlags::empty())
+                .is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
+        })
+    }
+
+    fn has_mapped(&self, pid: u32, device: Device) -> bool {
+        !mappings(pid, device).is_empty()
+    }
+
+    fn all_shared_mappings(&self, device: Device) -> HashSet<u64> {
+        let mappings = self.all().into_iter().flat_map(|pid| mappings(pid, device));
+        mappings.filter_map(|(inode, is_shared)| is_shared.then_some(inode)).collect()
+    }
+
+    fn control_group(&self, thread: u32) -> Option<u64> {
+        let groups = text(thread, "cgroup")?;
+        let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
+        // The group is outside this cgroup namespace.
+        if path.components().any(|part| part == Component::ParentDir) {
+            return None;
+        }
+        let root = CGROUP_ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists())?;
+        Some(root.join(path).metadata().ok()?.ino())
+    }
+
+    fn is_own(&self, thread: u32) -> bool {
+        crate::proxy::is_own(thread)
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
+        self.0.spawn_blocking(work);
+    }
 }
 
 /// The time since the boot, in clock ticks.
@@ -29,18 +106,8 @@ pub(super) fn now_ticks() -> u64 {
     now.tv_sec.unsigned_abs() * rate + now.tv_nsec.unsigned_abs() * rate / 1_000_000_000
 }
 
-pub(super) fn all() -> Vec<u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
-}
-
-fn text(pid: u32, file: &str) -> Option<String> {
+pub(crate) fn text(pid: u32, file: &str) -> Option<String> {
     fs::read(format!("/proc/{pid}/{file}")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-}
-
-/// Blocks while the process closes files in exec(2).
-pub(super) fn running(pid: u32) -> Option<Running> {
-    parse_stat(pid, &text(pid, "stat")?)
 }
 
 fn parse_stat(pid: u32, stat: &str) -> Option<Running> {
@@ -50,22 +117,6 @@ fn parse_stat(pid: u32, stat: &str) -> Option<Running> {
     let has_exited = matches!(*fields.first()?, "Z" | "X") && matches!(*fields.get(17)?, "0" | "1");
     let (parent, started) = (fields.get(1)?.parse().ok()?, fields.get(19)?.parse().ok()?);
     (!has_exited).then(|| Running { pid, parent, started, name: name.to_owned() })
-}
-
-/// The process of a thread, and that process's parent.
-pub(super) fn family(thread: u32) -> Option<(u32, u32)> {
-    let status = text(thread, "status")?;
-    let field = |name| status.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
-    field("Tgid:").zip(field("PPid:"))
-}
-
-/// Whether an open file, the working directory, the root or the executable of a process is on `device`.
-pub(super) fn has_open(pid: u32, device: Device) -> bool {
-    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path());
-    ["cwd", "root", "exe"].into_iter().map(|link| format!("/proc/{pid}/{link}").into()).chain(files).any(|link| {
-        rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT, StatxFlags::empty())
-            .is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
-    })
 }
 
 /// The inodes of `device` that a process has mapped, and whether it can store to them. May block while the process
@@ -79,27 +130,6 @@ fn mappings(pid: u32, (major, minor): Device) -> Vec<(u64, bool)> {
         _ => None,
     };
     text(pid, "maps").unwrap_or_default().lines().filter_map(mapping).collect()
-}
-
-pub(super) fn has_mapped(pid: u32, device: Device) -> bool {
-    !mappings(pid, device).is_empty()
-}
-
-/// The inodes that a process has mapped shared and writable.
-pub(super) fn shared_mappings(pid: u32, device: Device) -> impl Iterator<Item = u64> {
-    mappings(pid, device).into_iter().filter_map(|(inode, is_shared)| is_shared.then_some(inode))
-}
-
-/// The ID of a thread's control group. A group that is created later has a higher one.
-pub(super) fn control_group(thread: u32) -> Option<u64> {
-    let groups = text(thread, "cgroup")?;
-    let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-    // The group is outside this cgroup namespace.
-    if path.components().any(|part| part == Component::ParentDir) {
-        return None;
-    }
-    let root = CGROUP_ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists())?;
-    Some(root.join(path).metadata().ok()?.ino())
 }
 
 #[cfg(test)]
@@ -116,8 +146,9 @@ mod tests {
     fn a_zombie_has_exited_unless_it_has_other_threads() {
         assert_eq!(parse_stat(7, &stat("a", 'Z', 1)), None);
         assert!(parse_stat(7, &stat("a", 'Z', 2)).is_some());
-        let own = running(std::process::id()).unwrap();
-        assert_eq!(family(rustix::thread::gettid().as_raw_pid().cast_unsigned()), Some((own.pid, own.parent)));
+        let proc = Proc(node::admin::runtime().unwrap().handle().clone());
+        let own = proc.running(std::process::id()).unwrap();
+        assert_eq!(proc.family(rustix::thread::gettid().as_raw_pid().cast_unsigned()), Some((own.pid, own.parent)));
         assert!(own.started <= now_ticks());
     }
 

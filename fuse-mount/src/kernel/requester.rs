@@ -1,8 +1,10 @@
 //! The thread behind the request that is being served, what it intends, and its credentials where the kernel omits them.
 
+use std::cell::Cell;
+
 use fs_core::attr::Caller;
 
-use super::capabilities;
+use super::{Process, capabilities};
 
 /// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
 pub(super) const UNKNOWN_ID: u32 = u32::MAX;
@@ -35,7 +37,7 @@ pub(crate) struct Intent {
 }
 
 impl Intent {
-    pub(super) const fn of_open(flags: u32) -> Self {
+    pub(crate) const fn of_open(flags: u32) -> Self {
         let flags = flags.cast_signed();
         let access = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => Access::Read,
@@ -49,22 +51,32 @@ impl Intent {
 }
 
 tokio::task_local! {
-    static REQUESTER: (u32, Intent);
+    static REQUESTER: (u32, Intent, Cell<Option<Box<dyn Send>>>);
 }
 
 /// Serves `request` on behalf of `thread`.
-pub(super) fn scope<F: Future>(thread: u32, intent: Intent, request: F) -> impl Future<Output = F::Output> {
-    REQUESTER.scope((thread, intent), request)
+pub(crate) fn scope<F: Future>(thread: u32, intent: Intent, request: F) -> impl Future<Output = F::Output> {
+    REQUESTER.scope((thread, intent, Cell::new(None)), request)
+}
+
+/// Drops `guard` after the reply to the running request has been sent.
+pub(crate) fn keep_until_reply(guard: Box<dyn Send>) {
+    REQUESTER.try_with(|(.., kept)| kept.set(Some(guard))).ok();
 }
 
 /// The intent of the running request. Only the native transport provides it.
 pub(crate) fn intent() -> Intent {
-    REQUESTER.try_with(|(_, intent)| *intent).unwrap_or_default()
+    REQUESTER.try_with(|(_, intent, _)| *intent).unwrap_or_default()
 }
 
 /// The thread that waits for the running request; 0 if that is the kernel itself, or is in another PID namespace.
 pub(crate) fn thread() -> u32 {
-    REQUESTER.try_with(|(thread, _)| *thread).unwrap_or(0)
+    REQUESTER.try_with(|(thread, ..)| *thread).unwrap_or(0)
+}
+
+/// That thread with the credentials that /proc shows.
+pub(crate) fn process() -> Process {
+    Process { caller: identify(Caller { uid: UNKNOWN_ID, gid: UNKNOWN_ID, umask: 0 }, thread()), pid: thread() }
 }
 
 /// Fills in omitted credentials from /proc. They stay unknown, and so unprivileged, for a thread that the daemon cannot

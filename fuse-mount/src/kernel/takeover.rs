@@ -1,8 +1,19 @@
 //! What a service provides so that its connection can outlive the daemon.
 
-use futures_util::future::BoxFuture;
+use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+use node::runtime::platform::Clock;
+
+use super::processes::Processes;
 use super::{Errno, Lock, NodeId};
+
+/// The machine of a mount.
+#[derive(Debug, Clone)]
+pub(crate) struct Host {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) processes: Arc<dyn Processes>,
+}
 
 /// A file lock that an earlier daemon has granted.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +69,9 @@ pub(crate) trait Successor: Send + Sync {
 
     /// Ready when changes have reached the disk since the previous call.
     fn progress(&self) -> BoxFuture<'_, ()>;
+
+    /// The connection belongs to the next process.
+    fn handed_over(&self);
 
     /// Whether this daemon fails all operations from now on, and another one will replace it.
     fn is_superseded(&self) -> bool;

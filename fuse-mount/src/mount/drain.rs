@@ -1,18 +1,19 @@
 //! Moves a node's services away before its volume is unmounted, because they usually keep it busy.
 
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use node::linux::supervisors;
 
-use crate::control::client::Daemon;
+use crate::control::client::{ControlError, Daemon};
 use crate::control::{ExtendedCommand, ServiceRequest};
-use crate::daemon::services::DRAIN_TIMEOUT;
 use crate::system::registry::Record;
 
 /// How long a forced or lazy unmount waits for a daemon that may hang.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Any other unmount waits for as long as the daemon replies within this time. The daemon limits the drain itself.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Stops the services of the mount at `point`, and returns whether to call [`resume`] if the unmount fails. Unmounting
 /// a bind mount does not affect services.
@@ -20,19 +21,31 @@ pub(super) fn drain(daemon: &Record, point: &Path, is_urgent: bool) -> bool {
     let has_services = daemon.mounted_on == point && supervisors::may_exist(daemon.pid);
     if has_services {
         // A service that has not stopped makes the unmount fail or the daemon wait, and both say so.
-        call(point, ServiceRequest::Drain, if is_urgent { URGENT_TIMEOUT } else { DRAIN_TIMEOUT });
+        let (reply, mut has_notified) = (call(point, ServiceRequest::Drain), false);
+        while reply.recv_timeout(URGENT_TIMEOUT) == Err(RecvTimeoutError::Timeout) && !is_urgent && is_alive(point) {
+            if !std::mem::replace(&mut has_notified, true) {
+                eprintln!("lunfs: waiting for the services of this node to stop; see 'lunfs service list'");
+            }
+        }
     }
     has_services
 }
 
 /// Lets the node run services again.
 pub(super) fn resume(point: &Path) {
-    call(point, ServiceRequest::Resume, URGENT_TIMEOUT);
+    call(point, ServiceRequest::Resume).recv_timeout(URGENT_TIMEOUT).ok();
 }
 
-fn call(point: &Path, request: ServiceRequest, timeout: Duration) {
-    let Ok(daemon) = Daemon::of(point) else { return };
+fn is_alive(point: &Path) -> bool {
+    let ask = |daemon: Daemon| daemon.with_time_limit(REPLY_TIMEOUT).call_extended(ExtendedCommand::Failure);
+    Daemon::at(point).is_some_and(|daemon| !matches!(ask(daemon), Err(ControlError::Unreachable { .. })))
+}
+
+/// The channel closes when the daemon has replied or cannot be reached.
+fn call(point: &Path, request: ServiceRequest) -> mpsc::Receiver<()> {
     let (sender, reply) = mpsc::channel();
-    std::thread::spawn(move || sender.send(daemon.call_extended(ExtendedCommand::Service { request })).ok());
-    reply.recv_timeout(timeout).ok();
+    if let Ok(daemon) = Daemon::of(point) {
+        std::thread::spawn(move || drop((daemon.call_extended(ExtendedCommand::Service { request }), sender)));
+    }
+    reply
 }

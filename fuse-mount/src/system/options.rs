@@ -17,6 +17,7 @@ use crate::error::MountError;
 use crate::kernel::Transport;
 use crate::system::mountinfo::Mount;
 use crate::system::settings;
+use crate::units::{duration, size};
 
 /// What the options say.
 #[derive(Debug, Clone)]
@@ -33,7 +34,7 @@ pub struct Options {
     pub single: bool,
     /// How other nodes know this one.
     pub identity: Identity,
-    /// The options for leases, fencing, coherence, losses and metrics, as they were written.
+    /// The options for leases, fencing, coherence, losses and metrics, in their usual spelling.
     pub terms: Vec<String>,
     /// Reads may go through io_uring.
     pub io_uring: bool,
@@ -177,18 +178,24 @@ impl Options {
     /// The `dead_after` that all nodes are to use from now on.
     #[must_use]
     pub fn dead_after(&self) -> Option<DeadAfter> {
-        let value = self.terms.iter().rev().find_map(|option| option.strip_prefix("dead_after="))?;
-        milliseconds(value).and_then(DeadAfter::from_ms)
+        milliseconds(self.term("dead_after")?).and_then(DeadAfter::from_ms)
+    }
+
+    /// The last value of one of the [`Options::terms`].
+    pub(crate) fn term(&self, name: &str) -> Option<&str> {
+        self.terms.iter().rev().find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
     }
 
     fn apply(&mut self, option: &str) -> Result<(), MountError> {
         let (name, value) = option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
+        let usual = value.and_then(|value| respelled(name, value));
+        let value = usual.as_deref().or(value);
         self.mentioned.extend(settings::of_option(name));
         if matches!(
             name,
             "lease" | "dead_after" | "fence" | "watchdog" | "coherence" | "on_loss" | "metrics" | "metrics_token"
         ) {
-            self.terms.push(option.to_owned());
+            self.terms.push(value.map_or_else(|| name.to_owned(), |value| format!("{name}={value}")));
         }
         match (name, value) {
             ("ro", None) => self.fs.read_only = true,
@@ -262,28 +269,18 @@ impl Options {
     /// Where to serve the metrics and the status page.
     #[must_use]
     pub fn metrics(&self) -> Option<SocketAddr> {
-        self.terms.iter().rev().find_map(|option| option.strip_prefix("metrics="))?.parse().ok()
+        self.term("metrics")?.parse().ok()
     }
 
     /// The file with the token that shows file names on the status page.
     #[must_use]
     pub fn metrics_token(&self) -> Option<&Path> {
-        self.terms.iter().rev().find_map(|option| option.strip_prefix("metrics_token=")).map(Path::new)
+        self.term("metrics_token").map(Path::new)
     }
 
     /// Whether this node may run the volume's services.
     pub(crate) fn runs_services(&self) -> bool {
         self.mentioned.contains("services")
-    }
-
-    /// Whether the kernel caches nothing but mapped pages on a shared mount.
-    pub(crate) fn is_strict(&self) -> bool {
-        self.terms.iter().rev().find_map(|option| option.strip_prefix("coherence=")) == Some("strict")
-    }
-
-    /// Whether programs may go on after a daemon has lost changes or locks.
-    pub(crate) fn continues_on_loss(&self) -> bool {
-        self.terms.iter().rev().find_map(|option| option.strip_prefix("on_loss=")) == Some("continue")
     }
 
     /// Whether idmapped mounts of the volume are allowed.
@@ -383,10 +380,26 @@ fn node_name(option: &str, value: &str) -> Result<String, MountError> {
     })
 }
 
-fn milliseconds(seconds: &str) -> Option<u32> {
-    let ms = seconds.parse::<f64>().ok().map(|seconds| (seconds * 1000.0).round()).filter(|ms| (0.0..1e6).contains(ms));
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // The range is checked above.
-    ms.map(|ms| ms as u32)
+fn milliseconds(text: &str) -> Option<u32> {
+    u32::try_from(duration::parse_ms(text).ok()?).ok()
+}
+
+/// The usual spelling of a value that has several, so that a remount can compare it.
+fn respelled(name: &str, value: &str) -> Option<String> {
+    match name {
+        "lease" | "dead_after" if value.parse::<f64>().is_err() => {
+            Some((f64::from(milliseconds(value)?) / 1000.0).to_string())
+        }
+        "metrics" => match value.split_once(':')? {
+            ("", port) => Some(format!("0.0.0.0:{port}")),
+            ("localhost", port) => Some(format!("127.0.0.1:{port}")),
+            _ => None,
+        },
+        "fence" if value == "silence" => Some("lease".to_owned()),
+        "fence" if value == "reservation" => Some("auto".to_owned()),
+        "quota" | "data" | "coherence" | "on_loss" => Some(value.to_ascii_lowercase()),
+        _ => None,
+    }
 }
 
 fn dead_after(option: &str, value: &str) -> Result<DeadAfter, MountError> {
@@ -436,27 +449,17 @@ fn quota_mode(option: &str, value: &str) -> Result<quota::Mode, MountError> {
 }
 
 fn seconds(option: &str, value: &str) -> Result<Duration, MountError> {
-    let seconds = value.parse::<u64>().ok().filter(|seconds| (1..=3600).contains(seconds));
-    seconds
-        .map(Duration::from_secs)
-        .ok_or_else(|| MountError::BadValue { option: option.to_owned(), expected: "expected 1 to 3600 seconds" })
+    let millis = duration::parse_ms(value).ok().filter(|ms| (1000..=3_600_000).contains(ms) && ms.is_multiple_of(1000));
+    millis
+        .map(Duration::from_millis)
+        .ok_or_else(|| MountError::BadValue { option: option.to_owned(), expected: "expected 1 to 3600 whole seconds" })
 }
 
 /// A number of bytes with a binary suffix, as in `512M`.
 fn cache_bytes(option: &str, value: &str) -> Result<u64, MountError> {
     let expected = "expected a size of at least 16M, for example cache=512M";
     let wrong = || MountError::BadValue { option: option.to_owned(), expected };
-    let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let shift = match value.get(digits.len()..).unwrap_or_default().to_ascii_uppercase().as_str() {
-        "" | "B" => 0,
-        "K" | "KB" | "KIB" => 10,
-        "M" | "MB" | "MIB" => 20,
-        "G" | "GB" | "GIB" => 30,
-        "T" | "TB" | "TIB" => 40,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
-    let bytes = number.checked_mul(1 << shift).ok_or_else(wrong)?;
+    let bytes = size::bytes(value.strip_prefix('+').unwrap_or(value)).map_err(|_| wrong())?;
     if (CACHE_MIN_BYTES..=CACHE_MAX_BYTES).contains(&bytes) { Ok(bytes) } else { Err(wrong()) }
 }
 

@@ -198,3 +198,20 @@ fn metrics_need_an_address_and_the_token_a_file() {
         assert!(matches!(error, MountError::BadValue { .. }) && !error.to_string().contains("secret"), "{error}");
     }
 }
+
+#[test]
+fn other_spellings_give_the_same_settings() {
+    for (typed, usual) in [
+        ("cache=1.5G,commit=5s,quota_quantum=2min", "cache=1536M,commit=5,quota_quantum=120"),
+        ("cache=+512MB,commit=+5", "cache=512M,commit=5"),
+        ("lease=2500ms,dead_after=1m", "lease=2.5,dead_after=60"),
+        ("quota=ON,coherence=Strict,fence=silence", "quota=on,coherence=strict,fence=lease"),
+        ("metrics=:9745", "metrics=0.0.0.0:9745"),
+        ("metrics=localhost:9745", "metrics=127.0.0.1:9745"),
+    ] {
+        assert_eq!(settings::of(&parse(typed).unwrap()), settings::of(&parse(usual).unwrap()), "{typed}");
+    }
+    for wrong in ["commit=1500ms", "lease=2min", "metrics=::1", "cache=1,5G"] {
+        assert!(parse(wrong).is_err(), "{wrong}");
+    }
+}

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{TIMEOUT_MAX, Ticket};
+use crate::coherence::table::Time;
 use crate::kernel::NodeId;
 
 /// The kernel counts a timeout from when the requester wakes up, so a record outlives its timeout by this much.
-const GRACE: Duration = Duration::from_secs(3);
+pub(in super::super) const GRACE: Duration = Duration::from_secs(3);
 
 /// A dentry that was given a timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,11 +20,11 @@ pub(in super::super) struct Record {
     pub(super) is_path: bool,
     /// The target's glock was held after this ticket. `None`: it was not held.
     pub(super) held_since: Option<Ticket>,
-    pub(in super::super) expiry: Instant,
+    pub(in super::super) expiry: Time,
 }
 
 impl Record {
-    pub(super) fn is_live(&self, now: Instant) -> bool {
+    pub(super) fn is_live(&self, now: Time) -> bool {
         now < self.expiry + GRACE
     }
 }
@@ -44,7 +45,7 @@ pub(super) enum Listing {
     #[default]
     Empty,
     /// Read after this time, and the directory has not changed since.
-    Current(Instant),
+    Current(Time),
     Outdated,
     /// An OPENDIR is invalidating it.
     Clearing,
@@ -65,11 +66,11 @@ pub(in super::super) enum ListingUse {
 pub(in super::super) struct Unapplied {
     pub(super) thread: u32,
     /// When the old dentry expires.
-    pub(in super::super) expiry: Instant,
+    pub(in super::super) expiry: Time,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Directory {
+pub(in super::super) struct Directory {
     pub(super) check: Check,
     /// Held by the request that runs the barrier.
     pub(super) checker: Arc<tokio::sync::Mutex<()>>,
@@ -77,22 +78,22 @@ pub(super) struct Directory {
     /// Local changes in progress.
     pub(super) changes: u32,
     /// When the last local change began or ended.
-    pub(super) changed: Option<(Ticket, Instant)>,
+    pub(super) changed: Option<(Ticket, Time)>,
     pub(super) unapplied: Option<Unapplied>,
     /// Subdirectories and symlinks get no timeout before this, because a peer has changed one.
-    pub(super) paths_contended_until: Option<Instant>,
+    pub(super) paths_contended_until: Option<Time>,
     pub(super) listing: Listing,
     /// Open descriptions that use the cached listing.
     pub(super) listing_users: u32,
 }
 
 impl Directory {
-    pub(super) fn live_unapplied(&self, now: Instant) -> Option<Unapplied> {
+    pub(super) fn live_unapplied(&self, now: Time) -> Option<Unapplied> {
         self.unapplied.filter(|unapplied| now < unapplied.expiry + GRACE)
     }
 
     /// A peer may change the directory.
-    pub(super) fn lose(&mut self, now: Instant) {
+    pub(super) fn lose(&mut self, now: Time) {
         if !self.records.is_empty() || self.listing_users > 0 || self.live_unapplied(now).is_some() {
             self.check = Check::Unchecked;
         }
@@ -106,17 +107,17 @@ impl Directory {
     }
 
     /// The time since the last local change.
-    pub(super) fn quiet_for(&self, now: Instant) -> Duration {
+    pub(super) fn quiet_for(&self, now: Time) -> Duration {
         match self.changed {
             _ if self.changes > 0 => Duration::ZERO,
-            Some((_, at)) => now.saturating_duration_since(at),
+            Some((_, at)) => now.saturating_sub(at),
             None => Duration::MAX,
         }
     }
 
     /// An old description could append outdated entries to a new listing, so a new one starts only when all of those
     /// are closed. A listing also ends after one timeout: it replaces READDIRPLUS, which renews the entries' dentries.
-    pub(super) fn open_listing(&mut self, now: Instant) -> ListingUse {
+    pub(super) fn open_listing(&mut self, now: Time) -> ListingUse {
         let is_used = self.listing_users > 0;
         let (listing, how) = match self.listing {
             Listing::Empty => (Listing::Current(now), ListingUse::Cached),

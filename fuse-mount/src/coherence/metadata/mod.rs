@@ -7,24 +7,24 @@
 //!   directory's permissions, and so refreshes its attributes, before it uses one of its dentries.
 
 mod directory;
+mod renames;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
 
-use super::guard_table::{GuardTable, Guarded};
-use super::locations::Locations;
 use super::mutant::Mutant;
+use super::table::{Inode, Table, Time};
 use crate::kernel::NodeId;
-use directory::{Check, Directory, Listing};
-pub(super) use directory::{ListingUse, Record, Unapplied};
+use directory::{Check, Listing};
+pub(super) use directory::{Directory, GRACE, ListingUse, Record, Unapplied};
+pub(super) use renames::{Lookups, Verdict};
 
 /// The longest timeout of attributes and dentries.
-pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(2);
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// An inode is contended for this long after a peer has taken its glock.
 const CONTENDED: Duration = Duration::from_secs(5);
 /// A directory that a local process changed more recently than this is not worth caching.
@@ -37,30 +37,39 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket(u64);
 
+/// The history of an inode's glock, and the timeout that it backs.
 #[derive(Debug, Default)]
-struct Inode {
-    /// Replies that named the inode, less those that FORGET has returned.
-    lookups: u64,
+pub(super) struct Grant {
     /// When a demotion last began or ended.
-    lost: Ticket,
-    demotions: u32,
-    contended_until: Option<Instant>,
+    pub(super) lost: Ticket,
+    pub(super) demotions: u32,
+    /// Local updates of the attributes in progress, and when the last one ended.
+    updates: u32,
+    updated: Ticket,
+    contended_until: Time,
     /// When the attributes expire, unless they were invalidated.
-    expiry: Option<Instant>,
+    pub(super) expiry: Option<Time>,
     /// The kernel has read an ACL, which has no timeout, since the last invalidation.
-    has_acl: bool,
-    guarded: Option<Guarded>,
+    pub(super) has_acl: bool,
+    /// The directory of the last dentry that got a timeout.
+    dentry_parent: Option<NodeId>,
 }
 
-impl Inode {
-    fn is_held_since(&self, ticket: Ticket) -> bool {
-        self.demotions == 0 && self.lost <= ticket
+impl Grant {
+    pub(super) fn since(lost: Ticket) -> Self {
+        Self { lost, ..Self::default() }
     }
 
-    fn is_contended(&self, now: Instant) -> bool {
-        self.demotions > 0 || self.contended_until.is_some_and(|until| now < until)
+    pub(super) fn is_held_since(&self, ticket: Ticket) -> bool {
+        self.demotions == 0 && (self.lost <= ticket || Mutant::IgnoreTickets.is_enabled())
+    }
+
+    fn is_contended(&self, now: Time) -> bool {
+        self.demotions > 0 || now < self.contended_until
     }
 }
+
+pub(super) type Dentries = Vec<(Box<[u8]>, Record)>;
 
 /// The next step of a directory's barrier.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,7 +77,7 @@ pub(super) enum Step {
     /// Wait until the kernel has applied a local change.
     AwaitChange(Unapplied),
     /// Compare these dentries with the directory.
-    Compare(Vec<(Box<[u8]>, Record)>),
+    Compare(Dentries),
 }
 
 /// A name that a local change holds. Its record is out of the directory meanwhile.
@@ -79,94 +88,39 @@ pub(super) struct HeldName<'a> {
     pub(super) record: Option<Record>,
 }
 
-#[derive(Debug)]
-pub(super) struct Metadata {
-    inodes: HashMap<NodeId, Inode>,
-    directories: HashMap<NodeId, Directory>,
-    pub(super) locations: Locations,
-    clock: Ticket,
-    /// The latest `lost` of the inodes that have left the table.
-    untracked_lost: Ticket,
-    /// An upper bound, exact after a sweep.
-    records: usize,
-    swept: Instant,
-    /// When the last attributes expire.
-    pub(super) last_expiry: Instant,
-    table: Arc<GuardTable>,
-}
-
-impl Metadata {
-    pub(super) fn new(table: Arc<GuardTable>, now: Instant) -> Self {
-        Self {
-            // The kernel holds a reference to the root from the start.
-            inodes: [(NodeId::ROOT, Inode { lookups: 1, ..Inode::default() })].into(),
-            directories: HashMap::new(),
-            locations: Locations::default(),
-            clock: Ticket::default(),
-            untracked_lost: Ticket::default(),
-            records: 0,
-            swept: now,
-            last_expiry: now,
-            table,
-        }
-    }
-
-    pub(super) const fn ticket(&self) -> Ticket {
-        self.clock
-    }
-
+impl Table {
     const fn tick(&mut self) -> Ticket {
         self.clock.0 += 1;
         self.clock
     }
 
-    fn track(&mut self, node: NodeId) -> &mut Inode {
-        self.inodes.entry(node).or_insert_with(|| Inode { lost: self.untracked_lost, ..Inode::default() })
+    pub(super) fn grant(&mut self, node: NodeId) -> Option<&mut Grant> {
+        self.inodes.get_mut(&node).map(|inode| &mut inode.grant)
     }
 
-    fn untrack_if_unused(&mut self, node: NodeId) {
-        if let Some(inode) = self.inodes.get(&node).filter(|inode| inode.lookups == 0 && inode.demotions == 0) {
-            self.untracked_lost = self.untracked_lost.max(inode.lost);
-            self.inodes.remove(&node);
-        }
+    fn directory(&self, node: NodeId) -> Option<&Directory> {
+        self.inodes.get(&node)?.directory.as_deref()
     }
 
-    /// A reply is about to give the kernel a reference to `node`.
-    pub(super) fn count_lookup(&mut self, node: NodeId) {
-        self.track(node).lookups += 1;
+    fn directory_mut(&mut self, node: NodeId) -> Option<&mut Directory> {
+        self.inodes.get_mut(&node)?.directory.as_deref_mut()
     }
 
-    /// Has the guardian invalidate everything of `node` for as long as the kernel knows it.
-    pub(super) fn guard_while_known(&mut self, node: NodeId) {
-        if let Some(inode) = self.inodes.get_mut(&node).filter(|inode| inode.guarded.is_none()) {
-            inode.guarded = self.table.guard(node).ok();
-        }
+    /// Makes the record if there is none. A request names only inodes that the kernel holds.
+    fn named_directory(&mut self, node: NodeId) -> &mut Directory {
+        self.track(node).directory.get_or_insert_default()
     }
 
-    /// FORGET. Returns whether the kernel has no reference left.
-    pub(super) fn forget(&mut self, node: NodeId, count: u64) -> bool {
-        let Some(inode) = self.inodes.get_mut(&node) else { return false };
-        inode.lookups = inode.lookups.saturating_sub(count);
-        if inode.lookups > 0 {
-            return false;
-        }
-        inode.expiry = None;
-        self.directories.remove(&node);
-        self.locations.forget(node);
-        self.untrack_if_unused(node);
-        true
+    pub(super) fn is_held_since(&self, node: NodeId, ticket: Ticket) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_held_since(ticket))
     }
 
-    pub(super) fn is_known(&self, node: NodeId) -> bool {
-        self.inodes.get(&node).is_some_and(|inode| inode.lookups > 0)
-    }
-
-    pub(super) fn is_contended(&self, node: NodeId, now: Instant) -> bool {
-        self.inodes.get(&node).is_some_and(|inode| inode.is_contended(now))
+    pub(super) fn is_contended(&self, node: NodeId, now: Time) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now))
     }
 
     pub(super) fn is_unchecked(&self, node: NodeId) -> bool {
-        self.directories.get(&node).is_some_and(|directory| directory.check == Check::Unchecked)
+        self.directory(node).is_some_and(|directory| directory.check == Check::Unchecked)
     }
 
     /// The timeout, at most `limit`, for attributes that were read after `ticket`.
@@ -175,19 +129,20 @@ impl Metadata {
         (node, attr): (NodeId, &Attr),
         ticket: Ticket,
         limit: Duration,
-        now: Instant,
+        now: Time,
     ) -> Duration {
         let is_directory = attr.kind == FileKind::Directory;
         if limit.is_zero() || attr.is_passing || is_directory && self.is_unchecked(node) {
             return Duration::ZERO;
         }
-        let Some(inode) = self.inodes.get_mut(&node) else { return Duration::ZERO };
+        let Some(grant) = self.grant(node) else { return Duration::ZERO };
         // The kernel marks attributes valid before it stores them, so caching a file that peers keep changing would
         // let a concurrent stat(2) see the previous ones. A directory is needed for every path through it.
-        if !inode.is_held_since(ticket) || !is_directory && inode.is_contended(now) {
+        let is_outdated = !grant.is_held_since(ticket) || grant.updates > 0 || grant.updated > ticket;
+        if is_outdated || !is_directory && grant.is_contended(now) {
             return Duration::ZERO;
         }
-        inode.expiry = inode.expiry.max(Some(now + limit));
+        grant.expiry = grant.expiry.max(Some(now + limit));
         self.last_expiry = self.last_expiry.max(now + limit);
         limit
     }
@@ -199,14 +154,15 @@ impl Metadata {
         target: Option<(NodeId, &Attr)>,
         ticket: Ticket,
         limit: Duration,
-        now: Instant,
+        now: Time,
     ) -> Duration {
         self.sweep(now);
-        let inode = self.inodes.get(&parent).filter(|inode| inode.is_held_since(ticket));
-        let Some(inode) = inode.filter(|_| !limit.is_zero() && self.records < RECORDS_MAX) else {
+        let inode = self.inodes.get_mut(&parent).filter(|inode| inode.grant.is_held_since(ticket));
+        let Some(Inode { grant, directory, .. }) = inode.filter(|_| !limit.is_zero() && self.records < RECORDS_MAX)
+        else {
             return Duration::ZERO;
         };
-        let directory = self.directories.entry(parent).or_default();
+        let directory = directory.get_or_insert_default();
         if directory.changes > 0 || directory.changed.is_some_and(|(changed, _)| changed > ticket) {
             return Duration::ZERO;
         }
@@ -217,7 +173,7 @@ impl Metadata {
             quiet if is_path && directory.paths_contended_until.is_none_or(|until| until <= now) => {
                 limit.min(quiet.max(QUIET_MIN))
             }
-            quiet if !is_path && quiet >= QUIET_MIN && !inode.is_contended(now) => limit.min(quiet),
+            quiet if !is_path && quiet >= QUIET_MIN && !grant.is_contended(now) => limit.min(quiet),
             _ => return Duration::ZERO,
         };
         let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
@@ -231,138 +187,132 @@ impl Metadata {
                 self.records += 1;
             }
         }
+        self.note_dentry(parent, record);
         timeout
     }
 
-    #[allow(clippy::iter_over_hash_type)] // The order has no effect.
-    fn sweep(&mut self, now: Instant) {
+    fn note_dentry(&mut self, parent: NodeId, record: Record) {
+        self.with_records.insert(parent);
+        if let Some(grant) = record.target.and_then(|target| self.grant(target)) {
+            grant.dentry_parent = Some(parent);
+        }
+    }
+
+    fn sweep(&mut self, now: Time) {
         if now < self.swept + SWEEP_EVERY {
             return;
         }
         (self.swept, self.records) = (now, 0);
-        for directory in self.directories.values_mut().filter(|directory| directory.records.capacity() > 0) {
+        self.with_records.retain(|node| {
+            let Some(directory) = self.inodes.get_mut(node).and_then(|it| it.directory.as_mut()) else { return false };
             directory.records.retain(|_, record| record.is_live(now));
             directory.records.shrink_to(directory.records.len() * 2);
             self.records += directory.records.len();
-        }
-    }
-
-    /// The kernel is reading an ACL of `node`.
-    pub(super) fn read_acl(&mut self, node: NodeId) {
-        if let Some(inode) = self.inodes.get_mut(&node) {
-            inode.has_acl = true;
-        }
+            !directory.records.is_empty()
+        });
     }
 
     /// Ends the timeouts of replies in flight.
-    fn lose(&mut self, node: NodeId, now: Instant) {
-        self.track(node).lost = self.tick();
-        if let Some(directory) = self.directories.get_mut(&node) {
+    fn lose(&mut self, node: NodeId, now: Time) {
+        self.track(node).grant.lost = self.tick();
+        if let Some(directory) = self.directory_mut(node) {
             directory.lose(now);
         }
     }
 
+    /// A local request is about to change attributes. A peer can read them before the kernel has applied the reply, so
+    /// the old ones must go first. Returns whether they have had a timeout.
+    pub(super) fn begin_update(&mut self, node: NodeId) -> bool {
+        self.grant(node).is_some_and(|grant| {
+            grant.updates += 1;
+            grant.expiry.is_some()
+        })
+    }
+
+    pub(super) fn end_update(&mut self, node: NodeId) {
+        let ticket = self.tick();
+        self.grant(node).into_iter().for_each(|it| (it.updates, it.updated) = (it.updates.saturating_sub(1), ticket));
+    }
+
     /// A peer is about to get the glock exclusively. The attributes must be invalidated next.
-    pub(super) fn begin_demotion(&mut self, node: NodeId, now: Instant) {
+    pub(super) fn begin_demotion(&mut self, node: NodeId, now: Time) {
         self.lose(node, now);
-        let inode = self.track(node);
-        inode.demotions += 1;
-        inode.has_acl = false;
-    }
-
-    /// Whether a reply with a timeout may be on its way to a kernel that does not know the inode yet.
-    pub(super) fn has_timeout(&self, node: NodeId, now: Instant) -> bool {
-        self.inodes.get(&node).and_then(|inode| inode.expiry).is_some_and(|expiry| now < expiry)
-    }
-
-    /// The attributes were invalidated during a demotion.
-    pub(super) fn invalidated(&mut self, node: NodeId) {
-        if let Some(inode) = self.inodes.get_mut(&node) {
-            inode.expiry = None;
-        }
+        let grant = &mut self.track(node).grant;
+        (grant.demotions, grant.has_acl) = (grant.demotions + 1, false);
     }
 
     /// No operation holds the glock, and it is about to be released. Returns whether the attributes must be
     /// invalidated (again).
-    pub(super) fn complete_demotion(&mut self, node: NodeId, keeps_shared: bool, now: Instant) -> bool {
+    pub(super) fn complete_demotion(&mut self, node: NodeId, keeps_shared: bool, now: Time) -> bool {
         // A peer that only reads may see a local change that the kernel has not applied yet.
-        let is_unapplied = self.directories.get(&node).and_then(|directory| directory.live_unapplied(now)).is_some();
+        let is_unapplied = self.directory(node).and_then(|directory| directory.live_unapplied(now)).is_some();
         if is_unapplied {
             self.lose(node, now);
         }
-        let has_acl =
-            !keeps_shared && self.inodes.get_mut(&node).is_some_and(|inode| std::mem::take(&mut inode.has_acl));
+        let has_acl = !keeps_shared && self.grant(node).is_some_and(|grant| std::mem::take(&mut grant.has_acl));
         is_unapplied || has_acl
     }
 
-    /// Ends [`Metadata::begin_demotion`].
-    pub(super) fn end_demotion(&mut self, node: NodeId, now: Instant) {
+    /// Ends [`Table::begin_demotion`].
+    pub(super) fn end_demotion(&mut self, node: NodeId, now: Time) {
         self.lose(node, now);
-        let inode = self.track(node);
-        inode.demotions -= 1;
-        inode.contended_until = Some(now + CONTENDED);
-        self.untrack_if_unused(node);
+        let grant = &mut self.track(node).grant;
+        (grant.demotions, grant.contended_until) = (grant.demotions - 1, now + CONTENDED);
+        self.tidy(node);
     }
 
     /// The inodes whose attributes have not expired.
-    pub(super) fn with_timeout(&self, now: Instant) -> Vec<NodeId> {
-        let has_timeout = |inode: &Inode| inode.expiry.is_some_and(|expiry| now < expiry + TIMEOUT_MAX);
-        self.inodes.iter().filter(|(_, inode)| has_timeout(inode)).map(|(node, _)| *node).collect()
-    }
-
-    /// The kernel has released the mount, and sends no FORGET.
-    pub(super) fn forget_timeouts(&mut self) {
-        self.inodes.values_mut().for_each(|inode| inode.expiry = None);
+    pub(super) fn with_timeout(&self, now: Time) -> Vec<NodeId> {
+        self.select(|inode| inode.grant.expiry.is_some_and(|expiry| now < expiry + TIMEOUT_MAX))
     }
 
     /// The lock that serialises the barrier of `node`, if that needs one.
     pub(super) fn checker(&self, node: NodeId) -> Option<Arc<tokio::sync::Mutex<()>>> {
-        let directory = self.directories.get(&node).filter(|directory| directory.check == Check::Unchecked)?;
+        let directory = self.directory(node).filter(|directory| directory.check == Check::Unchecked)?;
         Some(Arc::clone(&directory.checker))
     }
 
     /// The next step of the barrier that `thread` waits for. `None`: the directory is checked.
-    pub(super) fn next_step(&mut self, node: NodeId, thread: u32, now: Instant) -> Option<Step> {
-        let directory = self.directories.get_mut(&node).filter(|directory| directory.check == Check::Unchecked)?;
+    pub(super) fn next_step(&mut self, node: NodeId, thread: u32, now: Time) -> Option<Step> {
+        let directory = self.directory_mut(node).filter(|directory| directory.check == Check::Unchecked)?;
         // A new request of the same thread proves that its change is applied.
-        if let Some(unapplied) = directory.live_unapplied(now).filter(|change| thread == 0 || change.thread != thread) {
+        if let Some(unapplied) = directory.live_unapplied(now).filter(|change| thread == 0 || change.thread != thread)
+            && !Mutant::SkipUnappliedChange.is_enabled()
+        {
             return Some(Step::AwaitChange(unapplied));
         }
         directory.unapplied = None;
+        let directory = self.directory(node)?;
         let is_suspect = |record: &Record| match record.target {
             None => !Mutant::TrustNegativeDentries.is_enabled(),
             // Unlink and rename take the inode's glock exclusively. Without the inode the kernel has no dentry.
             Some(target) => self.inodes.get(&target).is_some_and(|inode| {
-                !record.held_since.is_some_and(|since| inode.is_held_since(since))
+                !record.held_since.is_some_and(|since| inode.grant.is_held_since(since))
                     && !Mutant::TrustPositiveDentries.is_enabled()
             }),
         };
         let suspects = directory.records.iter().filter(|(_, record)| record.is_live(now) && is_suspect(record));
-        Some(Step::Compare(suspects.map(|(name, record)| (name.clone(), *record)).collect()))
+        let mut suspects: Vec<_> = suspects.map(|(name, record)| (name.clone(), *record)).collect();
+        suspects.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        Some(Step::Compare(suspects))
     }
 
     /// The kernel has applied `change`, or its dentry has expired.
     pub(super) fn applied(&mut self, node: NodeId, change: Unapplied) {
-        if let Some(directory) = self.directories.get_mut(&node) {
+        if let Some(directory) = self.directory_mut(node) {
             directory.unapplied.take_if(|unapplied| *unapplied == change);
         }
     }
 
     /// Whether an open description could still read an outdated listing.
     pub(super) fn has_outdated_listing_in_use(&self, node: NodeId) -> bool {
-        self.directories.get(&node).is_some_and(|dir| dir.listing == Listing::Outdated && dir.listing_users > 0)
+        self.directory(node).is_some_and(|dir| dir.listing == Listing::Outdated && dir.listing_users > 0)
     }
 
-    /// Ends a barrier that found `changed`, which the kernel no longer has. `held_since`: the directory's glock was
-    /// held at some time between this ticket and the selection of the suspects.
-    pub(super) fn finish_check(
-        &mut self,
-        node: NodeId,
-        changed: &[(Box<[u8]>, Record)],
-        held_since: Option<Ticket>,
-        now: Instant,
-    ) {
-        let Some((inode, directory)) = self.inodes.get(&node).zip(self.directories.get_mut(&node)) else { return };
+    /// The kernel no longer has these names. Returns whether their records were still in place.
+    pub(super) fn drop_records(&mut self, node: NodeId, changed: &[(Box<[u8]>, Record)], now: Time) -> bool {
+        let Some(directory) = self.directory_mut(node) else { return true };
+        let before = directory.records.len();
         for (name, record) in changed {
             if directory.records.get(name).is_some_and(|current| current.target == record.target) {
                 directory.records.remove(name);
@@ -371,22 +321,44 @@ impl Metadata {
                 directory.paths_contended_until = Some(now + CONTENDED);
             }
         }
-        if held_since.is_some_and(|ticket| inode.is_held_since(ticket)) {
-            directory.check = Check::Checked;
+        before - directory.records.len() == changed.len()
+    }
+
+    /// Ends a barrier. The directory's glock was held at some time between `held_since` and the selection of the
+    /// suspects.
+    pub(super) fn finish_check(&mut self, node: NodeId, held_since: Option<Ticket>) {
+        if held_since.is_some_and(|ticket| self.is_held_since(node, ticket)) {
+            self.directory_mut(node).into_iter().for_each(|directory| directory.check = Check::Checked);
         }
     }
 
+    /// A reply that names `node` is still unapplied, under the inode lock of a directory. Makes the barriers of those
+    /// directories wait for it, and returns them: their attributes must be invalidated next.
+    pub(super) fn miss_invalidation(&mut self, node: NodeId, now: Time) -> Vec<NodeId> {
+        self.missed.insert(node);
+        let names_it = |directory: &Directory| directory.records.values().any(|record| record.target == Some(node));
+        let mut parents: Vec<_> =
+            self.with_records.iter().copied().filter(|it| self.directory(*it).is_some_and(names_it)).collect();
+        parents.sort_unstable();
+        for parent in &parents {
+            self.named_directory(*parent).unapplied = Some(Unapplied { thread: 0, expiry: now + TIMEOUT_MAX });
+            self.lose(*parent, now);
+        }
+        parents
+    }
+
     /// `thread` begins to change `names`, and holds the inode locks of their directories. Returns the ticket for
-    /// [`Metadata::end_change`], or `None` if a record may be outdated already.
-    pub(super) fn begin_change(&mut self, names: &mut [HeldName<'_>], thread: u32, now: Instant) -> Option<Ticket> {
+    /// [`Table::end_change`], or `None` if a record may be outdated already.
+    pub(super) fn begin_change(&mut self, names: &mut [HeldName<'_>], thread: u32, now: Time) -> Option<Ticket> {
         let ticket = self.tick();
+        self.end_lookups(thread);
         for held in names.iter_mut() {
-            let directory = self.directories.entry(held.parent).or_default();
+            let directory = self.named_directory(held.parent);
             held.record = directory.records.remove(held.name).filter(|record| record.is_live(now));
         }
         let expiry = names.iter().filter_map(|held| Some(held.record?.expiry)).max();
         for held in names.iter() {
-            let directory = self.directories.entry(held.parent).or_default();
+            let directory = self.named_directory(held.parent);
             directory.changes += 1;
             directory.changed = Some((ticket, now));
             directory.unapplied = expiry.map(|expiry| Unapplied { thread, expiry });
@@ -398,18 +370,17 @@ impl Metadata {
 
     /// Ends a change. `names` has the records of the dentries that the kernel keeps. Returns the directories whose
     /// attributes must be invalidated before the reply.
-    pub(super) fn end_change(&mut self, names: &[HeldName<'_>], began: Option<Ticket>, now: Instant) -> Vec<NodeId> {
-        let is_held = |held: &HeldName<'_>| {
-            self.inodes.get(&held.parent).zip(began).is_some_and(|(inode, began)| inode.is_held_since(began))
-        };
+    pub(super) fn end_change(&mut self, names: &[HeldName<'_>], began: Option<Ticket>, now: Time) -> Vec<NodeId> {
+        let is_held = |held: &HeldName<'_>| began.is_some_and(|began| self.is_held_since(held.parent, began));
         let (are_current, ticket) = (names.iter().all(is_held), self.tick());
         let mut unchecked = Vec::new();
         for held in names {
-            let Some(directory) = self.directories.get_mut(&held.parent) else { continue };
+            let Some(directory) = self.directory_mut(held.parent) else { continue };
             directory.changes = directory.changes.saturating_sub(1);
             directory.changed = Some((ticket, now));
             let Some(record) = held.record else { continue };
             directory.records.insert(held.name.into(), record);
+            self.note_dentry(held.parent, record);
             if !are_current {
                 self.lose(held.parent, now);
                 unchecked.push(held.parent);
@@ -420,7 +391,7 @@ impl Metadata {
 
     /// The kernel may have a listing from an earlier daemon, and `users` descriptions that read it.
     pub(super) fn inherit_listing(&mut self, node: NodeId, users: usize) {
-        let directory = self.directories.entry(node).or_default();
+        let directory = self.named_directory(node);
         (directory.listing, directory.listing_users) = (Listing::Outdated, u32::try_from(users).unwrap_or(u32::MAX));
         if users > 0 {
             directory.check = Check::Unchecked;
@@ -428,24 +399,24 @@ impl Metadata {
     }
 
     /// OPENDIR.
-    pub(super) fn open_listing(&mut self, node: NodeId, now: Instant) -> ListingUse {
-        if self.inodes.get(&node).is_none_or(|inode| inode.is_contended(now)) {
+    pub(super) fn open_listing(&mut self, node: NodeId, now: Time) -> ListingUse {
+        if self.inodes.get(&node).is_none_or(|inode| inode.grant.is_contended(now)) {
             return ListingUse::Uncached;
         }
-        let directory = self.directories.entry(node).or_default();
+        let directory = self.named_directory(node);
         if directory.quiet_for(now) < QUIET_MIN { ListingUse::Uncached } else { directory.open_listing(now) }
     }
 
     /// Follows [`ListingUse::AfterClearing`].
-    pub(super) fn listing_cleared(&mut self, node: NodeId, now: Instant) {
-        if let Some(directory) = self.directories.get_mut(&node) {
+    pub(super) fn listing_cleared(&mut self, node: NodeId, now: Time) {
+        if let Some(directory) = self.directory_mut(node) {
             directory.listing = Listing::Current(now);
         }
     }
 
     /// A description that used the cached listing was closed.
     pub(super) fn close_listing(&mut self, node: NodeId) {
-        if let Some(directory) = self.directories.get_mut(&node) {
+        if let Some(directory) = self.directory_mut(node) {
             directory.listing_users = directory.listing_users.saturating_sub(1);
         }
     }

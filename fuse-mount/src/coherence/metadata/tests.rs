@@ -32,15 +32,15 @@ fn attr(kind: FileKind) -> Attr {
 }
 
 struct Mount {
-    metadata: Metadata,
-    now: Instant,
+    metadata: Table,
+    now: Time,
 }
 
 impl Mount {
     fn new() -> Self {
-        let now = Instant::now();
-        let mut metadata = Metadata::new(Arc::new(GuardTable::new("test").unwrap()), now);
-        [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| metadata.count_lookup(node));
+        let now = Time::ZERO;
+        let mut metadata = Table::new();
+        [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| metadata.track(node).lookups += 1);
         Self { metadata, now }
     }
 
@@ -61,7 +61,7 @@ impl Mount {
     }
 
     fn look_up(&mut self, name: &str, target: Option<(NodeId, FileKind)>) -> bool {
-        self.caches_dentry(name, target, self.metadata.ticket())
+        self.caches_dentry(name, target, self.metadata.clock)
     }
 
     fn suspects(&mut self, node: NodeId) -> Vec<String> {
@@ -82,24 +82,24 @@ const A_DIR: Option<(NodeId, FileKind)> = Some((OTHER_DIR, FileKind::Directory))
 #[test]
 fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
     let mut mount = Mount::new();
-    let before = mount.metadata.ticket();
+    let before = mount.metadata.clock;
     mount.metadata.begin_demotion(DIR, mount.now);
-    let during = mount.metadata.ticket();
+    let during = mount.metadata.clock;
     assert!(!mount.caches_attributes(DIR, FileKind::Directory, during));
     mount.metadata.end_demotion(DIR, mount.now);
     for ticket in [before, during] {
         assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket) && !mount.caches_dentry("d", A_DIR, ticket));
     }
     assert!(mount.caches_attributes(FILE, FileKind::Regular, before), "another inode is not affected");
-    assert!(mount.caches_attributes(DIR, FileKind::Directory, mount.metadata.ticket()) && mount.look_up("d", A_DIR));
+    assert!(mount.caches_attributes(DIR, FileKind::Directory, mount.metadata.clock) && mount.look_up("d", A_DIR));
 }
 
 #[test]
 fn a_demotion_counts_for_an_inode_that_the_kernel_does_not_know_yet() {
     let (mut mount, new) = (Mount::new(), NodeId(99));
-    let ticket = mount.metadata.ticket();
+    let ticket = mount.metadata.clock;
     mount.demote(new);
-    mount.metadata.count_lookup(new);
+    mount.metadata.track(new).lookups += 1;
     assert!(!mount.caches_attributes(new, FileKind::Regular, ticket));
 }
 
@@ -109,7 +109,7 @@ fn contention_suspends_the_caching_of_files_and_negative_dentries() {
     mount.demote(DIR);
     mount.demote(FILE);
     for is_cached in [false, true] {
-        assert_eq!(mount.caches_attributes(FILE, FileKind::Regular, mount.metadata.ticket()), is_cached);
+        assert_eq!(mount.caches_attributes(FILE, FileKind::Regular, mount.metadata.clock), is_cached);
         assert_eq!([mount.look_up("file", A_FILE), mount.look_up("missing", None)], [is_cached; 2]);
         assert_eq!(mount.metadata.open_listing(DIR, mount.now) == ListingUse::Cached, is_cached);
         mount.now += CONTENDED;
@@ -124,7 +124,7 @@ fn the_barrier_compares_negative_dentries_and_those_whose_glock_was_lost() {
     assert_eq!(mount.suspects(DIR), ["missing"]);
     mount.demote(FILE);
     assert_eq!(mount.suspects(DIR), ["file", "missing"]);
-    assert!(!mount.caches_dentry("dir", Some((FILE, FileKind::Symlink)), mount.metadata.ticket()), "the record stays");
+    assert!(!mount.caches_dentry("dir", Some((FILE, FileKind::Symlink)), mount.metadata.clock), "the record stays");
 }
 
 #[test]
@@ -132,21 +132,21 @@ fn a_directory_is_checked_only_if_its_glock_was_held_throughout_the_barrier() {
     let mut mount = Mount::new();
     assert!(mount.look_up("missing", None));
     mount.demote(DIR);
-    let ticket = mount.metadata.ticket();
-    mount.metadata.finish_check(DIR, &[], None, mount.now);
+    let ticket = mount.metadata.clock;
+    mount.metadata.finish_check(DIR, None);
     assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket), "answered by a glimpse");
     mount.demote(DIR);
-    mount.metadata.finish_check(DIR, &[], Some(ticket), mount.now);
-    let ticket = mount.metadata.ticket();
+    mount.metadata.finish_check(DIR, Some(ticket));
+    let ticket = mount.metadata.clock;
     assert!(!mount.caches_attributes(DIR, FileKind::Directory, ticket), "lost during the barrier");
-    mount.metadata.finish_check(DIR, &[], Some(ticket), mount.now);
+    mount.metadata.finish_check(DIR, Some(ticket));
     assert!(mount.caches_attributes(DIR, FileKind::Directory, ticket));
 }
 
 #[test]
 fn a_lookup_that_overlaps_a_local_change_gets_no_timeout() {
     let mut mount = Mount::new();
-    let (before, mut names) = (mount.metadata.ticket(), [held(DIR, "dir")]);
+    let (before, mut names) = (mount.metadata.clock, [held(DIR, "dir")]);
     let began = mount.metadata.begin_change(&mut names, THREAD, mount.now);
     assert!(!mount.look_up("dir", A_DIR));
     mount.metadata.end_change(&names, began, mount.now);
@@ -181,10 +181,10 @@ fn a_dentry_that_is_renamed_out_of_an_unchecked_directory_is_checked_in_the_targ
 #[test]
 fn an_acl_that_is_read_during_a_demotion_is_invalidated_again() {
     let mut mount = Mount::new();
-    mount.metadata.read_acl(FILE);
+    mount.metadata.grant(FILE).unwrap().has_acl = true;
     mount.metadata.begin_demotion(FILE, mount.now);
     assert!(!mount.metadata.complete_demotion(FILE, false, mount.now));
-    mount.metadata.read_acl(FILE);
+    mount.metadata.grant(FILE).unwrap().has_acl = true;
     assert!(mount.metadata.complete_demotion(FILE, false, mount.now));
 }
 
@@ -209,6 +209,16 @@ fn records_and_inodes_do_not_accumulate() {
     assert_eq!(cached, RECORDS_MAX);
     mount.now += CONTENDED * 2;
     assert!(mount.look_up("missing", None) && mount.metadata.records == 1);
-    assert!([DIR, OTHER_DIR, FILE].into_iter().all(|node| mount.metadata.forget(node, 1)));
-    assert_eq!((mount.metadata.inodes.len(), mount.metadata.directories.len()), (1, 0));
+    [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| mount.metadata.forget(node, 1));
+    assert_eq!(mount.metadata.inodes.len(), 1);
+}
+
+#[test]
+fn a_missed_invalidation_makes_the_barrier_wait_for_the_reply_that_names_the_inode() {
+    let mut mount = Mount::new();
+    assert!(mount.look_up("file", Some((FILE, FileKind::Regular))));
+    assert_eq!(mount.metadata.miss_invalidation(FILE, mount.now), [DIR]);
+    assert!(matches!(mount.metadata.next_step(DIR, THREAD, mount.now), Some(Step::AwaitChange(_))));
+    mount.metadata.forget(FILE, 1);
+    assert!(mount.metadata.missed.is_empty());
 }

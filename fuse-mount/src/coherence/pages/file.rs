@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use tokio::sync::oneshot;
 
-use super::Reading;
+use super::{Reading, pages_of};
 
 /// A file with more separate ranges is tracked as one range.
 const RANGES_MAX: usize = 256;
@@ -79,14 +79,16 @@ pub(super) struct Refills {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct File {
+pub(in super::super) struct File {
     pub(super) cached: Ranges,
     /// The range that a recall is invalidating. It is not in `cached`.
     pub(super) invalidating: Option<Range<u64>>,
     /// A mapping may dirty the cached pages, so the node holds the glock exclusively.
     pub(super) is_writable: bool,
+    /// The kernel has written back a mapping.
+    pub(super) has_writeback: bool,
     /// Open descriptions; those among them that can write; and those among these that can be mapped.
-    pub(super) opens: usize,
+    pub(in super::super) opens: usize,
     pub(super) writers: usize,
     pub(super) mappers: usize,
     /// Invalidations that must end before the kernel learns the file's size.
@@ -98,6 +100,8 @@ pub(super) struct File {
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
     pub(super) refills: Refills,
+    /// The parts of pages that the kernel zeroes when it applies a smaller size.
+    pub(super) cuts: Ranges,
     /// The pages of a write-through that is being executed. No READ of them is admitted.
     pub(super) writing: Option<Range<u64>>,
 }
@@ -107,11 +111,29 @@ impl File {
         !self.cached.is_empty() || self.invalidating.is_some()
     }
 
-    pub(super) const fn is_idle(&self) -> bool {
+    pub(in super::super) const fn is_idle(&self) -> bool {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
             && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators == 0
+    }
+
+    pub(super) const fn admits_reads(&self, is_frozen: bool) -> bool {
+        self.recalls == 0 && !(is_frozen && self.mappers > 0)
+    }
+
+    /// A reply may lower `i_size` to `size`.
+    pub(in super::super) fn note_shrinking(&mut self, size: u64) {
+        let rest = size..pages_of(&(size..size)).end;
+        if self.mappers > 0 && !rest.is_empty() {
+            self.cuts.insert(rest);
+        }
+    }
+
+    /// The kernel has evicted the inode.
+    pub(in super::super) fn evict(&mut self) {
+        self.cached = Ranges::default();
+        self.is_writable &= self.has_pages();
     }
 
     pub(super) fn has_cached(&self, range: &Range<u64>) -> bool {

@@ -9,27 +9,30 @@
 //! * Read-only pages are invalidated before the first writer opens the file. So a node that waits for the exclusive
 //!   glock has no pages that a demotion would wait for.
 
+mod destination;
 mod file;
 #[cfg(test)]
 mod tests;
 mod write_through;
 
-use std::collections::HashMap;
 use std::ops::Range;
-use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::interrupt;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use futures_util::future::{OptionFuture, join_all};
+use tokio::sync::oneshot;
 
-use super::inodes::unless_killed;
-use crate::kernel::{Errno, NodeId, Notifier, requester};
-use file::{File, Parked, overlap};
+use super::KernelCache;
+use super::attributes::{WARN_AFTER, unless_killed};
+use super::kernel::{Action, Kernel};
+use super::mutant::Mutant;
+use super::table::{Inode, Table};
+use crate::kernel::{Errno, NodeId, requester};
+pub(super) use destination::DirectReads;
+pub(super) use file::File;
+use file::{Parked, Ranges, overlap};
 
 /// The whole file: the kernel has no larger offset.
 pub(crate) const ALL: Range<u64> = 0..i64::MAX.unsigned_abs();
@@ -40,7 +43,8 @@ const STUCK_AFTER: Duration = Duration::from_millis(2);
 const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
 /// The longest time that a GETATTR yields to an invalidation, or a write to READs.
 const YIELD_MAX: Duration = Duration::from_millis(50);
-const WARN_AFTER: Duration = Duration::from_secs(10);
+/// A holder of the inode lock that takes longer, and truncates nothing, waits for a peer and holds back no writeback.
+const SYNC_MAX: Duration = Duration::from_secs(1);
 
 /// The pages that contain `range`.
 fn pages_of(range: &Range<u64>) -> Range<u64> {
@@ -48,22 +52,11 @@ fn pages_of(range: &Range<u64>) -> Range<u64> {
     range.start - range.start % page_bytes..range.end.min(ALL.end).next_multiple_of(page_bytes).min(ALL.end)
 }
 
-/// The cached pages of all files, by inode number.
-#[derive(Debug, Default)]
-pub(crate) struct Pages {
-    notifier: OnceLock<Notifier>,
-    files: Mutex<HashMap<u64, File>>,
-    /// No writable page is cached. Accessed while `files` is locked.
-    is_frozen: AtomicBool,
-    /// Signalled when a READ or an invalidation ends.
-    changed: Notify,
-}
-
 /// A READ for the page cache that is being served.
 #[derive(Debug)]
 pub(super) struct Reading {
-    pages: Arc<Pages>,
-    number: u64,
+    cache: Arc<KernelCache>,
+    node: NodeId,
     range: Range<u64>,
     /// A mapping may dirty the pages.
     pub(super) is_writable: bool,
@@ -71,7 +64,7 @@ pub(super) struct Reading {
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        self.pages.update(self.number, |file| {
+        self.cache.update_file(self.node, |file| {
             if let Some(index) = file.reading.iter().position(|range| *range == self.range) {
                 file.reading.swap_remove(index);
             }
@@ -80,101 +73,100 @@ impl Drop for Reading {
 }
 
 /// Counts a task in [`File::invalidators`].
-struct Invalidator<'a>(&'a Pages, u64);
+struct Invalidator<'a>(&'a KernelCache, NodeId);
 
 impl<'a> Invalidator<'a> {
-    fn new(pages: &'a Pages, number: u64) -> Self {
-        pages.with(number, |file| file.invalidators += 1);
-        Self(pages, number)
+    fn new(cache: &'a KernelCache, node: NodeId) -> Self {
+        cache.with(node, |file| file.invalidators += 1);
+        Self(cache, node)
     }
 }
 
 impl Drop for Invalidator<'_> {
     fn drop(&mut self) {
-        self.0.update(self.1, |file| file.invalidators -= 1);
+        self.0.update_file(self.1, |file| file.invalidators -= 1);
     }
 }
 
-impl Pages {
-    pub(super) fn connect(&self, notifier: Notifier) {
-        self.notifier.set(notifier).ok();
+impl Table {
+    fn file(&self, node: NodeId) -> Option<&File> {
+        self.inodes.get(&node)?.file.as_deref()
     }
 
-    fn with<T>(&self, number: u64, work: impl FnOnce(&mut File) -> T) -> T {
-        let mut files = self.files.lock();
-        let file = files.entry(number).or_default();
-        let result = work(file);
+    /// `work` also learns whether the volume is frozen.
+    fn with_file<T>(&mut self, node: NodeId, work: impl FnOnce(&mut File, bool) -> T) -> T {
+        let is_frozen = self.is_frozen;
+        let file = self.track(node).file.get_or_insert_default();
+        let result = work(file, is_frozen);
         file.is_writable &= file.has_pages();
-        if file.is_idle() {
-            files.remove(&number);
-        }
+        self.tidy(node);
         result
+    }
+}
+
+impl KernelCache {
+    fn with<T>(&self, node: NodeId, work: impl FnOnce(&mut File) -> T) -> T {
+        self.table.lock().with_file(node, |file, _| work(file))
     }
 
     /// Makes a change that other tasks may wait for.
-    fn update(&self, number: u64, change: impl FnOnce(&mut File)) {
-        self.with(number, change);
+    fn update_file(&self, node: NodeId, change: impl FnOnce(&mut File)) {
+        self.with(node, change);
         self.changed.notify_waiters();
     }
 
-    fn holds(&self, number: u64, condition: impl FnOnce(&File) -> bool) -> bool {
-        self.files.lock().get(&number).is_some_and(condition)
+    fn holds(&self, node: NodeId, condition: impl FnOnce(&File) -> bool) -> bool {
+        self.table.lock().file(node).is_some_and(condition)
     }
 
-    async fn wait_while(&self, number: u64, condition: impl Fn(&File) -> bool) {
+    async fn wait_until(&self, condition: impl Fn(&Table) -> bool) {
         loop {
             let changed = self.changed.notified();
-            if !self.holds(number, &condition) {
+            if condition(&self.table.lock()) {
                 return;
             }
             changed.await;
         }
     }
 
-    fn admits_reads(&self, file: &File) -> bool {
-        let waits_for_thaw = file.mappers > 0 && self.is_frozen.load(Ordering::Relaxed);
-        file.recalls == 0 && !waits_for_thaw
+    async fn wait_while(&self, node: NodeId, condition: impl Fn(&File) -> bool) {
+        self.wait_until(|table| !table.file(node).is_some_and(&condition)).await;
     }
 
-    fn admit(self: &Arc<Self>, number: u64, file: &mut File, range: Range<u64>, thread: u32) -> Reading {
+    fn admit(self: &Arc<Self>, node: NodeId, file: &mut File, range: Range<u64>, thread: u32) -> Reading {
         file.admit(range.clone(), thread);
-        Reading { pages: Arc::clone(self), number, range, is_writable: file.writers > 0 }
+        Reading { cache: Arc::clone(self), node, range, is_writable: file.writers > 0 }
     }
 
-    /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`Pages::thaw`].
+    /// Invalidates all writable pages. READs for pages that a mapping could dirty wait until [`KernelCache::thaw`].
     pub(crate) async fn freeze(self: &Arc<Self>) {
-        let numbers: Vec<u64> = {
-            let files = self.files.lock();
-            self.is_frozen.store(true, Ordering::Relaxed);
-            files.iter().filter(|(_, file)| file.opens > 0 || file.is_writable).map(|(number, _)| *number).collect()
-        };
-        let recalls: Vec<Recall> = numbers.into_iter().map(|number| self.recall(number, ALL, true)).collect();
+        self.table.lock().is_frozen = true;
+        let may_write = |inode: &Inode| inode.file.as_ref().is_some_and(|file| file.opens > 0 || file.is_writable);
+        let nodes = self.table.lock().select(may_write);
+        let recalls: Vec<Recall> = nodes.into_iter().map(|node| self.recall(node, ALL, true)).collect();
         join_all(recalls.iter().map(Recall::invalidate_after_reads)).await;
     }
 
     pub(crate) fn thaw(&self) {
-        let parked: Vec<_> = {
-            let mut files = self.files.lock();
-            self.is_frozen.store(false, Ordering::Relaxed);
-            files.values_mut().flat_map(|file| std::mem::take(&mut file.parked)).collect()
-        };
+        self.table.lock().is_frozen = false;
+        let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| !file.parked.is_empty()));
         // They try again.
-        drop(parked);
+        nodes.into_iter().for_each(|node| drop(self.with(node, |file| std::mem::take(&mut file.parked))));
     }
 
     /// Returns when a READ for the page cache may be served.
     ///
     /// # Errors
     /// The requester was killed.
-    pub(super) async fn begin_read(self: &Arc<Self>, number: u64, range: Range<u64>) -> Result<Reading, Errno> {
+    pub(super) async fn begin_read(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Result<Reading, Errno> {
         let thread = requester::thread();
         loop {
-            let admitted = self.with(number, |file| {
+            let admitted = self.table.lock().with_file(node, |file, is_frozen| {
                 // These pages are locked and empty, so no invalidation needs to wait for them.
                 file.cached.remove(&range);
                 file.refills.ranges.remove(&range);
-                if self.admits_reads(file) {
-                    return Ok(self.admit(number, file, range.clone(), thread));
+                if file.admits_reads(is_frozen) {
+                    return Ok(self.admit(node, file, range.clone(), thread));
                 }
                 let (admit, admitted) = oneshot::channel();
                 file.parked.push(Parked { range: range.clone(), thread, admit });
@@ -185,6 +177,7 @@ impl Pages {
                 Err(admitted) => admitted,
             };
             tokio::select! {
+                biased;
                 admitted = admitted => if let Ok(reading) = admitted { return Ok(reading) },
                 () = interrupt::came() => return Err(Errno::INTR),
             }
@@ -192,159 +185,180 @@ impl Pages {
     }
 
     /// The kernel is about to get this range. The caller holds the glock.
-    pub(crate) fn cache(&self, number: u64, range: Range<u64>) {
-        self.with(number, |file| file.cache(range));
+    pub(crate) fn cache_pages(&self, node: NodeId, range: Range<u64>) {
+        self.with(node, |file| file.cache(range));
     }
 
     /// Whether the kernel may have a page of `range`.
-    pub(crate) fn has_cached(&self, number: u64, range: &Range<u64>) -> bool {
-        self.holds(number, |file| file.has_cached(range))
+    pub(crate) fn has_cached(&self, node: NodeId, range: &Range<u64>) -> bool {
+        self.holds(node, |file| file.has_cached(range))
     }
 
-    pub(super) fn is_open(&self, number: u64) -> bool {
-        self.holds(number, |file| file.opens > 0)
+    pub(super) fn is_open(&self, node: NodeId) -> bool {
+        self.holds(node, |file| file.opens > 0)
     }
 
-    pub(super) fn has_writers(&self, number: u64) -> bool {
-        self.holds(number, |file| file.writers > 0)
+    pub(super) fn has_writers(&self, node: NodeId) -> bool {
+        self.holds(node, |file| file.writers > 0)
+    }
+
+    /// The kernel writes back a mapping.
+    pub(super) fn note_writeback(&self, node: NodeId) {
+        self.with(node, |file| file.has_writeback = true);
+        drop(self.disturb(node));
+    }
+
+    pub(super) fn has_writeback(&self, node: NodeId) -> bool {
+        self.holds(node, |file| file.has_writeback)
+    }
+
+    /// Has the stores to mappings of `range` written back, for a direct read.
+    pub(super) async fn collect_stores(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
+        if self.holds(node, |file| file.is_writable && file.mappers > 0 && file.has_cached(range)) {
+            let mut recall = self.recall(node, pages_of(range), true);
+            recall.passes_inode_lock = true;
+            recall.invalidate().await;
+        }
     }
 
     /// A description is being opened.
-    pub(super) fn open(&self, number: u64) {
-        self.with(number, |file| file.opens += 1);
+    pub(super) fn open(&self, node: NodeId) {
+        let mut table = self.table.lock();
+        table.with_file(node, |file, _| file.opens += 1);
+        table.track(node).held.iter_mut().for_each(|held| held.size.returned(requester::thread()));
     }
 
     /// That description can write. On return, READs take the glock exclusively.
-    pub(super) async fn add_writer(self: &Arc<Self>, number: u64, can_map: bool) {
-        let add = |file: &mut File| {
-            let may_keep_pages = file.is_writable && !(can_map && self.is_frozen.load(Ordering::Relaxed));
+    pub(super) async fn add_writer(self: &Arc<Self>, node: NodeId, can_map: bool) {
+        let add = |file: &mut File, is_frozen: bool| {
+            let may_keep_pages = file.is_writable && !(can_map && is_frozen) || Mutant::KeepReadOnlyPages.is_enabled();
             let is_ready = (may_keep_pages || !file.has_pages()) && (file.writers > 0 || file.reading.is_empty());
             file.writers += usize::from(is_ready);
             file.mappers += usize::from(is_ready && can_map);
             is_ready
         };
-        if !self.with(number, add) {
-            let recall = self.exclude(number, ALL).await;
-            while !self.with(number, add) {
+        let add = || self.table.lock().with_file(node, add);
+        if !add() {
+            let recall = self.exclude(node, ALL).await;
+            while !add() {
                 recall.invalidate_after_reads().await;
             }
         }
     }
 
-    pub(super) fn close(&self, number: u64, is_writer: bool, can_map: bool) {
-        self.with(number, |file| {
+    pub(super) fn close(&self, node: NodeId, is_writer: bool, can_map: bool) {
+        let mut table = self.table.lock();
+        table.with_file(node, |file, _| {
             file.opens = file.opens.saturating_sub(1);
             file.writers = file.writers.saturating_sub(usize::from(is_writer));
             file.mappers = file.mappers.saturating_sub(usize::from(can_map));
+            if file.mappers == 0 {
+                file.cuts = Ranges::default();
+            }
         });
-    }
-
-    /// The kernel has evicted the inode.
-    pub(super) fn forget(&self, number: u64) {
-        self.with(number, |file| file.cached.remove(&(0..u64::MAX)));
+        if table.with_file(node, |file, _| file.mappers == 0) {
+            table.direct_reads.exposed.remove(&node);
+        }
+        if let Some(inode) = table.inodes.get_mut(&node).filter(|inode| !inode.is_open()) {
+            inode.held.iter_mut().for_each(|held| held.size.closed());
+        }
     }
 
     /// The kernel has no page of `range` from the return until the result is dropped.
-    pub(super) async fn exclude(self: &Arc<Self>, number: u64, range: Range<u64>) -> Recall {
-        let recall = self.recall(number, pages_of(&range), false);
+    pub(super) async fn exclude(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Recall {
+        let recall = self.recall(node, pages_of(&range), false);
         recall.invalidate_after_reads().await;
         recall
     }
 
-    /// Invalidates the file from `offset` on, in the background. Until then [`Pages::await_tail`] keeps the kernel from
+    /// Invalidates the file from `offset` on, in the background. Until then [`KernelCache::await_tail`] keeps the kernel from
     /// refreshing the file's attributes.
-    pub(super) fn invalidate_tail(self: &Arc<Self>, number: u64, offset: u64) {
-        self.with(number, |file| file.stale_tails += 1);
-        let pages = Arc::clone(self);
-        tokio::spawn(async move {
-            drop(pages.exclude(number, offset..ALL.end).await);
-            pages.update(number, |file| file.stale_tails -= 1);
+    pub(super) fn invalidate_tail(self: &Arc<Self>, node: NodeId, offset: u64) {
+        self.begin_tail(node, offset, false);
+    }
+
+    fn begin_tail(self: &Arc<Self>, node: NodeId, offset: u64, passes_inode_lock: bool) {
+        self.with(node, |file| file.stale_tails += 1);
+        let cache = Arc::clone(self);
+        self.clock.spawn(async move {
+            let mut recall = cache.recall(node, pages_of(&(offset..ALL.end)), false);
+            recall.passes_inode_lock = passes_inode_lock;
+            recall.invalidate_after_reads().await;
+            drop(recall);
+            cache.update_file(node, |file| file.stale_tails -= 1);
         });
     }
 
-    /// Waits for [`Pages::invalidate_tail`].
+    /// The kernel skips a truncation of its pages if its outdated `i_size` is the new `size`. The last page would keep
+    /// the data that a peer had appended. If it is dirty, its invalidation ends only after the reply.
+    pub(super) async fn drop_cut_page(self: &Arc<Self>, node: NodeId, size: u64) {
+        let page = pages_of(&(size..size));
+        if self.note_cut(node, size) && !page.is_empty() && self.has_cached(node, &page) {
+            self.begin_tail(node, size, true);
+            self.clock.timeout(YIELD_MAX, self.await_tail(node)).await;
+        }
+    }
+
+    pub(super) fn has_stale_tail(&self, node: NodeId) -> bool {
+        self.holds(node, |file| file.stale_tails > 0)
+    }
+
+    /// Waits for [`KernelCache::invalidate_tail`].
     ///
     /// # Errors
     /// The requester was killed.
-    pub(super) async fn await_tail(&self, number: u64) -> Result<(), Errno> {
-        unless_killed(self.wait_while(number, |file| file.stale_tails > 0).map(Ok)).await
+    pub(super) async fn await_tail(&self, node: NodeId) -> Result<(), Errno> {
+        unless_killed(self.wait_while(node, |file| file.stale_tails > 0).map(Ok)).await
     }
 
     /// Delays a GETATTR while pages are being invalidated. Otherwise cached readers could refill them indefinitely.
-    pub(super) async fn yield_to_invalidation(&self, number: u64) {
+    pub(super) async fn yield_to_invalidation(&self, node: NodeId) {
         let is_invalidating = |file: &File| file.invalidators > 0;
-        if self.holds(number, is_invalidating) {
-            tokio::time::timeout(YIELD_MAX, self.wait_while(number, is_invalidating)).await.ok();
+        if self.holds(node, is_invalidating) {
+            self.clock.timeout(YIELD_MAX, self.wait_while(node, is_invalidating)).await;
         }
     }
 
     /// Delays a write while READs are parked. Otherwise overlapping asynchronous writes could park them indefinitely.
-    pub(super) async fn yield_to_reads(&self, number: u64) {
+    pub(super) async fn yield_to_reads(&self, node: NodeId) {
         let has_parked = |file: &File| !file.parked.is_empty();
-        if self.holds(number, has_parked) {
-            tokio::time::timeout(YIELD_MAX, self.wait_while(number, has_parked)).await.ok();
+        if self.holds(node, has_parked) {
+            self.clock.timeout(YIELD_MAX, self.wait_while(node, has_parked)).await;
         }
     }
 
     /// Begins a recall of `range`, or only of writable pages if `keeps_readable`.
-    pub(super) fn recall(self: &Arc<Self>, number: u64, range: Range<u64>, keeps_readable: bool) -> Recall {
-        self.with(number, |file| file.recalls += 1);
-        Recall { pages: Arc::clone(self), number, range, keeps_readable }
+    pub(super) fn recall(self: &Arc<Self>, node: NodeId, range: Range<u64>, keeps_readable: bool) -> Recall {
+        self.with(node, |file| file.recalls += 1);
+        Recall { cache: Arc::clone(self), node, range, keeps_readable, passes_inode_lock: false }
     }
 
     /// Begins a recall of each open file, because the node has no lease. OPEN waits for the lease.
     pub(crate) fn recall_open_files(self: &Arc<Self>) -> Vec<Recall> {
-        let is_open = |(number, file): (&u64, &File)| (file.opens > 0).then_some(*number);
-        let numbers: Vec<u64> = self.files.lock().iter().filter_map(is_open).collect();
-        numbers.into_iter().map(|number| self.recall(number, ALL, false)).collect()
+        let nodes = self.table.lock().select(Inode::is_open);
+        nodes.into_iter().map(|node| self.recall(node, ALL, false)).collect()
     }
 
-    pub(super) async fn invalidate_open_files(self: &Arc<Self>) -> Vec<Recall> {
+    /// Writes back and invalidates the pages of all open files. They stay uncached until the result is dropped.
+    pub(crate) async fn recall_pages(self: &Arc<Self>) -> Vec<Recall> {
         let recalls = self.recall_open_files();
         join_all(recalls.iter().map(Recall::invalidate_after_reads)).await;
         recalls
     }
 
-    /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the
-    /// parked READs that overlap `admits` are admitted, and `stuck_after` doubles for the next call.
-    async fn notify(self: &Arc<Self>, number: u64, range: Range<u64>, admits: &Range<u64>, stuck_after: &mut Duration) {
-        let Some(notifier) = self.notifier.get().cloned() else { return };
-        let is_writable = self.holds(number, |file| file.is_writable);
-        let mut notified = pin!(tokio::task::spawn_blocking(move || {
-            // This fails if the inode or the mount is gone, and the pages with it.
-            notifier.invalidate_pages(NodeId(number), range.start, range.end - range.start).ok();
-            if is_writable {
-                notifier.wait_for_late_writes(NodeId(number), &range);
-            }
-        }));
-        let (interval, mut waited) = (*stuck_after, Duration::ZERO);
-        while tokio::time::timeout(interval, &mut notified).await.is_err() {
-            self.admit_parked(number, admits);
-            *stuck_after = (interval * 2).min(STUCK_AFTER_MAX);
-            waited += interval;
-            if waited >= WARN_AFTER {
-                waited = Duration::ZERO;
-                tracing::warn!(
-                    inode = number,
-                    "glock demotion waits for the kernel to write back and invalidate pages"
-                );
-            }
-        }
-    }
-
-    fn admit_parked(self: &Arc<Self>, number: u64, range: &Range<u64>) {
+    fn admit_parked(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
         let mut of_killed = Vec::new();
-        self.with(number, |file| {
+        self.with(node, |file| {
             for parked in std::mem::take(&mut file.parked) {
                 let is_written = file.writing.as_ref().is_some_and(|writing| overlap(writing, &parked.range));
                 if overlap(&parked.range, range) && !is_written {
-                    of_killed.extend(parked.admit.send(self.admit(number, file, parked.range, parked.thread)).err());
+                    of_killed.extend(parked.admit.send(self.admit(node, file, parked.range, parked.thread)).err());
                 } else {
                     file.parked.push(parked);
                 }
             }
         });
-        // Dropping one locks `files`.
+        // Dropping one locks the table.
         drop(of_killed);
     }
 }
@@ -352,10 +366,12 @@ impl Pages {
 /// Parks the file's new READs until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Recall {
-    pages: Arc<Pages>,
-    number: u64,
+    pub(super) cache: Arc<KernelCache>,
+    node: NodeId,
     range: Range<u64>,
     keeps_readable: bool,
+    /// The requester holds no inode lock, so the recall can wait for writeback that the kernel holds back.
+    pub(super) passes_inode_lock: bool,
 }
 
 impl Recall {
@@ -368,32 +384,78 @@ impl Recall {
         if self.is_complete() {
             return;
         }
-        let (pages, number) = (&self.pages, self.number);
-        let (_invalidator, mut stuck_after) = (Invalidator::new(pages, number), STUCK_AFTER);
+        let (cache, node) = (&self.cache, self.node);
+        let (_invalidator, mut stuck_after) = (Invalidator::new(cache, node), STUCK_AFTER);
         while !self.is_complete() {
             let begin = |file: &mut File| file.invalidating.is_none().then(|| file.begin_invalidation(&self.range));
-            match pages.with(number, begin).flatten() {
+            match cache.with(node, begin).flatten() {
                 Some(range) => {
                     let mut invalidation = Invalidation { recall: self, is_done: false };
-                    pages.notify(number, range, &self.range, &mut stuck_after).await;
+                    self.notify(range, &mut stuck_after).await;
                     invalidation.is_done = true;
                 }
-                None => pages.wait_while(number, |file| file.invalidating.is_some() && self.has_work(file)).await,
+                None => cache.wait_while(node, |file| file.invalidating.is_some() && self.has_work(file)).await,
             }
         }
     }
 
-    /// The same, including the pages of READs in flight.
+    /// Has the kernel write back and invalidate `range`. Each time that this has been blocked for `stuck_after`, the
+    /// parked READs of the recalled range are admitted, and `stuck_after` doubles for the next call.
+    async fn notify(&self, range: Range<u64>, stuck_after: &mut Duration) {
+        let (cache, node) = (&self.cache, self.node);
+        let Some(kernel) = cache.kernel() else { return };
+        let is_writable = cache.holds(node, |file| file.is_writable) && !Mutant::SkipLateWriteback.is_enabled();
+        let mut notified = std::pin::pin!(cache.while_serving(async {
+            let disturbance = cache.disturb(node);
+            if let Some(disturbance) = &disturbance {
+                disturbance.await_replies().await;
+            }
+            kernel.invalidate_pages(node, range.clone()).await;
+            if is_writable {
+                self.await_writeback(kernel, range).await;
+            }
+        }));
+        let (interval, mut waited) = (*stuck_after, Duration::ZERO);
+        while cache.clock.timeout(interval, &mut notified).await.is_none() {
+            cache.admit_parked(node, &self.range);
+            *stuck_after = (interval * 2).min(STUCK_AFTER_MAX);
+            waited += interval;
+            if waited >= WARN_AFTER {
+                waited = Duration::ZERO;
+                tracing::warn!(
+                    inode = node.0,
+                    "glock demotion waits for the kernel to write back and invalidate pages"
+                );
+            }
+        }
+    }
+
+    /// Before Linux 6.16 the kernel writes back copies of pages, which an invalidation does not wait for. It also holds
+    /// them back while a thread truncates or syncs the file, and sends them before that thread frees the inode lock.
+    async fn await_writeback(&self, kernel: &dyn Kernel, range: Range<u64>) {
+        let (cache, node) = (&self.cache, self.node);
+        let Some(sent) = kernel.await_writeback(node, range.clone()) else { return };
+        sent.await;
+        let may_hold_back =
+            cache.holds(node, |file| file.mappers > 0) && (cache.has_writeback(node) || cache.is_replacing(node));
+        if self.passes_inode_lock && may_hold_back && !Mutant::SkipHeldWriteback.is_enabled() {
+            let mut passed = std::pin::pin!(cache.probe(node, Action::PassInodeLock));
+            while cache.clock.timeout(SYNC_MAX, &mut passed).await.is_none() && cache.is_truncating(node) {}
+            OptionFuture::from(kernel.await_writeback(node, range)).await;
+        }
+    }
+
+    /// The same as [`Recall::invalidate`], including the pages of READs in flight.
     pub(super) async fn invalidate_after_reads(&self) {
         let is_reading = |file: &File| !file.reading.is_empty();
-        while self.pages.holds(self.number, |file| is_reading(file) || self.has_work(file)) {
+        while self.cache.holds(self.node, |file| is_reading(file) || self.has_work(file)) {
             self.invalidate().await;
-            self.pages.wait_while(self.number, |file| is_reading(file) && !self.has_work(file)).await;
+            self.cache.wait_while(self.node, |file| is_reading(file) && !self.has_work(file)).await;
         }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        !self.pages.holds(self.number, |file| self.has_work(file))
+        !self.cache.holds(self.node, |file| self.has_work(file))
     }
 }
 
@@ -405,22 +467,22 @@ struct Invalidation<'a> {
 
 impl Drop for Invalidation<'_> {
     fn drop(&mut self) {
-        self.recall.pages.update(self.recall.number, |file| file.end_invalidation(self.is_done));
+        self.recall.cache.update_file(self.recall.node, |file| file.end_invalidation(self.is_done));
     }
 }
 
 impl Drop for Recall {
     fn drop(&mut self) {
-        let (pages, number) = (&self.pages, self.number);
-        let sent: Vec<_> = pages.with(number, |file| {
+        let (cache, node) = (&self.cache, self.node);
+        let sent: Vec<_> = cache.table.lock().with_file(node, |file, is_frozen| {
             file.recalls -= 1;
             // Under the same lock, so that the next recall cannot overtake them.
-            let admitted = if pages.admits_reads(file) { std::mem::take(&mut file.parked) } else { Vec::new() };
-            let admit = |parked: Parked| parked.admit.send(pages.admit(number, file, parked.range, parked.thread));
+            let admitted = if file.admits_reads(is_frozen) { std::mem::take(&mut file.parked) } else { Vec::new() };
+            let admit = |parked: Parked| parked.admit.send(cache.admit(node, file, parked.range, parked.thread));
             admitted.into_iter().map(admit).collect()
         });
         if !sent.is_empty() {
-            pages.changed.notify_waiters();
+            cache.changed.notify_waiters();
         }
     }
 }

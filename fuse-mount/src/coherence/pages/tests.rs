@@ -1,22 +1,30 @@
 //! Recalls and write-throughs against a pipe that stands in for the kernel.
 
 use std::io::{PipeReader, Read};
+use std::pin::pin;
 
 use futures_util::poll;
 
 use super::*;
+use crate::coherence::{Linux, Mode, Uptime};
+use crate::kernel::Notifier;
 
 const PAGE: u64 = 1 << 16;
+const FILE: NodeId = NodeId(7);
 
-fn pages() -> Arc<Pages> {
-    Arc::default()
+fn pages() -> Arc<KernelCache> {
+    Arc::new(KernelCache::new(Arc::new(Uptime(tokio::runtime::Handle::current(), std::time::Instant::now()))))
+}
+
+fn connect_to(cache: &KernelCache, kernel: std::io::PipeWriter) {
+    cache.connect(Arc::new(Linux::new(Notifier::over(kernel.into()), Arc::default())), 2, Mode::Cached);
 }
 
 /// Notifications succeed at once, and can be read from the result.
-fn connect(pages: &Pages) -> PipeReader {
+fn connect(cache: &KernelCache) -> PipeReader {
     let (reader, kernel) = std::io::pipe().unwrap();
     rustix::io::ioctl_fionbio(&reader, true).unwrap();
-    pages.connect(Notifier::over(kernel.into()));
+    connect_to(cache, kernel);
     reader
 }
 
@@ -31,16 +39,30 @@ fn invalidated(kernel: &mut PipeReader) -> Vec<(u64, u64)> {
     std::iter::from_fn(next).collect()
 }
 
-#[tokio::test]
-async fn a_cancelled_invalidation_leaves_the_pages_to_the_next_one() {
+/// Notifications block until the reader is dropped.
+fn blocked() -> (Arc<KernelCache>, PipeReader) {
     let (pages, (reader, kernel)) = (pages(), std::io::pipe().unwrap());
-    // The pipe is full, so a notification blocks.
     rustix::io::ioctl_fionbio(&kernel, true).unwrap();
     while rustix::io::write(&kernel, &[0; 4096]).is_ok() {}
     rustix::io::ioctl_fionbio(&kernel, false).unwrap();
-    pages.connect(Notifier::over(kernel.into()));
-    pages.cache(7, 0..10);
-    let recall = pages.recall(7, ALL, false);
+    connect_to(&pages, kernel);
+    pages.cache_pages(FILE, 0..10);
+    (pages, reader)
+}
+
+#[tokio::test]
+async fn a_hand_over_ends_the_wait_for_the_kernel() {
+    let (pages, _reader) = blocked();
+    let mut excluded = pin!(pages.exclude(FILE, ALL));
+    assert!(poll!(&mut excluded).is_pending());
+    pages.is_handed_over.send_replace(true);
+    assert!(poll!(&mut excluded).is_ready());
+}
+
+#[tokio::test]
+async fn a_cancelled_invalidation_leaves_the_pages_to_the_next_one() {
+    let (pages, reader) = blocked();
+    let recall = pages.recall(FILE, ALL, false);
     assert!(poll!(pin!(recall.invalidate())).is_pending());
     assert!(!recall.is_complete());
     drop(reader);
@@ -51,36 +73,36 @@ async fn a_cancelled_invalidation_leaves_the_pages_to_the_next_one() {
 #[tokio::test]
 async fn a_recall_parks_new_reads_and_notices_earlier_ones() {
     let pages = pages();
-    let reading = pages.begin_read(7, 0..10).await.unwrap();
-    let recall = pages.recall(7, ALL, false);
+    let reading = pages.begin_read(FILE, 0..10).await.unwrap();
+    let recall = pages.recall(FILE, ALL, false);
     recall.invalidate().await;
-    pages.cache(7, 0..10);
+    pages.cache_pages(FILE, 0..10);
     drop(reading);
     assert!(!recall.is_complete());
     recall.invalidate().await;
     assert!(recall.is_complete());
-    let mut next = pin!(pages.begin_read(7, 5..15));
+    let mut next = pin!(pages.begin_read(FILE, 5..15));
     assert!(poll!(&mut next).is_pending());
-    pages.admit_parked(7, &(20..30));
+    pages.admit_parked(FILE, &(20..30));
     assert!(poll!(&mut next).is_pending());
-    pages.admit_parked(7, &(14..30));
+    pages.admit_parked(FILE, &(14..30));
     drop(next.await.unwrap());
-    let mut next = pin!(pages.begin_read(7, 5..15));
+    let mut next = pin!(pages.begin_read(FILE, 5..15));
     assert!(poll!(&mut next).is_pending());
     drop(recall);
     drop(next.await.unwrap());
-    assert!(pages.files.lock().is_empty());
+    assert_eq!(pages.table.lock().inodes.len(), 1, "only the root is left");
 }
 
 #[tokio::test]
 async fn overlapping_writes_let_a_parked_read_pass() {
     let pages = pages();
-    let first = pages.exclude(7, 0..PAGE).await;
-    let mut read = pin!(pages.begin_read(7, 0..PAGE));
+    let first = pages.exclude(FILE, 0..PAGE).await;
+    let mut read = pin!(pages.begin_read(FILE, 0..PAGE));
     assert!(poll!(&mut read).is_pending());
     let mut second = pin!(async {
-        pages.yield_to_reads(7).await;
-        pages.exclude(7, 0..PAGE).await
+        pages.yield_to_reads(FILE).await;
+        pages.exclude(FILE, 0..PAGE).await
     });
     assert!(poll!(&mut second).is_pending());
     drop(first);
@@ -92,28 +114,28 @@ async fn overlapping_writes_let_a_parked_read_pass() {
 #[tokio::test]
 async fn the_pages_of_a_parked_read_need_no_invalidation() {
     let pages = pages();
-    pages.cache(7, 0..10);
-    let recall = pages.recall(7, ALL, false);
-    assert!(poll!(pin!(pages.begin_read(7, 0..10))).is_pending());
+    pages.cache_pages(FILE, 0..10);
+    let recall = pages.recall(FILE, ALL, false);
+    assert!(poll!(pin!(pages.begin_read(FILE, 0..10))).is_pending());
     assert!(recall.is_complete());
 }
 
 #[tokio::test]
 async fn a_frozen_volume_caches_no_writable_pages() {
     let pages = pages();
-    pages.open(7);
-    pages.add_writer(7, true).await;
-    let reading = pages.begin_read(7, 0..10).await.unwrap();
+    pages.open(FILE);
+    pages.add_writer(FILE, true).await;
+    let reading = pages.begin_read(FILE, 0..10).await.unwrap();
     let mut frozen = pin!(pages.freeze());
     assert!(poll!(&mut frozen).is_pending());
-    pages.cache(7, 0..10);
+    pages.cache_pages(FILE, 0..10);
     drop(reading);
     frozen.await;
-    assert!(!pages.has_cached(7, &ALL));
-    let mut writable = pin!(pages.begin_read(7, 0..10));
+    assert!(!pages.has_cached(FILE, &ALL));
+    let mut writable = pin!(pages.begin_read(FILE, 0..10));
     assert!(poll!(&mut writable).is_pending());
-    pages.add_writer(8, false).await;
-    drop(pages.begin_read(8, 0..10).await.unwrap());
+    pages.add_writer(NodeId(8), false).await;
+    drop(pages.begin_read(NodeId(8), 0..10).await.unwrap());
     pages.thaw();
     assert!(writable.await.unwrap().is_writable);
 }
@@ -121,33 +143,33 @@ async fn a_frozen_volume_caches_no_writable_pages() {
 #[tokio::test]
 async fn the_first_writer_invalidates_the_read_only_pages() {
     let pages = pages();
-    let reading = pages.begin_read(7, 0..10).await.unwrap();
+    let reading = pages.begin_read(FILE, 0..10).await.unwrap();
     assert!(!reading.is_writable);
-    let mut opened = pin!(pages.add_writer(7, true));
+    let mut opened = pin!(pages.add_writer(FILE, true));
     assert!(poll!(&mut opened).is_pending());
-    pages.cache(7, 0..10);
+    pages.cache_pages(FILE, 0..10);
     drop(reading);
     opened.await;
-    assert!(!pages.has_cached(7, &ALL));
-    assert!(pages.begin_read(7, 0..10).await.unwrap().is_writable);
-    pages.cache(7, 0..10);
-    let sharing = pages.recall(7, ALL, true);
+    assert!(!pages.has_cached(FILE, &ALL));
+    assert!(pages.begin_read(FILE, 0..10).await.unwrap().is_writable);
+    pages.cache_pages(FILE, 0..10);
+    let sharing = pages.recall(FILE, ALL, true);
     assert!(!sharing.is_complete());
     sharing.invalidate().await;
     drop(sharing);
-    pages.close(7, true, true);
-    pages.cache(7, 0..10);
-    assert!(pages.recall(7, ALL, true).is_complete(), "read-only pages survive a demotion to shared");
-    assert!(!pages.recall(7, ALL, false).is_complete());
+    pages.close(FILE, true, true);
+    pages.cache_pages(FILE, 0..10);
+    assert!(pages.recall(FILE, ALL, true).is_complete(), "read-only pages survive a demotion to shared");
+    assert!(!pages.recall(FILE, ALL, false).is_complete());
 }
 
 #[tokio::test]
 async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     let (pages, data) = (pages(), vec![1; 2 << 16]);
     let mut kernel = connect(&pages);
-    pages.add_writer(7, true).await;
-    let refill = pages.begin_read(7, PAGE..3 * PAGE).await.unwrap();
-    let mut write = pin!(pages.begin_write_through(7, 0, &data));
+    pages.add_writer(FILE, true).await;
+    let refill = pages.begin_read(FILE, PAGE..3 * PAGE).await.unwrap();
+    let mut write = pin!(pages.begin_write_through(FILE, 0, &data));
     assert!(poll!(&mut write).is_pending(), "the READ may return the old data");
     drop(refill);
     // No timer fires while the runtime has no turn. The write would otherwise wait for a page from the pipe.
@@ -156,29 +178,29 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     }
     let ranges = invalidated(&mut kernel);
     assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (PAGE, 2 * PAGE));
-    drop(pages.begin_write_through(7, 0, &data).await);
+    drop(pages.begin_write_through(FILE, 0, &data).await);
     assert_eq!(invalidated(&mut kernel), [], "nothing was read since");
 }
 
 #[tokio::test]
 async fn writeback_waits_for_the_glock_of_a_write_through() {
     let pages = pages();
-    let write = pages.begin_write_through(7, 0, &[1; 10]).await;
-    let mut is_covered = pin!(pages.covers_writeback(7, &(0..10)));
+    let write = pages.begin_write_through(FILE, 0, &[1; 10]).await;
+    let mut is_covered = pin!(pages.covers_writeback(FILE, &(0..10)));
     assert!(poll!(&mut is_covered).is_pending());
-    pages.cache(7, 0..10);
+    pages.cache_pages(FILE, 0..10);
     drop(write);
-    assert!(is_covered.await && !pages.covers_writeback(7, &(PAGE..2 * PAGE)).await);
+    assert!(is_covered.await && !pages.covers_writeback(FILE, &(PAGE..2 * PAGE)).await);
 }
 
 #[tokio::test]
 async fn a_demotion_admits_no_read_into_a_write_through() {
     let pages = pages();
-    pages.add_writer(7, true).await;
-    let write = pages.begin_write_through(7, 0, &[1; 10]).await;
-    let mut read = pin!(pages.begin_read(7, 0..PAGE));
+    pages.add_writer(FILE, true).await;
+    let write = pages.begin_write_through(FILE, 0, &[1; 10]).await;
+    let mut read = pin!(pages.begin_read(FILE, 0..PAGE));
     assert!(poll!(&mut read).is_pending());
-    pages.admit_parked(7, &ALL);
+    pages.admit_parked(FILE, &ALL);
     assert!(poll!(&mut read).is_pending());
     drop(write);
     read.await.unwrap();

@@ -7,12 +7,12 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
+use super::super::generations::Mappings;
 use super::super::mutant::Mutant;
 use super::file::{File, Refills, overlap};
-use super::{Invalidator, Pages, Recall, STUCK_AFTER, pages_of};
-use crate::kernel::{NodeId, requester};
+use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, pages_of};
+use crate::kernel::{Errno, NodeId, requester};
 
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
 #[derive(Debug)]
@@ -29,25 +29,60 @@ enum Next {
     Execute,
 }
 
-impl Pages {
+impl KernelCache {
+    /// A thread that learns of a peer's truncation zeroes the rest of the new last page, to which the writer may just
+    /// have copied its data. Takes such zeroes from the writer's buffer again, and returns whether that has others.
+    ///
+    /// # Errors
+    /// `EINTR`, once, if the buffer cannot be read.
+    pub(in super::super) async fn restore_zeroed(
+        &self,
+        node: NodeId,
+        offset: u64,
+        data: &mut [u8],
+    ) -> Result<bool, Errno> {
+        let Some(kernel) = self.kernel().filter(|_| !Mutant::TrustZeroedWrite.is_enabled()) else { return Ok(false) };
+        let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
+        let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
+        for cut in self.with(node, |file| file.cuts.within(&range).collect::<Vec<_>>()) {
+            let Some(part) = data.get_mut(index(cut.start)..index(cut.end)).filter(|it| it.contains(&0)) else {
+                continue;
+            };
+            let source = self.while_serving(kernel.write_source(requester::thread(), node, cut.clone())).await;
+            if let Some(source) = source.ok_or(Errno::IO)?.filter(|source| source.len() == part.len()) {
+                for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
+                    (*byte, was_zeroed) = (copied, true);
+                }
+            } else if part.iter().all(|byte| *byte == 0) {
+                tracing::warn!(
+                    inode = node.0,
+                    "another node's truncation may have zeroed a write; it fails with EINTR"
+                );
+                self.with(node, |file| file.cuts.remove(&range));
+                return Err(Errno::INTR);
+            }
+        }
+        Ok(was_zeroed)
+    }
+
     /// Returns when `data` may be written at `offset`.
     pub(in super::super) async fn begin_write_through(
         self: &Arc<Self>,
-        number: u64,
+        node: NodeId,
         offset: u64,
         data: &[u8],
     ) -> WriteThrough {
         if Mutant::SlowWriteThrough.is_enabled() {
-            tokio::time::sleep(STUCK_AFTER * 100).await;
+            self.clock.sleep(STUCK_AFTER * 100).await;
         }
         let end = offset.saturating_add(data.len() as u64);
         let pages = pages_of(&(offset..end));
         let last = pages_of(&(end.saturating_sub(1)..end));
-        let mut write = WriteThrough { recall: self.recall(number, pages.clone(), false), doubtful: None };
+        let mut write = WriteThrough { recall: self.recall(node, pages.clone(), false), doubtful: None };
         let is_reading = |file: &File| file.reading.iter().any(|read| overlap(read, &pages));
         let (thread, mut stuck_after, mut invalidator) = (requester::thread(), STUCK_AFTER, None);
         loop {
-            let next = self.with(number, |file| {
+            let next = self.with(node, |file| {
                 // The writer's own READs precede its copy.
                 if thread != 0 && file.refills.thread == thread || Mutant::KeepRefilledPages.is_enabled() {
                     file.refills = Refills::default();
@@ -70,17 +105,18 @@ impl Pages {
             let range = match next {
                 Next::Execute => return write,
                 Next::AwaitReads => {
-                    self.wait_while(number, is_reading).await;
+                    self.wait_while(node, is_reading).await;
                     continue;
                 }
                 Next::Invalidate(range) => range,
             };
-            invalidator.get_or_insert_with(|| Invalidator::new(self, number));
+            invalidator.get_or_insert_with(|| Invalidator::new(self, node));
             let start = offset.max(last.start);
             let in_last = data.get(usize::try_from(start - offset).unwrap_or(usize::MAX)..).unwrap_or_default();
             tokio::select! {
-                () = self.notify(number, range.clone(), &pages, &mut stuck_after) => {}
-                () = self.until_no_old_data(number, start, in_last), if overlap(&range, &last) => {
+                biased;
+                () = write.recall.notify(range.clone(), &mut stuck_after) => {}
+                () = self.until_no_old_data(node, start, in_last), if overlap(&range, &last) => {
                     write.doubtful = Some(last.start);
                 }
             }
@@ -89,27 +125,34 @@ impl Pages {
 
     /// Whether the node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
     /// that still waits for the glock.
-    pub(in super::super) async fn covers_writeback(&self, number: u64, range: &Range<u64>) -> bool {
+    pub(in super::super) async fn covers_writeback(&self, node: NodeId, range: &Range<u64>) -> bool {
         let is_early =
             |file: &File| !file.has_cached(range) && file.writing.as_ref().is_some_and(|w| overlap(w, range));
-        self.wait_while(number, is_early).await;
-        self.has_cached(number, range)
+        self.wait_while(node, is_early).await;
+        self.has_cached(node, range)
+    }
+
+    /// Whether the kernel has the pages of a writeback that the glock does not cover. No READ has filled them, so they
+    /// belong to a write-through of whole pages, which waits for this writeback before it sends its request.
+    pub(in super::super) async fn precedes_write_through(&self, node: NodeId, range: &Range<u64>) -> bool {
+        let kernel = self.kernel().filter(|_| !Mutant::RefuseEarlyWriteback.is_enabled());
+        let Some(kernel) = kernel.filter(|it| Mappings::of(it.protocol()) == Mappings::WriteThrough) else {
+            return false;
+        };
+        kernel.retrieve(node, range.clone()).await.len() as u64 == range.end - range.start
     }
 
     /// Returns when neither the page at `offset` nor a writeback of it contradicts `data`. The kernel returns the page
     /// without locking it, but only up to `i_size`; it writes back no further either.
-    async fn until_no_old_data(&self, number: u64, offset: u64, data: &[u8]) {
-        let Some(notifier) = self.notifier.get() else { return };
+    async fn until_no_old_data(&self, node: NodeId, offset: u64, data: &[u8]) {
+        let (Some(kernel), range) = (self.kernel(), offset..offset + data.len() as u64) else { return };
         loop {
-            tokio::time::sleep(STUCK_AFTER).await;
-            let (notifier, data) = (notifier.clone(), data.to_vec());
-            let is_consistent = tokio::task::spawn_blocking(move || {
-                let (node, len) = (NodeId(number), u32::try_from(data.len()).unwrap_or(u32::MAX));
-                let cached = notifier.retrieve(node, offset, len).ok().and_then(|reply| reply.recv().ok());
-                notifier.wait_for_late_writes(node, &(offset..offset + u64::from(len)));
-                cached.is_none_or(|cached| data.starts_with(&cached.data))
-            });
-            if is_consistent.await.unwrap_or(true) {
+            self.clock.sleep(STUCK_AFTER).await;
+            let cached = kernel.retrieve(node, range.clone()).await;
+            if let Some(writeback) = kernel.await_writeback(node, range.clone()) {
+                writeback.await;
+            }
+            if data.starts_with(&cached) {
                 return;
             }
         }
@@ -125,11 +168,12 @@ impl WriteThrough {
 
 impl Drop for WriteThrough {
     fn drop(&mut self) {
-        let Recall { pages, number, range, .. } = &self.recall;
-        pages.update(*number, |file| (file.writing, file.refills) = (None, Refills::default()));
+        let Recall { cache, node, range, .. } = &self.recall;
+        cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
         // A freeze that began meanwhile has missed these pages.
-        if let Some(offset) = pages.is_frozen.load(Ordering::Relaxed).then_some(range.start).or(self.doubtful) {
-            pages.invalidate_tail(*number, offset);
+        let is_frozen = cache.table.lock().is_frozen;
+        if let Some(offset) = is_frozen.then_some(range.start).or(self.doubtful) {
+            cache.invalidate_tail(*node, offset);
         }
     }
 }

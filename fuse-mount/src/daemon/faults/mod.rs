@@ -5,6 +5,7 @@
 
 mod own;
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -90,13 +91,20 @@ impl Keeper {
         faults
     }
 
+    /// Supplies paths, by inode, for the unreadable blocks that have none.
+    pub(super) fn add_paths(&self, paths: &BTreeMap<u64, &str>) {
+        let (mut own, blocks) = (self.shared.own.lock(), self.shared.sources.fs.unreadable_blocks());
+        let blocks = blocks.iter().map(|found| (found.block.0, found.inode.map(|inode| inode.get())));
+        own.set_unreadable(blocks, |inode| Some(paths.get(&inode)?.as_bytes().to_vec()));
+    }
+
     /// `None` if the disk does not respond.
     pub(super) async fn clear(&self) -> Option<Cleared> {
         self.ask(CLEAR_MAX, Request::Clear).await
     }
 
     /// Publishes the latest faults, if the node can still write.
-    pub(super) async fn end(self) {
+    pub(super) async fn end(&self) {
         if !self.shared.gather().is_empty() && self.shared.sources.fs.withdrawn().is_none() {
             self.ask(READ_MAX, Request::End).await;
         }

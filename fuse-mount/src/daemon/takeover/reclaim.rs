@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::id::{Span, Tick};
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 use fs_core::ops::handle::Orphan;
 use futures_util::StreamExt;
 use node::linux::clock::now;
+use node::runtime::platform::Clock;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
 
 use super::super::restart::Note;
 use crate::host::{Census, FileLocks, Protection, Witness};
@@ -18,7 +19,7 @@ use crate::kernel::takeover::Granted;
 use crate::kernel::{Field, Ledger, NodeId, Tracker};
 
 /// Programs wait meanwhile. Only a peer that fails at the same time makes it take this long.
-const RECLAIM_MAX: Duration = Duration::from_secs(8);
+const RECLAIM_MAX: Span = Span::ms(8000);
 const FILES_AT_ONCE: usize = 64;
 /// An outdated census can only make a reclaim fail.
 const CENSUS_EVERY: Duration = Duration::from_millis(100);
@@ -35,6 +36,7 @@ pub(super) struct Reclaimed {
 
 /// Keeps the ledger's census up to date, until the daemon leaves the connection. The first one is recorded at once.
 pub(in super::super) fn follow_epochs(tracker: Arc<Tracker>, witness: Arc<Witness>) -> impl Future<Output = ()> {
+    let clock = Arc::clone(&tracker.host.clock);
     let record = move || {
         let (ledger, census) = (tracker.ledger(), witness.census());
         // The lease ends during an outage of the disk, and the daemon may be killed before it returns.
@@ -52,13 +54,13 @@ pub(in super::super) fn follow_epochs(tracker: Arc<Tracker>, witness: Arc<Witnes
     record();
     async move {
         while record() {
-            tokio::time::sleep(CENSUS_EVERY).await;
+            clock.sleep(CENSUS_EVERY).await;
         }
     }
 }
 
 /// The daemon is about to leave cleanly without a grace period, so peers can get its locks in the recorded epoch.
-pub(in super::super) fn release_early(ledger: &Ledger) {
+pub(crate) fn release_early(ledger: &Ledger) {
     ledger.set(Field::Epoch, ledger.get(Field::Epoch).saturating_sub(1));
 }
 
@@ -71,6 +73,7 @@ fn recorded_census(ledger: &Ledger) -> Option<Census> {
 pub(super) struct Reclaim<'a> {
     pub(super) fs: &'a Arc<Fs>,
     pub(super) locks: &'a FileLocks,
+    pub(super) clock: &'a dyn Clock,
 }
 
 impl Reclaim<'_> {
@@ -81,28 +84,28 @@ impl Reclaim<'_> {
             _ => ledger.granted(note.is_some()),
         };
         let protection = note.and_then(|note| note.protection);
-        let (deadline, mut files) = (Instant::now() + RECLAIM_MAX, BTreeMap::<u64, Vec<Granted>>::new());
+        let (deadline, mut files) = (self.clock.now().after(RECLAIM_MAX), BTreeMap::<u64, Vec<Granted>>::new());
         all.iter().for_each(|granted| files.entry(granted.node.0).or_default().push(*granted));
-        let retake = async |locks: &[Granted]| {
+        let retake = |locks: Vec<Granted>| async move {
             let retaken = async {
-                for granted in locks {
+                for granted in &locks {
                     self.locks.set(granted.node, granted.handle, granted.lock, None).await.ok()?;
                 }
                 locks.first().copied()
             };
-            timeout_at(deadline, retaken).await.ok().flatten()
+            self.before(deadline, retaken).await.flatten()
         };
-        let retaken = futures_util::stream::iter(files.values()).map(|it| retake(it)).buffer_unordered(FILES_AT_ONCE);
+        let retaken = futures_util::stream::iter(files.into_values()).map(retake).buffer_unordered(FILES_AT_ONCE);
         let retaken: Vec<Granted> = retaken.filter_map(std::future::ready).collect().await;
 
         let mut kept: HashSet<NodeId> = retaken.iter().map(|it| it.node).collect();
         let (mut pinned, mut covering) = (HashSet::new(), protection.filter(|it| self.locks.grace.covers(*it)));
         if covering.is_none() && (!kept.is_empty() || note.is_some_and(|note| note.has_orphans)) {
-            let locks = all.iter().filter(|it| kept.contains(&it.node)).map(|it| (it.node, it.lock));
+            let locks = Vec::from_iter(all.iter().filter(|it| kept.contains(&it.node)).map(|it| (it.node, it.lock)));
             let census = since(ledger, protection);
             let contested = match census {
-                Some(census) => timeout_at(deadline, self.locks.witness.contested(census, locks)).await,
-                None => Ok(Err("the previous daemon has not recorded its membership")),
+                Some(census) => self.before(deadline, self.locks.witness.contested(census, locks.into_iter())).await,
+                None => Some(Err("the previous daemon has not recorded its membership")),
             };
             let contested = contested.unwrap_or(Err("a peer is not responding"));
             // The nodes that have joined meanwhile have learnt of the grace period from a peer.
@@ -125,16 +128,20 @@ impl Reclaim<'_> {
     }
 
     /// Takes a reference to the file, unless it has been deleted.
-    async fn pin(&self, file: Granted, orphan: Orphan, deadline: Instant) -> Option<InodeNo> {
+    async fn pin(&self, file: Granted, orphan: Orphan, deadline: Tick) -> Option<InodeNo> {
         let (fs, ino, generation) = (Arc::clone(self.fs), InodeNo::new(file.node.0)?, file.generation?);
         let (sender, pinned) = oneshot::channel();
         // An operation of the filesystem must run to its end.
-        tokio::spawn(async move {
+        self.clock.spawn(async move {
             if fs.reopen(ino, generation, orphan).await.is_ok() && sender.send(ino).is_err() {
                 fs.forget(ino, 1);
             }
         });
-        timeout_at(deadline, pinned).await.ok()?.ok()
+        self.before(deadline, pinned).await?.ok()
+    }
+
+    async fn before<T>(&self, deadline: Tick, work: impl Future<Output = T>) -> Option<T> {
+        self.clock.timeout(Duration::from_micros(deadline.since(self.clock.now()).0), work).await
     }
 }
 

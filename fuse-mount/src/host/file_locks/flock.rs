@@ -9,7 +9,6 @@ use std::sync::Arc;
 use dlm::{Input, LockId, Manner, Mode, ResourceName};
 use futures_util::future::join_all;
 use tokio::sync::Mutex as Turn;
-use tokio::time::{sleep, timeout};
 
 use super::requests::Claim;
 use super::{FLOCK, File, FileLocks, HEARD_MAX, Request, resource};
@@ -71,7 +70,7 @@ impl FileLocks {
                 return Ok(turn.lock().await);
             }
             // Another thread waits for a lock through this description.
-            timeout(HEARD_MAX, turn.lock()).await.map_err(|_| Errno::AGAIN)
+            self.clock.timeout(HEARD_MAX, turn.lock()).await.ok_or(Errno::AGAIN)
         };
         let _turn = patience.limit(take_turn).await?;
         let held = request.with_description(|description| description.held);
@@ -128,7 +127,7 @@ impl FileLocks {
         };
         let overtake = async {
             loop {
-                sleep(request.patience.yield_time()).await;
+                self.clock.sleep(request.patience.yield_time()).await;
                 match self.acquire(name, Mode::ProtectedRead, OVERTAKING).await {
                     Err(Errno::AGAIN) => {}
                     result => return result,
@@ -162,7 +161,7 @@ impl FileLocks {
                 Err(Errno::AGAIN) => drop(overtaken),
                 result => return result,
             }
-            sleep(request.patience.yield_time()).await;
+            self.clock.sleep(request.patience.yield_time()).await;
         }
         self.try_after_releases(request.file, Mode::ProtectedRead, OVERTAKING).await
     }
@@ -191,6 +190,6 @@ impl FileLocks {
 
     /// Waits until the master has seen this node's earlier unlocks. It replies in order.
     pub(super) async fn flock_heard(&self, file: NodeId) {
-        timeout(HEARD_MAX, self.acquire(resource(FLOCK, file), Mode::Null, IN_ORDER)).await.ok();
+        self.clock.timeout(HEARD_MAX, self.acquire(resource(FLOCK, file), Mode::Null, IN_ORDER)).await;
     }
 }

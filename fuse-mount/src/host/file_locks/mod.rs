@@ -21,15 +21,16 @@ use std::time::Duration;
 use dlm::{Class, LockId, Manner, Mode, Output, RangeAnswer, Refusal, ResourceName};
 use node::runtime::Gate;
 use node::runtime::member::Member;
+use node::runtime::platform::Clock;
 use node::status::{FileLock, LockCall};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
 use super::grace::Grace;
 use super::lock_releases::{self, Releases};
 use super::witness::Witness;
-use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId, Notifier};
+use crate::coherence::kernel::Kernel;
+use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId};
 use patience::Patience;
 pub(crate) use transfer::HeldLock;
 
@@ -46,6 +47,7 @@ pub(crate) struct FileLocks {
     gate: Arc<Gate>,
     /// The last wish for a range. Held until the wish is made: they have to be made in order.
     last_wish: Mutex<u64>,
+    clock: Arc<dyn Clock>,
     table: Mutex<Table>,
     /// Any call to the lock manager may lock this, also while [`File::owners`] is locked.
     replies: Mutex<requests::Replies>,
@@ -109,12 +111,14 @@ fn refused(reason: Refusal) -> Errno {
 }
 
 impl FileLocks {
-    pub(super) fn new(member: Member, gate: Arc<Gate>) -> Self {
-        let (releases, grace) = (Releases::new(member.clone()), Grace::new(member.clone()));
+    pub(super) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Self {
+        let (releases, grace) =
+            (Releases::new(member.clone(), Arc::clone(&clock)), Grace::new(member.clone(), Arc::clone(&clock)));
         Self {
-            witness: Arc::new(Witness::new(member.clone(), Arc::clone(&gate))),
+            witness: Arc::new(Witness::new(member.clone(), Arc::clone(&gate), Arc::clone(&clock))),
             member,
             gate,
+            clock,
             last_wish: Mutex::new(0),
             table: Mutex::default(),
             replies: Mutex::default(),
@@ -124,17 +128,16 @@ impl FileLocks {
         }
     }
 
-    /// Sets the kernel notifier.
-    pub(crate) fn tell_by(&self, notifier: Notifier) {
-        self.releases.tell_by(notifier);
+    pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
+        self.releases.kernel.set(kernel).ok();
     }
 
     /// Handles an event of the lock manager. True if it concerns file locks only.
-    pub(super) fn hear(self: &Arc<Self>, news: &Output, runtime: &Handle) -> bool {
+    pub(super) fn hear(self: &Arc<Self>, news: &Output) -> bool {
         match *news {
             Output::Show { asker, glimpse, lock } if self.beacon.get() == Some(&lock) => {
                 let this = Arc::clone(self);
-                runtime.spawn(async move { this.releases.finish_for(asker, glimpse, this.open_files()).await });
+                self.clock.spawn(async move { this.releases.finish_for(asker, glimpse, this.open_files()).await });
                 true
             }
             Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.hear(news),
@@ -206,7 +209,7 @@ impl FileLocks {
         lock: Lock,
         wait: Option<Interruption>,
     ) -> Result<(), Errno> {
-        self.apply(file, handle, lock, &Patience::of_daemon(wait), || async { Ok(()) }).await
+        self.apply(file, handle, lock, &Patience::of_daemon(&self.clock, wait), || async { Ok(()) }).await
     }
 
     /// SETLK and SETLKW. `handle`: the open file description. `refresh` gives the kernel the file's size.
@@ -218,7 +221,7 @@ impl FileLocks {
         wait: Option<Interruption>,
         refresh: impl Fn() -> F,
     ) -> Result<(), Errno> {
-        self.apply(file, handle, lock, &Patience::of_process(file, wait), refresh).await
+        self.apply(file, handle, lock, &Patience::of_process(&self.clock, file, wait), refresh).await
     }
 
     async fn apply<F: Future<Output = Result<(), Errno>>>(
@@ -263,7 +266,7 @@ impl FileLocks {
     /// GETLK: what is in the way.
     pub(crate) async fn get(&self, file: NodeId, lock: Lock) -> Result<Option<Lock>, Errno> {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
-        let patience = Patience::of_process(file, None);
+        let patience = Patience::of_process(&self.clock, file, None);
         let answer = patience.limit(self.test_after_releases(file, &entry, lock)).await?;
         patience.limit(self.in_force()).await?;
         match answer {

@@ -3,12 +3,13 @@
 use std::future::pending;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use cluster::id::Tick;
 use fs_core::interrupt::{self, Interrupt, interruptible};
+use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
 
 use crate::kernel::{Errno, Interruption, NodeId};
 
@@ -32,17 +33,18 @@ pub(super) struct Patience {
     /// `None`: the request is non-blocking.
     wait: Option<Interruption>,
     /// The file and the arrival of a process's request. `None`: the daemon restores a lock.
-    process: Option<(NodeId, Instant)>,
-    signalled: OnceLock<Instant>,
+    process: Option<(NodeId, Tick)>,
+    signalled: OnceLock<Tick>,
+    clock: Arc<dyn Clock>,
 }
 
 impl Patience {
-    pub(super) fn of_process(file: NodeId, wait: Option<Interruption>) -> Self {
-        Self { wait, process: Some((file, Instant::now())), signalled: OnceLock::new() }
+    pub(super) fn of_process(clock: &Arc<dyn Clock>, file: NodeId, wait: Option<Interruption>) -> Self {
+        Self { process: Some((file, clock.now())), ..Self::of_daemon(clock, wait) }
     }
 
-    pub(super) const fn of_daemon(wait: Option<Interruption>) -> Self {
-        Self { wait, process: None, signalled: OnceLock::new() }
+    pub(super) fn of_daemon(clock: &Arc<dyn Clock>, wait: Option<Interruption>) -> Self {
+        Self { wait, process: None, signalled: OnceLock::new(), clock: Arc::clone(clock) }
     }
 
     pub(super) const fn is_blocking(&self) -> bool {
@@ -72,15 +74,19 @@ impl Patience {
 
     /// Ready when the request has to fail.
     async fn exhausted(&self) -> Errno {
+        let after = |start, limit: Duration| {
+            self.clock.sleep(limit.saturating_sub(Duration::from_micros(self.clock.now().since(start).0)))
+        };
         if self.is_blocking() {
             self.signal().await;
-            sleep_until(*self.signalled.get_or_init(Instant::now) + SIGNAL_DELAY).await;
+            after(*self.signalled.get_or_init(|| self.clock.now()), SIGNAL_DELAY).await;
             return Errno::INTR;
         }
         let Some((file, arrival)) = self.process else { return pending().await };
         tokio::select! {
+            biased;
             () = interrupt::came() => return Errno::INTR,
-            () = sleep_until(arrival + NON_BLOCKING_MAX) => {}
+            () = after(arrival, NON_BLOCKING_MAX) => {}
         }
         let mut last = LAST_WARNING.lock();
         if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::future::pending;
 
 use dlm::{ByteRange, Input, RangeAnswer, RangeInput, RangeManner, Refusal};
-use tokio::time::{sleep, timeout};
 
 use super::range_set::RangeSet;
 use super::{File, FileLocks, HEARD_MAX, RANGES, Request, refused, resource};
@@ -223,7 +222,7 @@ impl FileLocks {
                 RangeAnswer::Granted => return Ok(()),
                 // A writer waits.
                 RangeAnswer::InTheWay(_) if yields => {
-                    sleep(patience.yield_time()).await;
+                    self.clock.sleep(patience.yield_time()).await;
                     yields = false;
                 }
                 RangeAnswer::Refused(Refusal::Cancelled) if yields => yields = false,
@@ -242,7 +241,8 @@ impl FileLocks {
     /// The caller holds a pass of the grace period. `Cancelled`: the request has yielded long enough.
     async fn wait_for_range(&self, request: &Request<'_>, lock: Lock, yields: bool) -> Result<RangeAnswer, Errno> {
         let mut sent = self.request_range(request.file, lock, RangeManner::Wait, yields)?;
-        let yielded = async { if yields { sleep(request.patience.yield_time()).await } else { pending().await } };
+        let yielded =
+            async { if yields { self.clock.sleep(request.patience.yield_time()).await } else { pending().await } };
         let is_interrupted = tokio::select! {
             biased;
             answer = sent.answer() => return answer,
@@ -348,7 +348,7 @@ impl FileLocks {
     pub(super) async fn ranges_heard(&self, file: NodeId, owner: u64) {
         let last = Lock { owner, start: u64::MAX, end: u64::MAX, kind: LockKind::Shared, pid: 0, flock: false };
         if let Ok(mut test) = self.request_range(file, last, RangeManner::Test, false) {
-            timeout(HEARD_MAX, test.answer()).await.ok();
+            self.clock.timeout(HEARD_MAX, test.answer()).await;
         }
     }
 }

@@ -17,8 +17,8 @@ use dlm::{Class, Mode, Output};
 use futures_util::future::try_join_all;
 use node::runtime::Gate;
 use node::runtime::member::Member;
+use node::runtime::platform::Clock;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
 
 use super::node_locks::{Glimpse, NodeLocks, resource_of};
 use crate::kernel::{Errno, Lock, LockKind, NodeId};
@@ -45,6 +45,7 @@ pub(crate) struct Census {
 pub(crate) struct Witness {
     member: Member,
     gate: Arc<Gate>,
+    clock: Arc<dyn Clock>,
     locks: NodeLocks,
     history: Mutex<History>,
 }
@@ -60,8 +61,8 @@ impl Drop for Test<'_> {
 }
 
 impl Witness {
-    pub(super) fn new(member: Member, gate: Arc<Gate>) -> Self {
-        Self { locks: NodeLocks::new(member.clone()), member, gate, history: Mutex::default() }
+    pub(super) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Self {
+        Self { locks: NodeLocks::new(member.clone()), member, gate, clock, history: Mutex::default() }
     }
 
     /// See [`NodeLocks::on_event`].
@@ -104,16 +105,16 @@ impl Witness {
             let me = self.locks.me()?;
             let mut held = self.locks.acquire(resource_of(WITNESS, me), Mode::Exclusive, false).await?;
             while self.locks.me() == Some(me) {
-                if let Ok(glimpse) = timeout(APPEAR_MAX / 2, held.next_glimpse()).await {
-                    tokio::spawn(Arc::clone(&self).answer(glimpse?));
+                if let Some(glimpse) = self.clock.timeout(APPEAR_MAX / 2, held.next_glimpse()).await {
+                    self.clock.spawn(Arc::clone(&self).answer(glimpse?));
                 }
             }
         }
     }
 
     async fn answer(self: Arc<Self>, glimpse: Glimpse) {
-        let question = timeout(FETCH_MAX, self.locks.glimpse(resource_of(QUESTION, glimpse.asker))).await;
-        let answer = question.ok().flatten().and_then(|question| self.history.lock().answer(&question));
+        let question = self.clock.timeout(FETCH_MAX, self.locks.glimpse(resource_of(QUESTION, glimpse.asker))).await;
+        let answer = question.flatten().and_then(|question| self.history.lock().answer(&question));
         self.locks.show(glimpse, answer);
     }
 
@@ -170,19 +171,20 @@ impl Witness {
             Ok(contested)
         };
         tokio::select! {
+            biased;
             contested = ask => contested,
             () = show => Err(LEFT),
         }
     }
 
     async fn ask(&self, peer: dlm::NodeId, question: &[u8]) -> Result<u8, &'static str> {
-        let began = Instant::now();
-        while began.elapsed() < APPEAR_MAX {
+        let began = self.clock.now();
+        while Duration::from_micros(self.clock.now().since(began).0) < APPEAR_MAX {
             let answer = self.locks.glimpse(resource_of(WITNESS, peer)).await;
             if let Some([verdict]) = answer.as_ref().and_then(|answer| answer.strip_prefix(question)) {
                 return Ok(*verdict);
             }
-            sleep(RETRY_AFTER).await;
+            self.clock.sleep(RETRY_AFTER).await;
         }
         Err("a peer does not report its use of locks; it may be of an older release")
     }

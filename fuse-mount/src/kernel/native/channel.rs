@@ -33,6 +33,14 @@ const PARTS_MAX: usize = 3;
 #[derive(Debug)]
 pub(in super::super) struct Channel {
     fuse: OwnedFd,
+    /// In a simulation, it gets the replies instead of `fuse`.
+    model: Option<Box<dyn Replies>>,
+}
+
+/// A model of the kernel.
+pub trait Replies: std::fmt::Debug + Send + Sync {
+    /// Returns whether the kernel waits for the request.
+    fn reply(&self, unique: u64, errno: i32, body: Vec<u8>) -> bool;
 }
 
 /// The result of one read.
@@ -47,7 +55,11 @@ pub(super) enum Received {
 
 impl Channel {
     pub(in super::super) fn new(fuse: OwnedFd) -> Self {
-        Self { fuse }
+        Self { fuse, model: None }
+    }
+
+    pub(super) fn to_model(model: Box<dyn Replies>) -> io::Result<Self> {
+        Ok(Self { fuse: std::fs::File::open("/dev/null")?.into(), model: Some(model) })
     }
 
     /// Another channel of the same connection.
@@ -56,7 +68,7 @@ impl Channel {
         let source = self.fuse.as_raw_fd().cast_unsigned();
         // SAFETY: this ioctl of /dev/fuse reads one number of 32 bits.
         unsafe { rustix::ioctl::ioctl(&fuse, Setter::<CLONE, u32>::new(source))? };
-        Ok(Self { fuse })
+        Ok(Self { fuse, model: None })
     }
 
     /// Waits for the next request: how many bytes it has. `None` when the filesystem is not mounted any more.
@@ -99,6 +111,9 @@ impl Channel {
     /// # Errors
     /// What the operating system reports: for an answer, ENOENT if nobody waits for it any more.
     pub(in super::super) fn send(&self, unique: u64, error: i32, parts: &[&[u8]]) -> io::Result<()> {
+        if let Some(model) = &self.model {
+            return if model.reply(unique, -error, parts.concat()) { Ok(()) } else { Err(Errno::NOENT.into()) };
+        }
         let len = parts.iter().map(|part| part.len()).sum::<usize>() + size_of::<OutHeader>();
         let len = u32::try_from(len).map_err(|_| io::ErrorKind::InvalidInput)?;
         let header = OutHeader { len, error, unique };

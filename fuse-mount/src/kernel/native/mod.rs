@@ -40,6 +40,8 @@ mod request;
 mod serve;
 mod spill;
 mod standby;
+#[doc(hidden)]
+pub(crate) mod stepped;
 mod stoppable;
 mod tracker;
 mod turns;
@@ -52,7 +54,7 @@ pub(crate) use ledger::{Field, Ledger};
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
 pub(crate) use standby::Standby;
-pub(crate) use tracker::{Tracker, listed};
+pub(crate) use tracker::{Inventory, Tracker, listed};
 
 use answer::Reply;
 use channel::{Buffer, Received};

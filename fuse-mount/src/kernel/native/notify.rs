@@ -172,6 +172,11 @@ impl Notifier {
         self.send_locking(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off, len }.as_bytes()])
     }
 
+    /// Whether an invalidation can return before its writeback has arrived.
+    pub(crate) const fn has_late_writes(&self) -> bool {
+        self.late.is_some()
+    }
+
     /// Returns when nothing is on its way any more of a range of a file that the kernel has forgotten.
     pub(crate) fn wait_for_late_writes(&self, node: NodeId, range: &Range<u64>) {
         let Some(late) = &self.late else { return };

@@ -21,7 +21,7 @@ use super::super::{Errno, NodeId};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::opcode::Opcode;
 use super::channel::{Buffer, Channel, Received};
-use super::ledger::{Ledger, Slot, Table, state};
+use super::ledger::{Field, Ledger, Slot, state};
 use super::notify::Notifier;
 use super::stoppable::Stoppable;
 use super::tracker::{has_unsynced, listed};
@@ -35,10 +35,6 @@ const STUCK_AFTER: Duration = Duration::from_millis(200);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// The position of the lock owner among the arguments of FLUSH.
 const FLUSH_OWNER: usize = 2;
-/// From the layout of the ledger's handle records: two words and a flag.
-const HANDLE_FLAGS: usize = 1;
-const HANDLE_NODE: usize = 2;
-const HANDLE_LOCKED: u64 = 2;
 const INVALIDATORS: usize = 8;
 const END: u64 = i64::MAX.unsigned_abs();
 /// During a restart, mount(8) and umount(8) wait for this long like other programs.
@@ -52,9 +48,9 @@ pub(crate) struct Standby {
 }
 
 #[derive(Debug)]
-struct Shared {
+pub(super) struct Shared {
     channel: Arc<Channel>,
-    ledger: Arc<Ledger>,
+    pub(super) ledger: Arc<Ledger>,
     /// The requests that the kernel waits for.
     waiting: Mutex<Vec<Slot>>,
     /// The previous daemon writes all its changes.
@@ -63,28 +59,13 @@ struct Shared {
     /// owners whose FLUSH is kept and has not been followed by a lock request.
     locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
     /// The kernel may still have pages of the previous daemon.
-    has_old_pages: AtomicBool,
+    pub(super) has_old_pages: AtomicBool,
     is_over: AtomicBool,
     /// Requests fail instead of waiting.
-    is_failing: AtomicBool,
+    pub(super) is_failing: AtomicBool,
     /// Requests of mount(8) and umount(8), and when they stop waiting.
     administrative: Mutex<Vec<Slot>>,
     patient_until: Instant,
-}
-
-/// Which deferred requests to fail, because a thread waits for a kernel lock that one of them may hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Blockers {
-    /// Those that hold pages. The kernel repeats a failed readahead.
-    Pages,
-    All,
-}
-
-impl Blockers {
-    /// For a thread that has been blocked for `time`.
-    fn after(time: Duration) -> Option<Self> {
-        (time >= STUCK_AFTER).then_some(if time < STUCK_AFTER * 2 { Self::Pages } else { Self::All })
-    }
 }
 
 impl Standby {
@@ -94,30 +75,7 @@ impl Standby {
     /// # Errors
     /// Those of mapping the ledger and of starting threads.
     pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
-        ledger.reload()?;
-        let shared = Arc::new(Shared {
-            channel: Arc::new(Channel::new(fuse)),
-            locked: Mutex::new(locked(&ledger).into_iter().map(|node| (node, HashSet::new())).collect()),
-            ledger,
-            waiting: Mutex::default(),
-            is_restart,
-            has_old_pages: AtomicBool::new(has_old_pages),
-            is_over: AtomicBool::new(false),
-            is_failing: AtomicBool::new(false),
-            administrative: Mutex::default(),
-            patient_until: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
-        });
-        for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::ANSWERED | state::FAILED)) {
-            match slot.opcode() {
-                Opcode::INTERRUPT => shared.hold(slot),
-                // Repeating a FORGET could drop a reference that the kernel still has.
-                opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
-                // The daemon was killed during its reply.
-                opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
-                _ if slot.is_repeatable() => shared.hold(slot),
-                _ => shared.fail(slot, Errno::IO),
-            }
-        }
+        let shared = Arc::new(Shared::new(Channel::new(fuse), ledger, is_restart, has_old_pages)?);
         let (threads, reader, poller) = (Stoppable::default(), Arc::clone(&shared), Arc::clone(&shared));
         threads.spawn("lunfs-standby".to_owned(), move |is_stopping| reader.read(is_stopping))?;
         let polling = threads.spawn("lunfs-signals".to_owned(), move |is_stopping| {
@@ -154,20 +112,12 @@ impl Standby {
     /// Fails each request that has [ended daemons](suspects). To be called once for each daemon that did not end for
     /// a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
     pub(crate) fn fail_fatal_requests(&self, has_failed: bool) {
-        let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
-        let fatal: Vec<Slot> = self.shared.waiting.lock().extract_if(.., is_fatal).collect();
-        for slot in fatal {
-            let (request, inode, pid) = (slot.opcode().name(), slot.node().0, slot.pid());
-            self.shared.fail(slot, Errno::IO);
-            tracing::error!(request, inode, pid, "request failed with EIO: each daemon that executed it has ended");
-        }
+        self.shared.fail_fatal_requests(has_failed);
     }
 
-    /// Fails deferred requests with EIO.
-    fn fail_if(&self, blockers: Blockers, is_suspect: impl Fn(Slot) -> bool) {
-        let blocks = |slot: &mut Slot| (blockers == Blockers::All || slot.locks_pages()) && is_suspect(*slot);
-        let failed: Vec<Slot> = self.shared.waiting.lock().extract_if(.., blocks).collect();
-        failed.into_iter().for_each(|slot| self.shared.fail(slot, Errno::IO));
+    /// See [`Shared::unblock_listings`].
+    pub(crate) fn unblock_listings(&self, expiry: Duration) {
+        self.shared.unblock_listings(expiry);
     }
 
     /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
@@ -200,20 +150,13 @@ impl Standby {
             if progressed.elapsed() > GIVE_UP_AFTER {
                 return false;
             }
-            // A deferred truncation holds back writeback.
-            if let Some(blockers) = Blockers::after(progressed.elapsed()).filter(|_| is_blocked) {
-                self.fail_if(blockers, |slot| remaining.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR);
+            if is_blocked {
+                self.shared.fail_blockers(&remaining, progressed.elapsed());
             }
         }
         self.shared.has_old_pages.store(false, Ordering::SeqCst);
         true
     }
-}
-
-/// The inodes that have a handle which may hold a file lock.
-fn locked(ledger: &Ledger) -> Vec<NodeId> {
-    let handles = ledger.records(Table::Handles).into_iter();
-    handles.filter(|it| it.get(HANDLE_FLAGS) & HANDLE_LOCKED != 0).map(|it| NodeId(it.get(HANDLE_NODE))).collect()
 }
 
 /// Releases the lock before the caller uses the value.
@@ -229,13 +172,83 @@ impl Drop for Standby {
 }
 
 impl Shared {
+    pub(super) fn new(
+        channel: Channel,
+        ledger: Arc<Ledger>,
+        is_restart: bool,
+        has_old_pages: bool,
+    ) -> io::Result<Self> {
+        ledger.reload()?;
+        let shared = Self {
+            channel: Arc::new(channel),
+            locked: Mutex::new(ledger.locked().map(|node| (node, HashSet::new())).collect()),
+            ledger,
+            waiting: Mutex::default(),
+            is_restart,
+            has_old_pages: AtomicBool::new(has_old_pages),
+            is_over: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
+            administrative: Mutex::default(),
+            patient_until: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
+        };
+        for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::ANSWERED | state::FAILED)) {
+            match slot.opcode() {
+                Opcode::INTERRUPT => shared.hold(slot),
+                // Repeating a FORGET could drop a reference that the kernel still has.
+                opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
+                // The daemon was killed during its reply.
+                opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
+                _ if slot.is_repeatable() => shared.hold(slot),
+                _ => shared.fail(slot, Errno::IO),
+            }
+        }
+        Ok(shared)
+    }
+
+    pub(super) fn fail_fatal_requests(&self, has_failed: bool) {
+        let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
+        let fatal: Vec<Slot> = self.waiting.lock().extract_if(.., is_fatal).collect();
+        for slot in fatal {
+            let (request, inode, pid) = (slot.opcode().name(), slot.node().0, slot.pid());
+            self.fail(slot, Errno::IO);
+            tracing::error!(request, inode, pid, "request failed with EIO: each daemon that executed it has ended");
+        }
+    }
+
+    /// The kernel applies an entry of a READDIRPLUS, and starts the timeouts of all further ones, only when a LOOKUP of
+    /// that name has ended. So the lookups in open directories fail with ESTALE; their repetitions then wait for the
+    /// directory's invalidated attributes instead. Until `expiry`, the kernel may use those entries.
+    pub(super) fn unblock_listings(&self, expiry: Duration) {
+        let open = listed(&self.ledger).1;
+        let blocks = |slot: &mut Slot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
+        let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
+        for slot in failed {
+            self.ledger.raise(Field::CacheExpiry, u64::try_from(expiry.as_micros()).unwrap_or(0));
+            self.fail(slot, Errno::STALE);
+        }
+    }
+
+    /// The invalidation of `files` has been blocked for `time`. Fails the deferred requests that it may wait for: first
+    /// those that hold pages, since the kernel repeats a failed readahead. A truncation holds back writeback.
+    pub(super) fn fail_blockers(&self, files: &[NodeId], time: Duration) {
+        let blocks = |slot: &mut Slot| {
+            let patience = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
+            time >= patience && files.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR
+        };
+        let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
+        failed.into_iter().for_each(|slot| self.fail(slot, Errno::IO));
+    }
+
+    pub(super) fn receive(&self, slot: Slot, buffer: &Buffer) {
+        if self.ledger.defer(slot, || buffer.whole()).is_ok() { self.hold(slot) } else { self.fail(slot, Errno::IO) }
+    }
+
     fn read(&self, is_stopping: &AtomicBool) {
         let mut buffer = Buffer::new(BUFFER_BYTES);
         while !is_stopping.load(Ordering::SeqCst) {
             let slot = self.ledger.slot();
             match self.channel.receive_into(&mut buffer, slot.memory()) {
-                Ok(Received::Request(_)) if self.ledger.defer(slot, || buffer.whole()).is_ok() => self.hold(slot),
-                Ok(Received::Request(_)) => self.fail(slot, Errno::IO),
+                Ok(Received::Request(_)) => self.receive(slot, &buffer),
                 Ok(Received::Nothing) => self.ledger.finish(slot),
                 Ok(Received::End) | Err(_) => return self.is_over.store(true, Ordering::SeqCst),
             }
@@ -323,7 +336,7 @@ impl Shared {
     }
 
     /// Once a request has been read, the kernel waits for its reply even if the process is killed.
-    fn release_killed(&self) {
+    pub(super) fn release_killed(&self) {
         let is_released = |slot: &mut Slot| match slot.opcode() {
             Opcode::FLUSH => is_exiting(slot.pid()),
             // The thread of another PID namespace cannot be inspected.
@@ -346,13 +359,14 @@ impl Shared {
     }
 
     /// The pages of a deferred READ are locked and empty, and an invalidation would wait for them.
-    fn invalidate_unlocked_pages(&self, node: NodeId) {
+    pub(super) fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
         let range = |slot: &Slot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
-        let waiting = self.waiting.lock();
-        let locked = waiting.iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect();
-        drop(waiting);
+        gaps(self.waiting.lock().iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect())
+    }
+
+    fn invalidate_unlocked_pages(&self, node: NodeId) {
         let kernel = Notifier::new(Arc::clone(&self.channel), Arc::default());
-        for gap in gaps(locked) {
+        for gap in self.unlocked_pages(node) {
             // An error: the kernel has evicted the inode.
             kernel.invalidate_pages(node, gap.start, gap.end - gap.start).ok();
         }

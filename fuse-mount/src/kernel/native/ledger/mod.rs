@@ -1,7 +1,7 @@
 //! The *ledger*: the state of a FUSE connection, in shared memory that outlives the daemon.
 //!
 //! It lists the inodes and open files that the kernel holds, and the requests that it waits for. With these, another
-//! process can continue the connection.
+//! process can continue the connection. That of a `single` mount lists only the inodes.
 //!
 //! Invariants:
 //! * One process at a time changes the ledger, and may be killed at any instruction. So a record's key is written last
@@ -250,6 +250,15 @@ impl Ledger {
             free
         });
         Ok(())
+    }
+
+    /// Empties a ledger that is no longer in use.
+    pub(super) fn reset(&self) {
+        for table in Table::ALL {
+            self.records(table).into_iter().for_each(|record| record.set(table.key(), 0));
+        }
+        (Field::Incarnation as usize..=Field::Crashed as usize).for_each(|field| self.header.set(field, 0));
+        self.set(Field::ExtendedUntil, 1);
     }
 
     /// Whether the previous daemon has maintained the [`Ledger::EXTENSION`].

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use super::super::super::NodeId;
 use super::super::abi::opcode::Opcode;
+use super::super::abi::requests::{BatchForgetIn, InHeader};
 use super::{Ledger, Record, Table};
 
 pub(super) const SLOT_WORDS: usize = 64;
@@ -132,11 +133,29 @@ impl Ledger {
         }
     }
 
+    /// The node IDs in a deferred request, each with the number of references that the kernel returns.
+    pub(in super::super) fn forgets(&self, slot: Slot) -> Vec<[u64; 2]> {
+        match slot.opcode() {
+            Opcode::FORGET => vec![[slot.node().0, slot.argument(0)]],
+            Opcode::BATCH_FORGET => {
+                let bytes = self.load(slot).unwrap_or_default();
+                let entries = bytes.get(size_of::<InHeader>() + size_of::<BatchForgetIn>()..).unwrap_or_default();
+                entries.as_chunks::<16>().0.iter().map(|entry| zerocopy::transmute!(*entry)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// All requests, in the order in which the kernel has issued them.
     pub(in super::super) fn requests(&self) -> Vec<Slot> {
         let mut slots: Vec<Slot> = self.records(Table::Requests).into_iter().map(Slot).collect();
         slots.sort_by_cached_key(|slot| slot.unique());
         slots
+    }
+
+    /// The number of the latest request, or 0.
+    pub(crate) fn last_request(&self) -> u64 {
+        self.requests().last().map_or(0, |slot| slot.unique())
     }
 
     /// Records an INTERRUPT. Returns whether the request is deferred.

@@ -4,7 +4,7 @@
 //! time. If it fails too, the suspect that it started last gets EIO, unless that has its reply already. A daemon that
 //! is killed from outside makes no suspects.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::super::abi::opcode::Opcode;
 use super::super::ledger::Slot;
@@ -50,9 +50,9 @@ pub(in super::super) async fn try_each(
     let mut previous: Option<(Slot, u64)> = None;
     for (slot, bytes) in suspects {
         let running = || previous.filter(|(slot, unique)| slot.unique() == *unique).map(|(slot, _)| slot);
-        let began = Instant::now();
-        while running().is_some() && began.elapsed() < TRIAL_MAX {
-            tokio::time::sleep(POLL).await;
+        let limit = tracker.now() + TRIAL_MAX;
+        while running().is_some() && tracker.now() < limit {
+            tracker.host.clock.sleep(POLL).await;
         }
         if tracker.is_closed() {
             return;

@@ -10,7 +10,7 @@ use super::super::super::NodeId;
 use super::super::super::takeover::Unsynced;
 use super::super::ledger::{Ledger, Record, Table};
 use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, PENDING, Subject, hash};
-use super::users::author;
+use super::users::Author;
 
 /// An inode that never comes to rest drops its exited authors from this number on.
 const AUTHORS_PRUNED_FROM: usize = 64;
@@ -70,9 +70,9 @@ impl Changes {
     }
 
     /// A change of an inode is complete with its dirty data and `transaction`.
-    pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, process: u32, path: impl FnOnce() -> Vec<u8>) {
+    pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, author: Author, path: impl FnOnce() -> Vec<u8>) {
         let recorded = self.of.entry(id).or_default();
-        recorded.add_author(&self.ledger, process);
+        recorded.add_author(&self.ledger, author);
         recorded.transaction = recorded.transaction.max(transaction);
         match recorded.file {
             Some(file) if file.has(PENDING) => {}
@@ -90,11 +90,11 @@ impl Changes {
         &mut self,
         (dir, name): (NodeId, &[u8]),
         transaction: u64,
-        process: u32,
+        author: Author,
         path_of_dir: impl FnOnce() -> Vec<u8>,
     ) {
         let recorded = self.of.entry(dir).or_default();
-        recorded.add_author(&self.ledger, process);
+        recorded.add_author(&self.ledger, author);
         match recorded.entries.entry(hash(name)) {
             Entry::Occupied(mut entry) => entry.get_mut().1 = transaction,
             Entry::Vacant(entry) => {
@@ -140,9 +140,8 @@ impl Recorded {
         !self.entries.is_empty() || self.file.is_some_and(|file| file.has(PENDING))
     }
 
-    /// `process` is 0 if it is unknown.
-    fn add_author(&mut self, ledger: &Ledger, process: u32) {
-        if process == 0 || self.authors.contains_key(&process) {
+    fn add_author(&mut self, ledger: &Ledger, author: Author) {
+        if author.pid() == 0 || self.authors.contains_key(&author.pid()) {
             return;
         }
         if self.authors.len() >= AUTHORS_PRUNED_FROM && self.authors.len().is_power_of_two() {
@@ -151,6 +150,6 @@ impl Recorded {
             let exited = self.authors.extract_if(|pid, _| has_exited(*pid));
             exited.for_each(|(_, record)| ledger.free(Table::Processes, record));
         }
-        self.authors.insert(process, author(ledger, process));
+        self.authors.insert(author.pid(), author.record(ledger));
     }
 }

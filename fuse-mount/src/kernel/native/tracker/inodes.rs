@@ -4,7 +4,7 @@
 //! another file by now. That file then gets an *alias*, a node ID with a tag above the inode number, so that a request
 //! for the old one can never reach it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::super::super::takeover::{Granted, Inherited, Unsynced};
@@ -14,8 +14,10 @@ use super::changes::Changes;
 use super::locks::{self, Locks};
 use super::losses::Losses;
 use super::subject::{PENDING, Subject};
+use super::users::Author;
 
 mod inheritance;
+pub(super) mod inventory;
 
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
 const NUMBER_BITS: u32 = 55;
@@ -26,6 +28,8 @@ const FLAGS: usize = 1;
 const GENERATION: usize = 2;
 const LOOKUPS: usize = 3;
 const NODE: usize = 2;
+/// The process that has created the file, or opened it for reading and writing. Older daemons leave it 0.
+const MAPPER: usize = 3;
 
 /// Flags of an inode: it may have changes that are not on the disk,
 const UNSYNCED: u64 = 1;
@@ -94,6 +98,10 @@ struct Handle {
 pub(super) struct Opening(Record);
 
 impl Opening {
+    pub(super) fn set_mapper(self, mapper: Author) {
+        self.0.set(MAPPER, mapper.0);
+    }
+
     pub(super) fn confirm(self) {
         self.0.mark(FLAGS, UNCONFIRMED, false);
     }
@@ -109,14 +117,32 @@ impl Handle {
     }
 }
 
-/// The node IDs in a ledger: those of all inodes, and those with an open file.
+/// The node IDs in a ledger: those of all inodes, and in ascending order those with an open file.
 pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
-    let open: HashSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
+    let open: BTreeSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
     let all = ledger.records(Table::Inodes).into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| NodeId(it.get(ID)));
     (all.collect(), open.into_iter().map(NodeId).collect())
 }
 
 impl Ledger {
+    /// The listed inodes that the kernel has evicted, according to the deferred requests.
+    pub(crate) fn forgotten(&self) -> HashSet<NodeId> {
+        let mut counts = HashMap::<u64, u64>::new();
+        for slot in self.requests().into_iter().filter(|slot| slot.has(state::DEFERRED)) {
+            for [id, count] in self.forgets(slot) {
+                let sum = counts.entry(id).or_default();
+                *sum = sum.saturating_add(count);
+            }
+        }
+        let is_forgotten = |it: &Record| counts.get(&it.get(ID)).is_some_and(|count| *count >= it.get(LOOKUPS));
+        self.records(Table::Inodes).into_iter().filter(is_forgotten).map(|it| NodeId(it.get(ID))).collect()
+    }
+
+    /// The inodes that have a handle which may hold a file lock.
+    pub(in super::super) fn locked(&self) -> impl Iterator<Item = NodeId> {
+        self.records(Table::Handles).into_iter().filter(|it| it.get(FLAGS) & LOCKED != 0).map(|it| NodeId(it.get(NODE)))
+    }
+
     /// The recorded file locks, except those of files that have lost changes: other nodes must be able to recover such
     /// a file. `is_synced`: the daemon has written all changes.
     pub(crate) fn granted(&self, is_synced: bool) -> Vec<Granted> {
@@ -173,6 +199,11 @@ impl Inodes {
 
     fn handles_of(&self, id: NodeId) -> impl Iterator<Item = &Handle> {
         self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles).filter_map(|handle| self.handles.get(handle))
+    }
+
+    /// The processes that may have stored to a mapping of the file. A writeback does not name them.
+    pub(super) fn mappers(&self, id: NodeId) -> Vec<Author> {
+        self.handles_of(id).map(|handle| Author(handle.record.get(MAPPER))).filter(|it| it.pid() != 0).collect()
     }
 
     /// The number of open files, and of those that are revoked.
@@ -415,7 +446,7 @@ impl Inodes {
 
     pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool) -> Opening {
         let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
-        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0]);
+        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, 0]);
         self.insert_handle(Handle { record });
         Opening(record)
     }

@@ -33,7 +33,7 @@ fn lost_paths(inodes: &mut Inodes) -> Vec<String> {
 
 fn change(inodes: &mut Inodes) {
     inodes.begin_change(FILE);
-    inodes.changes.acknowledge(FILE, 10, 0, || b"/file".to_vec());
+    inodes.changes.acknowledge(FILE, 10, Author::default(), || b"/file".to_vec());
     inodes.end_change(FILE);
 }
 
@@ -78,8 +78,8 @@ fn only_uncommitted_entries_of_a_directory_are_lost() {
     let (mut inodes, dir) = (with_open_file(), NodeId::ROOT);
     let long = "d".repeat(300);
     inodes.begin_change(dir);
-    inodes.changes.acknowledge_entry((dir, b"early"), 10, 0, || b"/".to_vec());
-    inodes.changes.acknowledge_entry((dir, b"late"), 11, 0, || long.clone().into_bytes());
+    inodes.changes.acknowledge_entry((dir, b"early"), 10, Author::default(), || b"/".to_vec());
+    inodes.changes.acknowledge_entry((dir, b"late"), 11, Author::default(), || long.clone().into_bytes());
     inodes.review(dir, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
     let mut next = crash(&inodes);
     assert!(next.losses.has_entry(dir, b"late") && !next.losses.has_entry(dir, b"early") && !next.is_lost(dir));
@@ -90,7 +90,12 @@ fn only_uncommitted_entries_of_a_directory_are_lost() {
 fn the_report_counts_the_files_that_it_no_longer_lists() {
     let mut inodes = with_open_file();
     (0..80).for_each(|n| {
-        inodes.changes.acknowledge_entry((NodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10]), 1, 0, Vec::new)
+        inodes.changes.acknowledge_entry(
+            (NodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10]),
+            1,
+            Author::default(),
+            Vec::new,
+        )
     });
     let mut next = crash(&inodes);
     next.losses.end_refusal();

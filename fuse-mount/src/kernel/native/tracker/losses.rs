@@ -40,9 +40,8 @@ impl Losses {
         Self { ledger, subjects, listings, listed: None }
     }
 
-    /// Records a loss, which begins a refusal. `node` has no tag, and `flags` are those of a [`Subject`].
+    /// Records a loss of the current refusal. `node` has no tag, and `flags` are those of a [`Subject`].
     pub(super) fn add(&mut self, node: NodeId, detail: u64, flags: u64, path: &[u8]) {
-        self.begin_refusal();
         let is_entry = flags & ENTRY != 0;
         let new = || Subject::new(&self.ledger, node, flags, detail, path);
         self.subjects.entry((node, detail, is_entry)).or_insert_with(new).mark(flags, true);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use super::super::super::NodeId;
-use super::super::super::processes::{self, Device};
+use super::super::super::processes::Device;
 use super::Tracker;
 use super::inodes::untagged;
 
@@ -41,8 +41,7 @@ impl Tracker {
 
     /// Revokes those of `files` that are mapped for writing. Returns the handles that are to be unlocked. Blocks.
     pub(crate) fn revoke_mappings(&self, files: &[NodeId], device: Device) -> Vec<(NodeId, u64)> {
-        let mapped: HashSet<u64> =
-            processes::all().into_iter().flat_map(|pid| processes::shared_mappings(pid, device)).collect();
+        let mapped = self.host.processes.all_shared_mappings(device);
         let mut locked = Vec::new();
         for id in files.iter().copied().filter(|id| mapped.contains(&untagged(*id).0)) {
             let path = String::from_utf8_lossy(&self.service.path(untagged(id))).into_owned();
@@ -55,6 +54,7 @@ impl Tracker {
         }
         self.doubts.files.lock().retain(|id| !files.contains(id));
         self.doubts.decided.notify_all();
+        locked.sort_unstable();
         locked
     }
 

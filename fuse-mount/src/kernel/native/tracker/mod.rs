@@ -13,21 +13,21 @@ mod users;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
-use super::super::takeover::Successor;
+use super::super::takeover::{Host, Successor};
 use super::super::{Errno, Lock, NodeId};
 use super::abi::opcode::Opcode;
 use super::channel::Buffer;
 use super::ledger::{Field, Ledger, Slot, state};
 use super::stoppable::Stoppable;
 pub(super) use inodes::has_unsynced;
-pub(crate) use inodes::listed;
 use inodes::{Adoption, Inodes, untagged};
+pub(crate) use inodes::{inventory::Inventory, listed};
 use mappings::Doubts;
 use refusal::Threads;
 pub(super) use request::Tracked;
@@ -61,6 +61,7 @@ enum Intake {
 pub(crate) struct Tracker {
     pub(super) ledger: Arc<Ledger>,
     service: Arc<dyn Successor>,
+    pub(crate) host: Host,
     inodes: Mutex<Inodes>,
     /// Read-locked while a request changes the ledger or replies.
     intake: RwLock<Intake>,
@@ -80,7 +81,7 @@ pub(crate) struct Tracker {
     threads: Mutex<Threads>,
     users: Users,
     /// Since when no user has been running.
-    unused_since: Mutex<Option<Instant>>,
+    unused_since: Mutex<Option<Duration>>,
     refusal_ended: watch::Sender<()>,
 }
 
@@ -92,20 +93,21 @@ impl std::fmt::Debug for Tracker {
 
 impl Tracker {
     /// The tracker of a new connection.
-    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn Successor>) -> Self {
-        Self::load(ledger, service, true)
+    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host) -> Self {
+        Self::load(ledger, service, host, true)
     }
 
     /// Continues a connection that no other process reads. `is_synced`: the previous daemon has written all changes.
     /// [`Tracker::settle_locks`] must follow.
-    pub(crate) fn inherit(ledger: Arc<Ledger>, service: Arc<dyn Successor>, is_synced: bool) -> Self {
-        let tracker = Self::load(ledger, service, is_synced);
+    pub(crate) fn inherit(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
+        let tracker = Self::load(ledger, service, host, is_synced);
         tracker.has_aliases.store(true, Ordering::Relaxed);
         for slot in tracker.ledger.requests() {
             if slot.has(state::FAILED) {
                 let mut inodes = tracker.inodes.lock();
                 if slot.is_writeback() {
-                    inodes.lose_changes(slot.node())
+                    inodes.lose_changes(slot.node());
+                    inodes.mappers(slot.node()).into_iter().for_each(|author| tracker.users.add_author(author));
                 } else {
                     inodes.revoke_handle(slot.io().fh)
                 }
@@ -123,11 +125,12 @@ impl Tracker {
         tracker
     }
 
-    fn load(ledger: Arc<Ledger>, service: Arc<dyn Successor>, is_synced: bool) -> Self {
+    fn load(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
-            users: Users::load(Arc::clone(&ledger)),
+            users: Users::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
+            host,
             ledger,
             service,
             intake: RwLock::new(Intake::Serving),
@@ -147,6 +150,10 @@ impl Tracker {
     /// The service's handles must be greater than this, by less than 2^43.
     pub(crate) fn first_handle(ledger: &Ledger) -> u64 {
         (ledger.get(Field::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        Duration::from_micros(self.host.clock.now().0)
     }
 
     pub(crate) const fn ledger(&self) -> &Arc<Ledger> {
@@ -174,7 +181,8 @@ impl Tracker {
 
     /// Adopts all open files, which protects them from deallocation. Other inodes are adopted on first use.
     pub(crate) async fn adopt_open_files(&self) {
-        let open = self.inodes.lock().open_inodes();
+        let mut open = self.inodes.lock().open_inodes();
+        open.sort_unstable();
         let adopt = |id| async move {
             let adoption = self.inodes.lock().check_inode(id);
             if let Ok(Some(adoption)) = adoption {
@@ -227,7 +235,7 @@ impl Tracker {
             if !self.review_all() {
                 self.changed.notified().await;
             }
-            tokio::time::timeout(REVIEW_EVERY, self.service.progress()).await.ok();
+            self.host.clock.timeout(REVIEW_EVERY, self.service.progress()).await;
         }
     }
 
@@ -257,7 +265,7 @@ impl Tracker {
         let is_needed = || match slot.opcode() {
             Opcode::FORGET | Opcode::BATCH_FORGET | Opcode::DESTROY => true,
             Opcode::READ if slot.locks_pages() => true,
-            _ => slot.is_writeback() || crate::proxy::is_own(slot.pid()),
+            _ => slot.is_writeback() || self.host.processes.is_own(slot.pid()),
         };
         let defers = match *intake {
             _ if matches!(slot.opcode(), Opcode::INTERRUPT | Opcode::NOTIFY_REPLY) => false,
@@ -351,6 +359,7 @@ impl Tracker {
             self.ledger.set(Field::IsDiskInDoubt, 1);
         }
         drop(intake);
+        self.service.handed_over();
         self.readers.stop();
     }
 

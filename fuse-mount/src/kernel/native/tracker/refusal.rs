@@ -5,13 +5,12 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::sync::oneshot;
 
 use super::super::super::loss::Loss;
-use super::super::super::processes::{self, Device};
+use super::super::super::processes::Device;
 use super::super::ledger::Field;
 use super::losses::{FOUND, SEARCHING};
 use super::{Intake, Tracker};
@@ -27,26 +26,33 @@ const RELEASE_POLL: Duration = Duration::from_millis(5);
 const THREADS_VALID: Duration = Duration::from_secs(1);
 
 /// The processes of the threads that have made changes recently.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Threads {
-    since: Instant,
+    since: Duration,
     processes: HashMap<u32, u32>,
 }
 
-impl Default for Threads {
-    fn default() -> Self {
-        Self { since: Instant::now(), processes: HashMap::new() }
-    }
-}
-
 impl Tracker {
+    /// Starts `work`, which reads `/proc`.
+    pub(crate) fn inspect<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> oneshot::Receiver<T> {
+        let (tracker, (sender, result)) = (Arc::clone(self), oneshot::channel());
+        self.host.processes.spawn(Box::new(move || drop(sender.send(work(&tracker)))));
+        result
+    }
+
     /// The process of a thread; 0 if it is unknown.
     pub(super) fn process_of(&self, thread: u32) -> u32 {
         let mut threads = self.threads.lock();
-        if threads.since.elapsed() > THREADS_VALID {
-            *threads = Threads::default();
+        if self.now() > threads.since + THREADS_VALID {
+            *threads = Threads { since: self.now(), ..Threads::default() };
         }
-        *threads.processes.entry(thread).or_insert_with(|| processes::family(thread).map_or(0, |(process, _)| process))
+        *threads
+            .processes
+            .entry(thread)
+            .or_insert_with(|| self.host.processes.family(thread).map_or(0, |(process, _)| process))
     }
 
     /// The previous daemon has left no record of what it has lost.
@@ -66,8 +72,11 @@ impl Tracker {
         let search = move || {
             tracker.users.search(device);
             let has_users = tracker.users.are_running();
+            let mapped = tracker.host.processes.all_shared_mappings(device);
             tracker.update(|inodes| {
                 if inodes.losses.is_refusing() {
+                    // A store cannot be refused, but the page fault before it can.
+                    inodes.revoke_old_writers(&mapped);
                     tracker.ledger.set(Field::Refusal, FOUND);
                 }
                 // Without users, an fsync is the only way to report the loss.
@@ -119,14 +128,13 @@ impl Tracker {
     pub(crate) async fn follow_users(self: Arc<Self>) {
         let mut ended = self.refusal_ended.subscribe();
         while self.is_refusing() && !self.is_closed() {
-            let tracker = Arc::clone(&self);
-            let refresh = move || {
+            let refresh = |tracker: &Self| {
                 tracker.users.refresh();
                 tracker.end_if_unused();
             };
-            spawn_blocking(refresh).await.ok();
+            self.inspect(refresh).await.ok();
             if self.is_refusing() {
-                timeout(REFRESH_EVERY, ended.changed()).await.ok();
+                self.host.clock.timeout(REFRESH_EVERY, ended.changed()).await;
             }
         }
     }
@@ -136,7 +144,7 @@ impl Tracker {
         if self.ledger.get(Field::Refusal) != FOUND || self.users.are_running() {
             return true;
         }
-        self.unused_since.lock().get_or_insert_with(Instant::now);
+        self.unused_since.lock().get_or_insert(self.now());
         // These also cover the kernel's own users, and processes that /proc does not show.
         let intake = self.intake.read_recursive();
         let mut inodes = self.inodes.lock();
@@ -152,18 +160,18 @@ impl Tracker {
     pub(super) async fn permits(self: &Arc<Self>, thread: u32, may_be_exempt: bool) -> bool {
         let decide = async {
             loop {
-                let tracker = Arc::clone(self);
-                let check = move || (may_be_exempt && tracker.users.is_exempt(thread), tracker.end_if_unused());
-                let (is_exempt, has_users) = spawn_blocking(check).await.unwrap_or((false, true));
+                let check =
+                    move |tracker: &Self| (may_be_exempt && tracker.users.is_exempt(thread), tracker.end_if_unused());
+                let (is_exempt, has_users) = self.inspect(check).await.unwrap_or((false, true));
                 if is_exempt || !self.is_refusing() {
                     return true;
                 }
-                if has_users || self.unused_since.lock().is_some_and(|since| since.elapsed() > RELEASE_MAX) {
+                if has_users || self.unused_since.lock().is_some_and(|since| self.now() > since + RELEASE_MAX) {
                     return false;
                 }
-                sleep(RELEASE_POLL).await;
+                self.host.clock.sleep(RELEASE_POLL).await;
             }
         };
-        timeout(SEARCH_MAX, decide).await.unwrap_or(false)
+        self.host.clock.timeout(SEARCH_MAX, decide).await.unwrap_or(false)
     }
 }

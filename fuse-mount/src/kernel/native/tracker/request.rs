@@ -12,6 +12,7 @@ use super::super::ledger::Slot;
 use super::super::request::{Header, Request, Setattr};
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::usage::Usage;
+use super::users::Author;
 use super::{Intake, Tracker};
 
 /// What the ledger records if the request succeeds.
@@ -61,8 +62,8 @@ pub(in super::super) struct Tracked {
     /// The reply must not let the kernel cache attributes, or the directory's entries.
     is_uncached: bool,
     clearance: Clearance,
-    /// The requesting process, if the request changes something.
-    author: u32,
+    /// The requesting process, if the request changes something or opens a file for reading and writing.
+    author: Author,
     opening: OnceLock<Opening>,
 }
 
@@ -84,13 +85,15 @@ impl Tracked {
             released: None,
             is_uncached: false,
             clearance: Clearance::Anyone,
-            author: 0,
+            author: Author::default(),
             opening: OnceLock::new(),
         };
         if let Some(request) = request {
             tracked.usage = Usage::extract(header, request);
-            if tracked.usage.changes[0].is_some() && !slot.is_writeback() {
-                tracked.author = tracker.process_of(header.pid);
+            let can_map =
+                matches!(request, Request::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
+            if can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback() {
+                tracked.author = Author::running(tracker.process_of(header.pid));
             }
             tracker.update(|inodes| tracked.admission = tracked.check(inodes, request));
         }
@@ -152,6 +155,10 @@ impl Tracked {
         self.usage.changes = changes;
         if inodes.losses.is_refusing() {
             self.clearance = self.clearance(inodes, request);
+            // The kernel drops the page, so the mapping would return to its previous content without an error.
+            if self.clearance == Clearance::Nobody && self.slot.is_writeback() {
+                inodes.lose_stores(id);
+            }
         }
         for id in changes.into_iter().flatten() {
             if inodes.begin_change(id) {
@@ -194,8 +201,9 @@ impl Tracked {
 
     async fn clear(&self) -> Result<(), Errno> {
         let (clearance, thread) = (self.clearance, self.slot.pid());
+        // A writeback carries the ID of the thread that has caused it, which is the daemon's in a demotion.
         if clearance == Clearance::Anyone
-            || crate::proxy::is_own(thread)
+            || self.tracker.host.processes.is_own(thread) && !self.slot.is_writeback()
             || self.tracker.permits(thread, clearance == Clearance::Exempt).await
         {
             return Ok(());
@@ -278,7 +286,7 @@ impl Tracked {
             if is_writable {
                 inodes.changes.locate(id, || self.path(id));
             }
-            self.opening.set(inodes.open(id, handle, is_writable))
+            self.opening.get_or_init(|| inodes.open(id, handle, is_writable)).set_mapper(self.author);
         });
         handle
     }
@@ -299,6 +307,11 @@ impl Tracked {
             match entry.as_deref().or(is_listing.then_some(b"")) {
                 _ if transaction == 0 && !found.has_data => {}
                 Some(name) => inodes.changes.acknowledge_entry((id, name), transaction, self.author, path),
+                None if self.slot.is_writeback() => {
+                    for author in inodes.mappers(id).into_iter().chain([self.author]) {
+                        inodes.changes.acknowledge(id, transaction, author, path);
+                    }
+                }
                 None => inodes.changes.acknowledge(id, transaction, self.author, path),
             }
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::super::super::loss::{Loss, Process};
-use super::super::super::processes::{self, Device, Running};
+use super::super::super::processes::{self, Device, Processes, Running};
 use super::super::ledger::{Field, Ledger, Record, Table};
 
 /// The words of a record.
@@ -26,9 +26,25 @@ const ANCESTORS_MAX: usize = 256;
 /// It adopts orphans and starts all services, so its children are not its program.
 const INIT: u32 = 1;
 
-/// Records that a process has a pending change.
-pub(super) fn author(ledger: &Ledger, pid: u32) -> Record {
-    ledger.insert(Table::Processes, &[pid.into(), AUTHOR, processes::now_ticks()])
+/// A process and a time at which it was running, in one word. 0 if it is unknown.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Author(pub(super) u64);
+
+impl Author {
+    const PID_BITS: u32 = 24;
+
+    pub(super) fn running(pid: u32) -> Self {
+        Self(processes::now_ticks() << Self::PID_BITS | u64::from(pid))
+    }
+
+    pub(super) fn pid(self) -> u32 {
+        u32::try_from(self.0 % (1 << Self::PID_BITS)).unwrap_or(0)
+    }
+
+    /// Records that the process has a pending change.
+    pub(super) fn record(self, ledger: &Ledger) -> Record {
+        ledger.insert(Table::Processes, &[self.pid().into(), AUTHOR, self.0 >> Self::PID_BITS])
+    }
 }
 
 /// Ends the authorship of the previous daemon's changes. If those `are_lost`, the authors become users.
@@ -41,6 +57,7 @@ pub(super) fn settle_authors(ledger: &Ledger, are_lost: bool) {
 #[derive(Debug)]
 pub(super) struct Users {
     ledger: Arc<Ledger>,
+    processes: Arc<dyn Processes>,
     state: Mutex<State>,
 }
 
@@ -53,7 +70,7 @@ struct State {
 }
 
 impl Users {
-    pub(super) fn load(ledger: Arc<Ledger>) -> Self {
+    pub(super) fn load(ledger: Arc<Ledger>, processes: Arc<dyn Processes>) -> Self {
         let mut records = ledger.records(Table::Processes);
         records.retain(|record| record.get(ROLE) == USER);
         records.sort_by_key(|record| record.get(RUNNING_AT));
@@ -62,22 +79,34 @@ impl Users {
             let pid = u32::try_from(record.get(PID)).unwrap_or(0);
             state.members.insert(pid, (record, String::new())).inspect(|(old, _)| ledger.free(Table::Processes, *old));
         }
-        Self { ledger, state: Mutex::new(state) }
+        Self { ledger, processes, state: Mutex::new(state) }
     }
 
     /// Adds the processes that use `device`, and notes the newest control group. Blocks.
     pub(super) fn search(&self, device: Device) {
-        let all = processes::all();
+        let all = self.processes.all();
         // Reading the mappings is more likely to block, so it comes last.
-        for uses in [processes::has_open, processes::has_mapped] {
-            let users = all.iter().filter(|pid| **pid != std::process::id() && uses(**pid, device));
-            users.filter_map(|pid| processes::running(*pid)).for_each(|user| self.add(user));
+        for uses in [Processes::has_open, Processes::has_mapped] {
+            let users = all.iter().filter(|pid| **pid != std::process::id() && uses(&*self.processes, **pid, device));
+            users.filter_map(|pid| self.processes.running(*pid)).for_each(|user| self.add(user));
             self.refresh();
         }
-        let newest = all.iter().filter_map(|pid| processes::control_group(*pid)).max();
+        let newest = all.iter().filter_map(|pid| self.processes.control_group(*pid)).max();
         self.ledger.set(Field::NewestGroup, newest.unwrap_or(u64::MAX));
         self.state.lock().seen.clear();
         self.refresh();
+    }
+
+    /// Adds the author of a change that has just been found to be lost.
+    pub(super) fn add_author(&self, author: Author) {
+        if !self.contains(author.pid()) {
+            self.add(Running {
+                pid: author.pid(),
+                parent: 0,
+                started: author.0 >> Author::PID_BITS,
+                name: String::new(),
+            });
+        }
     }
 
     fn add(&self, process: Running) {
@@ -93,9 +122,9 @@ impl Users {
     pub(super) fn refresh(&self) {
         let members: Vec<u32> = self.state.lock().members.keys().copied().collect();
         members.into_iter().for_each(|pid| _ = self.is_running(pid));
-        let all: HashSet<u32> = processes::all().into_iter().collect();
+        let all: HashSet<u32> = self.processes.all().into_iter().collect();
         let unseen: Vec<u32> = all.difference(&self.state.lock().seen).copied().collect();
-        let mut new: Vec<Running> = unseen.into_iter().filter_map(processes::running).collect();
+        let mut new: Vec<Running> = unseen.into_iter().filter_map(|pid| self.processes.running(pid)).collect();
         let is_child = |process: &mut Running| {
             process.parent != INIT && process.pid != std::process::id() && self.contains(process.parent)
         };
@@ -109,7 +138,7 @@ impl Users {
 
     /// Whether a user is running. Removes it otherwise. Blocks.
     fn is_running(&self, pid: u32) -> bool {
-        let (found, mut state) = (processes::running(pid), self.state.lock());
+        let (found, mut state) = (self.processes.running(pid), self.state.lock());
         let Some((record, name)) = state.members.get_mut(&pid) else { return false };
         if let Some(process) = found.filter(|process| process.started <= record.get(RUNNING_AT)) {
             *name = process.name;
@@ -134,12 +163,12 @@ impl Users {
     pub(super) fn is_exempt(&self, mut thread: u32) -> bool {
         let requester = thread;
         for _ in 0..ANCESTORS_MAX {
-            match processes::family(thread) {
+            match self.processes.family(thread) {
                 Some((process, _)) if process == std::process::id() => return true,
                 Some((process, _)) if self.contains(process) => return false,
                 Some((_, 0 | INIT)) => {
                     let newest = self.ledger.get(Field::NewestGroup);
-                    return newest != 0 && processes::control_group(requester).is_some_and(|group| group > newest);
+                    return newest != 0 && self.processes.control_group(requester).is_some_and(|group| group > newest);
                 }
                 Some((_, parent)) => thread = parent,
                 None => return false,

@@ -2,7 +2,7 @@
 //!
 //! Each loss is recorded before its evidence is removed, so the next daemon finds it if this one dies meanwhile.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use super::super::super::super::{Lock, NodeId};
@@ -48,6 +48,7 @@ impl Inodes {
         for subject in &pending {
             let id = subject.node();
             if subject.has(ENTRY) {
+                self.losses.begin_refusal();
                 self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
                 self.owe_errors(id);
             } else {
@@ -75,9 +76,22 @@ impl Inodes {
 
     /// Acknowledged changes of a file may have been lost.
     pub(in super::super) fn lose_changes(&mut self, id: NodeId) {
-        self.record_loss(id, LOST_CHANGES);
+        self.losses.begin_refusal();
         self.owe_errors(id);
+        self.lose_stores(id);
+    }
+
+    /// The same within the current refusal, for the stores in a writeback that it fails.
+    pub(in super::super) fn lose_stores(&mut self, id: NodeId) {
+        self.record_loss(id, LOST_CHANGES);
         self.revoke(id, WRITABLE);
+    }
+
+    /// Revokes the writable descriptions from before the loss of the inodes with these numbers.
+    pub(in super::super) fn revoke_old_writers(&mut self, numbers: &HashSet<u64>) {
+        let writers = self.handles.values().filter(|it| it.has(WRITABLE) && numbers.contains(&untagged(it.node()).0));
+        let old: Vec<u64> = writers.map(|it| it.record.get(ID)).filter(|number| self.is_old(*number)).collect();
+        old.into_iter().for_each(|number| self.revoke_handle(number));
     }
 
     fn owe_errors(&self, id: NodeId) {
@@ -104,8 +118,9 @@ impl Inodes {
             restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
         let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.locks.handles(handle.node()).next().is_some();
         let locked: HashSet<NodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
-        let lost: Vec<NodeId> = locked.difference(&kept).copied().collect();
+        let lost: BTreeSet<NodeId> = locked.difference(&kept).copied().collect();
         for id in lost.iter().copied() {
+            self.losses.begin_refusal();
             self.record_loss(id, LOST_LOCKS);
             self.end_locks(id);
         }

@@ -1,22 +1,21 @@
-//! Probes: system calls that the daemon makes on its own mount, to refresh and inspect a kernel inode.
-//!
-//! FUSE never tells a server whether the kernel applied a reply. A thread that made the request itself can look. That
-//! thread is a worker of the [proxy](crate::proxy).
+//! Runs probes on a worker thread of the [proxy](crate::proxy).
 #![allow(unsafe_code)] // rustix has no `open_by_handle_at`.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
 
-use fs_core::attr::Ownership;
+use fs_core::attr::{Ownership, Timestamp};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use crate::kernel::{NodeId, Notifier};
+use super::buffer::Transfer;
+use crate::coherence::kernel::{self, Action, Destination, Failure, Finding, Probe};
 use crate::proxy::{self, Kind};
 use crate::system::mountinfo::{self, FsId};
 
@@ -24,45 +23,6 @@ use crate::system::mountinfo::{self, FsId};
 const RUNNING_MAX: usize = 256;
 /// The type of a FUSE file handle without a parent.
 const FILEID_INO64_GEN: i32 = 0x81;
-
-/// The inode to probe.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Target {
-    pub(super) node: NodeId,
-    pub(super) ino: u64,
-    pub(super) generation: u64,
-    /// The thread whose request waits for the probe.
-    pub(super) requester: u32,
-}
-
-/// What a probe does before it reads the kernel's cached attributes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Action {
-    Nothing,
-    /// Makes the kernel send GETATTR and process the reply.
-    Refresh,
-    /// Waits until the inode lock is free.
-    PassInodeLock,
-}
-
-/// What a probe found.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Finding {
-    /// The kernel's `i_size`.
-    pub(super) size: u64,
-    pub(super) owner: Ownership,
-    /// The size in the daemon's reply to the probe's GETATTR.
-    pub(super) reported: Option<u64>,
-}
-
-/// Why a probe found nothing.
-#[derive(Debug)]
-pub(super) enum Failure {
-    /// The daemon cannot open the inode.
-    Unreachable(io::Error),
-    /// The probe's request failed.
-    Request(io::Error),
-}
 
 /// A probe as the proxy gets it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -76,88 +36,76 @@ struct Call {
     action: Action,
 }
 
-/// Size, user and group; or the error number of the probe's request.
-type Outcome = Result<(u64, u32, u32), i32>;
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    Inode(Call),
+    Buffer(Transfer),
+    Source(Transfer),
+}
+
+/// Size, user, group, mode and ctime; or the error number of the probe's request.
+type Outcome = Result<(u64, u32, u32, u16, (i64, u32)), i32>;
 
 /// In the proxy: where the mount was last found.
 static POINT: Mutex<PathBuf> = Mutex::new(PathBuf::new());
 
-/// Runs probes.
+/// Limits the concurrent probes.
 #[derive(Debug)]
-pub(super) struct Probes {
-    fs: OnceLock<FsId>,
-    kernel: OnceLock<Notifier>,
-    /// The threads that are probing, each with the size that was reported to it.
-    running: Mutex<Vec<(u32, Option<u64>)>>,
-    permits: Arc<Semaphore>,
-}
+pub(super) struct Probes(Arc<Semaphore>);
 
 impl Default for Probes {
     fn default() -> Self {
-        Self {
-            fs: OnceLock::new(),
-            kernel: OnceLock::new(),
-            running: Mutex::default(),
-            permits: Arc::new(Semaphore::new(RUNNING_MAX)),
-        }
+        Self(Arc::new(Semaphore::new(RUNNING_MAX)))
     }
 }
 
 impl Probes {
-    pub(super) fn mounted_as(&self, fs: FsId) {
-        self.fs.set(fs).ok();
+    /// `node` is the kernel's ID of the inode.
+    pub(super) fn run(&self, fs: Option<FsId>, node: u64, probe: Arc<Probe>) -> kernel::Call<Result<Finding, Failure>> {
+        let permit = Arc::clone(&self.0).acquire_owned();
+        Box::pin(async move {
+            let fs = fs.ok_or_else(|| Failure::Unreachable(io::ErrorKind::NotConnected.into()))?;
+            let Probe { ino, generation, requester, action, .. } = *probe;
+            let call = Call { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
+            let permit = permit.await;
+            let relay = tokio::task::spawn_blocking(move || (relay(call, &probe), permit).0);
+            relay.await.map_err(|error| Failure::Unreachable(error.into()))?
+        })
     }
+}
 
-    pub(super) fn connect(&self, notifier: Notifier) {
-        self.kernel.set(notifier).ok();
-    }
+fn ask<T: serde::de::DeserializeOwned>(request: &Request, observe: impl FnMut(u32, bool)) -> io::Result<T> {
+    let reply = proxy::call_observed(Kind::Probe, &[&serde_json::to_vec(request)?], observe);
+    Ok(serde_json::from_slice(&reply.unwrap_or_else(|| Err(io::Error::other("the daemon has no proxy process")))?)?)
+}
 
-    /// Whether a request of `thread` belongs to a probe.
-    pub(super) fn is_probe(&self, thread: u32) -> bool {
-        self.running.lock().iter().any(|(probe, _)| *probe == thread)
-    }
+fn relay(call: Call, probe: &Probe) -> Result<Finding, Failure> {
+    let observe = |thread, begins| probe.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
+    let outcome: Outcome = ask(&Request::Inode(call), observe).map_err(Failure::Unreachable)?;
+    let (size, uid, gid, mode, (sec, nsec)) = outcome.map_err(|errno| Failure::Request(crate::kernel::Errno(errno)))?;
+    let (owner, ctime) = (Ownership { uid, gid }, Timestamp { sec, nsec });
+    Ok(Finding { size, owner, permissions: u32::from(mode) & 0o7777, ctime })
+}
 
-    /// Records the size that is reported to `thread`, if that is a probe.
-    pub(super) fn report(&self, thread: u32, size: u64) {
-        if let Some((_, reported)) = self.running.lock().iter_mut().find(|(probe, _)| *probe == thread) {
-            *reported = Some(size);
-        }
-    }
-
-    /// Runs one probe. It runs to its end even if the future is dropped.
-    pub(super) async fn run(self: &Arc<Self>, target: Target, action: Action) -> Result<Finding, Failure> {
-        let id = self.kernel.get().and_then(|kernel| kernel.id_of(target.node).ok());
-        let fs = self.fs.get().ok_or_else(|| Failure::Unreachable(io::ErrorKind::NotConnected.into()))?;
-        let Target { node, ino, generation, requester } = target;
-        let call = Call { fs: (fs.major, fs.minor), node: id.unwrap_or(node.0), ino, generation, requester, action };
-        let lost = || Failure::Unreachable(io::Error::other("the probe thread ended"));
-        let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| lost())?;
-        let probes = Arc::clone(self);
-        let relay = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            probes.relay(call)
+/// Blocks.
+pub(super) fn find_buffer(read: Transfer) -> Vec<Destination> {
+    static WARNING: Once = Once::new();
+    let found: Option<Vec<_>> = ask(&Request::Buffer(read), |_, _| {}).ok().flatten();
+    if found.as_ref().is_none_or(|parts| !parts.is_empty()) {
+        WARNING.call_once(|| {
+            tracing::warn!(
+                thread = read.thread,
+                "a direct read may go to a shared mapping of this mount. The kernel can drop its data if the read is \
+                 asynchronous or races with a writeback; read into private memory instead. This is logged once"
+            );
         });
-        relay.await.map_err(|_| lost())?
     }
+    found.unwrap_or_default()
+}
 
-    fn relay(&self, call: Call) -> Result<Finding, Failure> {
-        let mut reported = None;
-        let observe = |thread, begins| {
-            let mut running = self.running.lock();
-            if begins {
-                running.push((thread, None));
-            } else {
-                reported = running.extract_if(.., |(probe, _)| *probe == thread).find_map(|(_, size)| size);
-            }
-        };
-        let request = serde_json::to_vec(&call).map_err(|error| Failure::Unreachable(error.into()))?;
-        let reply = proxy::call_observed(Kind::Probe, &[&request], observe);
-        let reply = reply.unwrap_or_else(|| Err(io::Error::other("the daemon has no proxy process")));
-        let outcome: Outcome =
-            reply.and_then(|reply| Ok(serde_json::from_slice(&reply)?)).map_err(Failure::Unreachable)?;
-        let (size, uid, gid) = outcome.map_err(|errno| Failure::Request(io::Error::from_raw_os_error(errno)))?;
-        Ok(Finding { size, owner: Ownership { uid, gid }, reported })
-    }
+/// Blocks.
+pub(super) fn copy_buffer(write: Transfer) -> Option<Vec<u8>> {
+    ask(&Request::Source(write), |_, _| {}).ok()?
 }
 
 /// The proxy's side of a probe, on a thread with its own working directory. Holds no reference to the mount on return.
@@ -165,13 +113,19 @@ impl Probes {
 /// # Errors
 /// The inode cannot be opened.
 pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
-    let target: Call = serde_json::from_slice(request)?;
+    let target = match serde_json::from_slice(request)? {
+        Request::Inode(target) => target,
+        Request::Buffer(read) => return Ok(serde_json::to_vec(&read.destinations())?),
+        Request::Source(write) => return Ok(serde_json::to_vec(&write.source())?),
+    };
     let fs = FsId { major: target.fs.0, minor: target.fs.1 };
     let by_handle = open_mount(fs).and_then(|mount| open_by_handle(&mount, target));
     let inode = by_handle.or_else(|error| open_like_requester(fs, target).ok_or(error))?;
     let outcome: Outcome = act(&inode, target.action)
         .and_then(|()| stat(&inode, AtFlags::STATX_DONT_SYNC))
-        .map(|stat| (stat.stx_size, stat.stx_uid, stat.stx_gid))
+        .map(|stat| {
+            (stat.stx_size, stat.stx_uid, stat.stx_gid, stat.stx_mode, (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec))
+        })
         .map_err(|error| error.raw_os_error().unwrap_or(libc::EIO));
     Ok(serde_json::to_vec(&outcome)?)
 }

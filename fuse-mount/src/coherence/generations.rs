@@ -4,17 +4,23 @@
 //! | --- | --- | --- | --- |
 //! | before 5.14 | < 7.34 | A cached write keeps all its pages locked | No write-through, so no writable `MAP_SHARED` |
 //! | before 6.12 | < 7.41 | A direct open cannot be mapped shared | `O_RDONLY` and `O_RDWR` always use the page cache |
+//! | before 6.12 | < 7.41 | A direct read may ignore dirty pages | `KernelCache::collect_stores` |
 //! | before 6.15 | | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
-//! | before 6.16 | < 7.44 | Invalidation does not wait for writeback | `Notifier::wait_for_late_writes` |
+//! | before 6.16 | < 7.44 | Invalidation does not wait for writeback | `Recall::await_writeback` |
 //! | before 6.16 | < 7.44 | No `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
-//! | from 6.17 | | Writeback zeroes the page beyond `i_size` | `Pages::invalidate_tail` |
-//! | before 6.18 | < 7.45 | No `PRUNE` | `prune` evicts all unused inodes |
-//! | 7.3 | | A failed cached write stays visible | `failed_writes` |
+//! | from 6.17 | | Writeback zeroes the page beyond `i_size` | `KernelCache::writable_read`, `invalidate_tail` |
+//! | before 6.18 | < 7.45 | No `PRUNE` | `Kernel::prune` evicts all unused inodes |
+//! | 7.3 | | A failed cached write stays visible | `Unshared::write_failed` |
 //! | 7.3 | | An aborted connection accepts no notification | The guardian invalidates before it aborts |
 
 use super::mutant::Mutant;
 use crate::kernel::requester::{Access, Intent};
 use crate::kernel::{MINOR_WRITES_THROUGH, Protocol};
+
+/// Linux 6.16 has the same version of FUSE as 6.17.
+pub(super) const fn zeroes_beyond_size(protocol: Protocol) -> bool {
+    protocol.minor >= 44
+}
 
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,6 @@
 //! Evicts an unused inode from the kernel's cache when a peer needs to deallocate it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,10 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(600);
 const SWEEP_AT: usize = 65_536;
 
 #[derive(Debug, Default)]
-pub(super) struct Pruner {
-    fs: OnceLock<FsId>,
-    pauses: Mutex<Pauses>,
-}
+pub(super) struct Pruner(Mutex<Pauses>);
 
 #[derive(Debug, Default)]
 struct Pauses {
@@ -53,28 +49,17 @@ impl Pauses {
 }
 
 impl Pruner {
-    pub(super) fn mounted_as(&self, fs: FsId) {
-        self.fs.set(fs).ok();
-    }
-
-    /// Starts the eviction. A FORGET follows unless the inode is in use.
-    pub(super) fn prune(self: &Arc<Self>, notifier: Notifier, number: u64) {
-        let pruner = Arc::clone(self);
-        tokio::task::spawn_blocking(move || {
-            let pruned = match notifier.prune(&[NodeId(number)]) {
-                Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => pruner.prune_all(number),
-                pruned => pruned,
-            };
-            if let Err(error) = pruned {
-                tracing::debug!(inode = number, %error, "cannot invalidate the inode in the kernel");
+    /// Blocks.
+    pub(super) fn prune(&self, notifier: &Notifier, fs: Option<FsId>, node: NodeId) {
+        let pruned = match notifier.prune(&[node]) {
+            Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
+                let fs = fs.filter(|_| self.0.lock().are_over(node.0, Instant::now()));
+                fs.map_or(Ok(()), |fs| Call::ForgetUnused.on(fs))
             }
-        });
-    }
-
-    fn prune_all(&self, number: u64) -> std::io::Result<()> {
-        match self.fs.get() {
-            Some(fs) if self.pauses.lock().are_over(number, Instant::now()) => Call::ForgetUnused.on(*fs),
-            _ => Ok(()),
+            pruned => pruned,
+        };
+        if let Err(error) = pruned {
+            tracing::debug!(inode = node.0, %error, "cannot invalidate the inode in the kernel");
         }
     }
 }

@@ -1,0 +1,29 @@
+//! The checks that the kernel cannot make, because a peer can change an inode after the kernel has looked at it.
+
+use std::sync::Arc;
+
+use fs_core::addr::InodeNo;
+use fs_core::attr::Ownership;
+use fs_core::credentials::Credentials;
+
+use super::{KernelCache, Mutant};
+use crate::kernel::requester;
+
+/// The thread behind the running request. Has the cache of a shared mount.
+#[derive(Debug)]
+pub(super) struct Requester(pub(super) Option<Arc<KernelCache>>);
+
+impl Credentials for Requester {
+    fn is_in_group(&self, gid: u32) -> bool {
+        requester::process().is_member(gid) || Mutant::KeepSetgid.is_enabled()
+    }
+
+    fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool {
+        let Some(cache) = self.0.as_ref().filter(|_| !Mutant::TrustStickyCheck.is_enabled()) else { return true };
+        let process = requester::process();
+        // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. It has checked the
+        // right inode unless a peer has had the directory since its lookup.
+        owners.iter().any(|owner| owner.uid == process.caller.uid || process.counts_as(*owner))
+            || !cache.table.lock().is_contended(cache.node_of(directory.get()), cache.now())
+    }
+}

@@ -1,0 +1,117 @@
+//! The interface through which coherence reaches the kernel. `linux` implements it for a mount, and the simulation for
+//! a model of the kernel.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use fs_core::attr::{Ownership, Timestamp};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::kernel::{Errno, NodeId, Protocol};
+
+/// A call that can wait for a lock that a request holds. It has started, and goes on if this is dropped.
+pub type Call<T> = BoxFuture<'static, T>;
+
+/// One FUSE connection. An invalidation does nothing if the kernel does not know the inode.
+pub trait Kernel: std::fmt::Debug + Send + Sync {
+    fn protocol(&self) -> Protocol;
+    /// Never waits. Returns whether the kernel knows the inode.
+    fn invalidate_attributes(&self, node: NodeId) -> bool;
+    /// Invalidates the attributes, and writes back and drops the pages of `range`.
+    fn invalidate_pages(&self, node: NodeId, range: Range<u64>) -> Call<()>;
+    /// Drops dentries, each under the inode lock of `parent`.
+    fn invalidate_entries(&self, parent: NodeId, names: Vec<Box<[u8]>>) -> Call<()>;
+    /// Waits for the replies to the writeback of `range` that the kernel has sent. `None` on a kernel whose
+    /// invalidation does that.
+    fn await_writeback(&self, node: NodeId, range: Range<u64>) -> Option<Call<()>>;
+    /// Returns when the daemon has started every request that the kernel has queued. It must know one of `files`.
+    fn await_queued(&self, files: Vec<NodeId>) -> Call<()>;
+    /// Copies `range` from the page cache without locking a page, up to `i_size` or the first absent page.
+    fn retrieve(&self, node: NodeId, range: Range<u64>) -> Call<Vec<u8>>;
+    /// Starts to evict an inode. A FORGET follows unless it is in use.
+    fn prune(&self, node: NodeId);
+    fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>>;
+    /// The parts of the buffer of a direct READ of `thread` that are shared, writable mappings of this mount.
+    fn read_destination(&self, thread: u32, node: NodeId, offset: u64, len: usize) -> Call<Vec<Destination>>;
+    /// What the write call of `thread` has in its buffer for `range` of the file.
+    fn write_source(&self, thread: u32, node: NodeId, range: Range<u64>) -> Call<Option<Vec<u8>>>;
+    /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call.
+    fn truncates_in_write(&self, thread: u32) -> Call<bool>;
+    /// Where the request of `thread` comes from, if the daemon can see that.
+    fn origin(&self, thread: u32) -> Call<Option<Origin>>;
+    /// Whether the connection has ended while a process may still use the mount.
+    fn is_aborted_and_mounted(&self) -> bool;
+}
+
+/// The step of a system call that sends a GETATTR or a LOOKUP. The request itself does not tell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Origin {
+    /// The walk through the directories of a path.
+    Path,
+    /// The lookup of one of the two last names of a rename. If a revalidation fails, the kernel looks the name up again.
+    Rename { is_revalidation: bool },
+    /// Another lookup.
+    Name,
+    /// A step that uses no dentry, such as the permission check of a create or an unlink.
+    Other,
+}
+
+/// System calls that the daemon has a thread make on its own mount. FUSE never tells a server whether the kernel
+/// applied a reply, but the thread that made the request can look.
+#[derive(Debug)]
+pub struct Probe {
+    pub node: NodeId,
+    pub ino: u64,
+    pub generation: u64,
+    /// The thread whose request waits for the probe.
+    pub requester: u32,
+    pub action: Action,
+    /// The probing thread, which [`Kernel::probe`] sets while that runs. Otherwise 0.
+    pub thread: AtomicU32,
+    /// A size that the kernel is known to hold, or 0.
+    pub(super) held_size: u64,
+    /// What the daemon has replied to that thread.
+    pub(super) reported: Mutex<Option<Finding>>,
+}
+
+/// What a probe does before it reads the kernel's cached attributes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Action {
+    Nothing,
+    /// Makes the kernel send GETATTR and process the reply.
+    Refresh,
+    /// Waits until the inode lock is free.
+    PassInodeLock,
+}
+
+/// The attributes that the kernel acts on without a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Finding {
+    pub size: u64,
+    pub owner: Ownership,
+    /// The mode without the file type.
+    pub permissions: u32,
+    pub ctime: Timestamp,
+}
+
+/// A `part` of the data of a READ, which goes to `offset` of a mapped file.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Destination {
+    pub ino: u64,
+    pub offset: u64,
+    pub part: Range<u64>,
+}
+
+/// Why a probe found nothing.
+#[derive(Debug)]
+pub enum Failure {
+    /// The daemon cannot open the inode.
+    Unreachable(io::Error),
+    /// The probe's request failed.
+    Request(Errno),
+}

@@ -1,0 +1,175 @@
+//! Finds the buffer of a thread's read or write call through /proc. Runs in the [proxy](crate::proxy),
+//! because reading the thread's memory can wait for a request of the mount.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use serde::{Deserialize, Serialize};
+
+use super::thread::system_call;
+use crate::coherence::kernel::Destination;
+use crate::kernel::processes::text;
+
+/// The plain call, the one with a position, and the vectored ones.
+const READS: [libc::c_long; 5] =
+    [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2];
+const WRITES: [libc::c_long; 5] =
+    [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2];
+/// `UIO_MAXIOV`.
+const VECTORS_MAX: u64 = 1024;
+
+/// A READ or WRITE of `len` bytes at `offset` of the file `ino`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Transfer {
+    pub(super) fs: (u32, u32),
+    pub(super) thread: u32,
+    pub(super) ino: u64,
+    pub(super) offset: u64,
+    pub(super) len: u64,
+}
+
+/// A shared, writable mapping.
+#[derive(Debug, PartialEq, Eq)]
+struct Mapping {
+    addresses: Range<u64>,
+    ino: u64,
+    offset: u64,
+}
+
+/// Parses a line of /proc/PID/maps.
+fn mapping(line: &str, (major, minor): (u32, u32)) -> Option<Mapping> {
+    let hex = |text| u64::from_str_radix(text, 16).ok();
+    let [addresses, access, offset, device, ino] = *line.split(' ').take(5).collect::<Vec<_>>() else { return None };
+    let (start, end) = addresses.split_once('-')?;
+    let is_wanted = access.contains('w') && access.ends_with('s') && device == format!("{major:02x}:{minor:02x}");
+    is_wanted.then_some(Mapping { addresses: hex(start)?..hex(end)?, ino: ino.parse().ok()?, offset: hex(offset)? })
+}
+
+/// The parts of `len` bytes that lie in `mappings`. The bytes follow the first `skip` of `buffers`.
+fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mapping]) -> Vec<Destination> {
+    let (mut parts, mut done) = (Vec::new(), 0);
+    for buffer in buffers {
+        let start = buffer.start.saturating_add(skip).min(buffer.end);
+        let end = start.saturating_add(len - done).min(buffer.end);
+        skip -= start - buffer.start;
+        for Mapping { addresses, ino, offset } in mappings {
+            let (from, to) = (start.max(addresses.start), end.min(addresses.end));
+            if from < to {
+                let (offset, first) = (offset.saturating_add(from - addresses.start), done + (from - start));
+                parts.push(Destination { ino: *ino, offset, part: first..first + (to - from) });
+            }
+        }
+        done += end - start;
+    }
+    parts
+}
+
+impl Transfer {
+    /// `None`: the thread has such mappings, but is in no read call of the file. Its read is asynchronous.
+    pub(super) fn destinations(self) -> Option<Vec<Destination>> {
+        let mappings: Vec<_> =
+            text(self.thread, "maps").unwrap_or_default().lines().filter_map(|line| mapping(line, self.fs)).collect();
+        if mappings.is_empty() {
+            return Some(Vec::new());
+        }
+        let (buffers, position) = self.call(READS)?;
+        Some(intersect(&buffers, self.offset.checked_sub(position)?, self.len, &mappings))
+    }
+
+    /// The bytes in the buffer of a write.
+    pub(super) fn source(self) -> Option<Vec<u8>> {
+        let ((buffers, position), memory) = (self.call(WRITES)?, Mapping { addresses: 0..u64::MAX, ino: 0, offset: 0 });
+        let parts = intersect(&buffers, self.offset.checked_sub(position)?, self.len, &[memory]);
+        let parts: Option<Vec<_>> = parts.iter().map(|it| self.copy(it.offset, it.part.end - it.part.start)).collect();
+        Some(parts?.concat())
+    }
+
+    fn copy(&self, address: u64, len: u64) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; usize::try_from(len).ok()?];
+        File::open(format!("/proc/{}/mem", self.thread)).ok()?.read_exact_at(&mut bytes, address).ok()?;
+        Some(bytes)
+    }
+
+    /// The buffers of the running call, and the position in the file at which it began.
+    fn call(&self, calls: [libc::c_long; 5]) -> Option<(Vec<Range<u64>>, u64)> {
+        let call = system_call(self.thread)?;
+        let mut words = call.split_ascii_whitespace();
+        let number: libc::c_long = words.next()?.parse().ok()?;
+        let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
+        let (fd, address, count, position) = (argument()? & u64::from(u32::MAX), argument()?, argument()?, argument()?);
+        let (is_vector, has_position) = match calls.iter().position(|call| *call == number)? {
+            0 => (false, false),
+            1 => (false, true),
+            2 => (true, false),
+            _ => (true, position != u64::MAX),
+        };
+        let link = format!("/proc/{}/fd/{fd}", self.thread);
+        let file = rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+        if ((file.stx_dev_major, file.stx_dev_minor), file.stx_ino) != (self.fs, self.ino) {
+            return None;
+        }
+        let file_position =
+            || text(self.thread, &format!("fdinfo/{fd}"))?.strip_prefix("pos:")?.lines().next()?.trim().parse().ok();
+        let buffers = if is_vector { self.vectors(address, count)? } else { vec![span(address, count)] };
+        Some((buffers, if has_position { position } else { file_position()? }))
+    }
+
+    /// Reads an array of `struct iovec`.
+    fn vectors(&self, address: u64, count: u64) -> Option<Vec<Range<u64>>> {
+        let bytes = self.copy(address, count.min(VECTORS_MAX) * 16)?;
+        let words: Vec<_> = bytes.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect();
+        Some(words.as_chunks().0.iter().map(|[start, len]| span(*start, *len)).collect())
+    }
+}
+
+const fn span(start: u64, len: u64) -> Range<u64> {
+    start..start.saturating_add(len)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_shared_writable_mappings_of_the_mount_count() {
+        let line = |access, device| format!("1000-3000 {access} 00002000 {device} 77      /mnt/a b");
+        assert_eq!(
+            mapping(&line("rw-s", "00:2d"), (0, 45)),
+            Some(Mapping { addresses: 0x1000..0x3000, ino: 77, offset: 0x2000 })
+        );
+        for (access, device) in [("r--s", "00:2d"), ("rw-p", "00:2d"), ("rw-s", "00:2e")] {
+            assert_eq!(mapping(&line(access, device), (0, 45)), None);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn any_line_parses_without_a_panic(line in "[-0-9a-frws: ]{0,60}") {
+            mapping(&line, (0, 45));
+        }
+
+        #[test]
+        fn each_byte_goes_to_the_offset_that_its_address_maps(
+            buffers in prop::collection::vec((0_u64..60, 0_u64..20), 0..5),
+            (skip, len) in (0_u64..30, 0_u64..60),
+        ) {
+            let buffers: Vec<_> = buffers.into_iter().map(|(start, len)| span(start, len)).collect();
+            let mappings = [Mapping { addresses: 10..30, ino: 1, offset: 100 }, Mapping { addresses: 30..45, ino: 2, offset: 0 }];
+            let place = |address| {
+                let mapping = mappings.iter().find(|mapping| mapping.addresses.contains(&address))?;
+                Some((mapping.ino, mapping.offset + address - mapping.addresses.start))
+            };
+            let addresses = buffers.iter().cloned().flatten().skip(skip.try_into().unwrap());
+            let expected: Vec<_> = (0..len).zip(addresses).filter_map(|(index, address)| Some((index, place(address)?))).collect();
+            let bytes = |it: Destination| it.part.zip((it.offset..).map(move |offset| (it.ino, offset)));
+            let found: Vec<_> = intersect(&buffers, skip, len, &mappings).into_iter().flat_map(bytes).collect();
+            prop_assert_eq!(found, expected);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! What /proc shows of the thread that waits for a request. All calls may block.
+
+use std::io::{BufRead, BufReader};
+use std::sync::LazyLock;
+
+use crate::coherence::cache::POLL;
+use crate::coherence::kernel::Origin;
+use crate::kernel::processes::text;
+
+/// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
+const BUSY_TICKS: u64 = 3;
+/// The kernel function that checks the permissions of each directory in a path.
+const PATH_WALK: &str = "link_path_walk";
+
+/// A stack without [`PATH_WALK`] proves something only if the kernel has a function of that name.
+static NAMES_PATH_WALK: LazyLock<bool> = LazyLock::new(|| {
+    let symbols = std::fs::File::open("/proc/kallsyms").into_iter().flat_map(|file| BufReader::new(file).lines());
+    symbols.map_while(Result::ok).any(|line| line.contains(PATH_WALK))
+});
+
+/// The number and the arguments of the system call in which `thread` sleeps. `None`: it keeps running, or is hidden.
+pub(super) fn system_call(thread: u32) -> Option<String> {
+    let mut first_ticks = None;
+    loop {
+        let call = text(thread, "syscall")?;
+        if call.trim() != "running" {
+            return Some(call);
+        }
+        let stat = text(thread, &format!("task/{thread}/stat"))?;
+        let times = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11).take(2);
+        let ticks: u64 = times.flat_map(str::parse::<u64>).sum();
+        if ticks >= *first_ticks.get_or_insert(ticks) + BUSY_TICKS {
+            return None;
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+/// The names of the functions in the text of /proc/PID/stack, without the suffixes of the compiler.
+fn functions(stack: &str) -> impl Iterator<Item = &str> {
+    stack.lines().filter_map(|line| line.split(' ').nth(1)?.split(['+', '.']).next())
+}
+
+pub(super) fn truncates_in_write(thread: u32) -> bool {
+    use libc::{SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
+    let calls = [SYS_io_submit, SYS_io_uring_enter, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
+    let is_writing = match system_call(thread).unwrap_or_default().split_ascii_whitespace().collect::<Vec<_>>()[..] {
+        // An io_uring worker has no user stack. It can also run a real truncation.
+        [.., "0x0", "0x0"] => true,
+        [number, ..] => number.parse().is_ok_and(|number| calls.contains(&number)),
+        [] => false,
+    };
+    is_writing && !functions(&text(thread, "stack").unwrap_or_default()).any(|name| name == "do_truncate")
+}
+
+pub(super) fn origin(thread: u32) -> Option<Origin> {
+    // Only the stack of a sleeping thread is reliable.
+    system_call(thread)?;
+    classify(&text(thread, "stack")?).filter(|_| *NAMES_PATH_WALK)
+}
+
+fn classify(stack: &str) -> Option<Origin> {
+    // These two check the permission to create a file, after they have used its dentry.
+    let names = || functions(stack).filter(|name| !matches!(*name, "lookup_open" | "open_last_lookups"));
+    let has = |parts: &[&str]| names().any(|name| parts.iter().any(|part| name.contains(part)));
+    if has(&[PATH_WALK]) {
+        Some(Origin::Path)
+    } else if !has(&["fuse_"]) || !has(&["sys_", "do_syscall", "io_wq"]) {
+        // The stack is incomplete, or that of a server in the kernel.
+        None
+    } else if !has(&["lookup", "walk", "revalidate"]) {
+        Some(Origin::Other)
+    } else if has(&["rename"]) {
+        Some(Origin::Rename { is_revalidation: has(&["revalidate"]) })
+    } else {
+        Some(Origin::Name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn stack(functions: &str) -> String {
+        functions.split(' ').flat_map(|name| ["[<0>] ", name, "+0x1f/0x80 [module]\n"]).collect()
+    }
+
+    #[test]
+    fn the_stack_tells_whether_a_dentry_is_used_next() {
+        let rename = |is_revalidation| Some(Origin::Rename { is_revalidation });
+        for (functions, origin) in [
+            ("fuse_permission link_path_walk.part.0 path_openat __x64_sys_openat", Some(Origin::Path)),
+            ("fuse_permission lookup_one_common ovl_create __x64_sys_openat", Some(Origin::Name)),
+            ("fuse_permission lookup_open.isra.0 open_last_lookups __arm64_sys_openat", Some(Origin::Other)),
+            ("fuse_permission may_delete vfs_rename __x64_sys_rename", Some(Origin::Other)),
+            ("fuse_lookup do_renameat2 __x64_sys_rename", rename(false)),
+            ("fuse_dentry_revalidate do_renameat2 __x64_sys_rename", rename(true)),
+            ("fuse_permission inode_permission", None),
+        ] {
+            assert_eq!(classify(&stack(functions)), origin, "{functions}");
+        }
+    }
+
+    #[test]
+    fn the_wait_for_a_system_call_ends_if_the_thread_only_computes() {
+        let mut child = std::process::Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap();
+        let has_ended = (0..100_000).any(|_| system_call(child.id()).is_none());
+        child.kill().and_then(|()| child.wait()).unwrap();
+        assert!(has_ended);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn no_other_frame_hides_a_path_walk(inner in "[a-z_.+ \n]{0,40}", outer in "[a-z_.+ \n]{0,40}") {
+            prop_assert_eq!(classify(&stack(&format!("{inner} {PATH_WALK} {outer}"))), Some(Origin::Path));
+        }
+    }
+}

@@ -1,0 +1,323 @@
+//! Runs a daemon by its [plan](super::plan), and carries out the actions of its [life cycle](super::lifecycle).
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
+
+use fs_core::error::remedy;
+use fs_core::glock::service::LockService;
+use futures_util::future::{FutureExt, OptionFuture};
+use node::runtime::Sharing;
+use tokio::runtime::{Handle, Runtime};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+
+use super::attach::{Attached, attach, take_over};
+use super::detach::Reporter;
+use super::events::Events;
+use super::lifecycle::{Action, Event, Lifecycle};
+use super::plan::{Plan, Role};
+use super::registry::State;
+use super::serve::Mount;
+use super::superblock::{self, DestroyReply};
+use super::volume::Volume;
+use super::{MountRequest, memory, priority};
+use crate::coherence::{KernelCache, Mode};
+use crate::error::{MountError, one_line, status};
+use crate::guardian::link::CacheNote;
+use crate::guardian::machine::{Backoff, Ending};
+use crate::guardian::successor;
+use crate::kernel::{NodeId, Notifier};
+use crate::system::mountinfo::FsId;
+use crate::system::own_mount::Call;
+use crate::system::{connection, syscall, utab};
+
+/// How long the kernel may take to invalidate a file: it waits for requests that may wait for the disk.
+const INVALIDATION_MAX: Duration = Duration::from_secs(5);
+
+/// Mounts and serves until the end of the mount.
+pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporter) -> Result<(), MountError> {
+    memory::keep_large_buffers();
+    memory::stay();
+    if request.options.runs_services() {
+        priority::raise();
+    }
+    superblock::pin_namespace();
+    let plan = &Plan::new(request, role)?;
+    let (places, fuse) = (&plan.places, syscall::open_fuse().map_err(MountError::NoFuse)?);
+    let (mut claim, device) = places.open(&plan.options)?;
+    places.check_limit(device.geometry().size_bytes)?;
+    // The daemon must not keep the folder busy that it was started in.
+    std::env::set_current_dir("/").map_err(MountError::system("changing to the root directory"))?;
+
+    let runtime = node::admin::runtime()?;
+    let mut signals = Signals::listen(&runtime).map_err(MountError::system("listening for signals"))?;
+    let note = Arc::new(CacheNote::create().map_err(MountError::system("setting up the record of cached inodes"))?);
+    let volume = runtime.block_on(Volume::mount(plan, device, Arc::clone(&note), signals.next()))?;
+    let events = volume.nodes().map(|nodes| Events::start(&runtime, nodes, &places.target, volume.fs.uuid()));
+    let attached = if let Role::Successor(takeover) = role {
+        drop(fuse);
+        take_over(plan, &runtime, &volume, takeover).map_err(MountError::system("taking over the mount"))
+    } else {
+        events.iter().for_each(|events| runtime.block_on(events.roster.note_mount()));
+        if reporter.is_awaited() {
+            attach(plan, &runtime, &volume, fuse, &mut claim)
+        } else {
+            Err(MountError::Interrupted)
+        }
+    };
+    let (mode, lifecycle) = (volume.mode, Lifecycle::default());
+    let mut driver = Driver { plan, lifecycle, volume, events, mount: None, result: Ok(()), ending: Ending::Unmounted };
+    let served = attached.and_then(|attached| driver.serve(&runtime, attached, &mut signals, reporter));
+    let reply = served.map_err(|error| driver.result = Err(error));
+    // The kernel may release the device before the last write.
+    claim.keep_exclusive();
+    runtime.block_on(driver.handle(Event::SessionEnded { is_handed_over: driver.is_handed_over() }));
+
+    // The device is closed first, then the claim and the record go, and only then umount(2) returns.
+    let Driver { volume, events, mount, result, ending, .. } = driver;
+    let registration = mount.and_then(|mount| mount.registration);
+    drop((volume, events));
+    runtime.shutdown_background();
+    drop(claim);
+    // The next daemon reads the volume's UUID from the record.
+    if let Some(registration) = registration.filter(|_| ending == Ending::Unmounted) {
+        registration.take_away();
+    }
+    drop(reply);
+    block::claim::await_successor(&places.device);
+    match (ending, mode) {
+        (Ending::Evicted, Mode::Unseen) if plan.defers_joining && !plan.options.foreground => {
+            tracing::warn!(device = %places.device.display(), "another node has mounted the volume; remounting as a cluster member");
+            successor::remount(&plan.folder, Backoff::default());
+            Ok(())
+        }
+        (Ending::Evicted, Mode::Unseen) => Err(MountError::Outdated { device: places.device.clone() }),
+        (Ending::Evicted, _) => Err(MountError::Expelled { device: places.device.clone() }),
+        _ => result,
+    }
+}
+
+struct Driver<'a> {
+    plan: &'a Plan<'a>,
+    lifecycle: Lifecycle,
+    volume: Volume,
+    /// Present if the node is a cluster member.
+    events: Option<Events>,
+    /// `None` if the volume could not be attached.
+    mount: Option<Mount>,
+    /// The first failure.
+    result: Result<(), MountError>,
+    ending: Ending,
+}
+
+impl Driver<'_> {
+    /// Serves requests until the session ends.
+    fn serve(
+        &mut self,
+        runtime: &Runtime,
+        attached: Attached,
+        signals: &mut Signals,
+        reporter: &mut Reporter,
+    ) -> Result<DestroyReply, MountError> {
+        let Plan { places, options, role, .. } = self.plan;
+        let mount = self.mount.insert(Mount::start(self.plan, runtime, &self.volume, &attached, self.events.as_ref()));
+        let (Attached { session, fs, kind, .. }, can_hand_over) = (attached, mount.restart.is_some());
+        let (kernel, (ended, mut session_end)) = (session.notifier(), oneshot::channel());
+        std::thread::Builder::new()
+            .name("lunfs-session".to_owned())
+            .spawn(move || ended.send(session.run()))
+            .inspect_err(|_| detach_now(fs))
+            .map_err(MountError::system("starting threads"))?;
+        if mount.registration.is_some() && !matches!(role, Role::Successor(_)) {
+            let mut entered = options.ignored.clone();
+            // Without it, systemd would stop the network before the volume is unmounted.
+            if !options.single && entered.iter().all(|option| option != utab::NETDEV) {
+                entered.push(utab::NETDEV.to_owned());
+            }
+            // This runs a program from PATH, which may lead into the mount, so the session must run first.
+            utab::enter(kind, &places.device, &places.target, &entered);
+        }
+        if !reporter.report(status::OK, "") {
+            tracing::warn!("mount command was interrupted; unmounting");
+            runtime.spawn(unmount(fs, Arc::clone(&self.volume.host.cache), true));
+        }
+        // Without a guardian that takes over, the daemon first has to invalidate the caches.
+        let expelled = self.volume.sharing.as_ref().filter(|_| !can_hand_over).map(Sharing::expelled);
+        let lost = self.volume.lost.clone().map(|lost| expelled.unwrap_or(lost));
+        let mut evicted = pin!(async { Some(lost?.wait_for(|lost| *lost).await.is_ok()) }.fuse());
+        let mut invalidated = pin!(invalidate_without_lease(&self.volume, kernel).fuse());
+        let ended = runtime.block_on(async {
+            self.handle(Event::Attached { can_hand_over }).await;
+            loop {
+                let event = tokio::select! {
+                    ended = &mut session_end => break ended,
+                    () = &mut invalidated => Event::CachesExpire,
+                    Some(true) = &mut evicted => Event::Evicted,
+                    () = signals.next() => Event::Signal,
+                };
+                self.handle(event).await;
+            }
+        });
+        if !self.is_handed_over() {
+            tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
+        }
+        let ended = ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked")));
+        Ok(DestroyReply::new(ended.map_err(MountError::system("serving the kernel's requests"))?, !options.single))
+    }
+
+    fn is_handed_over(&self) -> bool {
+        let tracker = self.mount.as_ref().and_then(|mount| mount.tracker.as_ref());
+        tracker.map_or(matches!(self.plan.role, Role::Successor(_)), |tracker| tracker.is_closed())
+    }
+
+    async fn handle(&mut self, event: Event) {
+        let mut actions = VecDeque::from(self.lifecycle.handle(event));
+        while let Some(action) = actions.pop_front() {
+            let result = self.perform(action).await;
+            actions.extend(result.into_iter().flat_map(|event| self.lifecycle.handle(event)));
+        }
+    }
+
+    /// Returns the action's result, if it has one.
+    async fn perform(&mut self, action: Action) -> Option<Event> {
+        let mount = self.mount.as_mut();
+        match action {
+            Action::Thaw => self.volume.fs.end_freezing(),
+            // On `fuseblk`, umount(2) returns only after the session's end, so this runs as a task.
+            Action::Unmount => {
+                let (fs, services) = mount.map(|mount| (mount.fs, Arc::clone(&mount.services)))?;
+                let has_lease = self.volume.alone.as_ref().is_none_or(LockService::is_in_force);
+                let cache = Arc::clone(&self.volume.host.cache);
+                tokio::spawn(async move {
+                    services.drain().await;
+                    unmount(fs, cache, has_lease).await;
+                });
+            }
+            Action::HandOver => {
+                let restart = mount?.restart.clone()?;
+                tokio::task::spawn_blocking(move || restart.hand_over(Ending::Evicted));
+            }
+            Action::Abort => {
+                let fs = mount?.fs;
+                if let Err(error) = connection::make_visible(fs).and_then(|()| connection::abort(fs)) {
+                    tracing::error!(%error, "cannot abort the FUSE connection for a remount; unmount the volume and mount it again");
+                }
+            }
+            Action::CloseVolume { is_handed_over } => return Some(self.close_volume(is_handed_over).await),
+            Action::LeaveNote => mount?.restart.as_ref()?.leave_note(),
+            Action::ReleaseLocks => super::takeover::reclaim::release_early(mount?.tracker.as_ref()?.ledger()),
+            Action::Record { has_unmounted } => self.record(has_unmounted).await,
+            Action::DismissGuardian(ending) => mount?.guardian.as_ref()?.dismiss(ending),
+            Action::Leave { is_clean } => self.volume.sharing.take()?.leave(is_clean).await,
+            Action::Exit(ending) => self.ending = ending,
+        }
+        None
+    }
+
+    async fn close_volume(&mut self, is_handed_over: bool) -> Event {
+        let (Volume { fs, sharing, lost, .. }, places) = (&self.volume, &self.plan.places);
+        OptionFuture::from(self.mount.as_mut().map(|mount| mount.stop(places, is_handed_over))).await;
+        OptionFuture::from(self.events.as_ref().map(Events::flush)).await;
+        if is_handed_over {
+            fs.keep_orphans();
+        }
+        let closed = node::runtime::unmount(fs, sharing.as_ref().filter(|_| !is_handed_over)).await;
+        if let (Ok(()), Err(cause)) = (&self.result, &closed) {
+            let problem = format!("{}; {}", one_line(cause), remedy(cause));
+            self.result = Err(MountError::NotClean { device: places.device.clone(), problem });
+        }
+        let is_restart = self.mount.iter().flat_map(|mount| &mount.restart).any(|restart| restart.is_committed());
+        Event::VolumeClosed { is_clean: closed.is_ok(), is_restart, is_evicted: lost.iter().any(|lost| *lost.borrow()) }
+    }
+
+    async fn record(&mut self, has_unmounted: bool) {
+        OptionFuture::from(self.events.as_ref().map(|events| events.end(has_unmounted))).await;
+        if let Some(mount) = &mut self.mount {
+            if (&mut mount.background).await.is_err() {
+                tracing::error!("internal error: the background task panicked; please report this bug");
+            }
+            let state = match &self.result {
+                Ok(()) => State::Clean,
+                Err(MountError::NotClean { problem, .. }) => State::Failed(problem.clone()),
+                Err(error) => State::Failed(one_line(error)),
+            };
+            mount.registration.as_mut().map(|registration| registration.set_state(state));
+        }
+        self.volume.corruption.record(self.volume.fs.withdrawn().as_ref()).await;
+    }
+}
+
+/// A node that has the volume to itself lets the kernel cache without timeouts. Invalidates those caches whenever its
+/// lease lapses; no request is served then, so they stay empty. Returns when the lease is lost for good.
+fn invalidate_without_lease(volume: &Volume, kernel: Option<Notifier>) -> impl Future<Output = ()> + use<> {
+    let (fs, alone) = (Arc::clone(&volume.fs), volume.alone.clone());
+    async move {
+        let Some((alone, kernel)) = alone.zip(kernel) else { return };
+        loop {
+            alone.lapsed().await;
+            // This fails before Linux 6.16, where the attributes of the directories have to do.
+            kernel.expire_all_entries().ok();
+            let known = fs.known_inodes().into_iter().map(|ino| NodeId(ino.get()));
+            let pages = kernel.forget(known.chain([NodeId::ROOT]).collect());
+            let wait = move || std::iter::repeat_with(|| pages.recv_timeout(INVALIDATION_MAX)).find_map(Result::err);
+            if let Ok(Some(RecvTimeoutError::Timeout)) = tokio::task::spawn_blocking(wait).await {
+                tracing::error!(
+                    "the node has no lease, and requests block the invalidation of the page cache; programs may see stale data until they end"
+                );
+            }
+            if alone.in_force().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Unmounts on behalf of a signal: also if somebody uses the volume. `answers`: it can be asked for something.
+async fn unmount(fs: FsId, cache: Arc<KernelCache>, answers: bool) {
+    let unmounted = tokio::task::spawn_blocking(move || {
+        if let Err(error) = Call::Unmount.on(fs) {
+            tracing::warn!(%error, "mount is busy; forcing the unmount, after which open files fail");
+            // Pages that were changed through mmap are only in the kernel yet.
+            if !answers {
+                tracing::warn!("dirty mmap pages are lost because the node has no lease");
+            } else if let Err(error) = Call::Sync.on(fs) {
+                tracing::warn!(%error, "cannot write back dirty mmap pages; they may be lost");
+            }
+            // Newer kernels accept no invalidation after the abort, and mappings would keep their pages.
+            let recalls = Handle::current().block_on(cache.clock.timeout(INVALIDATION_MAX, cache.recall_pages()));
+            if recalls.is_none() {
+                tracing::error!("requests block the invalidation of the page cache; mappings may show stale data");
+            }
+            detach_now(fs);
+        }
+    });
+    if unmounted.await.is_err() {
+        tracing::error!("internal error: the unmount task panicked; please report this bug");
+    }
+}
+
+/// Takes the volume out of the tree and ends the connection, whoever uses it.
+fn detach_now(fs: FsId) {
+    Call::Detach.on(fs).ok();
+    if let Err(error) = connection::abort(fs) {
+        tracing::debug!(%error, "no FUSE connection to abort");
+    }
+}
+
+/// SIGTERM, SIGINT and SIGHUP.
+pub(super) struct Signals([Signal; 3]);
+
+impl Signals {
+    pub(super) fn listen(runtime: &Runtime) -> io::Result<Self> {
+        let _entered = runtime.enter();
+        Ok(Self([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?]))
+    }
+
+    async fn next(&mut self) {
+        futures_util::future::select_all(self.0.iter_mut().map(|signal| signal.recv().boxed())).await;
+    }
+}

@@ -1,0 +1,133 @@
+//! Runs the host's event program once for each event, in order. This is a process of its own, so the program delays no
+//! unmount, and gets the last events of a daemon that has exited.
+//!
+//! Nothing on a volume names the program, and only root may be able to change it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::system::mountinfo;
+
+const PATH: &str = "/etc/lunfs/notify";
+/// Replaces [`PATH`].
+const PATH_VARIABLE: &str = "LUNFS_NOTIFY";
+/// Replaces [`TIME_LIMIT`], in seconds.
+const TIME_LIMIT_VARIABLE: &str = "LUNFS_NOTIFY_TIMEOUT";
+const TIME_LIMIT: Duration = Duration::from_secs(30);
+const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const POLL: Duration = Duration::from_millis(10);
+/// How much of the program's standard error is logged with a failure.
+const OUTPUT_BYTES_MAX: usize = 512;
+
+pub(super) fn path() -> PathBuf {
+    std::env::var_os(PATH_VARIABLE).map(PathBuf::from).filter(|path| path.is_absolute()).unwrap_or_else(|| PATH.into())
+}
+
+/// Runs the program for each line of standard input, after the runner that holds `lock_file` has exited.
+///
+/// # Errors
+/// Standard input cannot be read.
+pub fn run_for_each_event(lock_file: &Path) -> io::Result<()> {
+    shed_daemon_settings();
+    let lock = File::options().write(true).create(true).truncate(false).mode(0o600).open(lock_file);
+    let _lock = lock.and_then(|file| file.lock().map(|()| file));
+    let seconds = std::env::var(TIME_LIMIT_VARIABLE).ok().and_then(|text| text.parse().ok());
+    let limit = seconds.map_or(TIME_LIMIT, Duration::from_secs);
+    for line in io::stdin().lock().lines() {
+        let Ok(variables) = serde_json::from_str::<BTreeMap<String, String>>(&line?) else { continue };
+        let Err(error) = vetted(&path()).and_then(|program| run(&program, &variables, limit)) else { continue };
+        let event = variables.get("LUNFS_MESSAGE");
+        tracing::warn!(program = %path().display(), event, %error, "the event program failed");
+        if error.kind() == io::ErrorKind::TimedOut && has_daemon_exited() {
+            tracing::warn!(
+                "dropping the remaining events of a daemon that has exited, because the event program hangs"
+            );
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn shed_daemon_settings() {
+    crate::daemon::detach::close_inherited(&[]);
+    rustix::process::setsid().ok();
+    // The daemon has a standard error only if it runs in the foreground.
+    crate::log::start(!std::fs::read_link("/proc/self/fd/2").is_ok_and(|target| target == Path::new("/dev/null")));
+    service::supervisor::shed_daemon_settings().ok();
+}
+
+fn has_daemon_exited() -> bool {
+    let stdin = io::stdin();
+    let mut watched = [PollFd::new(&stdin, PollFlags::empty())];
+    poll(&mut watched, Some(&Timespec::default())).is_ok_and(|count| count > 0)
+}
+
+/// The program without symbolic links, if no other user and no other node can change it.
+fn vetted(path: &Path) -> io::Result<PathBuf> {
+    let program = path.canonicalize()?;
+    if mountinfo::read()?.iter().any(|mount| mount.is_ours() && program.starts_with(&mount.point)) {
+        return Err(io::Error::other("it is on a lunfs volume; copy it to this host"));
+    }
+    for part in program.ancestors().chain(path.parent()) {
+        let found = std::fs::metadata(part)?;
+        // In a sticky directory further up, other users cannot replace root's entries.
+        let is_sticky = found.is_dir() && found.mode() & 0o1000 != 0;
+        let is_protected = is_sticky && Some(part) != path.parent() && Some(part) != program.parent();
+        if found.uid() != 0 || found.mode() & 0o022 != 0 && !is_protected {
+            let part = part.display();
+            return Err(io::Error::other(format!(
+                "users other than root can change {part}; make root the owner and run chmod go-w"
+            )));
+        }
+    }
+    Ok(program)
+}
+
+fn run(program: &Path, variables: &BTreeMap<String, String>, limit: Duration) -> io::Result<()> {
+    let (errors, writer) = io::pipe()?;
+    fcntl_setfl(&errors, OFlags::NONBLOCK)?;
+    let mut child = Command::new(program)
+        .env_clear()
+        .env("PATH", SEARCH_PATH)
+        .envs(variables)
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(writer)
+        .process_group(0)
+        .spawn()?;
+    let (began, mut output) = (Instant::now(), Vec::new());
+    let status = loop {
+        let status = child.try_wait()?;
+        // WouldBlock ends the read and keeps the bytes.
+        (&errors).take(1 << 16).read_to_end(&mut output).ok();
+        output.drain(..output.len().saturating_sub(OUTPUT_BYTES_MAX));
+        if status.is_some() || began.elapsed() >= limit {
+            break status;
+        }
+        std::thread::sleep(POLL);
+    };
+    let output = String::from_utf8_lossy(&output).replace(char::is_control, " ");
+    let output = if output.trim().is_empty() { String::new() } else { format!(": {}", output.trim()) };
+    match status {
+        Some(status) if status.success() => Ok(()),
+        Some(status) => Err(io::Error::other(format!("{status}{output}"))),
+        None => {
+            kill_process_group(Pid::from_child(&child), Signal::KILL).ok();
+            child.kill().ok();
+            // A process that waits for a blocked volume may not die at once.
+            std::thread::Builder::new().spawn(move || child.wait())?;
+            Err(io::Error::new(io::ErrorKind::TimedOut, format!("killed after {} s{output}", limit.as_secs())))
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The life cycle of a daemon that has mounted its volume, as a state machine without I/O.
+//!
+//! ```text
+//!   Attaching ─▶ Serving ─▶ Invalidating ─▶ Stopping ─▶ Closing ─▶ Done      any of them may be skipped before Closing
+//! ```
+//!
+//! Invariants
+//! * The connection is aborted only after the kernel's caches are invalid: newer kernels accept no later notification.
+//! * The next daemon is told of a clean end only when everything is on the disk.
+//! * The guardian is dismissed, and the cluster left, only after the last write.
+
+use self::Action::*;
+use self::Event::*;
+use self::Phase::*;
+use crate::guardian::machine::Ending;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// Requests are being served. `can_hand_over`: a guardian can hold the connection for a new daemon.
+    Attached { can_hand_over: bool },
+    /// SIGTERM, SIGINT or SIGHUP.
+    Signal,
+    /// Other nodes go on without this one.
+    Evicted,
+    /// The kernel caches nothing without a timeout, and will not again.
+    CachesExpire,
+    /// No request is served any more, or none ever was. `is_handed_over`: a guardian has the connection.
+    SessionEnded { is_handed_over: bool },
+    /// `is_restart`: a restart was committed. `is_evicted`: as [`Event::Evicted`], which may not have been delivered.
+    VolumeClosed { is_clean: bool, is_restart: bool, is_evicted: bool },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Ends a freeze, which would keep the volume in use.
+    Thaw,
+    /// Drains the services and unmounts, by force if the mount is busy. Ends the session.
+    Unmount,
+    /// Leaves the connection to the guardian. Ends the session.
+    HandOver,
+    /// Ends the session. The mount stays, dead.
+    Abort,
+    /// Stops the tasks and writes everything. If `is_handed_over`, keeps unlinked open files and leaves the kernel's
+    /// caches to the guardian. Result: `VolumeClosed`.
+    CloseVolume {
+        is_handed_over: bool,
+    },
+    /// Records the file locks for the next daemon, and that no change was lost.
+    LeaveNote,
+    /// Records that the file locks are released before the peers have evicted this node.
+    ReleaseLocks,
+    /// Records the outcome in the roster, the registry and the corruption flag.
+    Record {
+        has_unmounted: bool,
+    },
+    DismissGuardian(Ending),
+    /// Unless the journal `is_clean`, a peer recovers it.
+    Leave {
+        is_clean: bool,
+    },
+    /// Releases the device, and ends the process.
+    Exit(Ending),
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Attaching,
+    Serving,
+    /// Evicted, and waiting for [`Event::CachesExpire`].
+    Invalidating,
+    /// Evicted, and waiting for the end of the session.
+    Stopping,
+    Closing,
+    Done,
+}
+
+#[derive(Debug, Default)]
+pub struct Lifecycle {
+    phase: Phase,
+    can_hand_over: bool,
+    caches_expire: bool,
+    /// An unmount waits for the invalidation, because it may abort the connection.
+    is_signalled: bool,
+    is_handed_over: bool,
+}
+
+impl Lifecycle {
+    pub fn handle(&mut self, event: Event) -> Vec<Action> {
+        self.caches_expire |= event == CachesExpire;
+        let (phase, actions) = match (self.phase, event) {
+            (Attaching, Attached { can_hand_over }) => {
+                self.can_hand_over = can_hand_over;
+                (Serving, vec![])
+            }
+            (Invalidating, Signal) => {
+                self.is_signalled = true;
+                (Invalidating, vec![])
+            }
+            (Serving | Stopping, Signal) => (self.phase, vec![Thaw, Unmount]),
+            (Serving, Evicted) if self.can_hand_over => (Stopping, vec![Thaw, HandOver]),
+            (Serving, Evicted) if self.caches_expire => (Stopping, vec![Thaw, Abort]),
+            (Serving, Evicted) => (Invalidating, vec![Thaw]),
+            (Invalidating, CachesExpire) if self.is_signalled => (Stopping, vec![Unmount]),
+            (Invalidating, CachesExpire) => (Stopping, vec![Abort]),
+            (Attaching | Serving | Invalidating | Stopping, SessionEnded { is_handed_over }) => {
+                self.is_handed_over = is_handed_over;
+                (Closing, vec![CloseVolume { is_handed_over }])
+            }
+            (Closing, VolumeClosed { is_clean, is_restart, is_evicted }) => {
+                let ending = if is_evicted { Ending::Evicted } else { Ending::Unmounted };
+                let (ending, note) = if is_restart { (Ending::Restart, LeaveNote) } else { (ending, ReleaseLocks) };
+                let note = (is_clean && (is_restart || self.is_handed_over)).then_some(note);
+                let record = Record { has_unmounted: is_clean && !self.is_handed_over };
+                (
+                    Done,
+                    note.into_iter()
+                        .chain([record, DismissGuardian(ending), Leave { is_clean }, Exit(ending)])
+                        .collect(),
+                )
+            }
+            _ => (self.phase, vec![]),
+        };
+        self.phase = phase;
+        actions
+    }
+}
+
+#[cfg(test)]
+#[path = "lifecycle_test.rs"]
+mod tests;

@@ -1,0 +1,155 @@
+//! Keeps the roster on the disk up to date, and answers the commands that list and forget offline nodes.
+//!
+//! One request to the disk is in flight at a time. While the membership is unchanged, only clients cause I/O.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::device::DeviceError;
+use cluster::area::roster::Roster;
+use cluster::engine::notice::Notice;
+use fs_core::error::one_line;
+use node::runtime::Neighbourhood;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::control::{self, Refusal};
+use crate::faults::now_s;
+
+/// How long a mount, an unmount and a status wait for the disk.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const FORGET_MAX: Duration = Duration::from_secs(10);
+/// Members store a change in turn, so that usually only the first one writes.
+const TURN: Duration = Duration::from_millis(100);
+/// When a write is checked, and a failed one repeated.
+const VERIFY_AFTER: Duration = Duration::from_secs(2);
+
+pub(crate) struct Keeper {
+    nodes: Neighbourhood,
+    known: Mutex<Roster>,
+    io: Arc<tokio::sync::Mutex<()>>,
+    changed: Notify,
+    /// The latest failure of the disk, until a store succeeds.
+    error: Mutex<Option<String>>,
+}
+
+impl Keeper {
+    pub(super) fn new(nodes: Neighbourhood) -> Arc<Self> {
+        Arc::new(Self {
+            nodes,
+            known: Mutex::default(),
+            io: Arc::default(),
+            changed: Notify::new(),
+            error: Mutex::default(),
+        })
+    }
+
+    /// Records this node's mount, so that a failure from now on is listed.
+    pub(super) async fn note_mount(self: &Arc<Self>) {
+        self.exchange(WAIT_MAX, true).await;
+    }
+
+    /// Records that this node has unmounted cleanly. If that fails, the next epoch usually shows it as well.
+    pub(super) async fn note_unmount(self: &Arc<Self>) {
+        let (epoch, _, Some(own)) = self.nodes.present() else { return };
+        self.observe(&Roster::default());
+        self.known.lock().note_unmount(own, epoch.number, now_s());
+        self.exchange(WAIT_MAX, true).await;
+    }
+
+    /// The membership may have changed.
+    pub(super) fn wake(&self) {
+        self.observe(&Roster::default());
+        self.changed.notify_one();
+    }
+
+    /// Stores each change, until the future is dropped.
+    pub(super) async fn run(self: Arc<Self>) {
+        loop {
+            let (epoch, _, own) = self.nodes.present();
+            let rank = epoch.members.iter().position(|member| Some(*member) == own).unwrap_or(0);
+            sleep(TURN * u32::try_from(rank).unwrap_or(0)).await;
+            if self.exchange(FORGET_MAX, true).await == Some(false) {
+                self.changed.notified().await;
+            } else {
+                timeout(VERIFY_AFTER, self.changed.notified()).await.ok();
+            }
+        }
+    }
+
+    fn observe(&self, stored: &Roster) -> Roster {
+        let ((epoch, present, _), mut known) = (self.nodes.present(), self.known.lock());
+        known.merge(stored);
+        known.observe(&epoch, &present, now_s());
+        known.clone()
+    }
+
+    /// Reads the roster and, if `stores`, writes what it lacks. Returns whether it wrote, or `None` after a failure.
+    async fn exchange(self: &Arc<Self>, limit: Duration, stores: bool) -> Option<bool> {
+        if !self.nodes.has_lease() {
+            return None;
+        }
+        let exchange = async {
+            let (keeper, turn) = (Arc::clone(self), Arc::clone(&self.io).lock_owned().await);
+            // The task finishes its I/O even after a timeout.
+            tokio::spawn(async move {
+                let (area, _turn) = (keeper.nodes.area(), turn);
+                let io = async {
+                    let known = keeper.observe(&area.roster().await?);
+                    Ok::<_, DeviceError>(stores && area.merge_roster(&known).await?)
+                };
+                let result = io.await;
+                if stores || result.is_err() {
+                    *keeper.error.lock() = result.as_ref().err().map(|error| one_line(error));
+                }
+                if !stores && result.is_err() {
+                    keeper.changed.notify_one();
+                }
+                result
+            })
+            .await
+        };
+        timeout(limit, exchange).await.ok()?.ok()?.ok()
+    }
+
+    /// The versions and the offline nodes. If the disk does not respond, they are the last known ones.
+    pub(super) async fn report(self: &Arc<Self>) -> control::roster::Roster {
+        self.exchange(WAIT_MAX, false).await;
+        let (known, (_, present, _)) = (self.observe(&Roster::default()), self.nodes.present());
+        let offline = known.absent().filter(|absent| present.iter().all(|node| node.name != absent.name));
+        control::roster::Roster {
+            versions: present.iter().filter_map(|it| Some((it.node.to_string(), it.version?.to_string()))).collect(),
+            offline: offline.map(Into::into).collect(),
+            error: self.error.lock().clone(),
+            standby: Vec::new(),
+            service_events: self.nodes.service_event_counts(),
+        }
+    }
+
+    pub(super) async fn forget(self: &Arc<Self>, name: &str) -> Result<(), Refusal> {
+        let refusal = |errno: Errno, message: String| Refusal { errno: errno.raw_os_error(), message };
+        let late = || {
+            let message = "the disk does not respond, or this node has no lease; see 'lunfs status'";
+            refusal(Errno::TIMEDOUT, message.to_owned())
+        };
+        self.exchange(FORGET_MAX, false).await.ok_or_else(late)?;
+        let (epoch, present, _) = self.nodes.present();
+        if let Some(node) = present.iter().find(|node| node.name == name) {
+            let state = if epoch.has(node.node) { "has the volume mounted" } else { "is not recovered yet" };
+            return Err(refusal(Errno::BUSY, format!("cannot forget node {name}: it {state}; see 'lunfs status'")));
+        }
+        if !self.known.lock().forget(name, epoch.number) {
+            return Err(refusal(Errno::NOENT, format!("{name}: no such offline node; see 'lunfs status'")));
+        }
+        self.nodes.log_notice(Notice::new(
+            "node_forgotten",
+            name,
+            &format!("node {name} was forgotten (lunfs forget)"),
+        ));
+        let stored = self.exchange(FORGET_MAX, true).await;
+        self.changed.notify_one();
+        stored.map(drop).ok_or_else(late)
+    }
+}

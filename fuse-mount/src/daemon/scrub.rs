@@ -1,0 +1,235 @@
+//! Runs one scrub at a time, and enters its findings in the fault records.
+
+use std::num::NonZeroU64;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use fs_core::env::Env;
+use fs_core::error::{FsError, one_line};
+use fs_core::fs::Fs;
+use fs_core::interrupt::{Interrupt, interruptible};
+use fs_core::scrub::{self, Progress, Scrub};
+use futures_util::future::{BoxFuture, FutureExt, join};
+use node::linux::clock::Clock;
+use node::runtime::Neighbourhood;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
+
+use super::corruption::Flag;
+use super::faults::Keeper;
+use super::volume::Volume;
+use crate::control::Refusal;
+use crate::control::faults::Corruption;
+use crate::control::scrub::{Finding, PAGE, Report, Request, State};
+use crate::faults::{now_s, shortened};
+
+/// How often new findings are recorded.
+const RECORD_EVERY: Duration = Duration::from_secs(1);
+/// How long a cancellation waits for the steps in flight, which only a hung disk or peer delays that much.
+const CANCEL_MAX: Duration = Duration::from_secs(5);
+
+pub(crate) struct Scrubber {
+    fs: Arc<Fs>,
+    nodes: Option<Neighbourhood>,
+    corruption: Arc<Flag>,
+    faults: Keeper,
+    slot: Mutex<Slot>,
+}
+
+#[derive(Default)]
+struct Slot {
+    latest: Option<Arc<Run>>,
+    is_closed: bool,
+}
+
+struct Run {
+    scrub: Scrub,
+    started: Instant,
+    /// The settings, and the outcome once the findings are on record.
+    report: watch::Sender<Report>,
+    /// The reason of a cancellation.
+    cancelled: watch::Sender<Option<&'static str>>,
+}
+
+struct Cancellation(Arc<Run>);
+
+impl Interrupt for Cancellation {
+    fn came(&self) -> BoxFuture<'_, ()> {
+        let cancelled = async { drop(self.0.cancelled.subscribe().wait_for(Option::is_some).await) };
+        // The scrub polls this once between its steps.
+        tokio::task::unconstrained(cancelled).boxed()
+    }
+}
+
+impl Run {
+    fn is_running(&self) -> bool {
+        self.report.borrow().state == State::Running
+    }
+
+    async fn cancel(&self, reason: &'static str) {
+        self.cancelled.send_replace(Some(reason));
+        timeout(CANCEL_MAX, self.report.subscribe().wait_for(|report| report.state != State::Running)).await.ok();
+    }
+}
+
+impl Scrubber {
+    pub(super) fn new(volume: &Volume, faults: Keeper) -> Self {
+        let (fs, corruption) = (Arc::clone(&volume.fs), Arc::clone(&volume.corruption));
+        Self { fs, nodes: volume.nodes(), corruption, faults, slot: Mutex::default() }
+    }
+
+    pub(super) async fn handle(self: &Arc<Self>, request: Request, is_root: bool) -> Result<Option<Report>, Refusal> {
+        let latest = self.slot.lock().latest.clone();
+        let (run, first) = match request {
+            Request::Start { data, rate_bytes_per_s } => (Some(self.start(data, rate_bytes_per_s)?), 0),
+            Request::Status { first } => (latest, first),
+            Request::Cancel => {
+                let run = latest.filter(|run| run.is_running());
+                let run = run.ok_or_else(|| refusal(Errno::SRCH, "no scrub is running on this node"))?;
+                run.cancel("by the operator").await;
+                if run.is_running() {
+                    let late = "the scrub is waiting for a peer or the disk, and ends after that; see 'lunfs status'";
+                    return Err(refusal(Errno::TIMEDOUT, late));
+                }
+                (Some(run), 0)
+            }
+            _ => return Err(refusal(Errno::INVAL, "unknown scrub request")),
+        };
+        let mut report = run.map(|run| self.report(&run, first));
+        report.iter_mut().filter(|_| !is_root).flat_map(|it| &mut it.findings).for_each(|finding| finding.path = None);
+        Ok(report)
+    }
+
+    /// Cancels a running scrub, and refuses new ones.
+    pub(super) async fn end(&self) {
+        self.slot.lock().is_closed = true;
+        let latest = self.slot.lock().latest.clone();
+        if let Some(run) = latest {
+            run.cancel("by an unmount or a restart").await;
+        }
+    }
+
+    fn start(self: &Arc<Self>, data: bool, rate_bytes_per_s: u64) -> Result<Arc<Run>, Refusal> {
+        let mut slot = self.slot.lock();
+        if slot.is_closed {
+            return Err(refusal(Errno::BUSY, "the volume is being unmounted, or its daemon restarted"));
+        }
+        if slot.latest.as_ref().is_some_and(|run| run.is_running()) {
+            return Err(refusal(Errno::BUSY, "a scrub is already running; use --status, --wait or --cancel"));
+        }
+        self.fs.can_scrub().map_err(|error| Refusal { errno: error.errno(), message: one_line(&error) })?;
+        let mut report = Report::default();
+        (report.data, report.rate_bytes_per_s) = (data, rate_bytes_per_s);
+        report.started_ms = as_ms(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let run = Arc::new(Run {
+            scrub: Scrub::new(data, NonZeroU64::new(rate_bytes_per_s)),
+            started: Instant::now(),
+            report: watch::Sender::new(report),
+            cancelled: watch::Sender::new(None),
+        });
+        tokio::spawn(Arc::clone(self).drive(Arc::clone(&run)));
+        Ok(Arc::clone(slot.latest.insert(run)))
+    }
+
+    async fn drive(self: Arc<Self>, run: Arc<Run>) {
+        self.log("started a scrub");
+        let (end, ended) = oneshot::channel::<()>();
+        let work = interruptible(Box::new(Cancellation(Arc::clone(&run))), self.fs.scrub(&run.scrub));
+        let (result, ()) = join(work.inspect(|_| drop(end)), self.keep_recording(&run.scrub, ended)).await;
+        let (state, verb, cause) = match result {
+            Ok(()) => (State::Finished, "finished", None),
+            Err(FsError::Interrupted) => (State::Cancelled, "cancelled", run.cancelled.borrow().map(str::to_owned)),
+            Err(error) => (State::Failed, "could not finish", Some(one_line(&error))),
+        };
+        let Report { inodes, corrupt_blocks, unreadable_blocks, elapsed_ms, .. } = self.report(&run, 0);
+        self.log(&format!(
+            "{verb} a scrub: {inodes} inodes, {corrupt_blocks} corrupt and {unreadable_blocks} unreadable block(s)"
+        ));
+        run.report.send_modify(|report| (report.state, report.cause, report.elapsed_ms) = (state, cause, elapsed_ms));
+    }
+
+    /// Records the findings as they arise, and again when they have their paths.
+    async fn keep_recording(&self, scrub: &Scrub, ended: impl Future) {
+        let (mut ended, mut has_ended) = (pin!(ended), false);
+        let (mut recorded, mut is_announced) = (Vec::new(), false);
+        while !has_ended {
+            has_ended = timeout(RECORD_EVERY, &mut ended).await.is_ok();
+            let findings: Vec<Finding> = scrub.progress().findings.iter().map(convert).collect();
+            if findings == recorded {
+                continue;
+            }
+            // The filesystem has recorded the unreadable blocks themselves.
+            self.faults.add_paths(&findings.iter().filter_map(|it| it.inode.zip(it.path.as_deref())).collect());
+            let (node, _) = self.nodes.as_ref().map(Neighbourhood::identity).unwrap_or_default();
+            let corrupt =
+                Vec::from_iter(findings.iter().cloned().filter_map(|Finding { block, path, corruption, .. }| {
+                    Some(Corruption { node: node.clone(), time_s: now_s(), block, problem: corruption?, path })
+                }));
+            if let Some(Corruption { block, problem, .. }) = corrupt.first().filter(|_| !is_announced) {
+                tracing::error!(
+                    block,
+                    problem,
+                    "scrub found corruption; unmount the volume on all nodes and run fsck.lunfs"
+                );
+                self.log(&format!("detected corruption: block {block}: {problem}"));
+                is_announced = true;
+            }
+            if corrupt.is_empty() || self.corruption.write(corrupt).await {
+                recorded = findings;
+            }
+        }
+    }
+
+    fn log(&self, predicate: &str) {
+        tracing::info!("this node {predicate}");
+        self.nodes.iter().for_each(|nodes| nodes.log_event(predicate));
+    }
+
+    fn report(&self, run: &Run, first: usize) -> Report {
+        let mut report = run.report.borrow().clone();
+        let progress = run.scrub.progress();
+        if report.state == State::Running {
+            report.elapsed_ms = as_ms(run.started.elapsed());
+            report.stalled_ms = as_ms(run.scrub.stalled_for(Clock.monotonic()));
+        }
+        report.percent = if report.state == State::Finished { 100 } else { self.percent(&progress, report.data) };
+        (report.inodes, report.read_bytes, report.is_truncated) =
+            (progress.inodes, progress.read_bytes, progress.is_truncated);
+        report.corrupt_blocks = progress.findings.iter().filter(|finding| finding.corruption.is_some()).count();
+        report.unreadable_blocks = progress.findings.len() - report.corrupt_blocks;
+        report.findings = progress.findings.iter().skip(first).take(PAGE).map(convert).collect();
+        report
+    }
+
+    fn percent(&self, progress: &Progress, reads_data: bool) -> u64 {
+        let space = self.fs.known_statfs();
+        let (done, rest) = match reads_data {
+            // Each dinode is read once more for its directory entry.
+            true => (
+                progress.read_bytes / u64::from(space.block_size_bytes),
+                space.blocks_total.saturating_sub(space.blocks_free),
+            ),
+            false => (progress.inodes + progress.groups, progress.groups_total),
+        };
+        (done.saturating_mul(100) / space.inodes_used.saturating_add(rest).max(1)).min(99)
+    }
+}
+
+fn convert(found: &scrub::Finding) -> Finding {
+    let mut finding = Finding::default();
+    (finding.block, finding.inode) = (found.block.0, found.inode.map(|inode| inode.get()));
+    finding.path = found.path.as_ref().map(|path| shortened(&String::from_utf8_lossy(path)));
+    finding.corruption.clone_from(&found.corruption);
+    finding
+}
+
+fn as_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn refusal(errno: Errno, message: &str) -> Refusal {
+    Refusal { errno: errno.raw_os_error(), message: message.to_owned() }
+}

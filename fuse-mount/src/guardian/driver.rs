@@ -1,0 +1,354 @@
+//! Carries out the actions of the [guardian](super::machine), and turns what happens into its events.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, TryRecvError};
+use std::time::{Duration, Instant};
+
+use cluster::fence::process::Process;
+use cluster::id::{Span, Tick};
+use node::linux::clock::now;
+use node::linux::under_way::Notes;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::process::{Pid, Signal};
+
+use super::link::{CacheNote, DESCRIPTORS, FOLDER, Message};
+use super::machine::{Action, Backoff, Ending, Event, Guardian};
+use super::successor::{self, GO, READY, STOPPED};
+use crate::coherence::{Mutant, TIMEOUT_MAX};
+use crate::kernel::{Field, Ledger, NodeId, Notifier, READER_NAME, Standby, listed, state_of};
+use crate::system::connection;
+use crate::system::mountinfo::FsId;
+use crate::system::options::Options;
+use crate::system::registry::StandbySign;
+
+/// How often the connection is checked once the daemon has ended, and the daemon while it is silent.
+const POLL: Duration = Duration::from_millis(20);
+const DAEMON_POLL: Duration = Duration::from_secs(1);
+/// A killed thread leaves read(2) or write(2) at once, unless it does not get to run.
+const READERS_EXIT_MAX: Duration = Duration::from_secs(1);
+
+/// The source of the next event, besides the daemon's messages.
+enum Awaited {
+    Nothing,
+    Pages(Receiver<()>),
+    OldDaemon,
+    /// Without its socket it has failed, and its exit can wait for the disk.
+    Successor(Child, Option<UnixStream>),
+}
+
+pub(crate) struct Driver<'a> {
+    device: &'a Path,
+    mount_point: &'a Path,
+    replaces: bool,
+    is_single: bool,
+    folder: PathBuf,
+    fs: FsId,
+    kernel: Notifier,
+    note: CacheNote,
+    ledger: Arc<Ledger>,
+    pid: u32,
+    /// `None`: it had exited at the start.
+    daemon: Option<Process>,
+    /// Until the daemon has ended.
+    messages: Option<Receiver<Message>>,
+    /// Peers on this host wait while these are locked.
+    notes: Option<Notes>,
+    /// The inodes whose attributes the kernel has not invalidated.
+    pending: Vec<NodeId>,
+    standby: Option<Standby>,
+    sign: Option<StandbySign>,
+    awaited: Awaited,
+    events: VecDeque<Event>,
+}
+
+impl<'a> Driver<'a> {
+    /// Takes what the daemon has passed to this process: see [`super::link`].
+    pub(crate) fn inherit(device: &'a Path, mount_point: &'a Path, options: &Options) -> io::Result<Self> {
+        let kernel = Notifier::over(io::stdout().as_fd().try_clone_to_owned()?);
+        rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
+        let (sender, messages) = mpsc::channel();
+        std::thread::spawn(move || {
+            let lines = io::stdin().lines().map_while(Result::ok);
+            lines.filter_map(|line| serde_json::from_str(&line).ok()).try_for_each(|message| sender.send(message))
+        });
+        let Ok(Message::Mount(number, pid)) = messages.recv() else { return Err(io::ErrorKind::InvalidData.into()) };
+        let numbers = std::env::var(DESCRIPTORS).unwrap_or_default();
+        let mut paths = numbers.split(' ').map(|number| format!("/proc/self/fd/{number}"));
+        let mut open = || File::options().read(true).write(true).open(paths.next().unwrap_or_default());
+        let (note, ledger) = (CacheNote(open()?), Arc::new(Ledger::open([open()?, open()?])?));
+        let notes = Notes::of(pid);
+        notes.guard()?;
+        Ok(Self {
+            device,
+            mount_point,
+            replaces: !options.foreground && !options.single,
+            is_single: options.single,
+            folder: std::env::var_os(FOLDER).unwrap_or_else(|| "/".into()).into(),
+            fs: connection::with_number(number),
+            kernel,
+            note,
+            ledger,
+            pid,
+            daemon: Process::open(pid)?,
+            messages: Some(messages),
+            notes: Some(notes),
+            pending: Vec::new(),
+            standby: None,
+            sign: None,
+            awaited: Awaited::Nothing,
+            events: VecDeque::new(),
+        })
+    }
+
+    /// Returns when the volume is unmounted, or a new daemon has a guardian of its own.
+    pub(crate) fn run(mut self) {
+        let mut machine = Guardian::new(self.replaces, successor::inherited_backoff().unwrap_or_default(), now());
+        while !machine.is_done() {
+            let limit = machine.deadline().map_or(Duration::MAX, |at| Duration::from_micros(at.since(now()).0));
+            let event = self.events.pop_front().unwrap_or_else(|| self.wait(limit));
+            if matches!(event, Event::PagesInvalidated | Event::Exited | Event::Ended(_)) {
+                self.awaited = Awaited::Nothing;
+            }
+            let is_over = self.kernel.is_over() || self.standby.as_ref().is_some_and(Standby::is_over);
+            for event in is_over.then_some(Event::Disconnected).into_iter().chain([event]) {
+                for action in machine.handle(event, now()) {
+                    let result = self.perform(action).unwrap_or_else(|error| {
+                        tracing::error!(%error, mount_point = %self.mount_point.display(), "cannot keep the mount for a new daemon; remounting, so open files and bind mounts fail");
+                        (self.standby, self.sign) = (None, None);
+                        Some(Event::Failed)
+                    });
+                    self.events.extend(result);
+                }
+            }
+        }
+    }
+
+    fn wait(&mut self, limit: Duration) -> Event {
+        if let Some(messages) = &self.messages {
+            return match messages.recv_timeout(limit.min(DAEMON_POLL)) {
+                Ok(Message::Heartbeat(until, lease, dead)) => Event::Heartbeat(Tick(until), Span(lease), Span(dead)),
+                Ok(Message::Ends(ending)) => self.ended(ending),
+                Err(RecvTimeoutError::Disconnected) => self.ended(Ending::Died),
+                // One of its threads waits for the disk, and keeps the pipe open.
+                _ if state_of(&text(format!("/proc/{}/stat", self.pid))) == Some('Z') => self.ended(Ending::Died),
+                _ if matches!(&self.awaited, Awaited::Pages(pages) if has_ended(pages)) => Event::PagesInvalidated,
+                _ => Event::Timer,
+            };
+        }
+        let limit = limit.min(POLL);
+        match &mut self.awaited {
+            Awaited::Pages(pages) => match pages.recv_timeout(limit) {
+                Ok(()) => return Event::PageProgress,
+                Err(RecvTimeoutError::Disconnected) => return Event::PagesInvalidated,
+                Err(RecvTimeoutError::Timeout) => {}
+            },
+            Awaited::OldDaemon if self.daemon.iter().all(|it| is_readable(it, limit)) => {
+                return Event::Exited;
+            }
+            Awaited::Successor(_, open @ Some(_)) if open.iter().all(|socket| is_readable(socket, limit)) => {
+                let mut message = [0];
+                match open.as_mut().map(|socket| socket.read_exact(&mut message).map(|()| message)) {
+                    Some(Ok([READY])) => return Event::Ready,
+                    Some(Ok([STOPPED])) => return Event::Cancelled,
+                    _ => *open = None,
+                }
+            }
+            Awaited::OldDaemon | Awaited::Successor(_, Some(_)) => {}
+            Awaited::Successor(child, None) => match child.try_wait() {
+                Ok(None) => std::thread::sleep(limit),
+                _ => return Event::Exited,
+            },
+            Awaited::Nothing => std::thread::sleep(limit),
+        }
+        Event::Timer
+    }
+
+    fn ended(&mut self, ending: Ending) -> Event {
+        self.messages = None;
+        if self.ledger.get(Field::Owner) != u64::from(self.pid) {
+            return Event::Ended(Ending::Unmounted);
+        }
+        if ending.is_abrupt() {
+            let (device, mount_point) = (self.device.display(), self.mount_point.display());
+            let dead = "open files fail. Unmount the volume and mount it again";
+            let next = if self.replaces { "starting a new one" } else { dead };
+            tracing::error!(%device, %mount_point, "daemon died, and any uncommitted changes are lost; {next}");
+        }
+        Event::Ended(ending)
+    }
+
+    /// Returns the action's immediate result. Fails if the connection cannot be held.
+    fn perform(&mut self, action: Action) -> io::Result<Option<Event>> {
+        let (fs, pid, mount_point) = (self.fs, self.pid, self.mount_point.display());
+        match action {
+            Action::InvalidateAttributes | Action::RetryAttributes => {
+                if action == Action::InvalidateAttributes && !Mutant::GuardianKeepsAttributes.is_enabled() {
+                    self.pending = self.cached().0;
+                }
+                self.pending.retain(|node| self.kernel.invalidate_attributes(*node).is_err());
+                if !self.pending.is_empty() && self.standby.is_some() {
+                    let forgotten = self.ledger.forgotten();
+                    self.pending.retain(|node| !forgotten.contains(node));
+                }
+                return Ok(Some(Event::AttributesPending(self.pending.len())));
+            }
+            Action::InvalidatePages => {
+                if self.messages.is_some() {
+                    tracing::warn!(%fs, pid, "daemon is not responding and its lease is over; invalidating the page cache");
+                }
+                let pages = self.cached().1;
+                self.awaited = Awaited::Pages(self.kernel.forget(pages));
+            }
+            Action::DiscardPages => {
+                self.standby.iter().for_each(|it| it.unblock_listings(Duration::from_micros(now().0) + TIMEOUT_MAX));
+                if !self.standby.as_ref().is_some_and(Standby::invalidate_pages) {
+                    return Err(io::Error::other("the kernel does not drop its cached pages"));
+                }
+                self.note_loss();
+                return Ok(Some(Event::PagesInvalidated));
+            }
+            Action::Kill => {
+                tracing::error!(%fs, pid, "daemon is still not responding; killing it and starting a new one");
+                if let Some(Err(error)) = self.daemon.as_ref().map(Process::kill) {
+                    tracing::error!(pid, %error, "cannot kill the daemon; no new one starts until it has exited");
+                }
+                return Ok(Some(self.ended(Ending::Hung)));
+            }
+            Action::Abort => {
+                if self.messages.is_some() {
+                    tracing::error!(%fs, pid, "daemon is not responding and dirty mmap pages cannot be written back; aborting the mount. Unmount the volume and mount it again");
+                }
+                // The number of a mount that is gone may be another one's by now.
+                if let Some(Err(error)) = (!self.kernel.is_over()).then(|| connection::abort(fs)) {
+                    tracing::debug!(%error, "no FUSE connection to abort");
+                }
+            }
+            Action::Hold(ending) => return self.hold(ending).map(|()| Some(Event::Held)),
+            // If the note stays set, peers wait without need.
+            Action::Confirm => _ = self.note.set(false),
+            Action::LeaveUnconfirmed => {
+                tracing::warn!(%mount_point, inodes = self.pending.len(), "cannot confirm that the kernel has dropped its caches; peers on this host wait for the cache timeouts. With -o single, programs may see stale data until the volume is unmounted");
+            }
+            Action::ReleasePeers => self.notes = None,
+            Action::AwaitExit => self.awaited = Awaited::OldDaemon,
+            Action::Start(backoff) => match self.start(backoff) {
+                Ok((child, socket)) => self.awaited = Awaited::Successor(child, Some(socket)),
+                Err(error) => {
+                    tracing::error!(%error, "cannot start a new daemon, will retry");
+                    return Ok(Some(Event::Exited));
+                }
+            },
+            Action::HandOver => return self.hand_over().map(|is_owner| Some(Event::HandedOver(is_owner))),
+            Action::StopSuccessor => {
+                if let Awaited::Successor(child, Some(_)) = &self.awaited {
+                    tracing::info!(%mount_point, "the volume has been unmounted, or the new daemon stopped; not starting a new daemon");
+                    rustix::process::kill_process(Pid::from_child(child), Signal::TERM).ok();
+                }
+            }
+            Action::Remind(waited) => {
+                if let Awaited::Successor(child, _) = &self.awaited {
+                    rustix::process::kill_process(Pid::from_child(child), Signal::CONT).ok();
+                }
+                let (waited_s, requests) = (waited.as_ms() / 1000, self.standby.as_ref().map_or(0, Standby::waiting));
+                tracing::warn!(%mount_point, waited_s, requests, "the mount has no daemon yet, and programs that use it wait. To make them fail instead, run: umount -f");
+            }
+            Action::FailRequests(waited) => {
+                tracing::error!(%mount_point, waited_s = waited.as_ms() / 1000, "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network");
+                self.standby.iter().for_each(Standby::fail_all);
+            }
+            Action::Remount(backoff) => successor::remount(&self.folder, backoff),
+        }
+        Ok(None)
+    }
+
+    /// The inodes that may have cached attributes, and those among them that may have pages in use.
+    fn cached(&mut self) -> (Vec<NodeId>, Vec<NodeId>) {
+        if self.ledger.map_new_chunks().is_err() || !self.ledger.is_complete() {
+            tracing::error!(
+                "cannot list all cached inodes for lack of memory; programs on this mount may see stale data"
+            );
+            self.events.push_back(Event::InDoubt);
+        }
+        let (all, open) = listed(&self.ledger);
+        // A `single` mount keeps the pages of closed files without a check, and records no open files.
+        if self.is_single { (all.clone(), all) } else { (all, open) }
+    }
+
+    /// Takes over the reading of the connection from the old daemon.
+    fn hold(&mut self, ending: Ending) -> io::Result<()> {
+        self.sign = StandbySign::put_up(self.fs);
+        let (ledger, is_restart, began) = (Arc::clone(&self.ledger), ending == Ending::Restart, Instant::now());
+        if !ledger.is_complete() {
+            return Err(io::Error::other("the daemon was short of memory"));
+        }
+        while may_use_connection(self.pid, ending) {
+            if began.elapsed() > READERS_EXIT_MAX {
+                // Such a thread may still send a reply.
+                self.events.push_back(Event::InDoubt);
+                break;
+            }
+            std::thread::sleep(POLL / 20);
+        }
+        let has_failed = ending != Ending::Died || ledger.get(Field::Crashed) == u64::from(self.pid);
+        let standby = self.standby.insert(Standby::start(self.kernel.descriptor()?, ledger, is_restart, !is_restart)?);
+        if !is_restart {
+            standby.fail_fatal_requests(has_failed);
+            self.note_loss();
+        }
+        Ok(())
+    }
+
+    fn note_loss(&self) {
+        if self.standby.as_ref().is_some_and(Standby::has_lost_changes) {
+            self.sign.iter().for_each(StandbySign::note_loss);
+        }
+    }
+
+    fn start(&self, backoff: Backoff) -> io::Result<(Child, UnixStream)> {
+        // If the installed program fails, this one still works.
+        let note = self.ledger.note().filter(|_| backoff.failed == 0);
+        let note: Option<serde_json::Value> = note.and_then(|note| serde_json::from_slice(&note).ok());
+        let program = note.as_ref().and_then(|note| note.get("program")?.as_str()).map(Path::new);
+        successor::start(program, &self.folder, backoff, &self.kernel.descriptor()?, &self.ledger)
+    }
+
+    /// Returns whether the successor has become the ledger's owner.
+    fn hand_over(&mut self) -> io::Result<bool> {
+        let Awaited::Successor(child, socket) = &mut self.awaited else { return Ok(false) };
+        let (ledger, is_restart) = (Arc::clone(&self.ledger), self.ledger.note().is_some());
+        self.standby = None;
+        socket.take().map(|mut socket| socket.write_all(&[GO]).and_then(|()| socket.read(&mut [0])));
+        let is_owner = ledger.get(Field::Owner) == u64::from(child.id());
+        if !is_owner {
+            self.standby = Some(Standby::start(self.kernel.descriptor()?, ledger, is_restart, false)?);
+        }
+        Ok(is_owner)
+    }
+}
+
+fn text(path: impl AsRef<Path>) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Whether a thread of the daemon `pid` may still read a request or send a reply.
+fn may_use_connection(pid: u32, ending: Ending) -> bool {
+    std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().any(|thread| {
+        text(thread.path().join("comm")).starts_with(READER_NAME)
+            || ending.is_abrupt() && state_of(&text(thread.path().join("stat"))) == Some('R')
+    })
+}
+
+fn has_ended(pages: &Receiver<()>) -> bool {
+    std::iter::repeat_with(|| pages.try_recv()).find_map(Result::err) == Some(TryRecvError::Disconnected)
+}
+
+fn is_readable(fd: &impl AsFd, within: Duration) -> bool {
+    rustix::event::poll(&mut [PollFd::new(fd, PollFlags::IN)], Timespec::try_from(within).ok().as_ref()) == Ok(1)
+}

@@ -1,0 +1,52 @@
+//! What a daemon passes to its guardian: the FUSE connection as standard output, two variables, and a line of standard
+//! input for each message. Both processes run the same executable, so none of this is an interface between releases.
+
+use std::fs::File;
+use std::io::{self, PipeWriter, Write};
+use std::os::unix::fs::FileExt;
+
+use node::linux::under_way;
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+
+use super::machine::Ending;
+
+/// What makes this program a guardian, added to the arguments of its daemon.
+pub const GUARD: &str = "--guard";
+/// The variable with the directory at which the relative paths of these arguments begin.
+pub(crate) const FOLDER: &str = "LUNFS_MOUNT_FOLDER";
+/// The variable with the numbers of its descriptors: the [`CacheNote`], and the two of the ledger.
+pub(crate) const DESCRIPTORS: &str = "LUNFS_GUARD_DESCRIPTORS";
+
+/// One of the daemon's notes ([`under_way`]). While its byte is set, a peer on the same host that sees the daemon exit
+/// waits until every cache timeout has expired. Peers of all releases find it by name, so the ledger cannot hold it.
+#[derive(Debug)]
+pub(crate) struct CacheNote(pub(crate) File);
+
+impl CacheNote {
+    /// Peers look for it when the node joins.
+    pub(crate) fn create() -> io::Result<Self> {
+        let note = Self(memfd_create(under_way::name(std::process::id()), MemfdFlags::CLOEXEC)?.into());
+        note.set(false).map(|()| note)
+    }
+
+    pub(crate) fn set(&self, is_caching: bool) -> io::Result<()> {
+        self.0.write_all_at(&[is_caching.into()], 0)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Message {
+    /// The number of the mount's connection, and the daemon's PID. Comes first.
+    Mount(u32, u32),
+    /// The end of the daemon's lease, its length, and `dead_after`, in microseconds.
+    Heartbeat(u64, u64, u64),
+    Ends(Ending),
+}
+
+impl Message {
+    /// Returns whether the pipe had room. So short a line is written whole, or not at all.
+    pub(crate) fn send(self, mut pipe: &PipeWriter) -> bool {
+        serde_json::to_string(&self).is_ok_and(|line| pipe.write_all((line + "\n").as_bytes()).is_ok())
+    }
+}

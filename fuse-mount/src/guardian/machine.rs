@@ -1,0 +1,347 @@
+//! The guardian, as a state machine without I/O.
+//!
+//! ```text
+//!  hang:     Watching ─▶ Attributes ─▶ Silent ─▶ kill, or abort; a heartbeat leads back to Watching
+//!  replace:  Holding ─▶ Attributes ─▶ Discarding ─▶ Exiting ─▶ BackOff ─▶ Starting ─▶ HandingOver ─▶ Done
+//!  abort:    Attributes ─▶ Closing ─▶ Aborted ─▶ Done, or Exiting ─▶ BackOff ─▶ remount
+//! ```
+//!
+//! Invariants
+//! * A timeout never confirms an invalidation. Only the kernel's acceptance of every notification does.
+//! * No daemon starts before the previous one has exited, because it could not fence that one.
+
+use cluster::id::{Span, Tick};
+
+use self::Action::*;
+use self::Event::*;
+use self::Phase::*;
+
+/// How long peers on this host are held back for an inode that the kernel does not know yet.
+const LAST_REPLY: Span = Span::ms(200);
+/// A page invalidation without progress for this long is waiting for a reply.
+const STUCK_AFTER: Span = Span::ms(500);
+/// How long programs wait for a daemon, unless twice `dead_after` is longer.
+const DEFERRAL_MAX: Span = Span::ms(60_000);
+const REMIND_EVERY: Span = Span::ms(30_000);
+/// A daemon that ends sooner than this delays the next one, which may end for the same reason.
+const SHORT_LIFE: Span = Span::ms(60_000);
+
+/// How a daemon has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Ending {
+    Died,
+    /// The guardian has killed it.
+    Hung,
+    /// Also: it has not completed its takeover, so the previous guardian acts.
+    Unmounted,
+    Evicted,
+    /// It has left nothing in the kernel's caches.
+    Restart,
+}
+
+impl Ending {
+    pub const fn is_abrupt(self) -> bool {
+        matches!(self, Self::Died | Self::Hung)
+    }
+}
+
+/// The recent failures of a mount's daemons.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Backoff {
+    /// Consecutive daemons with a short life.
+    pub short_lives: u32,
+    /// Failed attempts to replace the last one.
+    pub failed: u32,
+}
+
+impl Backoff {
+    /// The delay of the next attempt. Programs wait meanwhile, so it stays short after a daemon that has served.
+    pub fn delay(self) -> Span {
+        let doubled = |times: u32, max_ms: u64| Span::ms((250 << times.min(10)).min(max_ms));
+        match (self.failed, self.short_lives) {
+            (0, 0 | 1) => Span(0),
+            (0, short_lives) => doubled(short_lives - 2, 1000),
+            (failed, _) => doubled(failed - 1, 4000),
+        }
+    }
+
+    pub const fn after_failure(self) -> Self {
+        Self { failed: self.failed.saturating_add(1), ..self }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// [`Guardian::deadline`] may have passed.
+    Timer,
+    /// The end of the daemon's lease, its length, and `dead_after`.
+    Heartbeat(Tick, Span, Span),
+    Ended(Ending),
+    /// The volume was unmounted, or the connection aborted. Newer kernels accept no notification from now on.
+    Disconnected,
+    /// The kernel may cache more than the ledger lists.
+    InDoubt,
+    Held,
+    /// The connection cannot be held for a new daemon.
+    Failed,
+    /// The number of listed inodes that the kernel did not know: it has evicted them, or has yet to apply their reply.
+    AttributesPending(usize),
+    PageProgress,
+    PagesInvalidated,
+    /// The old daemon or the latest successor has exited.
+    Exited,
+    /// The successor has mounted the volume.
+    Ready,
+    /// A signal has told the successor to end.
+    Cancelled,
+    /// Whether the successor owns the ledger. If not, the connection is held again.
+    HandedOver(bool),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Of all listed inodes. Result: `AttributesPending`.
+    InvalidateAttributes,
+    /// The same for the pending ones.
+    RetryAttributes,
+    /// Waits for writeback and for READs. Results: `PageProgress`, then `PagesInvalidated`.
+    InvalidatePages,
+    /// On a held connection, where writeback fails. Result: `PagesInvalidated` or `Failed`.
+    DiscardPages,
+    /// Result: `Ended(Hung)`.
+    Kill,
+    Abort,
+    /// Begins to read and defer requests. Result: `Held` or `Failed`.
+    Hold(Ending),
+    /// Tells peers on this host that they need not wait for the cache timeouts.
+    Confirm,
+    LeaveUnconfirmed,
+    ReleasePeers,
+    /// Result: `Exited`, of the old daemon.
+    AwaitExit,
+    /// Starts a successor. Result: `Ready`, `Cancelled` or `Exited`.
+    Start(Backoff),
+    /// Result: `HandedOver` or `Failed`.
+    HandOver,
+    StopSuccessor,
+    /// Logs for how long programs have waited.
+    Remind(Span),
+    /// Fails deferred and later requests with EIO, after a wait of this length.
+    FailRequests(Span),
+    /// Starts a daemon that mounts the volume over the dead mount.
+    Remount(Backoff),
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Watching,
+    /// The daemon is silent and has no lease, and the kernel still has pages.
+    Silent,
+    SilentWithoutPages,
+    /// Nothing more is done about its silence.
+    Abandoned,
+    Holding,
+    Attributes,
+    Discarding,
+    Closing,
+    Aborted,
+    Exiting,
+    BackOff,
+    Starting,
+    HandingOver,
+    Done,
+}
+
+#[derive(Debug, Default)]
+pub struct Guardian {
+    /// False with `-o single`, and with `-o foreground`, where the daemon may be under a debugger.
+    replaces: bool,
+    started: Tick,
+    backoff: Backoff,
+    lease_end: Tick,
+    lease: Span,
+    dead_after: Span,
+    phase: Phase,
+    timeout: Option<Tick>,
+    ending: Option<Ending>,
+    /// Since when the connection is held, and the next reminder or the limit of that; `None` once requests fail.
+    held: Option<Tick>,
+    reminder: Option<Tick>,
+    /// When the latest invalidation of attributes began, and when its pending inodes are retried.
+    invalidated: Tick,
+    retry: Option<Tick>,
+    is_disconnected: bool,
+    is_in_doubt: bool,
+    actions: Vec<Action>,
+}
+
+impl Guardian {
+    /// `backoff` is that with which the daemon was started.
+    pub fn new(replaces: bool, backoff: Backoff, now: Tick) -> Self {
+        Self { replaces, started: now, backoff, ..Self::default() }
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.phase == Done
+    }
+
+    /// When [`Event::Timer`] is due.
+    pub fn deadline(&self) -> Option<Tick> {
+        [self.timeout, self.retry, self.reminder].into_iter().flatten().min()
+    }
+
+    /// The driver carries out the actions in order, before it delivers the next `Timer`.
+    pub fn handle(&mut self, event: Event, now: Tick) -> Vec<Action> {
+        match (event, self.phase) {
+            (_, Done) => {}
+            (Timer, _) => self.on_timer(now),
+            (Heartbeat(lease_end, lease, dead_after), _) if self.ending.is_none() => {
+                // A daemon that has resumed invalidates the caches itself.
+                (self.lease_end, self.lease, self.dead_after, self.retry) = (lease_end, lease, dead_after, None);
+                self.enter(Watching, Some(now.after(lease.part(1, 2))), []);
+            }
+            (Ended(ending), _) if self.ending.is_none() => self.on_ended(ending, now),
+            (Disconnected, _) => (self.is_disconnected, self.retry) = (true, None),
+            (InDoubt, _) => self.is_in_doubt = true,
+            (Held, Holding) => {
+                (self.held, self.reminder) = (Some(now), Some(now.after(REMIND_EVERY)));
+                if self.ending == Some(Ending::Restart) { self.release() } else { self.invalidate(now) }
+            }
+            (Failed, _) => {
+                (self.held, self.reminder) = (None, None);
+                self.invalidate(now);
+            }
+            (AttributesPending(count), phase) => {
+                let pause = now.since(self.invalidated).part(1, 8).max(LAST_REPLY.part(1, 20));
+                self.retry = (count > 0 && !self.is_disconnected).then(|| now.after(pause));
+                if phase == Attributes && (self.retry.is_none() || now.since(self.invalidated) > LAST_REPLY) {
+                    self.invalidate_pages(now);
+                }
+            }
+            (PageProgress, Closing) => self.timeout = Some(now.after(STUCK_AFTER)),
+            (PagesInvalidated, _) => self.on_pages_invalidated(),
+            (Exited, phase @ (Exiting | Starting)) => {
+                self.backoff = if phase == Starting { self.backoff.after_failure() } else { self.backoff };
+                self.enter(BackOff, Some(now.after(self.backoff.delay())), []);
+            }
+            (Ready, Starting) => self.enter(HandingOver, None, [HandOver]),
+            (Cancelled, Starting) => self.enter(Done, None, [StopSuccessor]),
+            (HandedOver(true), HandingOver) => self.enter(Done, None, []),
+            // The new hold defers requests until it is told otherwise.
+            (HandedOver(false), HandingOver) => (self.phase, self.reminder) = (Starting, self.reminder.or(Some(now))),
+            _ => {}
+        }
+        match self.phase {
+            _ if !self.is_disconnected || self.held.is_none() => {}
+            Starting => self.enter(Done, None, [StopSuccessor]),
+            Exiting | BackOff => self.enter(Done, None, []),
+            _ => {}
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    fn enter<const N: usize>(&mut self, phase: Phase, timeout: Option<Tick>, actions: [Action; N]) {
+        (self.phase, self.timeout) = (phase, timeout);
+        self.actions.extend(actions);
+    }
+
+    fn on_ended(&mut self, ending: Ending, now: Tick) {
+        let is_early = ending != Ending::Restart && now.since(self.started) < SHORT_LIFE;
+        let short_lives = if is_early { self.backoff.short_lives.saturating_add(1) } else { 0 };
+        (self.ending, self.backoff, self.retry) = (Some(ending), Backoff { short_lives, failed: 0 }, None);
+        if ending == Ending::Unmounted {
+            self.enter(Done, None, [Confirm, ReleasePeers]);
+        } else if self.replaces && !self.is_disconnected {
+            self.enter(Holding, None, [Hold(ending)]);
+        } else {
+            self.invalidate(now);
+        }
+    }
+
+    fn on_timer(&mut self, now: Tick) {
+        if let Some(since) = self.held.filter(|_| self.reminder.is_some_and(|reminder| reminder <= now)) {
+            let (waited, limit) = (now.since(since), DEFERRAL_MAX.max(self.dead_after.part(2, 1)));
+            self.reminder = (waited < limit).then(|| now.after(REMIND_EVERY).min(since.after(limit)));
+            self.actions.push(if waited < limit { Remind(waited) } else { FailRequests(waited) });
+        }
+        if self.timeout.is_some_and(|timeout| timeout <= now) {
+            self.on_timeout(now);
+        } else if self.retry.is_some_and(|retry| retry <= now) {
+            self.actions.push(RetryAttributes);
+        }
+    }
+
+    fn on_timeout(&mut self, now: Tick) {
+        match self.phase {
+            Watching if now < self.lease_end => self.timeout = Some(self.lease_end),
+            Watching => self.invalidate(now),
+            Attributes => self.invalidate_pages(now),
+            Silent | SilentWithoutPages if self.replaces => self.enter(Abandoned, None, [Kill]),
+            // Dirty pages wait for a writeback that the daemon does not serve.
+            Silent => self.enter(Abandoned, None, [Abort]),
+            Closing => self.abort(),
+            BackOff if self.held.is_some() => self.enter(Starting, None, [Start(self.backoff)]),
+            BackOff => self.enter(Done, None, [Remount(self.backoff)]),
+            _ => self.timeout = None,
+        }
+    }
+
+    fn invalidate(&mut self, now: Tick) {
+        (self.invalidated, self.retry) = (now, Some(now.after(LAST_REPLY)));
+        self.enter(Attributes, Some(now.after(LAST_REPLY)), [InvalidateAttributes]);
+    }
+
+    fn invalidate_pages(&mut self, now: Tick) {
+        match (self.ending, self.held) {
+            (None, _) => self.enter(Silent, Some(now.after(self.allowance())), [InvalidatePages]),
+            (_, Some(_)) => self.enter(Discarding, None, [DiscardPages]),
+            (_, None) => self.enter(Closing, Some(now.after(STUCK_AFTER)), [InvalidatePages]),
+        }
+    }
+
+    /// How long after the end of the lease an invalidation may wait for the daemon. Peers need more than a quarter of
+    /// a lease to agree on an eviction.
+    fn allowance(&self) -> Span {
+        Span(self.dead_after.0.saturating_sub(self.lease.part(3, 2).0)).max(self.lease.part(1, 4))
+    }
+
+    fn on_pages_invalidated(&mut self) {
+        match self.phase {
+            // A daemon that resumes before its eviction keeps its open files.
+            Silent => {
+                let until_eviction = self.dead_after.0.saturating_sub(self.lease.0).max(self.lease.0);
+                let rest = Span(until_eviction.saturating_sub(self.allowance().0));
+                return self.enter(SilentWithoutPages, self.timeout.map(|timeout| timeout.after(rest)), []);
+            }
+            Closing => self.abort(),
+            Discarding => self.judge(),
+            Aborted => {}
+            _ => return,
+        }
+        self.release();
+    }
+
+    fn abort(&mut self) {
+        self.judge();
+        self.enter(Aborted, None, [Abort]);
+    }
+
+    /// A daemon that ends its connection by itself has invalidated the caches, or waited for their timeouts.
+    fn judge(&mut self) {
+        self.is_in_doubt |=
+            if self.is_disconnected { self.ending.is_none_or(Ending::is_abrupt) } else { self.retry.is_some() };
+    }
+
+    fn release(&mut self) {
+        let verdict = if self.is_in_doubt { LeaveUnconfirmed } else { Confirm };
+        self.enter(Done, None, [verdict, ReleasePeers]);
+        if self.replaces {
+            self.enter(Exiting, None, [AwaitExit]);
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "machine_test.rs"]
+mod tests;

@@ -1,0 +1,11 @@
+//! The guardian: a second process beside each cluster member's mount, which acts when the daemon has died or hangs.
+//!
+//! The kernel keeps serving its caches without a daemon. The guardian therefore holds the FUSE connection and the
+//! ledger, but not the disk. It invalidates the caches before another node may change the files, and holds the
+//! connection until a new daemon has taken it over. [`machine`] decides, and [`driver`] makes the system calls.
+
+pub(crate) mod driver;
+pub(crate) mod link;
+#[doc(hidden)]
+pub(crate) mod machine;
+pub(crate) mod successor;

@@ -1,0 +1,69 @@
+//! Starts a daemon in place of one that has ended. Normally it takes over the connection:
+//!
+//! ```text
+//! guardian ── descriptor numbers ──▶ daemon      joins the cluster and mounts the volume
+//!          ◀──────── READY ─────────
+//!          ───────── GO ───────────▶             the guardian has stopped reading
+//!          ◀──────── close ─────────             after the daemon has made itself the ledger's owner, or has failed
+//! ```
+//!
+//! This exchange and [`AGAIN`] belong to the ledger's version, because the daemon may be of a later release.
+
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use rustix::io::FdFlags;
+
+use super::link::GUARD;
+use super::machine::Backoff;
+use crate::kernel::Ledger;
+
+pub(crate) const READY: u8 = b'r';
+pub(crate) const GO: u8 = b'g';
+/// Instead of [`READY`]: a signal has told the daemon to end.
+pub(crate) const STOPPED: u8 = b's';
+/// The variable that tells a daemon that it replaces another one. It holds the [`Backoff`].
+pub(crate) const AGAIN: &str = "LUNFS_MOUNT_AGAIN";
+
+/// Present if this process, or the daemon that it guards, replaces another daemon.
+pub(crate) fn inherited_backoff() -> Option<Backoff> {
+    let counts = std::env::var(AGAIN).ok()?;
+    let (short_lives, failed) = counts.split_once(' ').unwrap_or_default();
+    Some(Backoff { short_lives: short_lives.parse().unwrap_or(0), failed: failed.parse().unwrap_or(0) })
+}
+
+/// Runs `program`, or else this executable even if its file has been replaced, with this mount's arguments, whose
+/// relative paths begin at `folder`.
+fn command(program: Option<&Path>, folder: &Path, backoff: Backoff) -> Command {
+    let (mut daemon, mut arguments) =
+        (Command::new(program.unwrap_or(Path::new("/proc/self/exe"))), std::env::args_os());
+    daemon.arg0(arguments.next().unwrap_or_else(|| "lunfs".into())).args(arguments.filter(|word| word != GUARD));
+    daemon.env(AGAIN, format!("{} {}", backoff.short_lives, backoff.failed)).stdin(Stdio::null()).stdout(Stdio::null());
+    daemon.current_dir(if folder.is_dir() { folder } else { Path::new("/") });
+    daemon
+}
+
+/// Starts a daemon that takes over the connection `fuse`.
+pub(super) fn start(
+    program: Option<&Path>,
+    folder: &Path,
+    backoff: Backoff,
+    fuse: &OwnedFd,
+    ledger: &Ledger,
+) -> io::Result<(Child, UnixStream)> {
+    let ((mut socket, theirs), [ledger, spill]) = (UnixStream::pair()?, ledger.for_child()?);
+    rustix::io::fcntl_setfd(fuse, FdFlags::empty())?;
+    writeln!(socket, "{} {} {}", fuse.as_raw_fd(), ledger.as_raw_fd(), spill.as_raw_fd())?;
+    Ok((command(program, folder, backoff).stdin(OwnedFd::from(theirs)).spawn()?, socket))
+}
+
+/// Starts a daemon that makes a new mount. Until then the dead mount stays, and hides the directory below it.
+pub(crate) fn remount(folder: &Path, backoff: Backoff) {
+    if let Err(error) = command(None, folder, backoff).spawn() {
+        tracing::error!(%error, "automatic remount failed: cannot start a new daemon; unmount the volume and mount it again");
+    }
+}

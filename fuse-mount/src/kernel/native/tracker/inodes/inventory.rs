@@ -1,0 +1,52 @@
+//! The ledger of a `single` mount. No daemon continues that connection, so it lists only the kernel's inodes, which the
+//! guardian must invalidate if the daemon cannot. This needs no tracker, and works with both transports.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{LOOKUPS, Ledger, NodeId, Record, Table};
+
+#[derive(Debug)]
+pub(crate) struct Inventory {
+    ledger: Arc<Ledger>,
+    records: Mutex<HashMap<NodeId, Record>>,
+}
+
+impl Inventory {
+    pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
+        let inventory = Self { ledger, records: Mutex::default() };
+        inventory.count_lookup(NodeId::ROOT);
+        inventory
+    }
+
+    /// A reply is about to give the kernel a reference to `node`.
+    pub(crate) fn count_lookup(&self, node: NodeId) {
+        let mut records = self.records.lock();
+        let record = records.entry(node).or_insert_with(|| self.ledger.insert(Table::Inodes, &[node.0, 0, 0, 0]));
+        record.set(LOOKUPS, record.get(LOOKUPS).saturating_add(1));
+    }
+
+    pub(crate) fn forget(&self, node: NodeId, count: u64) {
+        let mut records = self.records.lock();
+        match records.get(&node) {
+            Some(record) if record.get(LOOKUPS) > count => record.set(LOOKUPS, record.get(LOOKUPS) - count),
+            _ => records.remove(&node).into_iter().for_each(|record| self.ledger.free(Table::Inodes, record)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_guardian_finds_the_inodes_that_the_kernel_still_references() {
+        let inventory = Inventory::new(Arc::new(Ledger::create().unwrap()));
+        [7, 7, 8].into_iter().for_each(|node| inventory.count_lookup(NodeId(node)));
+        [7, 8, 9].into_iter().for_each(|node| inventory.forget(NodeId(node), 1));
+        inventory.count_lookup(NodeId(10));
+        assert_eq!(super::super::listed(&inventory.ledger.inherited()).0, [1, 7, 10].map(NodeId));
+    }
+}

@@ -1,0 +1,105 @@
+//! Lets `tests/sim` run the daemons and the guardian of a shared mount over a model of the kernel. Not a stable
+//! interface.
+
+use std::collections::HashSet;
+use std::io;
+use std::sync::Arc;
+
+use cluster::epoch::Epoch;
+use cluster::id::Tick;
+use fs_core::fs::Fs;
+use futures_util::future::BoxFuture;
+use node::runtime::platform::Clock;
+use node::runtime::{Gate, Sharing};
+
+pub use crate::coherence::TIMEOUT_MAX;
+pub use crate::coherence::kernel::*;
+use crate::coherence::{Mode, Mutant};
+use crate::daemon::attach::{start_tracking, watch_peers};
+use crate::daemon::takeover::{inherit, reclaim};
+use crate::daemon::volume::is_superseded;
+use crate::handlers::Handlers;
+use crate::host::KernelHost;
+pub use crate::kernel::Protocol;
+pub use crate::kernel::processes::{Device, Processes, Running};
+pub use crate::kernel::stepped::{Replies, Standby, State};
+use crate::kernel::{Tracker, stepped, takeover};
+use crate::system::mountinfo::FsId;
+
+pub mod guardian {
+    pub use crate::guardian::machine::{Action, Backoff, Ending, Event, Guardian};
+}
+
+pub mod lifecycle {
+    pub use crate::daemon::lifecycle::{Action, Event, Lifecycle};
+}
+
+pub type Session = stepped::Session<Handlers>;
+
+const FS: FsId = FsId { major: 0, minor: 0 };
+
+/// The kernel's side of one daemon.
+pub struct Host(Arc<KernelHost>);
+
+impl Drop for Host {
+    /// Breaks a reference cycle, which a real daemon ends by its exit.
+    fn drop(&mut self) {
+        let _locks = self.0.file_locks.lock().take();
+    }
+}
+
+impl Host {
+    pub fn new(clock: Arc<dyn Clock>, processes: Arc<dyn Processes>) -> Self {
+        Self(Arc::new(KernelHost::on(takeover::Host { clock, processes })))
+    }
+
+    pub fn for_node(&self) -> Arc<dyn node::runtime::Host> {
+        Arc::<KernelHost>::clone(&self.0)
+    }
+
+    pub fn membership(&self) -> Option<(Arc<Gate>, Epoch)> {
+        self.0.cache.lease.get().cloned().zip(self.0.epoch.lock().clone())
+    }
+
+    /// Connects a volume to a new kernel, or with `go` to that of an earlier daemon. The future starts the daemon's
+    /// tasks, and precedes the first request.
+    pub async fn attach(
+        &self,
+        fs: Arc<Fs>,
+        node: &Sharing,
+        state: &State,
+        kernel: impl Kernel + Replies + Clone + 'static,
+        go: Option<BoxFuture<'_, io::Result<()>>>,
+    ) -> io::Result<(Session, BoxFuture<'static, ()>)> {
+        let (host, ledger, is_superseded) = (&self.0, &state.0, is_superseded(Arc::clone(&fs), Some(node.lost())));
+        let handlers = Arc::new(Handlers::of_mount(Arc::clone(&fs), Mode::Cached, Some((node, host)), false));
+        let (tracker, inheritance) = if let Some(go) = go {
+            let (tracker, inheritance) = inherit(ledger, &fs, host, &handlers, is_superseded, go).await?;
+            (tracker, Some(inheritance))
+        } else {
+            let service = handlers.successor(ledger, is_superseded, Tick(0), HashSet::new());
+            (Arc::new(Tracker::new(Arc::clone(ledger), service, host.machine.clone())), None)
+        };
+        if tracker.has_new_loss() {
+            if is_enabled("ContinueOnLoss") { tracker.end_refusal() } else { tracker.enforce((FS.major, FS.minor)) }
+        }
+        handlers.connect(Arc::new(kernel.clone()));
+        watch_peers(host, &tracker, FS);
+        let session = Session::new(handlers, Arc::clone(&tracker), kernel.protocol(), Box::new(kernel))?;
+        let locks = host.locks().ok_or(io::ErrorKind::Unsupported)?;
+        Ok((session, Box::pin(async move { start_tracking(&fs, &tracker, &locks, inheritance.as_ref()).await })))
+    }
+}
+
+/// Carries out [`lifecycle::Action::ReleaseLocks`].
+pub fn release_locks(state: &State) {
+    reclaim::release_early(&state.0);
+}
+
+pub fn enable_mutants(names: &str) {
+    Mutant::enable(names);
+}
+
+pub fn is_enabled(mutant: &str) -> bool {
+    Mutant::is_listed(&format_args!("{mutant}"))
+}
