@@ -1,12 +1,13 @@
 //! Queries a [`Source`] at a limited rate, and keeps five minutes of history.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use fuse_mount::control::activity::{Activity, ContendedLock, NodeCounters};
-use fuse_mount::control::faults::Faults;
+use control::activity::{Activity, ContendedLock, NodeCounters};
+use control::faults::Faults;
+use control::roster::Roster;
 use parking_lot::Mutex;
 
 use crate::probe::Probe;
@@ -22,6 +23,8 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(6);
 /// For data that needs a glock or the disk, and changes slowly.
 const SLOW_MAX_AGE: Duration = Duration::from_secs(3);
 const SLOW_TIMEOUT: Duration = Duration::from_millis(500);
+/// Less than the 2 s that load balancers wait by default.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Rates are not computed over a longer gap between two readings.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
@@ -34,6 +37,8 @@ pub struct Collector {
     contention: Probe<Option<(Vec<ContendedLock>, Vec<NodeRates>)>>,
     events: Probe<Option<Vec<Event>>>,
     faults: Probe<Option<Faults>>,
+    roster: Probe<Option<Roster>>,
+    readiness: Probe<Result<BTreeMap<String, bool>, String>>,
     history: Mutex<VecDeque<Sample>>,
 }
 
@@ -45,7 +50,8 @@ impl Collector {
     pub fn start(source: impl Source) -> io::Result<Arc<Self>> {
         let mount_point = source.mount_point();
         let source = Arc::new(source);
-        let [status, space, activity, contention, events, faults] = [(); 6].map(|()| Arc::clone(&source));
+        let [status, space, activity, contention, events, faults, roster, readiness] =
+            [(); 8].map(|()| Arc::clone(&source));
         let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
         let collector = Arc::new(Self {
             mount_point,
@@ -61,6 +67,8 @@ impl Collector {
             }),
             events: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
             faults: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
+            roster: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || roster.roster()),
+            readiness: Probe::new(Duration::ZERO, READINESS_TIMEOUT, move || readiness.readiness()),
             history: Mutex::default(),
         });
         let weak = Arc::downgrade(&collector);
@@ -95,10 +103,16 @@ impl Collector {
         self.status.get().unwrap_or_else(Status::unresponsive)
     }
 
-    /// Runs `query` while the faults are read, so that a hung daemon delays the caller only once.
-    pub(crate) fn with_faults<T>(&self, query: fn(&Self) -> T) -> (T, Option<Faults>) {
+    /// Whether the service is running and ready on this node now; `None` if there is no such service.
+    pub(crate) fn is_ready(&self, service: &str) -> Result<Option<bool>, String> {
+        Ok(self.readiness.get().ok_or("the daemon does not respond")??.get(service).copied())
+    }
+
+    /// Runs `query` while the faults and the roster are read, so that a hung daemon delays the caller only once.
+    pub(crate) fn with_records<T>(&self, query: fn(&Self) -> T) -> (T, Option<Faults>, Option<Roster>) {
         self.faults.refresh();
-        (query(self), self.faults.get().flatten())
+        self.roster.refresh();
+        (query(self), self.faults.get().flatten(), self.roster.get().flatten())
     }
 
     /// The data behind `/metrics`.

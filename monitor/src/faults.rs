@@ -1,6 +1,6 @@
 //! The faults of a volume as rows of a table, for the page and the terminal.
 
-use fuse_mount::control::faults::{Faults, Report};
+use control::faults::{Faults, Report};
 use serde::Serialize;
 
 /// One corrupt or unreadable block, lost file or process.

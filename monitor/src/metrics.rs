@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use fuse_mount::control::activity::{Activity, DiskIo, LATENCY_BOUNDS_US};
-use fuse_mount::control::faults::{Faults, Report};
+use control::activity::{Activity, DiskIo, LATENCY_BOUNDS_US};
+use control::faults::{Faults, Report};
+use control::roster::Roster;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType::{self, Counter, Gauge, Histogram};
@@ -14,15 +15,19 @@ use crate::snapshot::{Health, Node, Space, Status};
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// Their counters start at zero, so that `increase()` sees the first event.
+const SERVICE_EVENT_KINDS: [&str; 6] = ["started", "moved", "stopped", "failed", "gave_up", "changed"];
+
 /// Renders the metrics in the Prometheus text format.
 pub(crate) fn render(
     mount_point: &str,
     (status, space, activity): (Status, Option<Space>, Option<Activity>),
     faults: Option<Faults>,
+    roster: Option<Roster>,
 ) -> String {
     let labels = [("mountpoint".into(), mount_point.to_owned().into())];
     let mut registry = Registry::with_prefix_and_labels("lunfs", labels.into_iter());
-    registry.register_collector(Box::new(Metrics { status, space, activity, faults }));
+    registry.register_collector(Box::new(Metrics { status, space, activity, faults, roster }));
     let mut text = String::new();
     // Writing to a string cannot fail.
     prometheus_text::encode(&mut text, &registry).ok();
@@ -35,6 +40,7 @@ struct Metrics {
     space: Option<Space>,
     activity: Option<Activity>,
     faults: Option<Faults>,
+    roster: Option<Roster>,
 }
 
 struct Writer<'a>(DescriptorEncoder<'a>);
@@ -111,6 +117,32 @@ impl Writer<'_> {
         )
     }
 
+    fn roster(&mut self, status: &Status, roster: &Roster) -> fmt::Result {
+        self.family(
+            (Gauge, "node_offline", "1 for each node that has failed or unmounted, until it returns or is forgotten."),
+            ["node", "cause"],
+            roster.offline.iter().map(|node| ([&*node.name, node.cause()], 1.0)),
+        )?;
+        self.family(
+            (Gauge, "node_info", "The version of each node in lunfs_node_state."),
+            ["node", "id", "version"],
+            status.nodes.iter().filter_map(|it| Some(([&*it.name, &it.id, roster.versions.get(&it.id)?], 1.0))),
+        )?;
+        self.family(
+            (Gauge, "node_standby", "1 for each node in standby."),
+            ["node"],
+            roster.standby.iter().map(|node| ([node.as_str()], 1.0)),
+        )?;
+        let mut counts = BTreeMap::<[&str; 2], f64>::new();
+        for service in &status.services {
+            counts.extend(SERVICE_EVENT_KINDS.map(|kind| ([&*service.name, kind], 0.0)));
+        }
+        for (service, kinds) in &roster.service_events {
+            counts.extend(kinds.iter().map(|(kind, count)| ([service.as_str(), kind], *count as f64)));
+        }
+        self.family((Counter, "service_events", "Events of services on this node."), ["service", "kind"], counts)
+    }
+
     fn faults(&mut self, faults: &Faults) -> fmt::Result {
         if faults.is_corrupt || faults.unknown.is_none() {
             self.single(Gauge, "corrupt", "Whether corruption is on record.", faults.is_corrupt.into())?;
@@ -185,6 +217,7 @@ impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut writer = Writer(encoder);
         writer.status(&self.status)?;
+        self.roster.iter().try_for_each(|roster| writer.roster(&self.status, roster))?;
         self.faults.iter().try_for_each(|faults| writer.faults(faults))?;
         self.space.iter().try_for_each(|space| writer.space(space))?;
         self.activity.iter().try_for_each(|activity| writer.activity(activity))
@@ -199,7 +232,12 @@ mod tests {
 
     fn text(mount_point: &str) -> String {
         let source = TestSource::default();
-        render(mount_point, (source.status(), source.space(), source.activity()), Some(Faults::default()))
+        render(
+            mount_point,
+            (source.status(), source.space(), source.activity()),
+            Some(Faults::default()),
+            Some(Roster::default()),
+        )
     }
 
     #[test]

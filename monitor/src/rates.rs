@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fuse_mount::control::activity::{Activity, BLOCKING_LOCK_REQUEST, NodeCounters};
+use control::activity::{Activity, BLOCKING_LOCK_REQUEST, NodeCounters};
 use serde::Serialize;
 
 /// The activity of this node in one interval. Counts are per second.
@@ -111,7 +111,7 @@ impl NodeRates {
 
 #[cfg(test)]
 mod tests {
-    use fuse_mount::control::activity::Latency;
+    use control::activity::Latency;
 
     use super::*;
 

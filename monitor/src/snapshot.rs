@@ -1,7 +1,10 @@
 //! The data behind all views, and its source.
 
-use fuse_mount::control::activity::{Activity, ContendedLock, Contention};
-use fuse_mount::control::faults::Faults;
+use std::collections::BTreeMap;
+
+use control::activity::{Activity, ContendedLock, Contention};
+use control::faults::Faults;
+use control::roster::Roster;
 use serde::Serialize;
 
 use crate::rates::{NodeRates, Sample};
@@ -23,6 +26,17 @@ pub trait Source: Send + Sync + 'static {
     /// The faults on record, with their paths and processes.
     fn faults(&self) -> Option<Faults> {
         None
+    }
+    /// The versions, the offline nodes and the counters of service events.
+    fn roster(&self) -> Option<Roster> {
+        None
+    }
+    /// For each service, whether it is running and ready on this node. It must not wait for another node.
+    ///
+    /// # Errors
+    /// The reason why this node serves no service.
+    fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
+        Err("this node runs no services".to_owned())
     }
 }
 
@@ -101,6 +115,14 @@ pub struct Status {
     pub fencing: Vec<FenceMethod>,
     /// The services of the volume.
     pub services: Vec<Service>,
+}
+
+impl Status {
+    /// Drops the offline nodes that this status, which was read at another moment, lists as present.
+    pub(crate) fn reconcile(&self, mut roster: Roster) -> Roster {
+        roster.offline.retain(|offline| self.nodes.iter().all(|node| node.name != offline.name));
+        roster
+    }
 }
 
 /// A node of the volume.

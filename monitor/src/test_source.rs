@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use fuse_mount::control::activity::{Activity, ContendedLock, Contention, Holder, Latency, Waiter};
+use control::activity::{Activity, ContendedLock, Contention, Holder, Latency, Waiter};
 
 use crate::snapshot::{Event, Health, Node, Source, Space, Status};
 

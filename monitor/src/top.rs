@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fuse_mount::control::activity::ContendedLock;
+use control::activity::ContendedLock;
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Constraint, Layout};

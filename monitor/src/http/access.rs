@@ -8,6 +8,8 @@ use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::uri::Authority;
 
+use super::client::Client;
+
 const TOKEN_BYTES: std::ops::RangeInclusive<usize> = 16..=256;
 /// A reverse proxy on this host connects from loopback, on behalf of any client.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
@@ -45,16 +47,16 @@ impl Token {
     }
 }
 
-pub(super) fn may_see_paths(headers: &HeaderMap, peer: IpAddr, token: Option<&Token>) -> bool {
+pub(super) fn may_see_paths(headers: &HeaderMap, peer: Client, token: Option<&Token>) -> bool {
     let given = headers.get(AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
     if token.zip(given).is_some_and(|(token, given)| token.0 == blake3::hash(given)) {
         return true;
     }
     // With DNS rebinding, a foreign page in a local browser connects from loopback, but under its own host name.
     let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    peer.is_loopback()
-        && host.is_some_and(|host| is_loopback(host.host()))
+    host.is_some_and(|host| is_loopback(host.host()))
         && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
+        && peer.is_local_operator()
 }
 
 fn is_loopback(host: &str) -> bool {

@@ -1,6 +1,7 @@
 //! The HTTP server. It is read-only, and serves one request for each connection.
 
 mod access;
+mod client;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 
 pub use self::access::Token;
+use self::client::Client;
 use self::routes::Routes;
 use crate::collector::Collector;
 
@@ -64,10 +66,14 @@ pub fn serve(
 }
 
 async fn converse(stream: TcpStream, routes: Arc<Routes>, permit: Arc<Permit>) {
+    let (Ok(from), Ok(to)) = (stream.peer_addr(), stream.local_addr()) else { return };
     let service = service_fn(|request: hyper::Request<_>| {
         // The permit also limits the threads that clients leave behind when they disconnect.
         let (routes, permit, (request, _)) = (Arc::clone(&routes), Arc::clone(&permit), request.into_parts());
-        tokio::task::spawn_blocking(move || routes.respond(&request, permit.peer))
+        tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            routes.respond(&request, Client { from, to })
+        })
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -1,20 +1,22 @@
 //! The response to each path.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
+use control::roster::Roster;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::access::{Token, may_see_paths};
+use super::client::Client;
 use crate::collector::Collector;
 use crate::faults::FaultRow;
 use crate::metrics;
 use crate::snapshot::{Health, Snapshot};
 
 const TEXT: &str = "text/plain; charset=utf-8";
+const SERVICE_CHECK: &str = "/healthz/service/";
 /// The page can load nothing from another origin, run no inline script and parse no string as HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -25,6 +27,7 @@ struct Page {
     #[serde(flatten)]
     snapshot: Snapshot,
     faults: Vec<FaultRow>,
+    roster: Roster,
 }
 
 pub(super) struct Routes {
@@ -34,20 +37,33 @@ pub(super) struct Routes {
 
 impl Routes {
     /// Blocks while the collector waits for the daemon.
-    pub(super) fn respond(&self, request: &Parts, peer: IpAddr) -> Response<String> {
-        if !matches!(request.method, Method::GET | Method::HEAD) {
-            let mut response = response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this server is read-only\n");
-            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
-            return response;
-        }
+    pub(super) fn respond(&self, request: &Parts, peer: Client) -> Response<String> {
+        // HAProxy checks with OPTIONS by default, and judges by the status code.
+        let is_check = request.uri.path() == "/healthz" || request.uri.path().starts_with(SERVICE_CHECK);
+        let mut response = match request.method {
+            Method::GET | Method::HEAD => return self.get(request, peer),
+            Method::OPTIONS if is_check => self.get(request, peer),
+            _ => response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this server is read-only\n"),
+        };
+        let allowed = if is_check { "GET, HEAD, OPTIONS" } else { "GET, HEAD" };
+        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
+        response
+    }
+
+    fn get(&self, request: &Parts, peer: Client) -> Response<String> {
         let (ok, collector) = (StatusCode::OK, &self.collector);
         match request.uri.path() {
             "/" => response(ok, "text/html; charset=utf-8", include_str!("../page/index.html")),
             "/page.css" => response(ok, "text/css; charset=utf-8", include_str!("../page/page.css")),
             "/page.js" => response(ok, "text/javascript; charset=utf-8", include_str!("../page/page.js")),
             "/metrics" => {
-                let (measurements, faults) = collector.with_faults(Collector::measurements);
-                response(ok, metrics::CONTENT_TYPE, metrics::render(collector.mount_point(), measurements, faults))
+                let (measurements, faults, roster) = collector.with_records(Collector::measurements);
+                let roster = roster.map(|roster| measurements.0.reconcile(roster));
+                response(
+                    ok,
+                    metrics::CONTENT_TYPE,
+                    metrics::render(collector.mount_point(), measurements, faults, roster),
+                )
             }
             "/healthz" => {
                 let status = collector.status();
@@ -57,18 +73,31 @@ impl Routes {
                 response(code, TEXT, format!("{}: {}\n", status.health.word(), status.summary))
             }
             "/status.json" => {
-                let (mut snapshot, faults) = collector.with_faults(Collector::snapshot);
+                let (mut snapshot, faults, roster) = collector.with_records(Collector::snapshot);
+                let roster = snapshot.status.reconcile(roster.unwrap_or_default());
                 let mut faults = faults.unwrap_or_default();
                 if !may_see_paths(&request.headers, peer, self.token.as_ref()) {
                     snapshot.hide_paths();
                     faults.hide_names();
                 }
-                match serde_json::to_string(&Page { snapshot, faults: FaultRow::all(&faults) }) {
+                match serde_json::to_string(&Page { snapshot, faults: FaultRow::all(&faults), roster }) {
                     Ok(json) => response(ok, "application/json", json),
                     Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),
                 }
             }
-            _ => response(StatusCode::NOT_FOUND, TEXT, "not found; try /, /metrics or /healthz\n"),
+            path => match path.strip_prefix(SERVICE_CHECK) {
+                Some(service) => self.check_service(service),
+                None => response(StatusCode::NOT_FOUND, TEXT, "not found; try /, /metrics or /healthz\n"),
+            },
+        }
+    }
+
+    fn check_service(&self, service: &str) -> Response<String> {
+        match self.collector.is_ready(service) {
+            Ok(Some(true)) => response(StatusCode::OK, TEXT, "running on this node\n"),
+            Ok(Some(false)) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, "not running on this node\n"),
+            Ok(None) => response(StatusCode::NOT_FOUND, TEXT, "no such service\n"),
+            Err(reason) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
         }
     }
 }

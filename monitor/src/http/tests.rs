@@ -73,7 +73,7 @@ fn file_names_need_a_direct_loopback_client_or_the_token() {
     }
     assert!(!get(server, "/metrics", "Host: localhost\r\n").contains("secret"));
     let headers = HeaderMap::from_iter([(hyper::header::HOST, "localhost".parse().unwrap())]);
-    assert!(!access::may_see_paths(&headers, [192, 0, 2, 1].into(), Some(&token())));
+    assert!(!access::may_see_paths(&headers, Client { from: ([192, 0, 2, 1], 1).into(), to: server }, Some(&token())));
 }
 
 #[test]

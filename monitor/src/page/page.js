@@ -7,12 +7,13 @@ const TIMEOUT_MS = 10000;
 const HISTORY_MS = { least: 60e3, most: 300e3 };
 // A longer gap between two samples breaks a graph's line.
 const GAP_MS = 3000;
+const TIME_FORMAT = { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" };
 const TONES = {
   healthy: "good", member: "good", running: "good", available: "good",
   degraded: "warn", frozen: "warn", leaving: "warn", recovering: "warn", evicted: "warn", unreachable: "warn",
   waiting: "warn", starting: "warn", restarting: "warn", stopping: "warn",
   "process to restart": "warn", "processes to restart": "warn",
-  disabled: "", unavailable: "",
+  standby: "warn", disabled: "", unavailable: "",
 };
 
 const byId = (id) => document.getElementById(id);
@@ -53,6 +54,7 @@ function duration(seconds) {
 
 const byteRate = (amount) => `${bytes(amount)}/s`;
 const rate = (count) => `${count > 0 && count < 10 ? count.toFixed(1) : Math.round(count).toLocaleString("en")}/s`;
+const clock = (ms) => new Date(ms).toLocaleString(undefined, TIME_FORMAT);
 const percent = (share) => `${(share * 100).toFixed(0)}%`;
 const badge = (state) => element("span", `state ${tone(state)}`, state);
 const keep = (text) => element("span", "keep", text);
@@ -77,21 +79,31 @@ function showHealth(state, summary, problems) {
   document.title = `${state.toUpperCase()} · lunfs ${byId("mount").textContent}`;
 }
 
-function showNodes(nodes, nodeRates) {
-  const rows = nodes.map((node) => {
+function showNodes(nodes, nodeRates, roster) {
+  const states = (name, ...first) => element("span", "states", ...first, ...(roster.standby.includes(name) ? [badge("standby")] : []));
+  const present = nodes.map((node) => {
     const rates = nodeRates.find(({ id }) => id === node.id);
     const figures = rates
       ? [byteRate(rates.read_bytes), byteRate(rates.written_bytes), percent(rates.lock_wait)]
       : ["–", "–", "–"];
-    return [
+    return [node.name, [
       keep(node.name + (node.local ? " (this node)" : "")),
-      badge(node.state === "member" && !node.reachable ? "unreachable" : node.state),
+      states(node.name, badge(node.state === "member" && !node.reachable ? "unreachable" : node.state)),
+      keep(roster.versions[node.id] ?? "–"),
       keep(`${(node.heartbeat_age_ms / 1000).toFixed(1)} s ago`),
       ...figures.map(keep),
       node.addresses.join(", "),
-    ];
+    ]];
   });
-  const titles = ["Node", "State", "Heartbeat", "Read", "Write", "Glock wait", "Addresses"];
+  const offline = roster.offline.map(({ name, has_failed: hasFailed, since_s: since, version }) => [name, [
+    keep(name),
+    states(name, element("span", hasFailed ? "state bad" : "state", "offline")),
+    keep(version),
+    keep(`${clock(since * 1000)} (${hasFailed ? "failed" : "unmounted"})`),
+    "", "", "", "",
+  ]]);
+  const rows = [...present, ...offline].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true })).map(([, row]) => row);
+  const titles = ["Node", "State", "Version", "Last seen", "Read", "Write", "Glock wait", "Addresses"];
   fill("nodes", table(titles, rows, "No membership information."));
 }
 
@@ -161,9 +173,8 @@ function showSpace(space) {
 }
 
 function showEvents(events) {
-  const format = { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hour12: false };
   const items = [...events].reverse().map(({ time_ms: time, text }) =>
-    element("li", "", element("time", "", new Date(time).toLocaleString(undefined, format)), element("span", "", text)));
+    element("li", "", element("time", "", clock(time)), element("span", "", text)));
   fill("events", ...(items.length ? items : [element("li", "note", "No events.")]));
 }
 
@@ -175,7 +186,7 @@ function show(snapshot) {
   fill("origin", origin.filter(Boolean).join(" · "));
   showHealth(status.health, status.summary, status.problems);
   showFaults(snapshot.faults, snapshot.paths_hidden);
-  showNodes(status.nodes, snapshot.node_rates);
+  showNodes(status.nodes, snapshot.node_rates, snapshot.roster);
   showGraphs(snapshot.history);
   showLocks(snapshot.locks, snapshot.paths_hidden);
   showSpace(space);
