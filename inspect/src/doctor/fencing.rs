@@ -1,0 +1,55 @@
+//! Checks that a failed node would be taken over.
+
+use std::path::Path;
+
+use cluster::area::Area;
+use cluster::area::person::Fences;
+use cluster::id::Span;
+use fuse_mount::control::client::Daemon;
+
+use super::{Finding, label, text};
+use crate::presence::Node;
+
+const CHECK: &str = "fencing";
+
+/// Judges by the methods that each node has published on the disk. `fence=lease` is not published, so the mount of
+/// `daemon` stands in for all.
+pub(super) async fn check(
+    area: &Area,
+    path: &Path,
+    nodes: &[Node],
+    daemon: Option<&Daemon>,
+) -> anyhow::Result<Vec<Finding>> {
+    let live: Vec<&Node> = nodes.iter().filter(|node| node.is_live()).collect();
+    if live.is_empty() {
+        return Ok(vec![Finding::skipped(CHECK, "Fencing methods are probed at mount, and no node is mounted.")]);
+    }
+    let local = daemon.and_then(|daemon| daemon.fencing().ok()).unwrap_or_default().methods;
+    let trusts_silence = area.policy().await?.policy.silence || local.iter().any(|found| found.method == "silence");
+    let judge = |node: &&Node| {
+        let (name, person) = (label(node), &node.person);
+        let remote: Vec<&&Node> =
+            live.iter().filter(|other| other.id != node.id && !other.person.host.same_boot(&person.host)).collect();
+        let is_shared = |fence| {
+            person.fences.has(fence) && (remote.is_empty() || remote.iter().any(|peer| peer.person.fences.has(fence)))
+        };
+        let methods = [
+            ("reservation", is_shared(Fences::RESERVATION)),
+            ("agent", is_shared(Fences::AGENT)),
+            ("watchdog", person.watchdog > Span(0)),
+            ("silence", trusts_silence),
+        ];
+        let methods: Vec<&str> = methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect();
+        if !methods.is_empty() {
+            return Finding::ok(CHECK, format!("Node {name} is covered by: {}.", methods.join(", ")));
+        }
+        let detail = format!("No other machine can fence node {name}, so its failure would need an operator.");
+        let remedy = format!("Set up a fence agent or a watchdog: lunfs fence set {} METHOD...", text(path));
+        if remote.is_empty() {
+            Finding::warning(CHECK, detail, remedy)
+        } else {
+            Finding::problem(CHECK, detail, remedy)
+        }
+    };
+    Ok(live.iter().map(judge).collect())
+}

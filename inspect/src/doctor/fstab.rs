@@ -1,0 +1,121 @@
+//! Checks that the volume's fstab lines make systemd wait for the network and for a slow takeover.
+
+use std::path::Path;
+use std::process::Command;
+
+use fuse_mount::control::client::Place;
+use serde_json::Value;
+
+use super::Finding;
+use crate::text::escape;
+
+const CHECK: &str = "fstab";
+const TIMEOUT_OPTION: &str = "x-systemd.mount-timeout=";
+/// A fence agent may take 300 s to switch a node off, and as long to confirm it.
+const TIMEOUT_MIN_S: f64 = 600.0;
+/// The units of systemd.time(7), in seconds.
+const UNITS: [(&[&str], f64); 9] = [
+    (&["us", "usec", "µs"], 1e-6),
+    (&["ms", "msec"], 1e-3),
+    (&["", "s", "sec", "second", "seconds"], 1.0),
+    (&["m", "min", "minute", "minutes"], 60.0),
+    (&["h", "hr", "hour", "hours"], 3600.0),
+    (&["d", "day", "days"], 86_400.0),
+    (&["w", "week", "weeks"], 604_800.0),
+    (&["M", "month", "months"], 2_629_800.0),
+    (&["y", "year", "years"], 31_557_600.0),
+];
+
+/// Finds nothing if fstab does not list `device`.
+pub(super) fn check(device: &Path) -> Vec<Finding> {
+    let columns = ["--output", "SOURCE,TARGET,OPTIONS", "--types", "lunfs,fuse.lunfs"];
+    let Ok(listed) = Command::new("findmnt").args(["--fstab", "--json", "--list"]).args(columns).output() else {
+        return vec![Finding::skipped(CHECK, "findmnt cannot be run.")];
+    };
+    let listed: Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
+    let check_line = |line: &Value| {
+        let column = |name| line.get(name).and_then(Value::as_str);
+        let is_ours = match Place::find(Path::new(column("source")?)).ok()? {
+            Place::Mounted(daemon) => daemon.device() == device,
+            Place::Device(path) => path == device,
+        };
+        let (target, options) = (column("target")?, column("options").unwrap_or_default());
+        is_ours.then(|| judge(&escape(target.as_bytes()), options))
+    };
+    listed.get("filesystems").and_then(Value::as_array).into_iter().flatten().filter_map(check_line).flatten().collect()
+}
+
+fn judge(target: &str, options: &str) -> Vec<Finding> {
+    let has = |wanted| options.split(',').any(|option| option == wanted);
+    if has("single") || has("lockproto=lock_nolock") {
+        return vec![Finding::ok(CHECK, format!("{target} is mounted in single-node mode, and waits for no peer."))];
+    }
+    let mut findings = Vec::new();
+    if !has("_netdev") {
+        let detail = format!("The line of {target} lacks _netdev, so the boot may mount it before the network is up.");
+        findings.push(Finding::warning(CHECK, detail, "Add _netdev to its options, and run: systemctl daemon-reload"));
+    }
+    // systemd uses the last value, ignores an invalid one, and takes 0 for no limit.
+    let limit = match options.rsplit(',').find_map(|option| option.strip_prefix(TIMEOUT_OPTION)).and_then(seconds) {
+        None => Some("90 s by default".to_owned()),
+        Some(timeout) => (timeout > 0.0 && timeout < TIMEOUT_MIN_S).then(|| format!("{timeout} s")),
+    };
+    findings.extend(limit.map(|limit| {
+        Finding::warning(
+            CHECK,
+            format!(
+                "systemd aborts the mount and the unmount of {target} after {limit}. Fencing a failed node, or \
+                 stopping the services, can take longer."
+            ),
+            format!("Set {TIMEOUT_OPTION}900 in its options, and run: systemctl daemon-reload"),
+        )
+    }));
+    if findings.is_empty() {
+        findings.push(Finding::ok(CHECK, format!("The mount of {target} waits for the network and a slow takeover.")));
+    }
+    findings
+}
+
+/// Parses a time span, such as `900` or `1h30min`.
+fn seconds(mut span: &str) -> Option<f64> {
+    if span == "infinity" {
+        return Some(f64::INFINITY);
+    }
+    let is_numeric = |character: char| character.is_ascii_digit() || character == '.';
+    let mut total = None;
+    while !span.is_empty() {
+        let (number, rest) =
+            span.split_at_checked(span.find(|character| !is_numeric(character)).unwrap_or(span.len()))?;
+        let (unit, rest) = rest.split_at_checked(rest.find(is_numeric).unwrap_or(rest.len()))?;
+        let (_, factor) = UNITS.iter().find(|(names, _)| names.contains(&unit.trim()))?;
+        (total, span) = (Some(total.unwrap_or(0.0) + number.parse::<f64>().ok()? * factor), rest);
+    }
+    total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict;
+    use super::*;
+
+    #[test]
+    fn the_timeout_is_read_as_systemd_reads_it() {
+        let verdict = |span| judge("/a", &format!("_netdev,{TIMEOUT_OPTION}{span}"))[0].verdict;
+        for span in ["600", "10min", "9m60s", "0.5h", "0", "infinity", "5,x-systemd.mount-timeout=1d"] {
+            assert_eq!(verdict(span), Verdict::Ok, "{span}");
+        }
+        for span in ["599", "900ms", "9min", "", "long", "-900", "1.2.3h", "900ä", "1d,x-systemd.mount-timeout=5"] {
+            assert_eq!(verdict(span), Verdict::Warning, "{span}");
+        }
+        assert_eq!(judge("/a", "single")[0].verdict, Verdict::Ok);
+    }
+
+    #[test]
+    fn no_short_text_panics() {
+        let pieces = ["", "9", ".", "m", "s", " ", "µ", "-"];
+        for number in 0..pieces.len().pow(5) {
+            let span: String = (0..5).map(|place| pieces[number / pieces.len().pow(place) % pieces.len()]).collect();
+            assert!(seconds(&span).is_none_or(|seconds| seconds >= 0.0), "{span}");
+        }
+    }
+}

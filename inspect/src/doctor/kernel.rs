@@ -1,0 +1,83 @@
+//! Checks the kernel features that a mount uses.
+
+use fuse_mount::control::client::Daemon;
+use fuse_mount::mount::{features, mountinfo};
+
+use super::Finding;
+
+const CHECK: &str = "kernel";
+
+pub(super) fn check(daemon: Option<&Daemon>) -> Vec<Finding> {
+    let mut findings = match features::fuse_version() {
+        Ok(version) => fuse(version),
+        Err(error) => {
+            let detail = format!("FUSE is unavailable: {error}.");
+            let remedy =
+                "Run this command as root. Load the module (modprobe fuse), or pass /dev/fuse to the container.";
+            vec![Finding::problem(CHECK, detail, remedy)]
+        }
+    };
+    findings.push(syncfs(daemon));
+    findings.push(match block::check_io_uring() {
+        Ok(()) => Finding::ok(CHECK, "io_uring is available."),
+        Err(error) => Finding::warning(
+            CHECK,
+            format!("io_uring is unavailable, so reads use threads and are slower: {error}."),
+            "Check sysctl kernel.io_uring_disabled and the container's seccomp profile.",
+        ),
+    });
+    let forbids_ptrace = std::fs::read("/proc/sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope == b"3\n");
+    if forbids_ptrace || std::fs::metadata("/proc/self/stack").is_err() {
+        findings.push(Finding::warning(
+            CHECK,
+            "The daemon cannot inspect calling threads. Directories that several nodes change can stall, and a failed \
+             direct write can discard another node's appends.",
+            "Boot with sysctl kernel.yama.ptrace_scope at 2 or less, and a kernel with CONFIG_STACKTRACE.",
+        ));
+    }
+    findings
+}
+
+fn fuse((major, minor): (u32, u32)) -> Vec<Finding> {
+    if (major, minor) < (7, features::FUSE_MINOR_OLDEST) {
+        return vec![Finding::problem(CHECK, format!("FUSE {major}.{minor} is too old."), "Use Linux 5.4 or later.")];
+    }
+    let mappings = if features::supports_shared_mappings(minor) {
+        Finding::ok(CHECK, "Shared mappings (MAP_SHARED) are supported.")
+    } else {
+        Finding::warning(
+            CHECK,
+            "MAP_SHARED fails with ENODEV on a shared mount, which breaks SQLite WAL and LMDB.",
+            "Use Linux 5.14 or later with /proc mounted, or mount with -o single.",
+        )
+    };
+    vec![Finding::ok(CHECK, format!("FUSE {major}.{minor} is supported.")), mappings]
+}
+
+fn syncfs(daemon: Option<&Daemon>) -> Finding {
+    let mounts = mountinfo::read().unwrap_or_default();
+    let mount = daemon.and_then(|daemon| mountinfo::at(&mounts, daemon.mounted_on()));
+    let remedy = if !features::supports_syncfs() {
+        "Use fsync(2) or lunfs sync, or Linux 6.18 or later."
+    } else if mount.is_some_and(|mount| !mount.kind.starts_with("fuseblk")) {
+        "Use fsync(2) or lunfs sync, or mount again with a free loop device and transport=native."
+    } else {
+        return Finding::ok(CHECK, "sync(2) and syncfs(2) wait for the disk.");
+    };
+    Finding::warning(CHECK, "sync(2) and syncfs(2) return without waiting for the disk.", remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Verdict;
+    use super::*;
+
+    #[test]
+    fn older_fuse_versions_are_reported() {
+        let verdicts = |minor| fuse((7, minor)).iter().map(|finding| finding.verdict).collect::<Vec<_>>();
+        assert_eq!(verdicts(27), [Verdict::Problem]);
+        assert_eq!(verdicts(33), [Verdict::Ok, Verdict::Warning]);
+        assert_eq!(verdicts(37), [Verdict::Ok, Verdict::Ok]);
+        assert_eq!(verdicts(44), [Verdict::Ok, Verdict::Ok]);
+    }
+}

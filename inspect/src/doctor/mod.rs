@@ -1,0 +1,147 @@
+//! Checks a volume's environment for common faults.
+
+mod faults;
+mod fencing;
+mod fstab;
+mod identity;
+mod kernel;
+mod multipath;
+mod network;
+mod storage;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context;
+use block::device::BlockDevice;
+use cluster::area::Area;
+use fuse_mount::control::client::Daemon;
+use fuse_mount::control::faults::Faults;
+
+use crate::cluster_area;
+use crate::device;
+use crate::presence::{self, Node};
+use crate::text::escape;
+use crate::volume::Volume;
+
+/// The outcome of a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Verdict {
+    Ok,
+    /// The check could not be made.
+    Skipped,
+    /// A limitation, or a risk that cannot be verified from here.
+    Warning,
+    Problem,
+}
+
+impl Verdict {
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Skipped => "skipped",
+            Self::Warning => "warning",
+            Self::Problem => "problem",
+        }
+    }
+}
+
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Finding {
+    pub check: &'static str,
+    pub verdict: Verdict,
+    pub detail: String,
+    pub remedy: Option<String>,
+    /// The files, blocks and processes that the findings of this check concern.
+    pub items: Vec<String>,
+}
+
+impl Finding {
+    fn ok(check: &'static str, detail: impl Into<String>) -> Self {
+        Self { check, verdict: Verdict::Ok, detail: detail.into(), remedy: None, items: Vec::new() }
+    }
+
+    fn skipped(check: &'static str, detail: impl Into<String>) -> Self {
+        Self { verdict: Verdict::Skipped, ..Self::ok(check, detail) }
+    }
+
+    fn warning(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { verdict: Verdict::Warning, remedy: Some(remedy.into()), ..Self::ok(check, detail) }
+    }
+
+    fn problem(check: &'static str, detail: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { verdict: Verdict::Problem, ..Self::warning(check, detail, remedy) }
+    }
+}
+
+/// A node's name and ID, for output.
+fn label(node: &Node) -> String {
+    format!("{} ({})", escape(node.person.name.as_bytes()), node.id)
+}
+
+fn text(path: &Path) -> String {
+    escape(path.as_os_str().as_encoded_bytes())
+}
+
+/// Checks the volume on the device `path`, which `daemon` serves if it is mounted on this host.
+pub fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Finding>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let examined = examine_cluster(device::open(path)?, path, daemon);
+    let mut findings = runtime.block_on(examined).with_context(|| text(path))?;
+    findings.extend(storage::check(path));
+    findings.extend(fstab::check(path));
+    findings.extend(kernel::check(daemon));
+    Ok(findings)
+}
+
+async fn examine_cluster(
+    device: Arc<dyn BlockDevice>,
+    path: &Path,
+    daemon: Option<&Daemon>,
+) -> anyhow::Result<Vec<Finding>> {
+    Volume::open(Arc::clone(&device)).await?;
+    let area = match cluster_area::find(&device).await {
+        Ok(area) => area,
+        Err(error) => {
+            let is_absent = cluster_area::is_absent(&error);
+            let detail = format!("The volume cannot be shared: {:#}.", anyhow::Error::from(error));
+            let finding = match is_absent {
+                true => Finding::warning("disk", detail, "Mount it with -o single, or run lunfs adopt."),
+                false => Finding::problem("disk", detail, format!("Unmount it and run: lunfs fsck {}", text(path))),
+            };
+            return Ok(std::iter::once(finding)
+                .chain(recorded_faults(&*device, None, &[], path, daemon).await)
+                .collect());
+        }
+    };
+    let (survey, nodes) = presence::observe(&area).await?;
+    let mut findings = recorded_faults(&*device, Some(&area), &nodes, path, daemon).await;
+    findings.extend(network::check(&area, &survey, &nodes).await?);
+    findings.extend(fencing::check(&area, path, &nodes, daemon).await?);
+    findings.extend(identity::check(&nodes));
+    if area.keys().await?.is_rotating() {
+        let detail = "A rotation of the cluster key is incomplete, so the old key is still accepted.";
+        findings.push(Finding::warning("network", detail, format!("Run: lunfs key rotate {}", text(path))));
+    }
+    Ok(findings)
+}
+
+/// A daemon also knows the faults that it could not write to the disk.
+async fn recorded_faults(
+    device: &dyn BlockDevice,
+    area: Option<&Area>,
+    nodes: &[Node],
+    path: &Path,
+    daemon: Option<&Daemon>,
+) -> Vec<Finding> {
+    let found = match daemon.and_then(crate::health::faults::of_daemon) {
+        Some(found) => found,
+        None => {
+            let read = fuse_mount::faults::read(device, area, &presence::live_ids(nodes)).await;
+            read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape)
+        }
+    };
+    faults::check(&found, &text(daemon.map_or(path, Daemon::mounted_on)), &text(path))
+}

@@ -1,0 +1,132 @@
+//! The faults on record, as `lunfs status`, `lunfs doctor` and `lunfs clear` describe them.
+
+use fs_core::attr::Timestamp;
+use fuse_mount::control::client::Daemon;
+use fuse_mount::control::faults::{Faults, Report, Unreadable};
+use fuse_mount::control::loss::Loss;
+use monitor::Health;
+
+use crate::text::{date, escape};
+
+/// A fault in words. They include no paths and no process names, so every client may see them.
+pub(crate) struct Description {
+    pub(crate) health: Health,
+    pub(crate) summary: String,
+    pub(crate) detail: String,
+    pub(crate) remedy: String,
+    /// Programs get errors until the operator acts.
+    pub(crate) is_urgent: bool,
+}
+
+/// The faults that a daemon reports, escaped. `None` if it is of a release that reports none.
+pub fn of_daemon(daemon: &Daemon) -> Option<Faults> {
+    let faults = match daemon.faults() {
+        Ok(faults) => faults,
+        Err(error) if error.is_unknown_command() => return None,
+        Err(error) => Faults::unknown(format!("{:#}", anyhow::Error::from(error))),
+    };
+    Some(faults.escaped(escape))
+}
+
+/// Describes escaped faults. `place` is the mount point or device that the user has named.
+pub(crate) fn describe(faults: &Faults, place: &str, device: &str) -> Vec<Description> {
+    let mut all = Vec::from_iter(faults.is_corrupt.then(|| corruption(faults, device)));
+    for report in &faults.reports {
+        all.extend(report.loss.iter().map(|loss| lost(report, loss, place)));
+        all.extend(report.unreadable.iter().map(|blocks| unreadable(report, blocks, place)));
+    }
+    all.extend(faults.unknown.iter().map(|reason| Description {
+        health: Health::Degraded,
+        summary: "the fault records cannot be read".to_owned(),
+        detail: format!("Corruption and the faults of other nodes may be missing from this report: {reason}."),
+        remedy: "Check the disk and its paths (dmesg), and run lunfs status on another node.".to_owned(),
+        is_urgent: false,
+    }));
+    all
+}
+
+fn corruption(faults: &Faults, device: &str) -> Description {
+    let found = faults.corruption.iter().map(|found| {
+        format!(
+            "{} detected corruption at {}: block {}: {}.",
+            subject(&found.node),
+            time(found.time_s),
+            found.block,
+            found.problem
+        )
+    });
+    let found = found.reduce(|all, next| format!("{all} {next}"));
+    let found = found.unwrap_or_else(|| "A node has detected corruption since the last check.".to_owned());
+    Description {
+        health: Health::Corrupt,
+        summary: "a node has detected corruption".to_owned(),
+        detail: format!("{found} A node that reads a corrupt block withdraws."),
+        remedy: format!("Unmount the volume on all nodes and run: lunfs fsck {device}"),
+        is_urgent: true,
+    }
+}
+
+fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
+    let (node, files) = (subject(&report.node), counted(loss.file_count, "file", "files"));
+    let detail = format!(
+        "{node} lost changes or locks of {files} in a daemon failure or an eviction, at {}.",
+        time(loss.time_s)
+    );
+    if !loss.is_refusing {
+        return Description {
+            health: Health::Degraded,
+            summary: format!("{} has lost changes or locks", lowercase_first(&node)),
+            detail,
+            remedy: format!("Check those files and the programs that used them, then run: lunfs clear {place}"),
+            is_urgent: false,
+        };
+    }
+    let there = if report.is_local { String::new() } else { format!(" on {}", report.node) };
+    let processes = counted(loss.process_count, "process", "processes");
+    Description {
+        health: Health::Degraded,
+        summary: format!("{} refuses changes after a loss", lowercase_first(&node)),
+        detail: format!("{detail} It refuses changes, and those files fail with EIO there."),
+        remedy: format!(
+            "Stop all programs that were using the mount ({processes}), shells too; the refusal then ends, and they can \
+             be started again. To end it while they \
+             run, at the risk that they corrupt their data, run{there}: lunfs clear {}",
+            if report.is_local { place } else { &report.mounted_on }
+        ),
+        is_urgent: true,
+    }
+}
+
+fn unreadable(report: &Report, unreadable: &Unreadable, place: &str) -> Description {
+    let (node, blocks) = (subject(&report.node), counted(unreadable.block_count, "block", "blocks"));
+    Description {
+        health: Health::Degraded,
+        summary: format!("{} cannot read {blocks}", lowercase_first(&node)),
+        detail: format!(
+            "{node} could not read {blocks} of the disk, at {}. Those reads failed with EIO.",
+            time(unreadable.time_s)
+        ),
+        remedy: format!(
+            "Check the disk and its paths on that node (dmesg), restore the affected files from a backup, then run: \
+             lunfs clear {place}"
+        ),
+        is_urgent: false,
+    }
+}
+
+/// A node as the subject of a sentence.
+pub fn subject(node: &str) -> String {
+    if node.is_empty() { "A node".to_owned() } else { format!("Node {node}") }
+}
+
+fn lowercase_first(text: &str) -> String {
+    text.chars().take(1).map(|first| first.to_ascii_lowercase()).chain(text.chars().skip(1)).collect()
+}
+
+fn counted(count: usize, one: &str, several: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { several })
+}
+
+fn time(seconds: u64) -> String {
+    date(Timestamp { sec: i64::try_from(seconds).unwrap_or(0), nsec: 0 }).replace(".000000000", "")
+}

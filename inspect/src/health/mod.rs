@@ -1,0 +1,39 @@
+//! The health rules: the problems of a volume, each with its cause and remedy.
+
+pub mod disk;
+pub mod faults;
+pub mod mount;
+mod roster;
+pub mod services;
+pub mod view;
+
+use fuse_mount::control::faults::Faults;
+use monitor::Health;
+
+/// Something that is wrong with a volume.
+#[non_exhaustive]
+pub struct Problem {
+    pub health: Health,
+    /// A few words for the health line.
+    pub(crate) summary: String,
+    /// Cause, consequence and remedy.
+    pub detail: String,
+}
+
+/// Adds the urgent faults before the other problems, and the rest after them.
+fn add_faults(problems: &mut Vec<Problem>, faults: &Faults, place: &str, device: &str) {
+    let mut urgent = 0;
+    for faults::Description { health, summary, detail, remedy, is_urgent } in faults::describe(faults, place, device) {
+        let index = if is_urgent { urgent } else { problems.len() };
+        problems.insert(index, Problem { health, summary, detail: format!("{detail} {remedy}") });
+        urgent += usize::from(is_urgent);
+    }
+}
+
+pub fn summarize(problems: &[Problem], healthy: &str) -> (Health, String) {
+    match problems {
+        [] => (Health::Healthy, healthy.to_owned()),
+        [only] => (only.health, only.summary.clone()),
+        [worst, rest @ ..] => (worst.health, format!("{} (and {} more)", worst.summary, rest.len())),
+    }
+}

@@ -1,0 +1,197 @@
+//! The health of a volume that is mounted on this host, from the replies of its daemon.
+
+use std::path::Path;
+
+use fuse_mount::control::client::Daemon;
+use fuse_mount::control::faults::Faults;
+use fuse_mount::control::fence::FenceReport;
+use fuse_mount::control::roster::Roster;
+use fuse_mount::control::{ExtendedCommand, NodeState, NodeStatus, Nodes};
+use fuse_mount::mount::mountinfo::Mount;
+use serde_json::Value;
+
+use super::services::Services;
+use super::{Health, Problem, add_faults, faults, roster};
+use crate::text::escape;
+
+/// What a daemon has replied.
+pub struct Replies {
+    pub report: Report,
+    pub services: Services,
+    pub fencing: FenceReport,
+    /// Escaped. `None` from a daemon of release 0.1.0.
+    pub faults: Option<Faults>,
+    /// Escaped. A daemon that prints version 0.1.0 has none.
+    pub roster: Roster,
+}
+
+/// The error says why every access to the mount fails.
+pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
+    if let Ok(Value::String(cause)) = daemon.call_extended(ExtendedCommand::Failure) {
+        return Err(escape(cause.as_bytes()));
+    }
+    // This request never waits for another node, and a daemon that fails to reply does not hide the others.
+    let (report, mut roster) = match roster::nodes_of(daemon) {
+        Ok((nodes, roster)) => (Ok(nodes), roster),
+        Err(error) => (Err(format!("{:#}", anyhow::Error::from(error))), Roster::default()),
+    };
+    // An older daemon does not report on fencing.
+    let fencing = daemon.fencing().unwrap_or_default();
+    let services = Services::of(daemon);
+    roster.standby = services.standby();
+    let faults = report.as_ref().ok().and_then(|_| faults::of_daemon(daemon));
+    Ok(Replies { report, services, fencing, faults, roster })
+}
+
+/// A daemon's reply: its nodes, `None` if the volume has no cluster area, or the text of an error.
+pub type Report = Result<Option<Nodes>, String>;
+
+/// The problems of a mount, and its summary if there are none.
+pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, String) {
+    let Replies { report, services, fencing, faults, roster } = replies;
+    let mut problems = match report {
+        Ok(Some(nodes)) => problems(nodes, place),
+        Ok(None) => Vec::new(),
+        Err(error) => {
+            let summary = "the daemon did not report its status".to_owned();
+            vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
+        }
+    };
+    problems.extend(services.problems(place));
+    problems.extend(roster::problems(roster, place));
+    problems.extend(fencing.problems.iter().map(|detail| Problem {
+        health: Health::Degraded,
+        summary: "fencing is incomplete".to_owned(),
+        detail: escape(detail.as_bytes()),
+    }));
+    if let Some(faults) = faults {
+        add_faults(&mut problems, faults, place, &escape(device.as_os_str().as_encoded_bytes()));
+    }
+    // Corruption lasts until the next unmount, and must not hide what blocks programs now.
+    problems.sort_by_key(|problem| match problem.health {
+        Health::Corrupt => std::cmp::Reverse((Health::Degraded, true)),
+        health => std::cmp::Reverse((health, false)),
+    });
+    let healthy = match report {
+        Ok(Some(nodes)) if !nodes.is_sole => {
+            let count = nodes.nodes.len();
+            format!("{count} node{}{}", if count == 1 { "" } else { "s" }, roster::remark(roster))
+        }
+        _ => "single-node mode".to_owned(),
+    };
+    (problems, healthy)
+}
+
+pub fn hung() -> Problem {
+    let monitor::Status { health, summary, problems, .. } = monitor::Status::unresponsive();
+    let detail = format!("The nodes, services and faults are unknown. {}", problems.concat());
+    Problem { health, summary, detail }
+}
+
+pub fn failure(place: &str, cause: &str) -> Problem {
+    let detail = format!(
+        "Every access to {place} fails, because {cause}. The log has details, and shows whether a new daemon is \
+         about to take over (journalctl -t lunfs). Otherwise unmount the volume and mount it again. For the other nodes, \
+         run lunfs status on one of them."
+    );
+    Problem { health: Health::Failed, summary: "the mount is unusable".to_owned(), detail }
+}
+
+pub fn no_daemon(place: &str, mount: &Mount) -> Problem {
+    if !fuse_mount::daemon::registry::awaits_daemon(mount.fs) {
+        return failure(place, "the daemon has died, or has exited after an eviction");
+    }
+    let detail = format!(
+        "The daemon has died, was evicted or is restarting, and programs that use {place} wait until a new one has \
+         joined the cluster. The log says what delays that (journalctl -t lunfs). To make the programs fail instead, \
+         run: umount -f {place}"
+    );
+    Problem { health: Health::Failed, summary: "the mount waits for a new daemon".to_owned(), detail }
+}
+
+/// The state of a node in JSON, and in text.
+pub const fn state_words(state: NodeState) -> (&'static str, &'static str) {
+    match state {
+        NodeState::Member => ("member", "member"),
+        NodeState::Frozen => ("frozen", "suspended"),
+        NodeState::Leaving => ("leaving", "leaving"),
+        NodeState::Evicted => ("evicted", "evicted"),
+        NodeState::Doubtful => ("in doubt", "unfenced"),
+        NodeState::Recovering => ("recovering", "recovering"),
+    }
+}
+
+/// The problems of a volume that is mounted on `place`, worst first.
+fn problems(nodes: &Nodes, place: &str) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if !nodes.has_lease {
+        problems.push(Problem {
+            health: Health::Suspended,
+            summary: "this node cannot renew its lease".to_owned(),
+            detail: "This node cannot write its disk heartbeat, so all its I/O is blocked. Check the disk and its \
+                     paths (dmesg)."
+                .to_owned(),
+        });
+    }
+    if let Some(by) = &nodes.frozen_by {
+        let by = escape(by.as_bytes());
+        problems.push(Problem {
+            health: Health::Frozen,
+            summary: format!("node {by} ran lunfs freeze"),
+            detail: format!("The volume is frozen by {by}, so writes are blocked. Run lunfs thaw on {by}."),
+        });
+    }
+    problems.extend(nodes.nodes.iter().filter_map(|node| node_problem(node, nodes, place)));
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
+    problems
+}
+
+fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem> {
+    // lunfs evict rejects a name that two nodes have, and accepts the ID.
+    let is_unique = nodes.nodes.iter().filter(|other| other.name == node.name).count() == 1;
+    let name = escape(if is_unique && !node.name.is_empty() { &node.name } else { &node.id }.as_bytes());
+    let (health, state, detail) = match node.state {
+        NodeState::Doubtful => (
+            Health::Blocked,
+            "failed and cannot be fenced",
+            format!(
+                "Node {name} failed and cannot be fenced, so requests for its locks are blocked. Mount the volume on \
+                 it again, or verify that it is powered off and run: lunfs evict {place} {name} --confirm-dead"
+            ),
+        ),
+        NodeState::Evicted => (
+            Health::Degraded,
+            "is being fenced",
+            format!("Node {name} was evicted and is being fenced. Requests for its locks wait until it is recovered."),
+        ),
+        NodeState::Recovering => (
+            Health::Degraded,
+            "is being recovered",
+            format!("Node {name} is fenced. Requests for its locks wait until its journal is replayed."),
+        ),
+        NodeState::Frozen if !node.is_asked => (
+            Health::Degraded,
+            "is suspended",
+            format!("Node {name} cannot renew its lease. Check the disk and its paths on that node (dmesg)."),
+        ),
+        // A node writes five heartbeats to a lease, so this one has missed at least one.
+        NodeState::Member if !node.is_heard && node.silent_ms > u64::from(nodes.lease_ms) * 3 / 10 => (
+            Health::Degraded,
+            "is not responding",
+            format!(
+                "Node {name} is silent on the network and on the disk: its daemon hangs, or its machine is paused or \
+                 off. Requests for its locks wait. It is evicted unless it resumes within dead_after."
+            ),
+        ),
+        NodeState::Member if !node.is_heard => (
+            Health::Degraded,
+            "is unreachable",
+            format!(
+                "Node {name} is unreachable over the network. If its disk heartbeats continue, allow TCP and UDP \
+                 between the nodes on the listed addresses and ports."
+            ),
+        ),
+        NodeState::Member | NodeState::Frozen | NodeState::Leaving => return None,
+    };
+    Some(Problem { health, summary: format!("node {name} {state}"), detail })
+}
