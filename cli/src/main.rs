@@ -5,7 +5,6 @@
 
 mod commands;
 mod concurrently;
-mod disk_state;
 mod output;
 
 fn main() -> std::process::ExitCode {

@@ -10,6 +10,7 @@ use std::io::{self, BufWriter, Write};
 use std::process::ExitCode;
 
 use clap::Args;
+pub(crate) use inspect::text::escape;
 use serde_json::Value;
 
 /// Version of the shape of all JSON output: rises when a field changes its meaning or goes away.
@@ -271,30 +272,6 @@ pub(crate) fn human_bytes(bytes: u64) -> String {
     if tenth == 0 || whole >= 100 { format!("{whole} {name}") } else { format!("{whole}.{tenth} {name}") }
 }
 
-/// `name` with everything that is no printable text escaped, so that a terminal shows it and nothing happens.
-pub(crate) fn escape(name: &[u8]) -> String {
-    let mut text = String::with_capacity(name.len());
-    for chunk in name.utf8_chunks() {
-        for char in chunk.valid().chars() {
-            match char {
-                '\\' => text.push_str("\\\\"),
-                char if char.is_control() || is_invisible(char) => text.extend(char.escape_default()),
-                char => text.push(char),
-            }
-        }
-        for byte in chunk.invalid() {
-            // Writing into a string cannot fail.
-            let _ = write!(text, "\\x{byte:02x}");
-        }
-    }
-    text
-}
-
-/// Characters that change how others are shown.
-const fn is_invisible(char: char) -> bool {
-    matches!(char, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -339,12 +316,6 @@ mod tests {
         let text = printed(false, sample, None);
         let wanted = "block size         4096 (4 KiB)\nroot:\n  address          7\nrows:\n  name    count\n  a       1\n  b\"      2\n";
         assert_eq!(text, wanted);
-    }
-
-    #[test]
-    fn names_with_odd_bytes_cannot_reach_the_terminal() {
-        assert_eq!(escape(b"a\x1b[2J\\\xff\n"), r"a\u{1b}[2J\\\xff\n");
-        assert_eq!(escape("gr\u{fc}n\u{202e}".as_bytes()), "gr\u{fc}n\\u{202e}");
     }
 
     #[test]

@@ -9,10 +9,12 @@ use clap::Args;
 use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::faults::{Cleared, Faults};
 use fuse_mount::mount::{leftover, target};
+use inspect::health::faults;
+use inspect::volume::Volume;
+use inspect::{cluster_area, presence};
 
-use super::debug::volume::Volume;
-use super::{Command, Run, faults};
-use crate::disk_state::{cluster_area, presence};
+use super::status::show_faults;
+use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
 /// The table's entry.
@@ -55,10 +57,10 @@ impl Run for Clear {
         let mut out = Printer::new(self.format);
         match cleared.reports.is_empty() && !out.is_json() {
             true => out.field("cleared", "nothing")?,
-            false => faults::show(&mut out, "cleared", &cleared)?,
+            false => show_faults(&mut out, "cleared", &cleared)?,
         }
         if out.is_json() {
-            faults::show(&mut out, "remaining", &remaining)?;
+            show_faults(&mut out, "remaining", &remaining)?;
         }
         let notes = notes(&cleared, &remaining, &escape(device.as_os_str().as_encoded_bytes()));
         if !notes.is_empty() || out.is_json() {

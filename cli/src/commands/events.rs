@@ -1,20 +1,20 @@
 //! `lunfs events`: the cluster event log.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::Args;
 use cluster::area::ring::Event;
 use fs_core::attr::Timestamp;
-use fuse_mount::control::client::Place;
+use fuse_mount::control::client::{Daemon, Place};
+use fuse_mount::mount::leftover;
+use inspect::cluster_area;
+use inspect::text::date;
 
-use super::debug;
-use super::time::date;
 use super::{Command, Run};
-use crate::disk_state::cluster_area;
 use crate::output::{Format, Printer, Worded, escape};
 
 /// The table's entry.
@@ -22,15 +22,21 @@ pub(crate) const COMMAND: Command = Command::new::<Events>("events");
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Show the cluster event log: joins, leaves, evictions, fencing and recovery
+/// Show the cluster event log: membership, fencing, recovery, faults and services
 ///
 /// Each node logs its events on the shared disk, so they can be read after the node has failed and while the volume is
 /// unmounted. Events are sorted by epoch (the version of the membership). Times are in UTC, by the clock of the node
-/// that logged the event. A node's last events before it fails or unmounts may be missing.
+/// that logged the event. A node's last events before it fails may be missing. Of a service that keeps failing, the log
+/// has the first and the latest events.
+///
+/// If /etc/lunfs/notify exists, each node also runs that program for each event, with the facts in its environment.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
-    /// Mount point or device
-    spec: PathBuf,
+    /// Mount point or device [default: the only mounted volume]
+    spec: Option<PathBuf>,
+    /// Run the event program for a daemon, holding this lock file
+    #[arg(long, hide = true)]
+    notifier: Option<PathBuf>,
     /// Keep printing new events until interrupted; with --json, one object per line for each batch
     #[arg(short, long)]
     follow: bool,
@@ -40,9 +46,14 @@ pub(crate) struct Events {
 
 impl Run for Events {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let device = match Place::find(&self.spec)? {
-            Place::Mounted(daemon) => daemon.device().to_owned(),
-            Place::Device(device) => device,
+        if let Some(lock_file) = &self.notifier {
+            fuse_mount::daemon::events::program::run_for_each_event(lock_file)?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let device = match self.spec.as_deref().map(Place::find).transpose()? {
+            Some(Place::Mounted(daemon)) => daemon.device().to_owned(),
+            Some(Place::Device(device)) => device,
+            None => only_device()?,
         };
         let mut printed = Printed::default();
         let entries = printed.take_new(read(&device)?);
@@ -67,6 +78,17 @@ impl Run for Events {
     }
 }
 
+/// The device of the only volume that is mounted on this host, with or without a daemon.
+fn only_device() -> anyhow::Result<PathBuf> {
+    let served = Daemon::all().into_iter().map(|daemon| daemon.device().to_owned());
+    let mut devices: BTreeSet<PathBuf> = served.chain(leftover::failing().into_iter().map(|it| it.source)).collect();
+    if devices.len() > 1 {
+        let names: Vec<_> = devices.iter().map(|device| escape(device.as_os_str().as_encoded_bytes())).collect();
+        bail!("several volumes are mounted; name one of them: {}", names.join(", "));
+    }
+    devices.pop_first().context("no lunfs volume is mounted on this host; name a device")
+}
+
 /// An event as it is shown. Its texts are escaped.
 pub(super) struct Entry {
     pub(super) time_ms: u64,
@@ -82,7 +104,7 @@ pub(super) struct Entry {
 pub(super) fn read(device: &Path) -> anyhow::Result<Vec<Entry>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (events, beats) = runtime.block_on(async {
-        let opened = debug::device::open(device)?;
+        let opened = inspect::device::open(device)?;
         let area = cluster_area::find(&opened).await.with_context(|| device.display().to_string())?;
         anyhow::Ok((area.events().await?, area.beats().await?))
     })?;
@@ -97,8 +119,11 @@ pub(super) fn read(device: &Path) -> anyhow::Result<Vec<Entry>> {
         let id = event.node.to_string();
         let name = names.get(&id).map(|name| escape(name.as_bytes()));
         let text = escape(reword_earlier(event, &names).as_ref().unwrap_or(&event.text).as_bytes());
-        let key =
-            event.as_join().map_or_else(|| (Some(event.epoch), event.text.clone()), |(_, id)| (None, id.to_owned()));
+        let key = match event.as_join() {
+            _ if is_about_services(event) => (Some(event.at_ms), event.text.clone()),
+            Some((_, id)) => (None, id.to_owned()),
+            None => (Some(event.epoch), event.text.clone()),
+        };
         Entry { time_ms: event.at_ms, epoch: event.epoch, id, name, text, key }
     };
     Ok(distinct(&events).into_iter().map(entry).collect())
@@ -153,14 +178,21 @@ fn names_in(events: &[Event]) -> Names {
     events.iter().filter_map(Event::as_join).map(|(name, id)| (id.to_owned(), name.to_owned())).collect()
 }
 
+/// Only one node logs such an event, and the same text can recur within an epoch.
+fn is_about_services(event: &Event) -> bool {
+    event.text.starts_with("service ") || event.text.ends_with(" in standby")
+}
+
 /// Drops the copies of an event. Membership changes are logged by more than one node, in case one of them fails.
 fn distinct(events: &[Event]) -> Vec<&Event> {
     let (mut joined, mut first_logger, mut last_text) = (HashSet::new(), HashMap::new(), HashMap::new());
-    let mut distinct = Vec::new();
+    let (mut distinct, mut reported) = (Vec::new(), HashSet::new());
     for event in events {
         let key = (event.epoch, event.text.as_str());
         let is_repeated = last_text.insert(event.node, key) == Some(key);
         let is_new = match event.as_join() {
+            // A daemon may repeat the events that its predecessor was writing.
+            _ if is_about_services(event) => reported.insert((event.at_ms, event.text.as_str())),
             Some((_, id)) => joined.insert(id),
             // One node can log the same text again, for example when it is suspended twice.
             None => *first_logger.entry(key).or_insert(event.node) == event.node && !is_repeated,
@@ -174,6 +206,9 @@ fn distinct(events: &[Event]) -> Vec<&Event> {
 
 /// Rewords an event that an earlier release logged: those refer to nodes by ID. Returns `None` for any other event.
 fn reword_earlier(event: &Event, names: &Names) -> Option<String> {
+    if is_about_services(event) {
+        return None;
+    }
     let name = |id: &str| names.get(id).map_or(id, String::as_str).to_owned();
     if let Some((name, id)) = event.as_join() {
         return Some(format!("node {name} joined as {id}"));

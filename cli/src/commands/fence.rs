@@ -14,9 +14,9 @@ use fuse_mount::control::client::{ControlError, Daemon, Place};
 use fuse_mount::control::fence::FenceReport;
 use fuse_mount::member::fence::host_file::{self, HostFile};
 use fuse_mount::member::fence::methods;
+use inspect::cluster_area;
 
-use super::{Command, Run, debug};
-use crate::disk_state::cluster_area;
+use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
 /// The table's entry.
@@ -117,7 +117,7 @@ fn explain(error: ControlError) -> anyhow::Error {
 fn on_disk<T>(device: &Path, writes: bool, work: impl AsyncFnOnce(Area) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let _claim = writes.then(|| Claim::take(device, Sharing::Shared)).transpose()?;
     let opened =
-        if writes { block::open(device, block::OpenOptions::default())? } else { debug::device::open(device)? };
+        if writes { block::open(device, block::OpenOptions::default())? } else { inspect::device::open(device)? };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime
         .block_on(async { work(cluster_area::find(&opened).await?).await })

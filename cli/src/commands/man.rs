@@ -7,8 +7,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use clap::builder::StyledStr;
 use clap_mangen::Man as Page;
-use clap_mangen::roff::{Roff, bold, italic, roman};
+use clap_mangen::roff::{Roff, bold, roman};
 
 use super::{COMMANDS, Command, Run};
 
@@ -92,30 +93,58 @@ fn render(mut command: clap::Command) -> Vec<u8> {
     text
 }
 
-/// The commands below `command`, with the pages that describe them.
+/// The commands below `command`: references to their pages, or else their full descriptions.
 fn commands_section(command: &clap::Command) -> Roff {
     let mut section = Roff::new();
-    let mut commands = command.get_subcommands().filter(|sub| sub.get_name() != "help").peekable();
-    if commands.peek().is_some() {
+    if visible_commands(command).next().is_some() {
         section.control("SH", ["COMMANDS"]);
     }
-    for sub in commands {
-        let mut line = vec![bold(sub.get_name())];
-        for argument in sub.get_positionals() {
-            let name = argument.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
-            let (open, close) = if argument.is_required_set() { ("", "") } else { ("[", "]") };
-            line.extend([roman(format!(" {open}")), italic(name), roman(close)]);
+    for sub in visible_commands(command) {
+        match COMMANDS.iter().find(|entry| command.get_name() == "lunfs" && entry.name == sub.get_name()) {
+            Some(entry) => {
+                let reference = roman(format!(", see {}({SECTION})", page_name(entry)));
+                section.control("TP", []).text([bold(sub.get_name()), reference]);
+                paragraphs(&mut section, sub.get_about());
+            }
+            None => describe(&mut section, sub),
         }
-        if let Some(entry) = COMMANDS.iter().find(|entry| command.get_name() == "lunfs" && entry.name == sub.get_name())
-        {
-            // A page of its own has all the arguments.
-            line.truncate(1);
-            line.push(roman(format!(", see {}({SECTION})", page_name(entry))));
-        }
-        section.control("TP", []).text(line);
-        section.text([roman(sub.get_about().map_or_else(String::new, ToString::to_string))]);
     }
     section
+}
+
+fn visible_commands(command: &clap::Command) -> impl Iterator<Item = &clap::Command> {
+    command.get_subcommands().filter(|sub| sub.get_name() != "help" && !sub.is_hide_set())
+}
+
+/// Adds everything that `--help` says about a subcommand.
+fn describe(section: &mut Roff, command: &clap::Command) {
+    let usage = command.clone().render_usage().to_string();
+    section.control("SS", [command.get_name()]).text([bold(usage.trim_start_matches("Usage: "))]).control("PP", []);
+    paragraphs(section, command.get_long_about().or(command.get_about()));
+    for argument in command.get_arguments().filter(|it| !it.is_hide_set() && it.get_id() != "help") {
+        let short = argument.get_short().filter(|_| argument.get_long().is_some());
+        let short = short.map(|letter| format!("-{letter}, ")).unwrap_or_default();
+        section.control("TP", []).text([bold(format!("{short}{argument}"))]);
+        paragraphs(section, argument.get_long_help().or(argument.get_help()));
+    }
+    if let Some(text) = command.get_after_long_help().or(command.get_after_help()) {
+        paragraphs(section.control("PP", []), Some(text));
+    }
+    visible_commands(command).for_each(|sub| describe(section, sub));
+}
+
+/// Adds help text. A paragraph of several lines, such as a table, keeps its layout.
+fn paragraphs(section: &mut Roff, text: Option<&StyledStr>) {
+    for (index, paragraph) in text.map(ToString::to_string).unwrap_or_default().split("\n\n").enumerate() {
+        if index > 0 {
+            section.control("sp", []);
+        }
+        if paragraph.contains('\n') {
+            section.control("nf", []).text([roman(paragraph)]).control("fi", []);
+        } else {
+            section.text([roman(paragraph)]);
+        }
+    }
 }
 
 /// The page of a command.
@@ -126,6 +155,15 @@ fn page_name(command: &Command) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_has_the_options_of_its_subcommands_and_no_internal_command() {
+        let pages: std::collections::BTreeMap<_, _> = pages().into_iter().collect();
+        let [service, fence] =
+            ["lunfs-service", "lunfs-fence"].map(|name| String::from_utf8_lossy(&pages[name]).replace("\\-", "-"));
+        assert!(service.contains("--failback-delay <DURATION>") && !service.contains("supervise"), "{service}");
+        assert!(fence.contains("no-reservation") && fence.contains("fence_ipmilan"), "{fence}");
+    }
 
     #[test]
     fn every_command_has_a_page_with_its_description() {

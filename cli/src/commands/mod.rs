@@ -14,14 +14,15 @@ mod df;
 mod doctor;
 mod events;
 mod evict;
-mod faults;
 mod fence;
+mod forget;
 mod freeze;
 mod fsck;
 mod grow;
 mod image;
 mod install;
 mod journals;
+mod key;
 mod label;
 mod locks;
 mod man;
@@ -31,15 +32,16 @@ mod mount;
 mod quota;
 mod release;
 mod restart;
+mod scrub;
 mod service;
-mod size;
+mod standby;
 mod status;
 mod sync;
 mod thaw;
-mod time;
 mod top;
 mod trim;
 mod umount;
+mod uuid;
 mod version;
 
 use std::ffi::OsString;
@@ -56,6 +58,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     umount::COMMAND,
     restart::COMMAND,
     fsck::COMMAND,
+    scrub::COMMAND,
     status::COMMAND,
     clear::COMMAND,
     doctor::COMMAND,
@@ -65,10 +68,15 @@ pub(crate) const COMMANDS: &[Command] = &[
     monitor::COMMAND,
     fence::COMMAND,
     evict::COMMAND,
+    forget::COMMAND,
+    key::COMMAND,
     service::COMMAND,
+    standby::COMMAND,
+    standby::UNDO_COMMAND,
     quota::COMMAND,
     install::COMMAND,
     label::COMMAND,
+    uuid::COMMAND,
     journals::COMMAND,
     grow::COMMAND,
     adopt::COMMAND,

@@ -71,7 +71,8 @@ pub(crate) struct Mount {
 }
 
 const OPTIONS_HELP: &str = "\
-Comma-separated mount options.
+Comma-separated mount options. SECONDS may have a unit (7s, 2500ms, 1min). The
+units of SIZE are powers of 1024 (512M, 1.5G, 2GB).
 
 Cluster:
   single             single-node mode; fails if another node has the
@@ -91,12 +92,12 @@ Cluster:
   fence=METHOD       a fencing method for this node, in addition to the
                      volume's policy (see lunfs fence):
     auto             persistent reservations, if the disk supports them
-                     and the volume covers the whole disk (default)
+                     and the volume is alone on its disk (default)
     scsi-pr, nvme    persistent reservations, even if they block other
                      users of the disk
     \"agent:PROGRAM,NAME=VALUE,...\"
                      a fence agent that powers the host off
-    lease            assume that a node is dead after a minute without
+    silence, lease   assume that a node is dead after a minute without
                      heartbeats; UNSAFE: a node that was only paused can
                      corrupt the volume
   watchdog=DEVICE    arm this watchdog; it resets the machine if the node
@@ -140,7 +141,7 @@ Filesystem:
 
 Monitoring:
   metrics=ADDR:PORT  serve the status page, /metrics and /healthz over HTTP
-  metrics_token=FILE show file names on the status page to remote clients
+  metrics_token=FILE show file names on the status page to clients
                      that present the token in FILE
 
 Daemon:

@@ -16,7 +16,7 @@ pub(crate) const COMMAND: Command = Command::new::<Restart>("restart");
 ///
 /// Programs that use the mount wait for about a second. They keep their open files, mappings and file locks, and see no
 /// error. Services of `lunfs service` move to another node first. To upgrade a cluster, install the new release and run
-/// this on one node after the other.
+/// this on one node after the other. The monitor of metrics= is restarted too if its program has been replaced.
 ///
 /// Exit status: 0 if the new daemon serves and nothing was lost, 1 otherwise, 2 for a usage error. If the restart is
 /// refused, the old daemon goes on. Interrupting the command does not cancel the restart.
@@ -32,6 +32,8 @@ impl Run for Restart {
     fn run(self) -> anyhow::Result<ExitCode> {
         let (mounted_on, done) =
             fuse_mount::control::restart::restart(&self.spec).context("cannot restart the daemon")?;
+        // Most mounts have no monitor.
+        super::monitor::companion::upgrade(&mounted_on).ok();
         let mut out = Printer::new(self.format);
         out.field("restarted", escape(mounted_on.as_os_str().as_encoded_bytes()))?;
         out.field("version", done.version)?;

@@ -7,8 +7,9 @@ use anyhow::{Context, bail};
 use clap::Args;
 use fuse_mount::control::client::Place;
 use fuse_mount::control::{Command as Request, Trimmed};
+use fuse_mount::units::size;
 
-use super::{Command, Run, size};
+use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 
 /// The table's entry.

@@ -11,7 +11,7 @@ use crate::output::{Format, Printer};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Version>("version");
 
-/// Print the version and the supported on-disk formats
+/// Print the version, the commit and the supported on-disk formats
 #[derive(Debug, Args)]
 pub(crate) struct Version {
     #[command(flatten)]
@@ -22,6 +22,7 @@ impl Run for Version {
     fn run(self) -> anyhow::Result<ExitCode> {
         let mut out = Printer::new(self.format);
         out.field("version", env!("CARGO_PKG_VERSION"))?;
+        out.field("commit", env!("LUNFS_COMMIT"))?;
         out.field("fs_format_min", superblock::FORMAT_MIN)?;
         out.field("fs_format_max", superblock::FORMAT_MAX)?;
         out.field("lock_protocol", superblock::LOCK_PROTOCOL)?;

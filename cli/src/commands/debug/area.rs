@@ -12,9 +12,9 @@ use cluster::area::survey::{Found, Slot, Survey};
 use cluster::area::{Area, Flaw};
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, SlotSet};
+use inspect::cluster_area::{self, addresses};
 use uuid::Uuid;
 
-use crate::disk_state::cluster_area::{self, addresses};
 use crate::output::{Explained, Printer, escape, human_bytes};
 
 /// Shows the cluster area. Needs no superblock.

@@ -7,9 +7,9 @@ use fs_core::blocks::Blocks;
 use fs_core::error::CorruptKind;
 use fs_core::format::meta::BlockKind;
 use fs_core::format::rgrp::{BlockState, RgrpHeader, RgrpPlace};
+use inspect::volume::Volume;
 
 use super::View;
-use super::volume::Volume;
 
 /// How many blocks are in each state.
 #[derive(Default)]

@@ -8,8 +8,9 @@ use block::device::BlockDevice;
 use fs_core::check::report::{Report, Watch};
 use fs_core::check::rule::{Finding, Severity};
 use fs_core::check::{self, Options};
+use inspect::volume::processors;
 
-use super::{View, processors};
+use super::View;
 use crate::output::{Printer, Worded, escape};
 
 /// Prints findings as they arise.

@@ -7,12 +7,12 @@ use fs_core::attr::{FileKind, Timestamp};
 use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::format::dinode::{self, Dinode, RawDinode, flags};
 use fs_core::format::meta::BlockKind;
+use inspect::text::date;
+use inspect::volume::tree::Tree;
 use zerocopy::FromBytes;
 
-use super::super::time;
 use super::View;
 use super::directory::kind_name;
-use super::tree::Tree;
 use crate::output::{Explained, Printer, escape, human_bytes};
 
 /// Runs of content that are listed unless all are asked for.
@@ -98,7 +98,7 @@ pub(super) fn fields(out: &mut Printer<impl Write>, image: &[u8]) -> std::io::Re
         ("ctime", raw.ctime, raw.ctime_nsec),
     ];
     for (name, sec, nsec) in times {
-        out.field(name, time::date(Timestamp { sec: sec.get(), nsec: nsec.get() }))?;
+        out.field(name, date(Timestamp { sec: sec.get(), nsec: nsec.get() }))?;
     }
     if matches!(kind, Some(FileKind::CharDevice | FileKind::BlockDevice)) {
         out.field("device", format!("{}:{}", raw.major.get(), raw.minor.get()))?;

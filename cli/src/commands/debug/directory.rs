@@ -1,131 +1,21 @@
 //! `debug dir` and `debug path`: names, and the blocks that they stand in.
 
-use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::io::Write;
-use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 
 use anyhow::{Context, bail};
 use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::FileKind;
-use fs_core::blocks::{BlockImage, Blocks};
 use fs_core::dir;
-use fs_core::error::{CorruptKind, FsError};
-use fs_core::format::dinode::{self, DIR_DEPTH_MAX, Dinode};
-use fs_core::format::dirent::{self, Dirents, LEAF_HEADER_BYTES, Leaf};
-use fs_core::format::indirect;
-use fs_core::format::meta::{self, BlockKind};
+use fs_core::error::CorruptKind;
+use fs_core::format::dinode::{DIR_DEPTH_MAX, Dinode};
+use fs_core::format::dirent::{Dirents, Leaf};
+use inspect::volume::DeviceBlocks;
+use inspect::volume::directory::{Area, Areas};
 
 use super::View;
-use super::tree::{Found, Tree};
-use super::volume::DeviceBlocks;
 use crate::output::escape;
-
-/// A block that holds entries.
-pub(crate) struct Area {
-    /// The block.
-    pub(crate) addr: BlockAddr,
-    /// Its header, when it is a leaf; else it is the dinode.
-    pub(super) leaf: Option<Leaf>,
-    /// The slots of the hash table that lead to it.
-    pub(super) slots: Range<usize>,
-    image: BlockImage,
-}
-
-impl Area {
-    /// Its entries.
-    pub(super) fn entries(&self) -> Dirents<'_> {
-        dirent::entries(self.addr, self.bytes())
-    }
-
-    /// The part of the block that holds the entries.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        let first = if self.leaf.is_some() { LEAF_HEADER_BYTES } else { dinode::HEADER_BYTES };
-        self.image.get(first..).unwrap_or_default()
-    }
-}
-
-/// Walks the blocks of a directory that hold entries. Ends on any disk: no leaf is entered twice.
-pub(crate) struct Areas<'a> {
-    blocks: &'a DeviceBlocks,
-    dir: &'a Dinode,
-    /// The dinode, while it is an area itself and was not returned yet.
-    stuffed: Option<BlockImage>,
-    /// The hash table.
-    slots: Vec<Option<BlockAddr>>,
-    /// The next slot to look at, and where to stop.
-    slot: Range<usize>,
-    /// The next leaf of the chain that is walked.
-    next: Option<(BlockAddr, Range<usize>)>,
-    entered: HashSet<BlockAddr>,
-}
-
-impl<'a> Areas<'a> {
-    /// All areas of `dir`, which stands in `image`.
-    pub(crate) async fn new(blocks: &'a DeviceBlocks, dir: &'a Dinode, image: &BlockImage) -> Result<Self, FsError> {
-        let (stuffed, slots) = if dir.is_hashed() {
-            (None, table(blocks, dir, image).await?)
-        } else {
-            (Some(BlockImage::clone(image)), Vec::new())
-        };
-        let slot = 0..slots.len();
-        Ok(Self { blocks, dir, stuffed, slots, slot, next: None, entered: HashSet::new() })
-    }
-
-    /// The next area. After an error the walk can go on with what comes behind it.
-    pub(crate) async fn next(&mut self) -> Result<Option<Area>, FsError> {
-        if let Some(image) = self.stuffed.take() {
-            return Ok(Some(Area { addr: self.dir.ino.addr(), leaf: None, slots: 0..0, image }));
-        }
-        let Some((addr, slots)) = self.next.take().map_or_else(|| self.next_in_table(), |next| Ok(Some(next)))? else {
-            return Ok(None);
-        };
-        if !self.entered.insert(addr) {
-            return Err(CorruptKind::PointerCircle.at(addr));
-        }
-        let image = self.blocks.meta(addr, BlockKind::LEAF).await?;
-        let leaf = Leaf::parse(addr, &image)?;
-        self.next = leaf.next.map(|next| (next, slots.clone()));
-        Ok(Some(Area { addr, leaf: Some(leaf), slots, image }))
-    }
-
-    /// The leaf behind the next slot, and all slots in a row that lead to it.
-    fn next_in_table(&mut self) -> Result<Option<(BlockAddr, Range<usize>)>, FsError> {
-        let Some(start) = self.slot.next() else { return Ok(None) };
-        let leaf = self.slots.get(start).copied().flatten();
-        let same =
-            self.slots.get(self.slot.clone()).unwrap_or_default().iter().take_while(|next| **next == leaf).count();
-        self.slot.start += same;
-        let hole = || CorruptKind::HashTableHole { slot: u32::try_from(start).unwrap_or(u32::MAX) };
-        let leaf = leaf.ok_or_else(|| hole().at(self.dir.ino.addr()))?;
-        Ok(Some((leaf, start..self.slot.start)))
-    }
-}
-
-/// The hash table of `dir`: at most 2¹⁷ slots.
-async fn table(blocks: &DeviceBlocks, dir: &Dinode, image: &BlockImage) -> Result<Vec<Option<BlockAddr>>, FsError> {
-    let len = 1_usize << dir.depth.min(DIR_DEPTH_MAX);
-    let pointers = |block: &BlockImage, first: usize| -> Vec<_> {
-        (0..indirect::count(block, first)).map(|index| indirect::pointer(block, first, index)).collect()
-    };
-    if dir.is_stuffed() {
-        let mut slots = pointers(image, dinode::HEADER_BYTES);
-        slots.truncate(len);
-        return Ok(slots);
-    }
-    let mut slots = Vec::new();
-    let mut tree = Tree::new(blocks, dir, BlockImage::clone(image));
-    while slots.len() < len
-        && let Some(found) = tree.next().await?
-    {
-        if let Found::Content { addr, .. } = found {
-            slots.extend(pointers(&blocks.meta(addr, BlockKind::JOURNALED_DATA).await?, meta::HEADER_BYTES));
-        }
-    }
-    slots.truncate(len);
-    Ok(slots)
-}
 
 impl<W: Write> View<'_, W> {
     pub(super) async fn path(&mut self, path: &OsStr) -> anyhow::Result<()> {

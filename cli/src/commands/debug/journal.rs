@@ -13,9 +13,9 @@ use fs_core::format::meta;
 use fs_core::journal::extents::JournalMap;
 use fs_core::journal::head;
 use fs_core::journal::owner::Owner;
+use inspect::text::date;
 use zerocopy::FromBytes;
 
-use super::super::time;
 use super::View;
 use crate::output::{Explained, Printer, human_bytes};
 
@@ -199,7 +199,7 @@ pub(super) fn header_fields(out: &mut Printer<impl Write>, image: &[u8]) -> std:
     out.field("own_position", raw.blkno.get())?;
     out.field("valid", log::parse_header(image, raw.blkno.get()).is_some())?;
     out.field("written_by", if log::stamp(image).is_some() { "lunfs" } else { "another implementation" })?;
-    out.field("time", time::date(Timestamp { sec: raw.sec.get(), nsec: raw.nsec.get() }))?;
+    out.field("time", date(Timestamp { sec: raw.sec.get(), nsec: raw.nsec.get() }))?;
     out.field("statfs_change", raw.statfs_addr.get())?;
     out.field("local_total", raw.local_total.get())?;
     out.field("local_free", raw.local_free.get())?;

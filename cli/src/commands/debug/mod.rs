@@ -9,10 +9,8 @@ mod area;
 mod bitmap;
 mod block;
 mod check;
-pub(super) mod device;
 mod dinode;
-pub(super) mod directory;
-mod groups;
+mod directory;
 mod hex;
 mod journal;
 mod owner;
@@ -20,8 +18,6 @@ mod rgrp;
 mod sb;
 #[cfg(test)]
 mod tests;
-pub(super) mod tree;
-pub(super) mod volume;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -31,15 +27,11 @@ use ::block::device::BlockDevice;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use fs_core::addr::{BlockAddr, InodeNo};
+use inspect::device;
+use inspect::volume::Volume;
 
-use self::volume::Volume;
 use super::{Command, Run};
 use crate::output::{Format, Printer};
-
-/// As many threads as the machine has processors.
-pub(crate) fn processors() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Debug>("debug");

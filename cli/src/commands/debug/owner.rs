@@ -8,8 +8,9 @@ use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::check::report::{Role, Watch};
 use fs_core::check::rule::Finding;
 use fs_core::check::{self, Options};
+use inspect::volume::processors;
 
-use super::{View, processors};
+use super::View;
 use crate::output::escape;
 
 /// References listed for one block. A consistent volume has one.

@@ -6,10 +6,10 @@ use fs_core::error::CorruptKind;
 use fs_core::format::marker::RawMarker;
 use fs_core::format::superblock::Superblock;
 use fs_core::format::system_files::RawStatfs;
+use inspect::volume::tree::content;
 use zerocopy::FromBytes;
 
 use super::View;
-use super::tree::content;
 use crate::output::{Explained, Printer, Worded, escape, human_bytes};
 
 impl<W: Write> View<'_, W> {

@@ -101,8 +101,7 @@ fn play(place: &Place, steps: &mut Steps, keep: bool) -> anyhow::Result<()> {
     steps.run(&format!("copy a directory tree on {}", name_of(writer)), || {
         tree::generate(&place.source())?;
         copied.copy(&place.source(), "generated")?;
-        let system = copied.copy_some_of_system("system")?;
-        Ok(format!("{} files, {}; system files from {system}", copied.files(), human_bytes(copied.bytes())))
+        Ok(format!("{} files, {}", copied.files(), human_bytes(copied.bytes())))
     })?;
     let compare = |steps: &mut Steps, node: usize| {
         steps.run(&format!("verify the copy on {}", name_of(node)), || {

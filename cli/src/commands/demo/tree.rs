@@ -13,12 +13,6 @@ use rustix::fs::{AtFlags, CWD, Gid, Timespec, Timestamps, Uid};
 
 use super::{content, interrupt};
 
-/// Entries of the system's own files that are copied at most.
-const SYSTEM_ENTRIES_MAX: u64 = 1000;
-/// Bytes of the system's own files that are copied at most.
-const SYSTEM_BYTES_MAX: u64 = 48 << 20;
-/// Folders of the system to copy from: the first that is there.
-const SYSTEM_FOLDERS: [&str; 3] = ["/usr/share", "/usr/lib", "/etc"];
 /// Files of the large folder: enough to give its directory a hash table.
 const MANY: u64 = 1500;
 /// Sizes at which the way in which a file is kept changes, and some others, in bytes.
@@ -90,14 +84,6 @@ pub(super) struct Copied {
     bytes: u64,
 }
 
-/// How much more may be copied.
-struct Budget {
-    entries: u64,
-    bytes: u64,
-    /// Leave out what cannot be read.
-    lenient: bool,
-}
-
 impl Copied {
     /// Copies will go to `mount`.
     pub(super) fn new(mount: PathBuf) -> Self {
@@ -114,41 +100,24 @@ impl Copied {
 
     /// Copies the whole of `from` to `to`.
     pub(super) fn copy(&mut self, from: &Path, to: &str) -> anyhow::Result<()> {
-        self.tree(from, to.as_ref(), &mut Budget { entries: u64::MAX, bytes: u64::MAX, lenient: false })
+        self.tree(from, to.as_ref())
     }
 
-    /// Copies a part of this machine's own files to `to`, and says from where.
-    pub(super) fn copy_some_of_system(&mut self, to: &str) -> anyhow::Result<&'static str> {
-        let Some(from) = SYSTEM_FOLDERS.into_iter().find(|folder| Path::new(folder).is_dir()) else {
-            return Ok("nowhere (no system directory found)");
-        };
-        let mut budget = Budget { entries: SYSTEM_ENTRIES_MAX, bytes: SYSTEM_BYTES_MAX, lenient: true };
-        self.tree(Path::new(from), to.as_ref(), &mut budget)?;
-        Ok(from)
-    }
-
-    fn tree(&mut self, from: &Path, to: &Path, budget: &mut Budget) -> anyhow::Result<()> {
+    fn tree(&mut self, from: &Path, to: &Path) -> anyhow::Result<()> {
         let meta = from.symlink_metadata().with_context(|| format!("cannot stat {}", from.display()))?;
         let made = self.mount.join(to);
         fs::create_dir(&made).with_context(|| format!("cannot create {}", made.display()))?;
-        let mut entries = match fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-            Ok(entries) => entries,
-            Err(_) if budget.lenient => Vec::new(),
-            Err(error) => return Err(error).with_context(|| format!("cannot list {}", from.display())),
-        };
+        let entries = fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        let mut entries = entries.with_context(|| format!("cannot list {}", from.display()))?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            if budget.entries == 0 {
-                break;
-            }
             interrupt::stop_if_asked();
             let (from, to) = (entry.path(), to.join(entry.file_name()));
             let kind = entry.file_type().with_context(|| format!("cannot stat {}", from.display()))?;
             if kind.is_dir() {
-                budget.entries -= 1;
-                self.tree(&from, &to, budget)?;
+                self.tree(&from, &to)?;
             } else if kind.is_file() || kind.is_symlink() {
-                self.file(from, to, budget)?;
+                self.file(from, to)?;
             }
         }
         // Last, because what comes into a folder changes its time.
@@ -157,11 +126,8 @@ impl Copied {
         Ok(())
     }
 
-    fn file(&mut self, from: PathBuf, to: PathBuf, budget: &mut Budget) -> anyhow::Result<()> {
+    fn file(&mut self, from: PathBuf, to: PathBuf) -> anyhow::Result<()> {
         let meta = from.symlink_metadata().with_context(|| format!("cannot stat {}", from.display()))?;
-        if meta.len() > budget.bytes || (budget.lenient && meta.is_file() && File::open(&from).is_err()) {
-            return Ok(());
-        }
         let made = self.mount.join(&to);
         let copy = || {
             if meta.is_symlink() {
@@ -174,8 +140,6 @@ impl Copied {
             dress(&meta, &made)
         };
         copy().with_context(|| format!("cannot copy {} to {}", from.display(), made.display()))?;
-        budget.entries -= 1;
-        budget.bytes -= meta.len();
         self.bytes += meta.len();
         if meta.nlink() > 1 && meta.is_file() {
             self.names.entry((meta.dev(), meta.ino())).or_insert_with(|| to.clone());

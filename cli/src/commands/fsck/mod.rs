@@ -1,6 +1,5 @@
 //! `fsck.lunfs`: the command line, and what each mode does with the result of a check.
 
-mod access;
 pub(super) mod dispatch;
 mod report;
 mod terminal;
@@ -15,8 +14,8 @@ use ::fsck::undo::{self, UndoFile};
 use ::fsck::{Plan, Volume};
 use anyhow::bail;
 use clap::Args;
+use inspect::access::{Access, Busy, Target};
 
-use self::access::{Access, Busy, Target};
 use self::report::{Outcome, Report};
 use self::terminal::Terminal;
 use super::{Command, Run};
@@ -81,6 +80,10 @@ pub(crate) struct Fsck {
     /// Confirm that these nodes, which failed and cannot be fenced, are powered off
     #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
     confirm_dead: Vec<String>,
+    /// Recover a volume whose start was overwritten by accident, as by mkswap or pvcreate. The repair destroys the new
+    /// content; deactivate that on every machine first
+    #[arg(long, conflicts_with = "preen")]
+    ignore_signature: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +110,8 @@ impl Run for Fsck {
         let shows_bar = self.progress.is_some() || !(self.quiet || self.format.json);
         let terminal = Terminal::new(&device, shows_bar, descriptor)?;
         let mut report = Report::new(&device, &self, &terminal);
-        let outcome = Target::inspect(&device).and_then(|target| self.execute(target, &terminal, &mut report));
+        let inspect = if self.ignore_signature { Target::inspect_ignoring_signature } else { Target::inspect };
+        let outcome = inspect(&device).and_then(|target| self.execute(target, &terminal, &mut report));
         Ok(report.finish(outcome))
     }
 }
@@ -124,7 +128,7 @@ impl Fsck {
 
     fn execute(&self, target: Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
         if self.mode() == Mode::No && self.restore.is_none() {
-            return check_only(&target, terminal, report);
+            return check_only(&target, self.ignore_signature, terminal, report);
         }
         self.change(target, terminal, report).or_else(|error| match error.downcast::<Busy>()? {
             busy if self.preen => Ok(Outcome::Skipped(format!("{busy}; not checked"))),
@@ -178,7 +182,10 @@ impl Fsck {
         }
         let check = volume.check(terminal)?;
         report.problems(&check, &volume);
-        let plan = volume.plan(&check, terminal)?;
+        let mut plan = volume.plan(&check, terminal)?;
+        if self.ignore_signature {
+            plan.erase_signatures()?;
+        }
         report.repairs(&plan, &volume);
         let (safe, review) = (plan.actions().count(Risk::Safe), plan.actions().count(Risk::Review));
         let is_corrupt = check.errors + safe + review > 0;
@@ -197,7 +204,12 @@ impl Fsck {
     }
 }
 
-fn check_only(target: &Target, terminal: &Terminal, report: &mut Report<'_>) -> anyhow::Result<Outcome> {
+fn check_only(
+    target: &Target,
+    ignores_signature: bool,
+    terminal: &Terminal,
+    report: &mut Report<'_>,
+) -> anyhow::Result<Outcome> {
     let user = target.user();
     if let Some(busy) = &user {
         report.notice(&format!("{busy}; the result may be stale, and changes in flight can look like corruption"));
@@ -205,7 +217,11 @@ fn check_only(target: &Target, terminal: &Terminal, report: &mut Report<'_>) -> 
     let volume = Volume::open(Arc::clone(target.device()), terminal)?;
     let check = volume.check(terminal)?;
     report.problems(&check, &volume);
-    let plan = if check.errors > 0 && user.is_none() { volume.plan(&check, terminal)? } else { volume.plan_replay() };
+    let mut plan =
+        if check.errors > 0 && user.is_none() { volume.plan(&check, terminal)? } else { volume.plan_replay() };
+    if ignores_signature {
+        plan.erase_signatures()?;
+    }
     report.repairs(&plan, &volume);
     let remedy =
         if user.is_some() { "unmount it on every node and check again" } else { "run fsck.lunfs -y to repair it" };

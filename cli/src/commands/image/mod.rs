@@ -1,19 +1,7 @@
 //! `lunfs image`: a volume's metadata in a compressed file, for bug reports.
-//!
-//! Invariants
-//! * An image holds no file content, no extended attribute value except ACLs, and not the cluster key.
-//! * Every block keeps its address and the verdict on its checksum, so a restored volume has the original's findings.
-//! * An image is untrusted input. Restore validates all of it before the first write.
 
-mod container;
-mod dirents;
-mod replayed;
 mod restore;
 mod save;
-mod scrub;
-mod select;
-#[cfg(test)]
-mod tests;
 
 use std::process::ExitCode;
 

@@ -1,26 +1,21 @@
 //! `lunfs image restore`.
 
 use std::fs::File;
-use std::io::{BufReader, Read, Seek};
+use std::io::{BufReader, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
+use block::device::{BlockDevice, Durability, IoBuf};
 use block::probe;
 use block::vhdx::Kind;
 use clap::Args;
-use cluster::area;
-use cluster::area::pointer::POINTER_BYTES;
-use fs_core::addr::BlockAddr;
-use fs_core::format::superblock::Superblock;
 use fuse_mount::error::MountError;
 use fuse_mount::share::refuse_if_used;
-use uuid::Uuid;
+use inspect::image::{Header, validate, write};
 
-use super::container::{Frame, Header, ImageError, ImageReader};
 use crate::commands::mkfs::target::Target;
 use crate::commands::mkfs::{existing_data, may_overwrite};
 use crate::output::{Explained, Format, Printer, escape, human_bytes};
@@ -112,45 +107,4 @@ impl Restore {
         device.write(0, zeroes, Durability::Durable).await.with_context(|| format!("{name}: cannot clear it"))?;
         Ok(())
     }
-}
-
-/// Reads a whole image.
-fn validate(image: impl Read) -> Result<Header, ImageError> {
-    let mut reader = ImageReader::new(image)?;
-    while reader.next()?.is_some() {}
-    Ok(reader.header())
-}
-
-/// Writes an image to `device`. With `is_blank`, the device reads as zeroes and stays sparse.
-pub(super) async fn write(image: impl Read, device: &dyn BlockDevice, is_blank: bool) -> anyhow::Result<()> {
-    let mut reader = ImageReader::new(image)?;
-    let block_size = reader.header().block_size;
-    while let Some(frame) = reader.next()? {
-        match frame {
-            Frame::Area(mut copy) => {
-                let mut key = [0; 32];
-                key.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
-                area::copy::detach(&mut copy.bytes, &mut copy.pointer, key);
-                put(device, copy.offset_bytes, IoBuf::copied_from(&copy.bytes)).await?;
-                put(device, POINTER_BYTES, IoBuf::copied_from(&copy.pointer)).await?;
-            }
-            Frame::Blocks(mut blocks) => {
-                blocks.retain(|(_, block)| !is_blank || block.iter().any(|byte| *byte != 0));
-                for run in blocks.chunk_by(|(addr, _), (next, _)| BlockAddr(addr.0 + 1) == *next) {
-                    let Some((first, _)) = run.first() else { continue };
-                    if run.iter().any(|(addr, _)| *addr == Superblock::addr(block_size)) {
-                        device.flush().await?;
-                    }
-                    let mut bytes = IoBuf::with_capacity(run.len() * block_size.bytes());
-                    run.iter().for_each(|(_, block)| bytes.extend_from_slice(block));
-                    put(device, first.0 << block_size.shift(), bytes).await?;
-                }
-            }
-        }
-    }
-    Ok(device.flush().await?)
-}
-
-async fn put(device: &dyn BlockDevice, offset_bytes: u64, bytes: IoBuf) -> Result<(), DeviceError> {
-    device.write(offset_bytes, bytes, Durability::Cached).await.map(drop)
 }

@@ -5,8 +5,7 @@ use std::ffi::OsStr;
 use clap::Args;
 use clap::builder::TypedValueParser;
 use fs_core::format::superblock::{FORMAT_MAX, FORMAT_MIN};
-
-use crate::commands::size;
+use fuse_mount::units::size;
 
 /// Options accepted for compatibility with mkfs.gfs2.
 #[derive(Debug, Args)]

@@ -1,6 +1,7 @@
 //! `mkfs.lunfs`, which mkfs(8) calls, and `lunfs mkfs`.
 
 mod gfs2;
+mod ordinary;
 pub(super) mod target;
 
 use std::io::{self, IsTerminal, Write as _};
@@ -18,6 +19,7 @@ use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
 use fuse_mount::error::{MountError, one_line};
 use fuse_mount::share::refuse_if_used;
+use fuse_mount::units::size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mkfs::error::PlanError;
 use mkfs::options::{Identity, Options};
@@ -28,7 +30,7 @@ use uuid::Uuid;
 
 use self::gfs2::Gfs2Options;
 use self::target::Target;
-use super::{Command, Run, size};
+use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 
 /// The table's entry.
@@ -40,9 +42,10 @@ const NAME: &str = "mkfs.lunfs";
 ///
 /// If the device contains a filesystem, a partition table, a VM image or anything else that blkid(8) recognises, the
 /// command asks for confirmation on a terminal and otherwise requires -f. Without blkid, any non-zero data near the start
-/// or the end of the device counts. A mounted volume is never overwritten.
+/// or the end of the device counts. An archive or other ordinary file is protected in the same way. A mounted volume
+/// is never overwritten.
 ///
-/// Sizes are in bytes, or have a suffix K, M, G or T (powers of 1024). All options of mkfs.gfs2 are accepted,
+/// Sizes are in bytes, or have a unit (512M, 1.5G, 2GB: powers of 1024). All options of mkfs.gfs2 are accepted,
 /// but SIZE is not a block count.
 #[derive(Debug, Args)]
 #[command(args_override_self = true)]
@@ -100,7 +103,7 @@ fn block_size(text: &str) -> Result<BlockSize, String> {
     bytes.ok_or_else(|| "the block size must be 512, 1024, 2048 or 4096".to_owned())
 }
 
-fn volume_uuid(text: &str) -> Result<Uuid, String> {
+pub(super) fn volume_uuid(text: &str) -> Result<Uuid, String> {
     match Uuid::try_parse(text) {
         Ok(uuid) if !uuid.is_nil() => Ok(uuid),
         _ => {
@@ -127,8 +130,14 @@ pub(super) fn existing_data(device: &Path, signatures: &[Signature], content: &C
         }
         let checkpoint = vhdx::checkpoint_of(device);
         found.extend(checkpoint.map(|file| format!("the parent disk of the checkpoint {}", file.display())));
+    } else if found.is_empty() {
+        found.extend(ordinary::content(device, can_ask()).map(str::to_owned));
     }
     found
+}
+
+fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 /// Asks for confirmation, or requires `-f`, if any data was `found`.
@@ -137,8 +146,7 @@ pub(super) fn may_overwrite(device: &Path, force: bool, found: &[String]) -> any
         return Ok(());
     }
     let what = format!("{}: contains {}", device.display(), found.join(", "));
-    let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
-    if !asks {
+    if !can_ask() {
         anyhow::bail!("{what}; to overwrite it, add -f");
     }
     eprint!("{what}. Overwrite it? (y, N) ");

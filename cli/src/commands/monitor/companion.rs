@@ -98,6 +98,23 @@ fn end_previous(point: &Path) -> io::Result<()> {
     previous.read(&mut [0]).map(drop)
 }
 
+/// Makes the supervisor start a new server if the program of the running one has been replaced. The port stays open.
+pub(crate) fn upgrade(point: &Path) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let peer = runtime.block_on(tokio::net::UnixStream::connect(socket_of(point)))?.peer_cred()?;
+    // A process in another PID namespace has no ID here.
+    let Some(server) = peer.pid().and_then(rustix::process::Pid::from_raw) else { return Ok(()) };
+    let process = PathBuf::from(format!("/proc/{}", server.as_raw_nonzero()));
+    let status = std::fs::read_to_string(process.join("status"))?;
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap_or_default().trim();
+    let is_supervised = std::fs::read(format!("/proc/{parent}/cmdline"))?.starts_with(b"lunfs\0monitor\0--companion\0");
+    let is_replaced = process.join("exe").read_link()?.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
+    if is_supervised && is_replaced {
+        rustix::process::kill_process(server, rustix::process::Signal::KILL)?;
+    }
+    Ok(())
+}
+
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let began = Instant::now();
     loop {

@@ -1,15 +1,18 @@
 //! Reads a mount for the `monitor` crate, and escapes every name.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use fuse_mount::control::activity::{Activity, Contention};
 use fuse_mount::control::client::{ControlError, Daemon};
 use fuse_mount::control::faults::Faults;
+use fuse_mount::control::roster::Roster;
 use fuse_mount::mount::{mountinfo, target};
+use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};
 
-use crate::commands::{events, faults, status};
+use crate::commands::events;
 use crate::output::escape;
 
 const EVENTS_MAX: usize = 100;
@@ -39,7 +42,7 @@ impl Source for MountSource {
     }
 
     fn status(&self) -> Status {
-        status::of_mount(&self.0)
+        view::of_mount(&self.0)
     }
 
     fn space(&self) -> Option<Space> {
@@ -63,6 +66,18 @@ impl Source for MountSource {
 
     fn faults(&self) -> Option<Faults> {
         faults::of_daemon(&Daemon::at(&self.0)?)
+    }
+
+    fn roster(&self) -> Option<Roster> {
+        view::roster_of_mount(&self.0)
+    }
+
+    fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
+        Daemon::at(&self.0).ok_or("the mount has no daemon")?.readiness().map_err(|error| match error {
+            _ if error.is_unknown_command() => "the daemon is too old for this check; run lunfs restart".to_owned(),
+            ControlError::Refused { message, .. } => message,
+            _ => "the daemon does not respond".to_owned(),
+        })
     }
 
     fn events(&self) -> Option<Vec<Event>> {

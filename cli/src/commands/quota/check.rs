@@ -10,11 +10,11 @@ use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::check::{self, Options};
 use fs_core::quota::{QuotaId, SetQuota};
 use fuse_mount::offline::{self, Access};
+use inspect::volume::processors;
 
 use super::kind_name;
 use super::names::Names;
 use super::source::{place, with_device};
-use crate::commands::debug::processors;
 use crate::output::Printer;
 
 /// A user or group for which the two differ.

@@ -12,10 +12,11 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
 use fuse_mount::offline::Access;
+use fuse_mount::units::size;
 
 use self::names::Names;
 use self::source::Source;
-use super::{Command, Run, size};
+use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
 
 /// The table's entry.
@@ -57,11 +58,11 @@ enum What {
     Set {
         #[command(flatten)]
         whose: Whose,
-        /// Hard limit, such as 10G or 512M, rounded up to whole blocks; 0 means no limit
-        #[arg(long, value_name = "SIZE", value_parser = size::bytes, required_unless_present = "warn")]
+        /// Hard limit, such as 10G or 512M, rounded up to whole blocks; 0 or none removes it
+        #[arg(long, value_name = "SIZE", value_parser = size::bytes_or_none, required_unless_present = "warn")]
         limit: Option<u64>,
-        /// Usage at which the daemon logs a warning; 0 means no warning
-        #[arg(long, value_name = "SIZE", value_parser = size::bytes)]
+        /// Usage at which the daemon logs a warning; 0 or none removes it
+        #[arg(long, value_name = "SIZE", value_parser = size::bytes_or_none)]
         warn: Option<u64>,
     },
     /// Compare the quota file with actual usage (the volume must be unmounted)
@@ -137,6 +138,7 @@ impl QuotaCommand {
                     used_blocks: None,
                 };
                 let set = source.set(id, &change)?;
+                warn_about(&set, source.mode());
                 one(&source, &set, &names, out)?;
                 source.close()?;
             }
@@ -147,6 +149,23 @@ impl QuotaCommand {
             }
         }
         Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// These are not errors: limits may be set before quotas are turned on, and one level before the other.
+fn warn_about(quota: &Quota, mode: Option<Mode>) {
+    let warn = |text| eprintln!("lunfs quota: warning: {text}");
+    if quota.limit_blocks == 0 {
+        return;
+    }
+    if quota.warn_blocks > quota.limit_blocks {
+        warn("the warning level is above the limit, so writes fail without a warning; lower it with --warn");
+    }
+    if quota.limit_blocks == 1 {
+        warn("the limit is a single block; a size without a unit (K, M, G, T) is in bytes");
+    }
+    if matches!(mode, Some(Mode::Off | Mode::Account)) {
+        warn("this mount does not enforce limits; mount the volume with -o quota=on");
     }
 }
 

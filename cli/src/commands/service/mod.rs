@@ -1,41 +1,40 @@
 //! `lunfs service`: defines, lists and moves the services of a volume.
 
+mod apply;
+pub(super) mod client;
+mod file;
 pub(super) mod report;
 mod review;
+mod settings;
+pub(super) mod wait;
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use fuse_mount::control::client::Daemon;
-use fuse_mount::control::{ExtendedCommand, ServiceRequest};
 use fuse_mount::daemon::services::{LAUNCH, SUPERVISE, run_as_supervisor};
-use service::admin::Report;
+use service::admin::{Item, Overview};
 use service::catalog::Change;
-use service::definition::{Address, Definition, Program};
-use service::status::{Cause, Phase};
+use service::definition::Program;
+use service::edit::Edit;
+use service::options::Spec;
 
+use self::apply::Apply;
+use self::settings::{Setting, Settings};
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Service>("service");
 
-/// Covers a slow stop on one node and the start on the next.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// After this time, the command says what it waits for.
-const NOTICE_AFTER: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(50);
-/// A state that no node can leave without help has to last this long, because the nodes report at different times.
-const SETTLE: Duration = Duration::from_millis(500);
-
 /// Keep a program and its floating addresses running on one node
 ///
-/// Services are stored on the volume and run as root, only on nodes that are mounted with -o services. If the owner of
-/// a service fails or unmounts, the available node of highest priority takes over.
+/// Services are stored on the volume, and run only on nodes that are mounted with -o services. If the owner of a
+/// service fails or unmounts, the available node of highest priority takes over.
 #[derive(Debug, Args)]
 pub(crate) struct Service {
     #[command(subcommand)]
@@ -45,7 +44,17 @@ pub(crate) struct Service {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Define a service and start it
-    Add(Add),
+    Add(Box<Add>),
+    /// Change the settings of a service
+    ///
+    /// Only a new program, user, environment or address restarts it. Options that are not given keep their values.
+    Set(Box<Set>),
+    Apply(Apply),
+    /// Print all definitions as a TOML file for 'apply'
+    Export {
+        /// Mount point or device
+        spec: PathBuf,
+    },
     /// List the services and their owners
     List {
         /// Mount point or device
@@ -59,17 +68,22 @@ enum Action {
     Enable(Named),
     /// Stop a service and keep its definition
     Disable(Named),
-    /// Move a service to a node, which keeps the highest priority until the next move
+    /// Move a service to a node, which keeps the highest priority until the next move or 'unmove'
     Move {
         #[command(flatten)]
         service: Named,
         /// Node name, as shown by 'lunfs status'
         node: String,
     },
+    /// Undo 'move': return a service to the available node of highest priority
+    Unmove(Named),
     #[command(name = SUPERVISE, hide = true)]
     Supervise,
     #[command(name = LAUNCH, hide = true)]
-    Launch { program: OsString, arguments: Vec<OsString> },
+    Launch {
+        program: OsString,
+        arguments: Vec<OsString>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -89,45 +103,42 @@ struct Named {
 struct Add {
     #[command(flatten)]
     service: Named,
-    /// Nodes that may run the service, highest priority first [default: all nodes, with equal priority]
-    #[arg(long, value_name = "A,B,...", value_delimiter = ',')]
-    nodes: Vec<String>,
-    /// Floating IPv4 or IPv6 address with its prefix length; may be repeated
-    #[arg(long, value_name = "CIDR")]
-    address: Vec<Address>,
-    /// Stay on the current node when a node of higher priority returns
-    #[arg(long)]
-    no_failback: bool,
-    /// Health check: http://HOST[:PORT][/PATH], tcp://HOST:PORT, or a command for /bin/sh -c
-    #[arg(long, value_name = "URL|COMMAND")]
-    check: Option<String>,
+    #[command(flatten)]
+    settings: Settings,
     /// Add the service although an address or the check looks wrong on this host
     #[arg(long)]
     force: bool,
-    /// systemd unit to start and stop, instead of a command
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("program").args(["unit", "command"])))]
+#[command(override_usage = "lunfs service set [OPTIONS] <SPEC> <NAME> [-- <COMMAND>...]")]
+struct Set {
+    #[command(flatten)]
+    service: Named,
+    #[command(flatten)]
+    settings: Settings,
+    /// Return an option to its default, such as check, address, env or env.NAME; may be repeated
+    #[arg(long, value_name = "OPTION", value_delimiter = ',')]
+    unset: Vec<Setting>,
+    /// Change the service although an address or the check looks wrong on this host
     #[arg(long)]
-    unit: Option<String>,
-    /// Program and arguments, run without a shell and with LUNFS_MOUNT, LUNFS_NODE and LUNFS_SERVICE set
-    #[arg(last = true)]
-    command: Vec<String>,
+    force: bool,
 }
 
 impl Run for Service {
     fn run(self) -> anyhow::Result<ExitCode> {
         match self.action {
-            Action::Add(Add { service, nodes, address, no_failback, check, force, unit, command }) => {
-                let program = unit.map_or(Program::Command(command), Program::Unit);
-                let (name, failback) = (service.name.clone(), !no_failback);
-                let definition = Definition { name, nodes, addresses: address, failback, check, program };
-                definition.validate()?;
-                review::run(&Daemon::of(&service.spec)?, &definition, force)?;
-                service.change(|_| Change::Add(definition))
-            }
+            Action::Add(add) => add.run(),
+            Action::Set(set) => set.run(),
+            Action::Apply(apply) => apply.run(),
+            Action::Export { spec } => export(&spec),
             Action::List { spec, format } => list(&spec, format),
             Action::Rm(service) => service.change(Change::Remove),
             Action::Enable(service) => service.change(Change::Enable),
             Action::Disable(service) => service.change(Change::Disable),
             Action::Move { service, node } => service.change(|name| Change::Move { name, node }),
+            Action::Unmove(service) => service.edit(&Daemon::of(&service.spec)?, &Edit::Unmove(service.name.clone())),
             Action::Supervise => {
                 run_as_supervisor().context("the supervisor must be started by the daemon of a mount")?;
                 Ok(ExitCode::SUCCESS)
@@ -141,87 +152,102 @@ impl Run for Service {
     }
 }
 
-impl Named {
-    fn change(self, change: impl FnOnce(String) -> Change) -> anyhow::Result<ExitCode> {
-        let (daemon, change) = (Daemon::of(&self.spec)?, change(self.name.clone()));
-        daemon
-            .call_extended(ExtendedCommand::Service { request: ServiceRequest::Change(change.clone()) })
-            .map_err(report::explain)?;
-        let (state, node) = match &change {
-            Change::Remove(_) => ("removed", None),
-            Change::Disable(_) => ("disabled", None),
-            Change::Add(_) | Change::Enable(_) | Change::Move { .. } => {
-                let report = self.await_start(&daemon)?;
-                if let Change::Move { node, .. } = &change
-                    && report.node.as_ref() != Some(node)
-                {
-                    let failures = report::failures(&report);
-                    bail!("service {} did not start on {}: {failures}", self.name, escape(node.as_bytes()));
-                }
-                match report::problem(&report, &place(&daemon)) {
-                    Some((_, detail)) if report.phase == Phase::Failed => bail!("{detail}"),
-                    Some((_, detail)) => eprintln!("lunfs service: warning: {detail}"),
-                    None => {}
-                }
-                (report::state(&report), report.node)
-            }
-        };
-        let mut out = Printer::new(self.format);
-        out.field("service", self.name)?;
-        out.field("state", state)?;
-        out.field_if("node", node.map(|node| escape(node.as_bytes())))?;
-        out.finish()
-    }
-
-    /// Waits until the service runs on the right node, until no node can run it, or until its first start
-    /// has failed the health check: every further attempt would take another grace period.
-    fn await_start(&self, daemon: &Daemon) -> anyhow::Result<Report> {
-        let (started, mut progressed, mut has_notified) = (Instant::now(), Instant::now(), false);
-        while started.elapsed() < START_TIMEOUT {
-            let reports = report::fetch(daemon).map_err(report::explain)?;
-            let report = reports.into_iter().find(|report| report.service.definition.name == self.name);
-            let report = report.with_context(|| format!("service {} was removed meanwhile", self.name))?;
-            if !report.is_current || report.target.is_some() || report.node.is_some() {
-                progressed = Instant::now();
-            }
-            let is_placed = report.is_current && report.phase == Phase::Running && report.node == report.target;
-            if is_placed || progressed.elapsed() >= SETTLE {
-                return Ok(report);
-            }
-            let is_starting = report.is_current && matches!(report.phase, Phase::Starting | Phase::Restarting);
-            if let Some(failure) =
-                report.last_failure.filter(|failure| is_starting && failure.cause == Some(Cause::Check))
-            {
-                bail!(
-                    "service {} is not ready: {}. The nodes keep trying; to correct the check, remove the service and \
-                     add it again",
-                    self.name,
-                    report::describe(&failure)
-                );
-            }
-            if is_starting
-                && report.service.definition.check.is_some()
-                && started.elapsed() >= NOTICE_AFTER
-                && !std::mem::replace(&mut has_notified, true)
-            {
-                eprintln!("lunfs service: waiting for the health check of service {} to pass", self.name);
-            }
-            std::thread::sleep(POLL);
-        }
-        bail!("the change is stored, but service {} is not running yet; see 'lunfs status'", self.name)
+impl Add {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let mut spec = settings::blank(&self.service.name);
+        self.settings.apply_to(&mut spec);
+        spec.validate()?;
+        let (daemon, edit) = (Daemon::of(&self.service.spec)?, Edit::Add(Box::new(spec.clone())));
+        review::judge(client::submit(&daemon, &edit, true)??.reviews, &[&spec], &|_| String::new(), self.force)?;
+        self.service.edit(&daemon, &edit)
     }
 }
 
-fn place(daemon: &Daemon) -> String {
-    escape(daemon.mounted_on().as_os_str().as_encoded_bytes())
+impl Set {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let (daemon, name) = (Daemon::of(&self.service.spec)?, &self.service.name);
+        let is_empty = self.settings == Settings::default() && self.unset.is_empty();
+        ensure!(!is_empty, "no option is given; see 'lunfs service set --help'");
+        let overview = fetch_definitions(&daemon)?;
+        let unknown = || format!("no service is called '{}'; see 'lunfs service list'", escape(name.as_bytes()));
+        let old = spec_of(report::find(&overview, name).with_context(unknown)?);
+        let mut new = old.clone();
+        self.unset.iter().for_each(|setting| setting.reset(&mut new));
+        self.settings.apply_to(&mut new);
+        new.validate()?;
+        let checked = if old.definition.check == new.definition.check { vec![] } else { vec![&new] };
+        let edit = Edit::Set { old: Box::new(old), new: Box::new(new.clone()) };
+        review::judge(client::submit(&daemon, &edit, true)??.reviews, &checked, &|_| String::new(), self.force)?;
+        self.service.edit(&daemon, &edit)
+    }
+}
+
+impl Named {
+    fn change(&self, change: impl FnOnce(String) -> Change) -> anyhow::Result<ExitCode> {
+        self.edit(&Daemon::of(&self.spec)?, &Edit::Change(change(self.name.clone())))
+    }
+
+    /// Stores an edit of this service, waits for its effect, and prints the result.
+    fn edit(&self, daemon: &Daemon, edit: &Edit) -> anyhow::Result<ExitCode> {
+        let plan = client::submit(daemon, edit, false)??;
+        let (state, node) = match edit {
+            Edit::Change(Change::Remove(_)) => ("removed", None),
+            Edit::Change(Change::Disable(_)) => ("disabled", None),
+            _ => {
+                let overview = wait::until_placed(daemon, &[&self.name])?;
+                let item = report::find(&overview, &self.name).context("the service was removed meanwhile")?;
+                if let Edit::Change(Change::Move { node, .. }) = edit
+                    && item.report.node.as_ref() != Some(node)
+                {
+                    let failures = report::failures(item).join("; ");
+                    let cause = if failures.is_empty() { "the node is not available" } else { &failures };
+                    let (name, node) = (&self.name, escape(node.as_bytes()));
+                    bail!(
+                        "service {name} did not start on {node}: {cause}. The move stays until 'lunfs service unmove'"
+                    );
+                }
+                wait::report_problems(daemon, &overview, &[&self.name])?;
+                (report::state(&item.report), report::node(&item.report))
+            }
+        };
+        let mut out = Printer::new(self.format);
+        out.field("service", self.name.as_str())?;
+        let effect = plan.effects.iter().find(|(name, _)| *name == self.name && matches!(edit, Edit::Set { .. }));
+        out.field_if("effect", effect.map(|(_, effect)| effect.name()))?;
+        out.field("state", state)?;
+        out.field_if("node", node)?;
+        out.finish()
+    }
+}
+
+fn spec_of(item: &Item) -> Spec {
+    Spec::new(item.report.service.definition.clone(), item.options.clone())
+}
+
+/// Fails if the daemon has withheld the programs.
+fn fetch_definitions(daemon: &Daemon) -> anyhow::Result<Overview> {
+    let overview = client::fetch(daemon)?;
+    let is_withheld = |item: &Item| item.report.service.definition.program == Program::Command(Vec::new());
+    ensure!(!overview.services.iter().any(is_withheld), "only root may read the definitions of services");
+    Ok(overview)
+}
+
+fn export(spec: &Path) -> anyhow::Result<ExitCode> {
+    let overview = fetch_definitions(&Daemon::of(spec)?)?;
+    let services: Vec<_> = overview.services.iter().map(|item| (spec_of(item), item.report.service.enabled)).collect();
+    std::io::stdout().write_all(file::render(&services).as_bytes())?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn list(spec: &Path, format: Format) -> anyhow::Result<ExitCode> {
     let daemon = Daemon::of(spec)?;
-    let reports = report::fetch(&daemon).map_err(report::explain)?;
+    let overview = client::fetch(&daemon)?;
     let mut out = Printer::new(format);
-    report::show_definitions(&mut out, &reports)?;
-    let problems: Vec<_> = reports.iter().filter_map(|report| report::problem(report, &place(&daemon))).collect();
+    report::show_definitions(&mut out, &overview.services)?;
+    if !overview.standby.is_empty() || out.is_json() {
+        out.lines("standby", overview.standby.iter().map(|node| escape(node.as_bytes())))?;
+    }
+    let problems = report::problems(&overview, &report::place(&daemon));
     if !problems.is_empty() || out.is_json() {
         out.lines("problems", problems.into_iter().map(|(_, detail)| detail))?;
     }

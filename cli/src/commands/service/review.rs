@@ -1,33 +1,45 @@
-//! Looks for probable mistakes in a definition before `lunfs service add` stores it.
+//! Looks for probable mistakes in an edit before it is stored.
 
 use std::process::Command;
 
-use anyhow::{Context, ensure};
-use fuse_mount::control::client::Daemon;
-use fuse_mount::control::{ExtendedCommand, ServiceRequest};
+use anyhow::ensure;
 use service::admin::Review;
-use service::definition::{Check, Definition};
-
-use super::report;
+use service::definition::Check;
+use service::options::Spec;
 
 /// Prints the warnings, and fails on an objection. With `force`, objections are warnings too.
-pub(super) fn run(daemon: &Daemon, definition: &Definition, force: bool) -> anyhow::Result<()> {
-    let request = ServiceRequest::Review(definition.clone());
-    let reply = daemon.call_extended(ExtendedCommand::Service { request }).map_err(report::explain)?;
-    let Review { mut objections, mut warnings, is_candidate } =
-        serde_json::from_value(reply).context("cannot parse the reply of the daemon")?;
-    if let Some(Ok(Check::Shell(command))) = definition.check.as_deref().map(str::parse)
-        && let Some(program) = missing_program(&command)
-    {
-        let findings = if is_candidate { &mut objections } else { &mut warnings };
-        findings.push(format!("the program of the check, {program}, is not found on this host; correct --check"));
+///
+/// `checked` are the services with a new check. `label` says where a service is defined.
+pub(super) fn judge(
+    reviews: Vec<(Option<String>, Review)>,
+    checked: &[&Spec],
+    label: &dyn Fn(&str) -> String,
+    force: bool,
+) -> anyhow::Result<()> {
+    let (mut all_objections, mut all_warnings) = (Vec::new(), Vec::new());
+    for (service, Review { mut objections, mut warnings, is_candidate }) in reviews {
+        if let Some(spec) = checked.iter().find(|spec| Some(&spec.definition.name) == service.as_ref())
+            && let Some(Ok(Check::Shell(command))) = spec.definition.check.as_deref().map(str::parse)
+            && !spec.options.env.contains_key("PATH")
+            && let Some(program) = missing_program(&command)
+        {
+            let findings = if is_candidate { &mut objections } else { &mut warnings };
+            findings.push(format!("the program of the check, {program}, is not found on this host; correct --check"));
+        }
+        let label = service.as_deref().map(label).unwrap_or_default();
+        all_objections.extend(objections.iter().map(|objection| format!("{label}{objection}")));
+        all_warnings.extend(warnings.iter().map(|warning| format!("{label}{warning}")));
     }
     if force {
-        warnings.append(&mut objections);
+        all_warnings.append(&mut all_objections);
     }
-    warnings.iter().for_each(|warning| eprintln!("lunfs service: warning: {warning}"));
-    ensure!(objections.is_empty(), "{}. Nothing was changed; --force adds the service anyway", objections.join(". "));
+    all_warnings.iter().for_each(|warning| warn(warning));
+    ensure!(all_objections.is_empty(), "{}. Nothing was changed; --force overrides this", all_objections.join(". "));
     Ok(())
+}
+
+pub(super) fn warn(warning: &str) {
+    eprintln!("lunfs service: warning: {warning}");
 }
 
 /// The first word of a shell command, if it is a plain name that the shell of a service would not find.

@@ -1,0 +1,98 @@
+//! `lunfs key`: rotates the cluster key.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use cluster::area::keys::Keys;
+use fuse_mount::control::ExtendedCommand;
+use fuse_mount::control::client::Place;
+use fuse_mount::error::MountError;
+use fuse_mount::offline::{Access, open_raw};
+use inspect::cluster_area;
+
+use super::{Command, Run};
+use crate::output::{Format, Printer, escape};
+
+/// The table's entry.
+pub(crate) const COMMAND: Command = Command::new::<Key>("key");
+
+/// Rotate the key with which the nodes authenticate each other
+///
+/// The key is stored on the volume, so every copy of the device contains it. Rotate it after a copy has left your control,
+/// or after a machine has lost its access to the disk.
+#[derive(Debug, Args)]
+pub(crate) struct Key {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show how often the key was changed, and whether the last change is complete
+    Show(Volume),
+    /// Replace the key on all nodes, without unmounting
+    ///
+    /// Run it on one node, or on an unmounted volume. When it succeeds, no node accepts the old key. If it fails or its
+    /// node does, the cluster goes on and may accept both keys until the command is repeated.
+    ///
+    /// It is refused while a node runs lunfs 0.1.0. Afterwards that version still mounts the volume, but not together
+    /// with later versions.
+    Rotate(Volume),
+    /// Return to the original key, so that nodes with lunfs 0.1.0 can join again
+    ///
+    /// Every copy that was ever made of the device contains that key.
+    Reset(Volume),
+}
+
+#[derive(Debug, Args)]
+struct Volume {
+    /// Mount point or device
+    spec: PathBuf,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl Run for Key {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let (Action::Show(volume) | Action::Rotate(volume) | Action::Reset(volume)) = &self.action;
+        let (place, name) = (Place::find(&volume.spec)?, || volume.spec.display().to_string());
+        if !matches!(self.action, Action::Show(_)) {
+            change(&place, matches!(self.action, Action::Reset(_))).with_context(name)?;
+        }
+        let keys = match &place {
+            Place::Mounted(daemon) => read(daemon.device()),
+            Place::Device(device) => read(device),
+        };
+        let (keys, mut out) = (keys.with_context(name)?, Printer::new(volume.format));
+        out.field("rotations", keys.rotations())?;
+        out.field("complete", !keys.is_rotating())?;
+        out.field("original_key", keys.is_original())?;
+        out.finish()
+    }
+}
+
+fn read(path: &Path) -> anyhow::Result<Keys> {
+    let device = inspect::device::open(path)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(async { cluster_area::find(&device).await?.keys().await })?)
+}
+
+fn change(place: &Place, reset: bool) -> anyhow::Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can run this command; use sudo");
+    match place {
+        Place::Mounted(daemon) => match daemon.call_extended(ExtendedCommand::RotateKey { reset }) {
+            Err(error) if error.is_unknown_command() => {
+                bail!("the daemon of this mount is too old to change the cluster key; upgrade every node first")
+            }
+            result => Ok(result.map(drop)?),
+        },
+        Place::Device(device) => match open_raw(device, Access::Change) {
+            Err(MountError::InUseElsewhere { nodes }) => {
+                bail!("the volume is mounted on {}; run the command there", escape(nodes.as_bytes()))
+            }
+            opened => Ok(opened?.0.rotate_key(reset)?),
+        },
+    }
+}

@@ -1,0 +1,35 @@
+//! Recognises a file that is not a disk image, such as an archive that was named by mistake.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+const SECTOR_BYTES: u64 = 512;
+const SAMPLE_BYTES: u64 = 4096;
+
+/// Name, offset and magic bytes of formats that blkid(8) does not know.
+const FORMATS: &[(&str, usize, &[u8])] = &[
+    ("a tar archive", 257, b"ustar"),
+    ("a cpio archive", 0, b"07070"),
+    ("a zip archive", 0, b"PK\x03\x04"),
+    ("a 7z archive", 0, b"7z\xbc\xaf"),
+    ("gzip data", 0, b"\x1f\x8b\x08"),
+    ("bzip2 data", 4, b"1AY&SY"),
+    ("xz data", 0, b"\xfd7zXZ"),
+    ("zstd data", 0, b"\x28\xb5\x2f\xfd"),
+    ("an SQLite database", 0, b"SQLite format 3"),
+    ("a program or core dump", 0, b"\x7fELF"),
+    ("a PDF document", 0, b"%PDF-"),
+    ("a media file", 4, b"ftyp"),
+];
+
+/// A phrase to follow "contains". Scripts format images that they have filled with patterns or random bytes, so unknown
+/// data in a file of whole sectors counts only if the operator `can_be_asked`.
+pub(super) fn content(path: &Path, can_be_asked: bool) -> Option<&'static str> {
+    let len_bytes = path.metadata().ok().filter(|metadata| metadata.is_file())?.len();
+    let mut head = Vec::new();
+    File::open(path).ok()?.take(SAMPLE_BYTES).read_to_end(&mut head).ok()?;
+    let known = FORMATS.iter().find(|(_, at, magic)| head.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
+    let is_suspect = head.iter().any(|byte| *byte != 0) && (can_be_asked || !len_bytes.is_multiple_of(SECTOR_BYTES));
+    known.map(|(name, ..)| *name).or(is_suspect.then_some("data that does not look like a disk image"))
+}

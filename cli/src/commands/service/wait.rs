@@ -1,0 +1,90 @@
+//! Waits until a stored edit has taken effect.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use fuse_mount::control::client::Daemon;
+use service::admin::{Item, Overview};
+use service::status::{Cause, Phase};
+
+use super::{client, report, review};
+
+/// Covers a failover, beyond the start and stop timeouts of the services.
+const MARGIN: Duration = Duration::from_secs(60);
+/// A running service gets this long to pass an edited check: two attempts, with their timeouts.
+const NEW_CHECK_TIMEOUT: Duration = Duration::from_secs(11);
+const POLL: Duration = Duration::from_millis(50);
+/// A state that no node can leave without help has to last this long, because the nodes report at different times.
+const SETTLE: Duration = Duration::from_millis(500);
+
+/// Waits for the services called `names`, and for those that run on one node with them. Returns the last state.
+pub(crate) fn until_placed(daemon: &Daemon, names: &[&String]) -> anyhow::Result<Overview> {
+    let mut overview = client::fetch(daemon)?;
+    let named = names.iter().filter_map(|name| report::find(&overview, name));
+    let groups: Vec<usize> = named.map(|item| item.start_order.0).collect();
+    let mut items: Vec<Item> = overview.services.clone();
+    items.retain(|item| groups.contains(&item.start_order.0));
+    items.sort_by_key(|item| item.start_order);
+    let limit: Duration = items.iter().map(|item| item.options.start_timeout() + item.options.stop_timeout()).sum();
+    let deadline = Instant::now() + limit + MARGIN;
+    for item in items.iter().filter(|item| item.report.service.enabled) {
+        overview = until_running(daemon, &item.report.service.definition.name, deadline)?;
+    }
+    Ok(overview)
+}
+
+/// Fails if one of the services called `names` has failed on all nodes or fails an edited check, and prints their other problems.
+pub(super) fn report_problems(daemon: &Daemon, overview: &Overview, names: &[&String]) -> anyhow::Result<()> {
+    for item in names.iter().filter_map(|name| report::find(overview, name)) {
+        match report::problem(item, overview, &report::place(daemon)) {
+            Some((_, detail)) if item.report.phase == Phase::Failed || item.is_unverified => bail!("{detail}"),
+            Some((_, detail)) => review::warn(&detail),
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the service runs on the right node, until no node can run it, or until its first start has failed the
+/// health check: every further attempt would take another start timeout.
+fn until_running(daemon: &Daemon, name: &str, deadline: Instant) -> anyhow::Result<Overview> {
+    let (started, mut progressed, mut notice) = (Instant::now(), Instant::now(), String::new());
+    // A failure that precedes the edit does not count.
+    let mut had_failed = None;
+    while Instant::now() < deadline {
+        let overview = client::fetch(daemon)?;
+        let item = report::find(&overview, name).with_context(|| format!("service {name} was removed meanwhile"))?;
+        let report = &item.report;
+        if !report.is_current || report.target.is_some() || report.node.is_some() {
+            progressed = Instant::now();
+        }
+        let is_placed = report.is_current && report.phase == Phase::Running && report.node == report.target;
+        let awaits_check = item.is_unverified && started.elapsed() < NEW_CHECK_TIMEOUT;
+        if is_placed && !awaits_check || progressed.elapsed() >= SETTLE {
+            return Ok(overview);
+        }
+        let is_starting = report.is_current && matches!(report.phase, Phase::Starting | Phase::Restarting);
+        let failure = report.last_failure.as_ref().filter(|failure| failure.cause == Some(Cause::Check));
+        if is_starting
+            && !*had_failed.get_or_insert(failure.is_some())
+            && let Some(failure) = failure
+        {
+            bail!(
+                "service {name} is not ready: {}. The nodes keep trying; correct the check or --start-timeout with \
+                 'lunfs service set'",
+                report::describe(failure)
+            );
+        }
+        let awaited = if awaits_check || is_starting && report.service.definition.check.is_some() {
+            format!("the health check of service {name} to pass")
+        } else {
+            format!("service {name}, which is {}", report::state(report))
+        };
+        if started.elapsed() >= client::NOTICE_AFTER && notice != awaited {
+            eprintln!("lunfs service: waiting for {awaited}");
+            notice = awaited;
+        }
+        std::thread::sleep(POLL);
+    }
+    bail!("the change is stored, but service {name} is not running yet; see 'lunfs status'")
+}

@@ -1,0 +1,83 @@
+//! `lunfs standby` and `lunfs unstandby`: keep services off a node, and let them return.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use clap::Args;
+use fuse_mount::control::client::Daemon;
+use service::edit::Edit;
+
+use super::service::{client, report, wait};
+use super::{Command, Run};
+use crate::output::{Format, Printer, escape};
+
+/// The table's entry for `standby`.
+pub(crate) const COMMAND: Command = Command::new::<Standby>("standby");
+/// The table's entry for `unstandby`.
+pub(crate) const UNDO_COMMAND: Command = Command::new::<Unstandby>("unstandby");
+
+/// Move all services off a node, and keep them off
+///
+/// The node keeps the volume mounted. It stays in standby across reboots, until 'lunfs unstandby'. A service that no
+/// other node can run stops.
+#[derive(Debug, Args)]
+struct Standby {
+    #[command(flatten)]
+    target: Target,
+    /// Accept a node that is neither mounted nor listed by a service
+    #[arg(long)]
+    force: bool,
+}
+
+/// Let a node run services again after 'lunfs standby'
+#[derive(Debug, Args)]
+struct Unstandby {
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// Mount point or device
+    spec: PathBuf,
+    /// Node name, as shown by 'lunfs status'
+    node: String,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl Run for Standby {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        self.target.set(true, self.force)
+    }
+}
+
+impl Run for Unstandby {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        self.target.set(false, false)
+    }
+}
+
+impl Target {
+    fn set(self, is_standby: bool, force: bool) -> anyhow::Result<ExitCode> {
+        let (daemon, edit) = (Daemon::of(&self.spec)?, Edit::Standby { node: self.node.clone(), is_standby });
+        for (_, review) in client::submit(&daemon, &edit, true)??.reviews {
+            ensure!(force || review.objections.is_empty(), "{}. Nothing was changed", review.objections.join(". "));
+            review.warnings.iter().for_each(|warning| eprintln!("lunfs standby: warning: {warning}"));
+        }
+        let plan = client::submit(&daemon, &edit, false)??;
+        let names: Vec<&String> = plan.effects.iter().map(|(name, _)| name).collect();
+        let overview = wait::until_placed(&daemon, &names)?;
+        let node = escape(self.node.as_bytes());
+        let is_silent = overview.services.iter().any(|item| item.report.unresponsive.contains(&self.node));
+        ensure!(!(is_standby && is_silent), "the change is stored, but node {node} does not reply; see 'lunfs status'");
+        let mut out = Printer::new(self.format);
+        out.field("node", node)?;
+        out.field("standby", is_standby)?;
+        if !overview.services.is_empty() || out.is_json() {
+            report::show_owners(&mut out, &overview.services)?;
+        }
+        out.finish()
+    }
+}
