@@ -12,6 +12,17 @@ groups:
             Requests for its locks are blocked. Mount the volume on it again, or verify that it is powered off and run
             on {{ $labels.instance }}: lunfs evict {{ $labels.mountpoint }} {{ $labels.id }} --confirm-dead
 
+      - alert: LunfsNodeOffline
+        expr: lunfs_node_offline{cause="failed"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.node }} failed and has not returned"
+          description: >-
+            Mount the volume on it again, or if it is retired, run on {{ $labels.instance }}:
+            lunfs forget {{ $labels.mountpoint }} {{ $labels.node }}
+
       - alert: LunfsMountUnusable
         expr: sum without (state) (lunfs_health{state=~"suspended|failed|unknown"}) > 0
         for: 30s
@@ -90,6 +101,14 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }} is not running"
           description: "Run lunfs status {{ $labels.mountpoint }} on {{ $labels.instance }} for the cause."
+
+      - alert: LunfsServiceFlapping
+        expr: increase(lunfs_service_events_total{kind="failed"}[15m]) > 2.5
+        labels:
+          severity: warning
+        annotations:
+          summary: "Service {{ $labels.service }} keeps failing on {{ $labels.instance }}"
+          description: "lunfs events {{ $labels.mountpoint }} gives the causes."
 
       - alert: LunfsRequestStuck
         expr: lunfs_request_longest_wait_seconds > 60
