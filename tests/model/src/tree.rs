@@ -222,13 +222,12 @@ impl Tree {
 
     /// The content of `id` is about to be changed by `user`.
     fn changed(&mut self, user: &User, id: Id) -> &mut Inode {
-        let knows_flags = self.knows_flags();
+        let knows_groups = self.kernel();
         let inode = self.edit(id);
         inode.mtime = None;
         if !user.is_root() {
             inode.drop_privileges();
-            // Behind FUSE the kernel does not ask who is in the group.
-            if knows_flags && !user.is_in(inode.gid) {
+            if knows_groups && !user.is_in(inode.gid) {
                 inode.mode &= !0o2000;
             }
         }

@@ -62,7 +62,7 @@ impl Node {
     async fn mount(world: &Arc<World>, machine: usize) -> Self {
         let process = Process::start(world, machine);
         let cache = Arc::new(Cache::new(Arc::clone(&process)));
-        let sharing = daemon::join(&process, &cache).await.unwrap();
+        let sharing = daemon::join(&process, Arc::<Cache>::clone(&cache)).await.unwrap();
         let mounted = sharing.mount(MountOptions::default(), std::future::pending(), async |_| false).await;
         let fs = mounted.unwrap().unwrap();
         cache.connect(&fs);

@@ -8,10 +8,11 @@ use block::device::BlockDevice;
 use cluster::area::Area;
 use cluster::times::{DeadAfter, Lease};
 use fs_core::error::{FsError, one_line};
-use fs_core::fs::MountOptions;
+use fs_core::fs::{Fs, MountOptions};
+use futures_util::future::BoxFuture;
 use node::runtime::member::Settings;
 use node::runtime::platform::Platform;
-use node::runtime::{Sharing, Terms, unmount};
+use node::runtime::{Host, Sharing, Terms, unmount};
 
 use super::cache::Cache;
 use super::disk::Path;
@@ -22,8 +23,11 @@ use super::process::Process;
 use super::workload::Mount;
 use super::world::World;
 
+/// The life of one daemon. An error is the reason for its exit.
+pub(super) type Daemon = Arc<dyn Fn(Arc<Process>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
 /// Starts a daemon whenever the machine is up and has none.
-pub(super) async fn supervise(world: Arc<World>, machine: usize) {
+pub(super) async fn supervise(world: Arc<World>, machine: usize, daemon: Daemon) {
     loop {
         world.sleep_between(0, if world.chance(70) { 300 * MS } else { 4 * SECOND }).await;
         world.until(50 * MS, || world.machines.lock()[machine].booted_at <= world.now()).await;
@@ -31,15 +35,21 @@ pub(super) async fn supervise(world: Arc<World>, machine: usize) {
             return;
         }
         let process = Process::start(&world, machine);
-        Arc::clone(&process.clock).spawn(async move {
-            if let Err(error) = run(&process).await {
-                tracing::info!("the daemon exits: {error}");
-                process.world.expect_fault(format_args!("process {} failed: {error}", process.pid));
-            }
-            process.kill();
-        });
-        world.until(50 * MS, || world.process(machine).is_none()).await;
+        spawn(Arc::clone(&process), daemon(process));
+        world
+            .until(50 * MS, || world.process(machine).is_none() && world.machines.lock()[machine].mount.is_none())
+            .await;
     }
+}
+
+pub(super) fn spawn(process: Arc<Process>, life: BoxFuture<'static, Result<(), String>>) {
+    Arc::clone(&process.clock).spawn(async move {
+        if let Err(error) = life.await {
+            tracing::info!("the daemon exits: {error}");
+            process.world.expect_fault(format_args!("process {} failed: {error}", process.pid));
+        }
+        process.kill();
+    });
 }
 
 /// Faults excuse only device errors and the loss of the membership.
@@ -52,12 +62,20 @@ pub(super) fn judge(process: &Process, error: &FsError) -> String {
     text
 }
 
-async fn run(process: &Arc<Process>) -> Result<(), String> {
-    let (world, cache) = (&process.world, Arc::new(Cache::new(Arc::clone(process))));
+/// A daemon with the simple model of a host.
+pub(super) async fn run(process: Arc<Process>) -> Result<(), String> {
+    let cache = Arc::new(Cache::new(Arc::clone(&process)));
     *process.cache.lock() = Arc::downgrade(&cache);
     process.begin("joining");
-    let node = join(process, &cache).await?;
+    let node = join(&process, Arc::<Cache>::clone(&cache)).await?;
+    let fs = mount(&process, &node).await?;
+    process.begin("serving");
+    Mount::serve(Arc::clone(&process), Arc::clone(&fs), cache, until_stopped(&process, &node)).await;
+    leave(&process, node, fs).await
+}
 
+pub(super) async fn mount(process: &Arc<Process>, node: &Sharing) -> Result<Arc<Fs>, String> {
+    let world = &process.world;
     process.begin("mounting");
     let options = MountOptions {
         commit_interval: Duration::from_micros(world.plan.commit_interval),
@@ -74,23 +92,25 @@ async fn run(process: &Arc<Process>) -> Result<(), String> {
     let fs = mounted.map_err(|error| judge(process, &error))?.ok_or("the mount was interrupted")?;
     world.count("mounts");
     process.clock.spawn_boxed(Arc::clone(&fs).background());
+    Ok(fs)
+}
 
-    process.begin("serving");
-    let mut expelled = node.expelled();
-    let stop = async {
-        tokio::select! {
-            biased;
-            _ = expelled.wait_for(|expelled| *expelled) => world.count("evictions and withdrawals"),
-            () = process.unmount.notified() => {}
-        }
-        process.begin("waiting for its requests");
-    };
-    Mount::serve(Arc::clone(process), Arc::clone(&fs), cache, stop).await;
+/// Ready when the daemon has to end.
+pub(super) async fn until_stopped(process: &Process, node: &Sharing) {
+    let (world, mut expelled) = (&process.world, node.expelled());
+    tokio::select! {
+        biased;
+        _ = expelled.wait_for(|expelled| *expelled) => world.count("evictions and withdrawals"),
+        () = process.unmount.notified() => {}
+    }
+    process.begin("waiting for its requests");
+}
 
+pub(super) async fn leave(process: &Process, node: Sharing, fs: Arc<Fs>) -> Result<(), String> {
     process.begin("unmounting");
     let unmounted = unmount(&fs, Some(&node)).await.map_err(|error| judge(process, &error));
     if unmounted.is_ok() {
-        world.history.note_clean_unmount(process.pid);
+        process.world.history.note_clean_unmount(process.pid);
     }
     drop(fs);
     process.begin("leaving");
@@ -98,7 +118,7 @@ async fn run(process: &Arc<Process>) -> Result<(), String> {
     unmounted
 }
 
-pub(super) async fn join(process: &Arc<Process>, cache: &Arc<Cache>) -> Result<Sharing, String> {
+pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Host>) -> Result<Sharing, String> {
     let path =
         |counts_flushes| -> Arc<dyn BlockDevice> { Arc::new(Path { process: Arc::clone(process), counts_flushes }) };
     let settings = Settings {
@@ -114,12 +134,7 @@ pub(super) async fn join(process: &Arc<Process>, cache: &Arc<Cache>) -> Result<S
         fencer: Arc::new(Methods(Arc::clone(process))),
         seed: process.world.between(0, u64::MAX - 1),
     };
-    let node = Sharing::start(
-        path(true),
-        settings,
-        platform,
-        Terms { host: Some(Arc::<Cache>::clone(cache)), ..Terms::default() },
-    );
+    let node = Sharing::start(path(true), settings, platform, Terms { host: Some(host), ..Terms::default() });
     node.admitted(std::future::pending()).await.map_err(|error| format!("{error:?}"))?;
     node.set_times(Lease::MIN, DeadAfter::from_ms(process.world.plan.dead_after_ms).unwrap());
     Ok(node)

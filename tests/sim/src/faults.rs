@@ -12,7 +12,7 @@ const FAULTS_FOR: Micros = 16 * SECOND;
 const SETTLE_MAX: Micros = 150 * SECOND;
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub(super) enum Fault {
     None,
     Unmount,
     Kill,
@@ -24,6 +24,7 @@ enum Fault {
     StallDisk,
     FailDisk,
     PowerCut,
+    Blackout,
 }
 
 const FAULTS: [(Fault, u64); 11] = [
@@ -40,10 +41,10 @@ const FAULTS: [(Fault, u64); 11] = [
     (Fault::PowerCut, 2),
 ];
 
-pub(super) async fn direct(world: Arc<World>) {
+pub(super) async fn direct(world: Arc<World>, daemon: daemon::Daemon) {
     tracing::info!(plan = ?world.plan);
     for machine in 0..world.plan.machines {
-        world.spawn(daemon::supervise(Arc::clone(&world), machine));
+        world.spawn(daemon::supervise(Arc::clone(&world), machine, Arc::clone(&daemon)));
     }
     world.sleep_between(SECOND, 3 * SECOND).await;
     let (end, mut repaired_at, mut machine) = (world.now() + FAULTS_FOR, 0, 0);
@@ -56,7 +57,7 @@ pub(super) async fn direct(world: Arc<World>) {
         }
         let (fault, duration) = next_fault(&world);
         repaired_at = repaired_at.max(inject(&world, fault, machine, duration));
-        if matches!(fault, Fault::Pause | Fault::Isolate) && world.plan.scenario != Scenario::Mixed {
+        if matches!(fault, Fault::Pause | Fault::Isolate | Fault::Blackout) && world.plan.scenario != Scenario::Mixed {
             world.sleep(duration).await;
         }
         let strikes_recovery = world.chance(30);
@@ -110,6 +111,9 @@ fn next_fault(world: &World) -> (Fault, Micros) {
             (fault, *world.rng().pick(&[500 * MS, 2 * SECOND, 7 * SECOND]))
         }
         Scenario::Calm => (Fault::Unmount, 0),
+        Scenario::Blackouts => (Fault::Blackout, 6 * SECOND),
+        Scenario::Steady => (Fault::None, 0),
+        Scenario::Kills => (*world.rng().pick(&[Fault::Kill, Fault::None]), 0),
         Scenario::Pauses => (*world.rng().pick(&[Fault::Pause, Fault::Pause, Fault::Kill]), 4 * SECOND),
         Scenario::Partitions => (Fault::Isolate, 8 * SECOND),
         Scenario::DiskErrors => (Fault::FailDisk, 10 * world.plan.disk_latency_max),
@@ -118,7 +122,7 @@ fn next_fault(world: &World) -> (Fault, Micros) {
 }
 
 /// Returns the time at which the fault is over.
-fn inject(world: &Arc<World>, fault: Fault, machine: usize, duration: Micros) -> Micros {
+pub(super) fn inject(world: &Arc<World>, fault: Fault, machine: usize, duration: Micros) -> Micros {
     let count = world.plan.machines;
     let other = world.rng().index(count);
     let (until, process) = (world.now() + duration, world.process(machine));
@@ -149,6 +153,10 @@ fn inject(world: &Arc<World>, fault: Fault, machine: usize, duration: Micros) ->
                 cut(peer, machine);
             }
             return until;
+        }
+        (Fault::Blackout, _) => {
+            inject(world, Fault::Isolate, machine, duration);
+            return inject(world, Fault::StallDisk, machine, duration);
         }
         (Fault::CutLink, _) => {
             world.count("partitions");
@@ -187,7 +195,7 @@ pub(super) fn reboot(world: &World, machine: usize) {
     let machines = if world.plan.fencing == Fencing::SameHost { 0..world.plan.machines } else { machine..machine + 1 };
     let booted_at = world.now() + world.between(200 * MS, 3 * SECOND);
     for machine in machines {
-        world.process(machine).inspect(|process| process.power_off());
+        world.power_off(machine);
         let machine = &mut world.machines.lock()[machine];
         (machine.boot, machine.booted_at) = (machine.boot + 1, booted_at);
     }

@@ -19,7 +19,7 @@ use super::disk::LATE_MAX;
 use super::executor::{MS, SECOND};
 use super::faults;
 use super::network::machine_at;
-use super::process::Process;
+use super::process::{Caches, Process};
 use super::world::Fencing;
 
 const BOOT_GRACE: u64 = 10 * SECOND;
@@ -95,8 +95,9 @@ impl Fencer for Methods {
     fn wait_for_exit(self: Arc<Self>, process: Host) -> BoxFuture<'static, io::Result<bool>> {
         Box::pin(async move {
             let (Some(peer), world) = (self.find(&process), &self.0.world) else { return Ok(true) };
-            world.until(100 * MS, || self.find(&process).is_none()).await;
-            Ok(peer.write_failed_at.lock().is_some_and(|at| at + LATE_MAX > world.now()))
+            world.until(100 * MS, || self.find(&process).is_none() && *peer.caches.lock() != Caches::Guarded).await;
+            Ok(*peer.caches.lock() == Caches::InDoubt
+                || peer.write_failed_at.lock().is_some_and(|at| at + LATE_MAX > world.now()))
         })
     }
 

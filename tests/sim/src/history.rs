@@ -1,7 +1,7 @@
 //! The operations of a run, for each object that they read or change.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
@@ -16,6 +16,12 @@ pub(super) enum Object {
         index: usize,
     },
     Owner {
+        file: usize,
+    },
+    Mode {
+        file: usize,
+    },
+    Size {
         file: usize,
     },
     Xattr {
@@ -40,16 +46,21 @@ struct State {
     objects: BTreeMap<Object, Vec<Operation>>,
     /// See [`linearize::check`].
     loses_after: BTreeMap<Pid, u64>,
+    running: Vec<Weak<Entries>>,
 }
 
 /// An operation that was invoked.
 pub(super) struct Call {
-    pid: Pid,
+    pub(super) pid: Pid,
+    /// See [`Operation::program`].
+    pub(super) program: u32,
     start: u64,
     at: Micros,
     /// Its entries that have no result yet.
-    entries: Vec<(Object, usize)>,
+    entries: Arc<Entries>,
 }
+
+type Entries = Mutex<Vec<(Object, usize)>>;
 
 impl History {
     pub(super) fn new(executor: Arc<Executor>) -> Self {
@@ -78,27 +89,50 @@ impl History {
     pub(super) fn invoke(&self, pid: Pid, changes: &[(Object, Action)]) -> Call {
         let mut state = self.state.lock();
         state.sequence += 1;
-        let mut call = Call { pid, start: state.sequence, at: self.executor.now(), entries: Vec::new() };
+        let call = Call { pid, program: 0, start: state.sequence, at: self.executor.now(), entries: Arc::default() };
+        state.running.retain(|call| call.strong_count() > 0);
+        state.running.push(Arc::downgrade(&call.entries));
         for (object, action) in changes {
             let operations = state.objects.entry(*object).or_default();
-            call.entries.push((*object, operations.len()));
-            operations.push(Operation { pid, start: call.start, end: None, at: call.at, action: *action });
+            call.entries.lock().push((*object, operations.len()));
+            operations.push(Operation { pid, program: 0, start: call.start, end: None, at: call.at, action: *action });
         }
         call
     }
 
+    /// The daemon `next` may execute the running calls of `previous`.
+    pub(super) fn inherit(&self, previous: Pid, next: Pid) {
+        let State { objects, running, .. } = &mut *self.state.lock();
+        for call in running.iter().filter_map(Weak::upgrade) {
+            let mut entries = call.lock();
+            for (object, index) in entries.clone() {
+                let operations = objects.entry(object).or_default();
+                if operations[index].pid == previous {
+                    entries.push((object, operations.len()));
+                    operations.push(Operation { pid: next, ..operations[index] });
+                }
+            }
+        }
+    }
+
+    /// The operation has failed, and must not take effect.
+    pub(super) fn cancel(&self, call: &Call) {
+        let mut state = self.state.lock();
+        for (object, index) in call.entries.lock().drain(..) {
+            state.objects.entry(object).or_default()[index].action = Action::Nothing;
+        }
+    }
+
     /// The operation has returned. `actions` replace the changes that it announced.
     pub(super) fn complete(&self, call: Call, actions: &[(Object, Action)]) {
-        let Call { pid, start, at, entries } = call;
+        self.cancel(&call);
+        let Call { pid, program, start, at, .. } = call;
         tracing::debug!(invoked_us = at, "{actions:?}");
         self.executor.trace(crc32c::crc32c(format!("{actions:?}").as_bytes()).into());
         let state = &mut *self.state.lock();
         state.sequence += 1;
-        for (object, index) in entries {
-            state.objects.entry(object).or_default()[index].action = Action::Nothing;
-        }
         for (object, action) in actions {
-            let operation = Operation { pid, start, end: Some(state.sequence), at, action: *action };
+            let operation = Operation { pid, program, start, end: Some(state.sequence), at, action: *action };
             state.objects.entry(*object).or_default().push(operation);
         }
         state.loses_after.entry(pid).and_modify(|after| *after = start.max(*after));

@@ -14,6 +14,9 @@ mod disk;
 mod executor;
 mod faults;
 mod fencer;
+// `fuse-mount` is not built against the crates with mutants.
+#[cfg(not(mistakes))]
+pub mod fuse;
 mod history;
 mod linearize;
 mod network;
@@ -24,7 +27,9 @@ mod volume;
 mod workload;
 mod world;
 
+use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Command;
 use std::sync::Arc;
 
 pub use contention::{Outcome, Workload, contend};
@@ -47,8 +52,11 @@ pub struct Run {
 /// Runs one seed. It logs through `tracing`, as the nodes do.
 #[must_use]
 pub fn run(seed: u64) -> Run {
-    let world = World::new(seed);
-    world.spawn(faults::direct(Arc::clone(&world)));
+    simulate(&World::new(seed), Arc::new(|process| Box::pin(daemon::run(process))))
+}
+
+fn simulate(world: &Arc<World>, daemon: daemon::Daemon) -> Run {
+    world.spawn(faults::direct(Arc::clone(world), daemon));
     let simulate = || {
         world.executor.run(|| world.is_over())?;
         world.violation().map_or(Ok(()), Err)?;
@@ -62,6 +70,18 @@ pub fn run(seed: u64) -> Run {
     let run = Run { violation: result.err(), digest: world.executor.digest(), counts: world.counts.lock().clone() };
     world.dismantle();
     run
+}
+
+/// The first of a series of seeds: the value of `variable`, or a number that the current commit determines. Each commit
+/// thus tests new seeds, and a failure repeats. Outside a git checkout it is 1.
+#[must_use]
+pub fn first_seed(variable: &str) -> u64 {
+    let git = Command::new("git").args(["rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR")).output();
+    let of_commit = git.ok().and_then(|git| u64::from_str_radix(str::from_utf8(git.stdout.get(..10)?).ok()?, 16).ok());
+    let first = test_kit::seeds::setting(variable, of_commit.unwrap_or(1));
+    // Unlike eprintln!, this is also shown if the test passes.
+    writeln!(std::io::stderr(), "{variable}={first}").ok();
+    first
 }
 
 /// The kind of run that `seed` gives.

@@ -2,6 +2,7 @@
 //!
 //! A change is durable once a node has synced the object, another node has taken its glock, or its own node has
 //! unmounted cleanly. Until then, a failure of its node can return the object to any value since the last durable one.
+//! A program that outlives the failure must then get no further result for what it has lost.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -21,9 +22,14 @@ const STATES_MAX: usize = 1_000_000;
 pub(super) enum Action {
     Nothing,
     Write(u32),
+    /// Writes the value unless the current one is larger.
+    Raise(u32),
+    Add(u32),
     Read(u32),
     /// A read that leaves the glock with its holder.
     Glimpse(u32),
+    /// A glimpse of a value that is no larger than this.
+    AtMost(u32),
     Sync,
     Create {
         name: usize,
@@ -40,6 +46,13 @@ pub(super) enum Action {
         name: usize,
         stamp: u32,
     },
+    /// A lookup that leaves the glock with its holder.
+    Seen {
+        name: usize,
+        stamp: u32,
+    },
+    /// Whether a name exists. This too leaves the glock.
+    Listed(usize, bool),
     Exists(usize),
     List([bool; NAMES]),
 }
@@ -53,6 +66,15 @@ impl Action {
                 value[0] = stamp;
                 true
             }
+            Self::Raise(least) => {
+                value[0] = value[0].max(least);
+                true
+            }
+            Self::Add(more) => {
+                value[0] += more;
+                true
+            }
+            Self::AtMost(most) => value[0] <= most,
             Self::Read(stamp) | Self::Glimpse(stamp) => value[0] == stamp,
             Self::Create { name, stamp } => std::mem::replace(&mut value[name], stamp) == 0,
             Self::Remove(name) => std::mem::take(&mut value[name]) != 0,
@@ -64,24 +86,55 @@ impl Action {
                 value[name] = UNKNOWN;
                 true
             }
-            Self::Lookup { name, stamp } => {
+            Self::Lookup { name, stamp } | Self::Seen { name, stamp } => {
                 let known = std::mem::replace(&mut value[name], stamp);
                 known == stamp || (known == UNKNOWN && stamp != 0)
             }
+            Self::Listed(name, exists) => (value[name] != 0) == exists,
             Self::Exists(name) => value[name] != 0,
             Self::List(names) => value.map(|stamp| stamp != 0) == names,
         };
         is_possible.then_some(value)
     }
 
-    const fn is_change(self) -> bool {
-        matches!(self, Self::Write(_) | Self::Create { .. } | Self::Remove(_) | Self::Rename { .. } | Self::MoveIn(_))
+    /// The name whose state the result reveals or builds on.
+    const fn name(self) -> usize {
+        match self {
+            Self::Create { name, .. }
+            | Self::Remove(name)
+            | Self::Rename { from: name, .. }
+            | Self::MoveIn(name)
+            | Self::Lookup { name, .. }
+            | Self::Seen { name, .. }
+            | Self::Listed(name, _)
+            | Self::Exists(name) => name,
+            _ => 0,
+        }
+    }
+
+    const fn takes_glock(self) -> bool {
+        !matches!(self, Self::Glimpse(_) | Self::AtMost(_) | Self::Seen { .. } | Self::Listed(..))
+    }
+
+    pub(super) const fn is_change(self) -> bool {
+        matches!(
+            self,
+            Self::Write(_)
+                | Self::Raise(_)
+                | Self::Add(_)
+                | Self::Create { .. }
+                | Self::Remove(_)
+                | Self::Rename { .. }
+                | Self::MoveIn(_)
+        )
     }
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Operation {
     pub(super) pid: Pid,
+    /// The program that got the result, if that can outlive the daemon `pid`. Otherwise 0.
+    pub(super) program: u32,
     pub(super) start: u64,
     /// `None`: it has failed or never returned, and may take effect at any later time or never.
     pub(super) end: Option<u64>,
@@ -99,13 +152,26 @@ impl Operation {
 struct State {
     value: Value,
     /// The process with unsynced changes, and the earlier values that its failure can bring back.
-    dirty: Option<(Pid, BTreeSet<Value>)>,
+    dirty: Option<(Pid, BTreeMap<Value, Loss>)>,
+    /// Those that have happened.
+    losses: BTreeSet<Loss>,
 }
+
+impl State {
+    fn has_lost(&self, operation: &Operation) -> bool {
+        self.losses.iter().any(|(loser, names)| *loser == operation.program && names[operation.action.name()])
+    }
+}
+
+/// A program, and for each name whether it loses an acknowledged change.
+type Loss = (u32, [bool; NAMES]);
 
 struct Search<'a> {
     /// In the order of their returns.
     operations: Vec<Operation>,
     loses_after: &'a BTreeMap<Pid, u64>,
+    /// For each process, a change that has returned before this is durable at its failure. That spares many states.
+    durable_before: BTreeMap<Pid, u64>,
     is_done: Vec<bool>,
     seen: HashSet<(Vec<bool>, State)>,
     /// The latest operation that no order could place.
@@ -118,7 +184,14 @@ pub(super) fn check(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) 
     let mut operations: Vec<_> = operations.iter().copied().filter(|it| it.action != Action::Nothing).collect();
     operations.sort_by_key(Operation::deadline);
     let is_done = vec![false; operations.len()];
-    let mut search = Search { operations, loses_after, is_done, seen: HashSet::new(), furthest: 0 };
+    let last_sync = |(&pid, &limit): (&Pid, &u64)| {
+        let syncs = |it: &&Operation| {
+            it.deadline() <= limit && (it.action == Action::Sync || it.pid != pid && it.action.takes_glock())
+        };
+        (pid, operations.iter().filter(syncs).map(|it| it.start).max().unwrap_or(0))
+    };
+    let durable_before = loses_after.iter().map(last_sync).collect();
+    let mut search = Search { operations, loses_after, durable_before, is_done, seen: HashSet::new(), furthest: 0 };
     if search.extend(&State::default()) {
         return Ok(());
     }
@@ -141,6 +214,12 @@ impl Search<'_> {
             .filter(|&index| !self.is_done[index] && self.operations[index].start < deadline);
         let mut steps: Vec<(usize, State)> =
             candidates.flat_map(|index| self.step(state, index).into_iter().map(move |next| (index, next))).collect();
+        if self.is_needed(state.value[0], first) {
+            steps.retain(|(_, next)| next.value == state.value || next.dirty.is_some());
+        }
+        // A program that gets another result has not lost its change.
+        let goes_on = |next: &State| self.remaining(first).any(|it| it.end.is_some() && next.has_lost(&it));
+        steps.retain(|(_, next)| next.losses == state.losses || !goes_on(next));
         let is_free = |(index, next): &(usize, State)| next == state && !self.operations[*index].action.is_change();
         if let Some(free) = steps.iter().position(is_free).filter(|_| state.dirty.is_none()) {
             // Placing a read that changes nothing excludes no order.
@@ -158,28 +237,53 @@ impl Search<'_> {
         })
     }
 
+    fn remaining(&self, first: usize) -> impl Iterator<Item = Operation> {
+        self.operations.iter().zip(&self.is_done).skip(first).filter(|it| !*it.1).map(|it| *it.0)
+    }
+
+    /// Whether a remaining operation reads `stamp`, and none can write it again.
+    fn is_needed(&self, stamp: u32, first: usize) -> bool {
+        let remaining = || self.remaining(first);
+        let restores =
+            |action| matches!(action, Action::Add(_)) || [Action::Write(stamp), Action::Raise(stamp)].contains(&action);
+        remaining().any(|it| it.end.is_some() && [Action::Read(stamp), Action::Glimpse(stamp)].contains(&it.action))
+            && !remaining().any(|it| restores(it.action))
+    }
+
     /// The states in which an operation can leave the object.
     fn step(&self, state: &State, index: usize) -> Vec<State> {
-        let operation @ Operation { pid, action, .. } = self.operations[index];
+        let operation @ Operation { pid, program, action, .. } = self.operations[index];
         let mut before = vec![state.clone()];
         if let Some((owner, earlier)) = state.dirty.as_ref().filter(|(owner, _)| *owner != pid) {
-            if !matches!(action, Action::Glimpse(_)) {
+            if action.takes_glock() {
                 before[0].dirty = None;
             }
             if self.loses_after[owner] < operation.deadline() {
-                before.extend(earlier.iter().map(|value| State { value: *value, dirty: None }));
+                before.extend(earlier.iter().map(|(value, loss)| {
+                    let losses = state.losses.iter().chain([loss]).filter(|loss| loss.0 != 0).copied().collect();
+                    State { value: *value, dirty: None, losses }
+                }));
             }
         }
-        let apply = |State { value: old, mut dirty }| {
+        let apply = |State { value: old, mut dirty, losses }| {
             let value = action.apply(old)?;
             if action == Action::Sync {
                 dirty = None;
-            } else if action.is_change() && self.loses_after[&pid] != u64::MAX {
-                dirty.get_or_insert((pid, BTreeSet::new())).1.insert(old);
+            } else if action.is_change()
+                && self.loses_after[&pid] != u64::MAX
+                && operation.deadline() > self.durable_before[&pid]
+            {
+                let earlier = &mut dirty.get_or_insert((pid, BTreeMap::new())).1;
+                earlier.insert(old, Loss::default());
+                for (restored, (loser, names)) in earlier.iter_mut().filter(|_| program != 0) {
+                    let is_own = |name: usize| old[name] != value[name] || *loser == program && names[name];
+                    (*loser, *names) =
+                        (program, std::array::from_fn(|name| is_own(name) && restored[name] != value[name]));
+                }
             }
-            Some(State { value, dirty })
+            Some(State { value, dirty, losses })
         };
-        before.into_iter().filter_map(apply).collect()
+        before.into_iter().filter(|state| !state.has_lost(&operation)).filter_map(apply).collect()
     }
 }
 
@@ -190,8 +294,14 @@ mod tests {
 
     /// Process 1 fails after `fails_after`; processes 2 and 3 unmount cleanly. An end of 0 is no return.
     fn is_accepted(fails_after: u64, operations: &[(Pid, u64, u64, Action)]) -> bool {
-        let operation =
-            |&(pid, start, end, action)| Operation { pid, start, end: (end > 0).then_some(end), at: 0, action };
+        let operation = |&(pid, start, end, action)| Operation {
+            pid,
+            program: 0,
+            start,
+            end: (end > 0).then_some(end),
+            at: 0,
+            action,
+        };
         let loses_after = BTreeMap::from([(1, fails_after), (2, u64::MAX), (3, u64::MAX)]);
         check(&operations.iter().map(operation).collect::<Vec<_>>(), &loses_after).is_ok()
     }
@@ -212,8 +322,19 @@ mod tests {
     }
 
     #[test]
+    fn a_program_must_not_see_the_loss_of_its_own_write() {
+        let is_accepted = |program| {
+            let write = Operation { pid: 1, program: 7, start: 1, end: Some(2), at: 0, action: Write(5) };
+            let read = Operation { pid: 2, program, start: 3, end: Some(4), at: 0, action: Read(0) };
+            check(&[write, read], &BTreeMap::from([(1, 1), (2, 3)])).is_ok()
+        };
+        assert!(is_accepted(8) && !is_accepted(7));
+    }
+
+    #[test]
     fn two_failures_can_undo_two_writes() {
-        let write = |pid, start, stamp| Operation { pid, start, end: Some(start + 1), at: 0, action: Write(stamp) };
+        let write =
+            |pid, start, stamp| Operation { pid, program: 0, start, end: Some(start + 1), at: 0, action: Write(stamp) };
         let operations = [write(1, 1, 7), write(2, 3, 8), Operation { action: Read(0), ..write(3, 5, 0) }];
         assert_eq!(check(&operations, &BTreeMap::from([(1, 1), (2, 3), (3, 5)])), Ok(()));
     }

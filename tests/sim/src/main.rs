@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use lunfs_sim::{Counts, current_step, run};
+use lunfs_sim::{Counts, current_step, fuse, run};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
@@ -17,6 +17,15 @@ struct Arguments {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Simulate whole mounts: system calls on a model of the kernel, served by the real FUSE handlers
+    #[arg(long)]
+    fuse: bool,
+    /// Switch off steps of cache coherence, as LUNFS_MUTANT does
+    #[arg(long, requires = "fuse", default_value = "")]
+    mutant: String,
+    /// Run only the seeds whose setup, as it is printed, contains all of these words
+    #[arg(long, requires = "fuse", value_delimiter = ',')]
+    only: Vec<String>,
 }
 
 fn write_step(writer: &mut Writer<'_>) -> std::fmt::Result {
@@ -25,8 +34,10 @@ fn write_step(writer: &mut Writer<'_>) -> std::fmt::Result {
 }
 
 fn main() -> ExitCode {
-    let Arguments { seconds, seed: first } = Arguments::parse();
-    lunfs_sim::prepare();
+    let Arguments { seconds, seed: first, fuse, mutant, only } = Arguments::parse();
+    if !fuse {
+        lunfs_sim::prepare();
+    }
     if seconds.is_none() {
         let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
         let timer: fn(&mut Writer<'_>) -> std::fmt::Result = write_step;
@@ -34,13 +45,16 @@ fn main() -> ExitCode {
     }
     let (started, limit) = (Instant::now(), Duration::from_secs(seconds.unwrap_or(0)));
     let (mut counts, mut seeds, mut violations) = (Counts::default(), 0, 0);
-    while seeds == 0 || started.elapsed() < limit {
-        let seed = first.wrapping_add(seeds);
-        let run = run(seed);
+    let describe = |seed| if fuse { format!(" ({:?})", fuse::setup(seed)) } else { String::new() };
+    for seed in (first..).filter(|seed| only.iter().all(|word| describe(*seed).contains(word))) {
+        if seeds > 0 && started.elapsed() >= limit {
+            break;
+        }
+        let run = if fuse { fuse::run(seed, &mutant) } else { run(seed) };
         counts.add(&run.counts);
         seeds += 1;
         if let Some(violation) = run.violation {
-            println!("seed {seed}: {violation}");
+            println!("seed {seed}: {violation}{}", describe(seed));
             violations += 1;
         }
     }

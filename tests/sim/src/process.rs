@@ -23,6 +23,15 @@ const START_UNIX: u64 = 1_700_000_000;
 /// The membership allows clock rates to differ by 1%.
 const DRIFT_PPM_MAX: u64 = 9000;
 
+/// What the kernel may still have of a daemon that has exited.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caches {
+    Empty,
+    /// Its guardian has not finished.
+    Guarded,
+    InDoubt,
+}
+
 pub(super) struct Process {
     pub(super) world: Arc<World>,
     pub(super) pid: Pid,
@@ -45,12 +54,21 @@ pub(super) struct Process {
     pub(super) sees_all: AtomicBool,
     /// For reports of hangs.
     pub(super) doing: Mutex<&'static str>,
+    pub(super) caches: Mutex<Caches>,
+    pub(super) on_kill: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     is_killed: AtomicBool,
     has_power: AtomicBool,
 }
 
 impl Process {
     pub(super) fn start(world: &Arc<World>, machine: usize) -> Arc<Self> {
+        let process = Self::new(world, machine);
+        world.machines.lock()[machine].process = Some(Arc::clone(&process));
+        process
+    }
+
+    /// A process that is not the machine's daemon.
+    pub(super) fn new(world: &Arc<World>, machine: usize) -> Arc<Self> {
         let pid = world.history.new_process();
         let host_number = if world.plan.fencing == Fencing::SameHost { 0 } else { machine };
         let boot = world.machines.lock()[host_number].boot;
@@ -62,7 +80,7 @@ impl Process {
             pid,
         };
         let (offset, drift_ppm) = (world.between(SECOND, 1000 * SECOND), world.between(0, DRIFT_PPM_MAX));
-        let process = Arc::new(Self {
+        Arc::new(Self {
             world: Arc::clone(world),
             pid,
             machine,
@@ -79,11 +97,11 @@ impl Process {
             has_read_all: AtomicBool::new(false),
             sees_all: AtomicBool::new(false),
             doing: Mutex::new("starting"),
+            caches: Mutex::new(Caches::Empty),
+            on_kill: Mutex::default(),
             is_killed: AtomicBool::new(false),
             has_power: AtomicBool::new(true),
-        });
-        world.machines.lock()[machine].process = Some(Arc::clone(&process));
-        process
+        })
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -99,6 +117,7 @@ impl Process {
         if self.is_killed.swap(true, Ordering::Relaxed) {
             return;
         }
+        self.on_kill.lock().take().into_iter().for_each(|on_kill| on_kill());
         self.world.executor.kill(self.pid);
         let process = Arc::clone(self);
         self.world.spawn(async move {
@@ -114,8 +133,10 @@ impl Process {
     }
 
     fn exit(&self) {
-        let exited = self.world.machines.lock()[self.machine].process.take_if(|process| process.pid == self.pid);
-        drop(exited);
+        let is_this = |process: &mut Arc<Self>| process.pid == self.pid;
+        let mut machines = self.world.machines.lock();
+        let exited = (machines[self.machine].process.take_if(is_this), machines[self.machine].mount.take_if(is_this));
+        drop((machines, exited));
     }
 
     pub(super) fn begin(&self, doing: &'static str) {

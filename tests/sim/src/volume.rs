@@ -33,7 +33,7 @@ pub fn prepare() {
 
 pub(super) fn template(has_small_blocks: bool) -> &'static ForkDisk {
     static TEMPLATES: [OnceLock<ForkDisk>; 2] = [const { OnceLock::new() }; 2];
-    TEMPLATES[usize::from(has_small_blocks)].get_or_init(|| pollster::block_on(format(has_small_blocks)))
+    TEMPLATES[usize::from(has_small_blocks)].get_or_init(|| pollster::block_on(format(has_small_blocks, populate)))
 }
 
 struct Stopped;
@@ -48,7 +48,7 @@ impl Env for Stopped {
     }
 }
 
-async fn format(has_small_blocks: bool) -> ForkDisk {
+pub(super) async fn format(has_small_blocks: bool, populate: impl AsyncFnOnce(&Fs)) -> ForkDisk {
     let disk = Arc::new(ForkDisk::new(VOLUME_BYTES));
     let device = || -> Arc<dyn BlockDevice> { Arc::<ForkDisk>::clone(&disk) };
     let options = mkfs::options::Options {
@@ -65,8 +65,14 @@ async fn format(has_small_blocks: bool) -> ForkDisk {
     mkfs::format(&*disk, &plan, &identity, false, &|_| ()).await.unwrap();
     Area::create(device(), Seal { cluster: [7; 16], key: [9; 32] }, Lease::MIN, &[]).await.unwrap();
 
-    let (fs, root) =
-        (Fs::mount(device(), MountOptions::default(), Arc::new(Stopped)).await.unwrap(), Caller::default());
+    let fs = Fs::mount(device(), MountOptions::default(), Arc::new(Stopped)).await.unwrap();
+    populate(&fs).await;
+    fs.unmount().await.unwrap();
+    disk.fork()
+}
+
+async fn populate(fs: &Fs) {
+    let root = Caller::default();
     for name in DIRECTORIES {
         fs.mkdir(fs.root(), name, 0o777, root).await.unwrap();
     }
@@ -75,8 +81,6 @@ async fn format(has_small_blocks: bool) -> ForkDisk {
     }
     let mapped = fs.mknod(fs.root(), MAPPED, 0o100_666, (0, 0), root).await.unwrap().ino;
     fs.write(mapped, 0, vec![0; MAPPED_BYTES], WriteFlags::default(), root).await.unwrap();
-    fs.unmount().await.unwrap();
-    disk.fork()
 }
 
 #[derive(Default)]

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use test_kit::Rng;
+use test_kit::disk::ForkDisk;
 use tokio::sync::Notify;
 
 use super::disk::Disk;
@@ -37,6 +38,12 @@ pub enum Scenario {
     Partitions,
     /// Brief disk errors, whose writes arrive late.
     DiskErrors,
+    /// Kills of daemons, whose mounts outlive them.
+    Kills,
+    /// A machine loses disk and network at once, as with iSCSI, and keeps running.
+    Blackouts,
+    /// Not even unmounts, so caches grow old.
+    Steady,
 }
 
 /// The parameters that a seed fixes for a whole run.
@@ -78,7 +85,7 @@ impl Plan {
     }
 
     pub(super) fn is_calm(&self) -> bool {
-        self.scenario == Scenario::Calm
+        matches!(self.scenario, Scenario::Calm | Scenario::Steady)
     }
 }
 
@@ -106,6 +113,8 @@ pub(super) struct Machine {
     pub(super) booted_at: Micros,
     /// Present until the process has exited.
     pub(super) process: Option<Arc<Process>>,
+    /// The kernel and the programs of a mount that outlives its daemons.
+    pub(super) mount: Option<Arc<Process>>,
     pub(super) disk_stalls_until: Micros,
     pub(super) disk_fails_until: Micros,
     /// For each machine, until when nothing from this one reaches it.
@@ -144,10 +153,15 @@ impl World {
         Self::of(plan, rng)
     }
 
-    fn of(plan: Plan, mut rng: Rng) -> Arc<Self> {
+    fn of(plan: Plan, rng: Rng) -> Arc<Self> {
+        Self::on(volume::template(plan.has_small_blocks), plan, rng)
+    }
+
+    /// A run that starts with a copy of `volume`.
+    pub(super) fn on(volume: &ForkDisk, plan: Plan, mut rng: Rng) -> Arc<Self> {
         let executor = Executor::new(rng.fork());
         Arc::new(Self {
-            disk: Disk::new(volume::template(plan.has_small_blocks)),
+            disk: Disk::new(volume),
             history: History::new(Arc::clone(&executor)),
             machines: Mutex::new((0..plan.machines).map(|_| Machine::default()).collect()),
             lock_values: Mutex::default(),
@@ -209,6 +223,11 @@ impl World {
         self.machines.lock()[machine].process.clone()
     }
 
+    pub(super) fn power_off(&self, machine: usize) {
+        let mount = self.machines.lock()[machine].mount.clone();
+        self.process(machine).into_iter().chain(mount).for_each(|process| process.power_off());
+    }
+
     pub(super) fn processes(&self) -> Vec<Arc<Process>> {
         self.machines.lock().iter().filter_map(|machine| machine.process.clone()).collect()
     }
@@ -248,7 +267,7 @@ impl World {
     /// Breaks the reference cycles of a finished run.
     pub(super) fn dismantle(&self) {
         self.is_ending.store(true, Ordering::Relaxed);
-        self.processes().iter().for_each(|process| process.power_off());
+        (0..self.plan.machines).for_each(|machine| self.power_off(machine));
         self.executor.clear();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lunfs_sim::{Counts, run};
+use lunfs_sim::{Counts, first_seed, run};
 use parking_lot::Mutex;
 use test_kit::seeds::{first_failure, setting};
 
@@ -12,7 +12,7 @@ const BATCH: u64 = 8;
 #[test]
 fn no_seed_breaks_a_guarantee() {
     let (started, limit) = (Instant::now(), Duration::from_secs(setting("LUNFS_SIM_SECONDS", 120)));
-    let (first, counts) = (setting("LUNFS_SIM_SEED", 1), Mutex::new(Counts::default()));
+    let (first, counts) = (first_seed("LUNFS_SIM_SEED"), Mutex::new(Counts::default()));
     let batch = BATCH * std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let mut next = first;
     while started.elapsed() < limit || next - first < 50 {

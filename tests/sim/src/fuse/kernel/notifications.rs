@@ -1,0 +1,210 @@
+//! The notifications and probes of the daemon.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+
+use fs_core::attr::{Caller, Ownership};
+use fuse_mount::kernel::NodeId;
+use fuse_mount::simulation::{self, Action, Call, Destination, Failure, Finding, Origin, Probe, Protocol, Session};
+use tokio::sync::oneshot;
+
+use super::inode::{Inode, fields};
+use super::pages::{PAGE_BYTES, pages_of};
+use super::processes::OF_DAEMON;
+use super::{Generation, Kernel};
+
+/// A daemon's or a guardian's end of the connection.
+#[derive(Debug, Clone)]
+pub(in super::super) struct Connection {
+    kernel: Weak<Kernel>,
+    generation: Generation,
+    daemon: Weak<crate::process::Process>,
+    /// Knows the aliases of inodes.
+    session: Arc<OnceLock<Weak<Session>>>,
+}
+
+impl Connection {
+    pub(in super::super) fn new(kernel: &Arc<Kernel>) -> Self {
+        Self {
+            kernel: Arc::downgrade(kernel),
+            generation: kernel.generation,
+            daemon: Weak::new(),
+            session: Arc::default(),
+        }
+    }
+
+    pub(in super::super) fn of_daemon(kernel: &Arc<Kernel>, daemon: &Arc<crate::process::Process>) -> Self {
+        Self { daemon: Arc::downgrade(daemon), ..Self::new(kernel) }
+    }
+
+    pub(in super::super) fn translate_with(&self, session: &Arc<Session>) {
+        self.session.set(Arc::downgrade(session)).ok();
+    }
+
+    /// The kernel, and its ID of `node`. `None` in the destructors of a killed daemon.
+    fn reach(&self, node: NodeId) -> Option<(Arc<Kernel>, NodeId)> {
+        let Some(session) = self.session.get() else { return Some((self.kernel.upgrade()?, node)) };
+        self.daemon.upgrade().filter(|daemon| daemon.is_running())?;
+        self.kernel.upgrade().zip(session.upgrade()?.id_of(node))
+    }
+
+    /// Runs `work` in the proxy, which outlives the daemon. The result is `None` if the kernel does not know the inode.
+    fn call<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        node: NodeId,
+        work: impl FnOnce(Arc<Kernel>, Arc<Inode>) -> F + Send + 'static,
+    ) -> impl Future<Output = Option<T>> + Send + 'static {
+        let (sender, result) = oneshot::channel();
+        if let Some((kernel, node)) = self.reach(node) {
+            // Without a proxy, the daemon cannot exit while one of its threads is in the kernel.
+            let blocked = self.daemon.upgrade().filter(|_| simulation::is_enabled("NoProxy"));
+            Arc::clone(&kernel.process.clock).spawn(async move {
+                kernel.schedule().await;
+                let Some(inode) = kernel.inode(node) else { return };
+                blocked.as_ref().map(|daemon| daemon.requests_in_flight.fetch_add(1, Ordering::Relaxed));
+                let result = work(Arc::clone(&kernel), inode).await;
+                blocked.map(|daemon| daemon.requests_in_flight.fetch_sub(1, Ordering::Relaxed));
+                kernel.schedule().await;
+                sender.send(result).ok();
+            });
+        }
+        async { result.await.ok() }
+    }
+}
+
+fn or_default<T: Default>(call: impl Future<Output = Option<T>> + Send + 'static) -> Call<T> {
+    Box::pin(async { call.await.unwrap_or_default() })
+}
+
+impl simulation::Replies for Connection {
+    fn reply(&self, unique: u64, errno: i32, body: Vec<u8>) -> bool {
+        self.kernel.upgrade().is_some_and(|kernel| kernel.take_reply(unique, errno, body))
+    }
+}
+
+impl simulation::Kernel for Connection {
+    fn protocol(&self) -> Protocol {
+        let minor = match self.generation {
+            Generation::WriteThrough => 37,
+            Generation::LateWriteback => 41,
+            Generation::Current => 45,
+        };
+        Protocol { minor, maps_direct_opens: self.generation.maps_direct_opens(), orders_writeback: true }
+    }
+
+    fn invalidate_attributes(&self, node: NodeId) -> bool {
+        let known = self.reach(node).and_then(|(kernel, node)| kernel.inode(node).zip(Some(kernel)));
+        tracing::trace!(inode = node.0, is_known = known.is_some(), "attributes invalidated");
+        known.map(|(inode, kernel)| kernel.outdate(&inode, fields::ALL)).is_some()
+    }
+
+    fn invalidate_pages(&self, node: NodeId, bytes: Range<u64>) -> Call<()> {
+        or_default(self.call(node, async move |kernel, inode| {
+            tracing::trace!(inode = node.0, ?bytes, "invalidation begins");
+            kernel.outdate(&inode, fields::ALL);
+            inode.state.lock().listing.has_lost_page = true;
+            kernel.invalidate_pages(&inode, pages_of(&bytes)).await;
+            tracing::trace!(inode = node.0, ?bytes, "invalidation ends");
+        }))
+    }
+
+    fn invalidate_entries(&self, parent: NodeId, names: Vec<Box<[u8]>>) -> Call<()> {
+        or_default(self.call(parent, async move |kernel, directory| {
+            for name in names {
+                let _lock = directory.lock.write().await;
+                tracing::trace!(parent = parent.0, name = %name[..1].escape_ascii(), "dentry invalidated");
+                if directory.drop_dentry(&name) {
+                    directory.note_changed_entries(kernel.generation);
+                }
+            }
+        }))
+    }
+
+    /// Stands in for the transport's marker request, which finds all writeback that the kernel has sent.
+    fn await_writeback(&self, node: NodeId, bytes: Range<u64>) -> Option<Call<()>> {
+        let wait = async move |kernel: Arc<Kernel>, inode: Arc<Inode>| {
+            kernel.pass_queue().await;
+            inode.await_sent_writeback(pages_of(&bytes)).await;
+        };
+        self.generation.writes_back_copies().then(|| or_default(self.call(node, wait)))
+    }
+
+    fn await_queued(&self, nodes: Vec<NodeId>) -> Call<()> {
+        let known = nodes.into_iter().find(|node| self.kernel.upgrade().is_some_and(|it| it.inode(*node).is_some()));
+        or_default(self.call(known.unwrap_or(NodeId(0)), async |kernel, _| kernel.pass_queue().await))
+    }
+
+    fn retrieve(&self, node: NodeId, bytes: Range<u64>) -> Call<Vec<u8>> {
+        or_default(self.call(node, async move |_, inode| {
+            let bytes = bytes.start..inode.size().clamp(bytes.start, bytes.end);
+            let pages = pages_of(&bytes).map_while(|index| inode.page(index).filter(|it| it.state.lock().is_uptodate));
+            let data = pages.flat_map(|page| page.state.lock().data.clone());
+            data.skip((bytes.start % PAGE_BYTES) as usize).take((bytes.end - bytes.start) as usize).collect()
+        }))
+    }
+
+    fn prune(&self, node: NodeId) {
+        let prunes_all = self.generation != Generation::Current;
+        drop(self.call(NodeId::ROOT, async move |_, root| {
+            root.prune(&|inode| {
+                prunes_all || inode.is_some_and(|inode| inode.attributes().is_some_and(|it| it.ino == node.0))
+            });
+        }));
+    }
+
+    fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>> {
+        let found = self.call(probe.node, async move |kernel, inode| {
+            let mut thread = kernel.new_thread(Caller::default());
+            thread.id |= OF_DAEMON;
+            kernel.world().count("probes");
+            probe.thread.store(thread.id, Ordering::SeqCst);
+            let acted = match probe.action {
+                Action::Nothing => Ok(()),
+                Action::Refresh => thread.getattr(&inode, None).await.map(drop),
+                Action::PassInodeLock => {
+                    drop(inode.lock.write().await);
+                    Ok(())
+                }
+            };
+            kernel.schedule().await;
+            probe.thread.store(0, Ordering::SeqCst);
+            acted.map_err(Failure::Request)?;
+            let attr = inode.attributes().unwrap();
+            tracing::trace!(inode = inode.node.0, action = ?probe.action, size = attr.size_bytes, "probed");
+            let owner = Ownership { uid: attr.uid, gid: attr.gid };
+            Ok(Finding { size: attr.size_bytes, owner, permissions: attr.permissions, ctime: attr.ctime })
+        });
+        Box::pin(async {
+            found.await.unwrap_or_else(|| Err(Failure::Unreachable(std::io::ErrorKind::NotFound.into())))
+        })
+    }
+
+    /// Stands in for the search in /proc.
+    fn read_destination(&self, thread: u32, node: NodeId, _: u64, len: usize) -> Call<Vec<Destination>> {
+        or_default(self.call(node, async move |kernel, _| {
+            let buffer = kernel.mapped_buffers.lock().get(&thread).copied();
+            Vec::from_iter(buffer.map(|(node, offset)| Destination { ino: node.0, offset, part: 0..len as u64 }))
+        }))
+    }
+
+    fn write_source(&self, thread: u32, node: NodeId, bytes: Range<u64>) -> Call<Option<Vec<u8>>> {
+        or_default(self.call(node, async move |kernel, _| {
+            let (offset, data) = kernel.write_buffers.lock().get(&thread)?.clone();
+            Some(data.get(bytes.start.checked_sub(offset)? as usize..(bytes.end - offset) as usize)?.to_vec())
+        }))
+    }
+
+    fn origin(&self, thread: u32) -> Call<Option<Origin>> {
+        or_default(self.call(NodeId::ROOT, async move |kernel, _| kernel.origins.lock().get(&thread).copied()))
+    }
+
+    /// The model has no asynchronous I/O, whose failure causes such a truncation.
+    fn truncates_in_write(&self, _: u32) -> Call<bool> {
+        Box::pin(async { false })
+    }
+
+    fn is_aborted_and_mounted(&self) -> bool {
+        false
+    }
+}

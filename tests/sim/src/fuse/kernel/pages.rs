@@ -1,0 +1,342 @@
+//! The page cache: reads, writeback, invalidation and truncation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use fs_core::attr::Caller;
+use fuse_mount::kernel::Errno;
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+use super::super::known;
+use super::files::File;
+use super::inode::{Inode, fields};
+use super::wire::FROM_CACHE;
+use super::{Kernel, Thread};
+
+pub(in super::super) const PAGE_BYTES: u64 = 4096;
+pub(super) const ALL_PAGES: Range<u64> = 0..u64::MAX;
+
+/// The indices of the pages that contain `bytes`.
+pub(super) const fn pages_of(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / PAGE_BYTES..bytes.end.div_ceil(PAGE_BYTES)
+}
+
+pub(super) struct Page {
+    pub(super) index: u64,
+    lock: Arc<tokio::sync::Mutex<()>>,
+    pub(super) state: Mutex<PageState>,
+}
+
+#[derive(Default)]
+pub(super) struct PageState {
+    pub(super) data: Vec<u8>,
+    pub(super) is_uptodate: bool,
+    pub(super) is_dirty: bool,
+    /// A load needs no page fault. Neither does a store while the page is also dirty.
+    pub(super) is_mapped: bool,
+    /// The page has left the cache. A thread that has a reference can still use its memory.
+    pub(super) is_removed: bool,
+}
+
+pub(super) type PageLock = OwnedMutexGuard<()>;
+
+impl Page {
+    /// `None`: the page has left the cache meanwhile.
+    pub(super) async fn lock(&self) -> Option<PageLock> {
+        let lock = Arc::clone(&self.lock).lock_owned().await;
+        (!self.state.lock().is_removed).then_some(lock)
+    }
+
+    pub(super) fn is_locked(&self) -> bool {
+        self.lock.try_lock().is_err()
+    }
+
+    fn zero_from(&self, size: u64) {
+        let start = size.saturating_sub(self.index * PAGE_BYTES).min(PAGE_BYTES);
+        self.state.lock().data[start as usize..].fill(0);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct PageCache {
+    pub(super) pages: BTreeMap<u64, Arc<Page>>,
+    /// The descriptions that were mapped. Writeback keeps a writable one open.
+    pub(super) mapped_files: Vec<Weak<File>>,
+    /// The pages whose writeback has begun and not ended, and those among them whose WRITE is sent.
+    writing: BTreeSet<u64>,
+    sent: BTreeSet<u64>,
+    /// The others, which wait for the end of a truncation or an fsync(2).
+    held: Vec<(u64, Vec<u8>, Arc<File>)>,
+    is_holding: bool,
+    /// Counts failed writebacks.
+    pub(super) errors: u64,
+}
+
+impl Inode {
+    pub(super) fn page(&self, index: u64) -> Option<Arc<Page>> {
+        self.state.lock().cache.pages.get(&index).cloned()
+    }
+
+    pub(in super::super) fn writable_mapping(&self) -> Option<Arc<File>> {
+        let files: Vec<_> = self.state.lock().cache.mapped_files.iter().filter_map(Weak::upgrade).collect();
+        files.into_iter().find(|file| file.can_write())
+    }
+
+    fn pages(&self, indices: Range<u64>) -> Vec<Arc<Page>> {
+        self.state.lock().cache.pages.range(indices).map(|(_, page)| Arc::clone(page)).collect()
+    }
+
+    /// Adds a locked, empty page. `None`: the cache has one.
+    pub(super) fn add_page(&self, index: u64) -> Option<(Arc<Page>, PageLock)> {
+        let pages = &mut self.state.lock().cache.pages;
+        if pages.contains_key(&index) {
+            return None;
+        }
+        let state = Mutex::new(PageState { data: vec![0; PAGE_BYTES as usize], ..PageState::default() });
+        let page = Arc::new(Page { index, lock: Arc::default(), state });
+        pages.insert(index, Arc::clone(&page));
+        let lock = Arc::clone(&page.lock).try_lock_owned().unwrap();
+        Some((page, lock))
+    }
+
+    fn remove_page(&self, page: &Page) {
+        tracing::trace!(inode = self.node.0, index = page.index, "page removed");
+        self.state.lock().cache.pages.remove(&page.index);
+        let mut state = page.state.lock();
+        (state.is_removed, state.is_mapped, state.is_dirty) = (true, false, false);
+    }
+
+    async fn wait_while(&self, condition: impl Fn(&PageCache) -> bool) {
+        loop {
+            let written = self.written.notified();
+            if !condition(&self.state.lock().cache) {
+                return;
+            }
+            written.await;
+        }
+    }
+
+    pub(super) fn is_writing(&self, indices: &Range<u64>) -> bool {
+        self.state.lock().cache.writing.range(indices.clone()).next().is_some()
+    }
+
+    pub(super) async fn await_writeback(&self, indices: Range<u64>) {
+        self.wait_while(|cache| cache.writing.range(indices.clone()).next().is_some()).await;
+    }
+
+    /// Waits for the writeback that the daemon can know of.
+    pub(super) async fn await_sent_writeback(&self, indices: Range<u64>) {
+        self.wait_while(|cache| cache.sent.range(indices.clone()).next().is_some()).await;
+    }
+
+    /// Holds back new writeback, and waits for what was sent. The caller holds the inode lock.
+    pub(super) async fn hold_writeback(&self) {
+        self.state.lock().cache.is_holding = true;
+        self.await_sent_writeback(ALL_PAGES).await;
+    }
+
+    /// Memory pressure evicts the clean pages.
+    pub(in super::super) fn shrink_pages(&self) {
+        for page in self.pages(ALL_PAGES) {
+            // The cache and this loop have a reference each.
+            let is_unused = Arc::strong_count(&page) == 2 && !page.is_locked();
+            if is_unused && !page.state.lock().is_dirty && !self.is_writing(&(page.index..page.index + 1)) {
+                self.remove_page(&page);
+            }
+        }
+    }
+}
+
+impl Kernel {
+    /// Begins the writeback of a page if it is dirty. The caller holds the page lock.
+    async fn clean(self: &Arc<Self>, inode: &Arc<Inode>, page: &Page) -> bool {
+        if !page.state.lock().is_dirty {
+            return false;
+        }
+        inode.await_writeback(page.index..page.index + 1).await;
+        if !self.generation.writes_back_copies() {
+            page.zero_from(inode.size());
+        }
+        let data = {
+            let mut state = page.state.lock();
+            state.is_dirty = false;
+            state.data.clone()
+        };
+        let file = inode.writable_mapping().expect("a dirty page has outlived its mappings");
+        {
+            let cache = &mut inode.state.lock().cache;
+            cache.writing.insert(page.index);
+            cache.held.push((page.index, data, file));
+        }
+        self.send_writeback(inode);
+        true
+    }
+
+    pub(super) fn resume_writeback(self: &Arc<Self>, inode: &Arc<Inode>) {
+        inode.state.lock().cache.is_holding = false;
+        self.send_writeback(inode);
+    }
+
+    /// A WRITE ends at the `i_size` of the moment when it is sent.
+    fn send_writeback(self: &Arc<Self>, inode: &Arc<Inode>) {
+        let ready = {
+            let cache = &mut inode.state.lock().cache;
+            if cache.is_holding { Vec::new() } else { std::mem::take(&mut cache.held) }
+        };
+        for (index, mut data, file) in ready {
+            let (offset, node) = (index * PAGE_BYTES, inode.node);
+            data.truncate(inode.size().saturating_sub(offset) as usize);
+            inode.state.lock().cache.sent.insert(index);
+            tracing::trace!(inode = node.0, offset, len = data.len(), "writeback");
+            let reply = (!data.is_empty()).then(|| {
+                self.world().count("writebacks");
+                let mut write = file.io("WRITE", offset..offset + data.len() as u64, FROM_CACHE);
+                write.source = Some(Box::new(|| data));
+                self.submit(0, Caller::default(), write)
+            });
+            let kernel = Arc::clone(self);
+            self.process.clock.spawn(async move {
+                let error = if let Some(reply) = reply { reply.await.0.err() } else { None };
+                error.inspect(|errno| super::super::judge(&kernel.process, "writeback", *errno));
+                let mut state = file.inode.state.lock();
+                state.invalid |= fields::MTIME | fields::OTHERS;
+                state.cache.errors += u64::from(error.is_some());
+                state.cache.writing.remove(&index);
+                state.cache.sent.remove(&index);
+                file.inode.written.notify_waiters();
+            });
+        }
+    }
+
+    /// Begins the writeback of the dirty pages, as the flusher thread does.
+    pub(in super::super) async fn begin_writeback(self: &Arc<Self>, inode: &Arc<Inode>, indices: Range<u64>) {
+        for page in inode.pages(indices) {
+            if page.state.lock().is_dirty
+                && let Some(_lock) = page.lock().await
+            {
+                self.clean(inode, &page).await;
+            }
+        }
+    }
+
+    /// The same, and waits for it unless writeback sends copies: the page then counts as written at once.
+    pub(super) async fn write_pages(self: &Arc<Self>, inode: &Arc<Inode>, indices: Range<u64>) {
+        self.begin_writeback(inode, indices.clone()).await;
+        if !self.generation.writes_back_copies() {
+            inode.await_writeback(indices).await;
+        }
+    }
+
+    /// Locks a page for its removal.
+    async fn lock_idle(&self, inode: &Inode, page: &Page) -> Option<PageLock> {
+        let lock = page.lock().await?;
+        if !self.generation.writes_back_copies() {
+            inode.await_writeback(page.index..page.index + 1).await;
+        }
+        Some(lock)
+    }
+
+    /// Writes back and removes pages, in one pass. A page that is added behind it stays.
+    pub(super) async fn invalidate_pages(self: &Arc<Self>, inode: &Arc<Inode>, mut indices: Range<u64>) {
+        inode.pages(indices.clone()).iter().for_each(|page| page.state.lock().is_mapped = false);
+        while let pages @ [.., last] = inode.pages(indices.clone()).as_slice() {
+            for page in pages {
+                let Some(_lock) = self.lock_idle(inode, page).await else { continue };
+                page.state.lock().is_mapped = false;
+                if self.clean(inode, page).await {
+                    inode.await_writeback(page.index..page.index + 1).await;
+                }
+                inode.remove_page(page);
+            }
+            indices.start = last.index + 1;
+        }
+    }
+
+    /// Discards everything beyond `size`, also if it is dirty.
+    pub(super) async fn truncate_pages(&self, inode: &Inode, size: u64) {
+        let beyond = size.div_ceil(PAGE_BYTES)..u64::MAX;
+        inode.pages(beyond.clone()).iter().for_each(|page| page.state.lock().is_mapped = false);
+        if let Some(page) = inode.page(size / PAGE_BYTES).filter(|_| !size.is_multiple_of(PAGE_BYTES))
+            && let Some(_lock) = self.lock_idle(inode, &page).await
+        {
+            page.zero_from(size);
+        }
+        while let Some(page) = inode.pages(beyond.clone()).first() {
+            if let Some(_lock) = self.lock_idle(inode, page).await {
+                inode.remove_page(page);
+            }
+        }
+    }
+
+    /// Applies the reply to a READ of `pages`. A short one lowers `i_size`, unless the inode has changed meanwhile.
+    fn fill(&self, inode: &Inode, pages: &[(Arc<Page>, PageLock)], data: &[u8], issued: u64) {
+        let end = pages[0].0.index * PAGE_BYTES + data.len() as u64;
+        let mut chunks = data.chunks(PAGE_BYTES as usize);
+        for (page, _) in pages {
+            let mut state = page.state.lock();
+            state.data = chunks.next().unwrap_or_default().to_vec();
+            state.data.resize(PAGE_BYTES as usize, 0);
+            state.is_uptodate = true;
+        }
+        tracing::trace!(inode = inode.node.0, first = pages[0].0.index, count = pages.len(), end, "pages filled");
+        let mut state = inode.state.lock();
+        let is_short = data.len() < pages.len() * PAGE_BYTES as usize;
+        if is_short && end < state.size && state.version <= issued && !state.is_resizing {
+            (state.size, state.version) = (end, self.next_attribute_version());
+        }
+        state.invalid |= fields::OTHERS;
+    }
+}
+
+impl Thread {
+    /// Sends the READ for consecutive locked pages. The result applies the reply and unlocks them.
+    async fn send_read(
+        &self,
+        file: &Arc<File>,
+        pages: Vec<(Arc<Page>, PageLock)>,
+        is_background: bool,
+    ) -> impl Future<Output = Result<(), Errno>> + use<> {
+        let (first, count) = (pages[0].0.index, pages.len() as u64);
+        file.inode.await_writeback(first..first + count).await;
+        let (kernel, file, issued) = (Arc::clone(&self.kernel), Arc::clone(file), self.kernel.attribute_version());
+        let reply =
+            kernel.submit(self.id, self.caller, file.io("READ", first * PAGE_BYTES..(first + count) * PAGE_BYTES, 0));
+        async move {
+            let is_known = |errno| errno == Errno::INTR && file.inode.state.lock().is_resizing;
+            let data =
+                reply.await.0.map_err(|errno| if is_known(errno) { known::READ_BESIDE_RESIZE } else { errno })?;
+            if !is_background {
+                kernel.schedule().await;
+            }
+            kernel.fill(&file.inode, &pages, &data.0, issued);
+            Ok(())
+        }
+    }
+
+    /// Returns a page that was up to date, and unlocked. It may have left the cache already.
+    pub(super) async fn read_page(&self, file: &Arc<File>, index: u64) -> Result<Arc<Page>, Errno> {
+        let inode = &file.inode;
+        loop {
+            let Some(page) = inode.page(index) else {
+                let end = (index + self.kernel.readahead_pages).min(inode.size().div_ceil(PAGE_BYTES)).max(index + 1);
+                let pages = (index..end).map_while(|index| inode.add_page(index)).collect();
+                let readahead = self.send_read(file, pages, true).await;
+                self.kernel.process.clock.spawn(async { _ = readahead.await });
+                continue;
+            };
+            if page.state.lock().is_uptodate {
+                return Ok(page);
+            }
+            let Some(lock) = page.lock().await else { continue };
+            if page.state.lock().is_uptodate {
+                drop(lock);
+                self.kernel.schedule().await;
+            } else {
+                self.send_read(file, vec![(Arc::clone(&page), lock)], false).await.await?;
+                return Ok(page);
+            }
+        }
+    }
+}

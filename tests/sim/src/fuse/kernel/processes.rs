@@ -1,0 +1,69 @@
+//! What `/proc` shows. A machine runs one program at a time, with several threads.
+
+use std::collections::HashSet;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use fuse_mount::simulation::{Device, Processes, Running};
+
+use super::Kernel;
+
+/// Bits in the IDs of a program's threads and of the daemon's. No real process has such an ID.
+pub(super) const OF_PROGRAM: u32 = 1 << 23;
+pub(super) const OF_DAEMON: u32 = 1 << 24;
+const INIT: u32 = 1;
+
+#[derive(Debug)]
+pub(in super::super) struct Proc(pub(in super::super) Weak<Kernel>);
+
+impl Kernel {
+    /// Ends the previous program, whose threads have closed their files.
+    pub(in super::super) fn start_program(&self) {
+        self.program.store(OF_PROGRAM | self.world().history.new_stamp(), Ordering::Relaxed);
+    }
+
+    pub(in super::super) fn program(&self) -> u32 {
+        self.program.load(Ordering::Relaxed)
+    }
+}
+
+impl Processes for Proc {
+    fn all(&self) -> Vec<u32> {
+        Vec::from_iter(self.0.upgrade().map(|kernel| kernel.program()))
+    }
+
+    fn running(&self, pid: u32) -> Option<Running> {
+        self.all().contains(&pid).then(|| Running { pid, parent: INIT, started: 0, name: "program".to_owned() })
+    }
+
+    fn family(&self, thread: u32) -> Option<(u32, u32)> {
+        self.all().pop().filter(|_| thread & OF_PROGRAM != 0).map(|pid| (pid, INIT))
+    }
+
+    fn has_open(&self, _: u32, _: Device) -> bool {
+        self.0.upgrade().is_some_and(|kernel| Arc::strong_count(&kernel.open_files) > 1)
+    }
+
+    /// The program keeps its mapped files open.
+    fn has_mapped(&self, _: u32, _: Device) -> bool {
+        false
+    }
+
+    fn all_shared_mappings(&self, _: Device) -> HashSet<u64> {
+        let inodes = self.0.upgrade().map(|kernel| kernel.inodes.lock().clone()).unwrap_or_default();
+        let mapped = inodes.values().filter_map(Weak::upgrade).filter(|inode| inode.writable_mapping().is_some());
+        mapped.filter_map(|inode| Some(inode.attributes()?.ino)).collect()
+    }
+
+    fn control_group(&self, _: u32) -> Option<u64> {
+        None
+    }
+
+    fn is_own(&self, thread: u32) -> bool {
+        thread & OF_DAEMON != 0
+    }
+
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+}

@@ -1,0 +1,214 @@
+//! The simulation of whole mounts: programs make system calls on a model of the kernel, which the real daemons
+//! and guardians serve. The nodes, the faults and the oracles are those of the cluster simulation.
+
+mod daemon;
+mod guardian;
+mod kernel;
+mod known;
+mod layout;
+mod observer;
+mod programs;
+mod scripts;
+mod trace_table;
+mod traces;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+
+use fuse_mount::kernel::Errno;
+use parking_lot::Mutex;
+use test_kit::Rng;
+
+use crate::Run;
+use crate::executor::{MS, Micros, SECOND};
+use crate::history::Object;
+use crate::linearize::Action;
+use crate::process::Process;
+use crate::world::{Fencing, Plan, Scenario, World};
+pub use kernel::Generation;
+use kernel::Kernel;
+pub use scripts::{Script, check_script};
+pub use traces::check_traces;
+
+/// Without faults, no request may take longer.
+const REQUEST_MAX: Micros = 15 * SECOND;
+
+/// The system calls that a run concentrates on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Focus {
+    /// Lookups, listings and changes of directories.
+    Names,
+    /// Owner, mode and links.
+    Attributes,
+    /// Reads, writes and mappings.
+    Data,
+    /// Truncations and writes beyond the end of the file, beside reads, mappings and file locks.
+    Size,
+    /// All of these.
+    Mixed,
+    /// Calls that allocate, on a volume that is full most of the time.
+    Space,
+    /// File locks that are held for long.
+    Locks,
+    /// The few calls of one race, by threads that often stall after a reply.
+    Race(Race),
+}
+
+/// The races that a mix of many calls rarely reaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Race {
+    /// Nodes make the same rename.
+    Rename,
+    /// A peer sees an unlink before the local kernel has applied it.
+    Unlink,
+    /// A lock is granted before the kernel has applied a reply with an old size.
+    Lock,
+    /// A mapping's last page is written back while a peer extends the file.
+    Tail,
+    /// A truncation holds writeback back during a demotion.
+    Resize,
+}
+
+/// The parameters that a seed fixes, in addition to those of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Setup {
+    /// The workload.
+    pub focus: Focus,
+    /// The kernel of each machine.
+    pub generations: Vec<Generation>,
+    /// The faults.
+    pub scenario: Scenario,
+    fencing: Fencing,
+    /// The share of wakeups that are late by milliseconds.
+    late_percent: u64,
+    readahead_pages: u64,
+}
+
+fn draw(seed: u64) -> (Plan, Setup, Rng) {
+    let mut rng = Rng::new(seed);
+    let mut plan = Plan::new(&mut rng);
+    // Most faults of coherence need only a race.
+    if rng.chance(50) {
+        plan.scenario = *rng.pick(&[Scenario::Calm, Scenario::Steady, Scenario::Steady]);
+    } else if rng.chance(40) {
+        plan.scenario = Scenario::Kills;
+    } else if rng.chance(20) {
+        (plan.scenario, plan.fencing) = (Scenario::Blackouts, Fencing::Reservation);
+    }
+    plan.machines = plan.machines.min(*rng.pick(&[2, 3]));
+    let all = [Generation::WriteThrough, Generation::WriteThrough, Generation::LateWriteback, Generation::Current];
+    let (common, is_uniform) = (*rng.pick(&all), rng.chance(70));
+    let race = Focus::Race(*rng.pick(&[Race::Rename, Race::Unlink, Race::Lock, Race::Tail, Race::Resize]));
+    let setup = Setup {
+        focus: *rng.pick(&[
+            Focus::Names,
+            Focus::Attributes,
+            Focus::Data,
+            Focus::Size,
+            Focus::Mixed,
+            Focus::Space,
+            Focus::Locks,
+            race,
+            race,
+        ]),
+        generations: (0..plan.machines).map(|_| if is_uniform { common } else { *rng.pick(&all) }).collect(),
+        scenario: plan.scenario,
+        fencing: plan.fencing,
+        late_percent: *rng.pick(&[1, 5, 15, 30]),
+        readahead_pages: *rng.pick(&[1, 2, 32]),
+    };
+    (plan, setup, rng)
+}
+
+/// The kind of run that `seed` gives.
+#[must_use]
+pub fn setup(seed: u64) -> Setup {
+    draw(seed).1
+}
+
+/// What the mounts of a run share.
+struct Cluster {
+    setup: Setup,
+    /// The kinds of call in `LUNFS_FUSE_OMIT`, which narrows down a failure.
+    omitted: String,
+    /// When a change of each object last began or ended.
+    changed_at: Mutex<BTreeMap<Object, Micros>>,
+    kernels: Mutex<Vec<Weak<Kernel>>>,
+    writes_through: Mutex<Vec<observer::WriteThrough>>,
+    /// The stamps whose readers have no guarantee: see [`Cluster::read_cell`].
+    unordered: Mutex<BTreeSet<u32>>,
+    lock_holders: Mutex<Vec<programs::Holder>>,
+}
+
+impl Cluster {
+    fn new(setup: Setup) -> Arc<Self> {
+        let (changed_at, kernels, writes_through, unordered, lock_holders) = Default::default();
+        Arc::new(Self {
+            setup,
+            omitted: std::env::var("LUNFS_FUSE_OMIT").unwrap_or_default(),
+            changed_at,
+            kernels,
+            writes_through,
+            unordered,
+            lock_holders,
+        })
+    }
+
+    fn kernels(&self) -> Vec<Arc<Kernel>> {
+        self.kernels.lock().iter().filter_map(Weak::upgrade).filter(|kernel| kernel.process.is_running()).collect()
+    }
+
+    /// Reports a request that does not end.
+    async fn watch(self: Arc<Self>, world: Arc<World>) {
+        let limit = if world.plan.is_calm() { REQUEST_MAX } else { 8 * REQUEST_MAX };
+        loop {
+            world.sleep(500 * MS).await;
+            if self.kernels().iter().any(|kernel| !kernel.overdue(limit).is_empty()) {
+                let requests: Vec<_> = self.kernels().iter().flat_map(|kernel| kernel.overdue(limit / 2)).collect();
+                world.fail(format!("hang: {}", requests.join(", ")));
+            }
+        }
+    }
+}
+
+/// Runs one seed. `mutants` is a comma-separated list of the switches in `fuse-mount/src/coherence/mutant.rs`.
+#[must_use]
+pub fn run(seed: u64, mutants: &str) -> Run {
+    let (plan, setup, rng) = draw(seed);
+    tracing::info!(?setup);
+    fuse_mount::simulation::enable_mutants(mutants);
+    let world = World::on(layout::volume(plan.has_small_blocks, setup.focus == Focus::Space), plan, rng);
+    let (cluster, mkfs) = (Cluster::new(setup), world.history.new_process());
+    for directory in (0..layout::DIRECTORIES).map(Object::Directory) {
+        let created = layout::INITIAL_ENTRIES.map(|(name, stamp)| (directory, Action::Create { name, stamp }));
+        world.history.complete(world.history.invoke(mkfs, &[]), &created);
+    }
+    world.history.note_clean_unmount(mkfs);
+    if !mutants.is_empty() {
+        world.spawn(check_early(Arc::clone(&world)));
+    }
+    world.spawn(Arc::clone(&cluster).watch(Arc::clone(&world)));
+    crate::simulate(&world, Arc::new(move |process| Box::pin(daemon::run(process, Arc::clone(&cluster)))))
+}
+
+/// Ends a run that is expected to fail soon after its first violation.
+async fn check_early(world: Arc<World>) {
+    for seconds in [2, 1, 2, 4] {
+        world.sleep(seconds * SECOND).await;
+        world.history.check().unwrap_or_else(|violation| world.fail(violation));
+    }
+}
+
+/// Only a fault of the node excuses EIO, ESTALE and EINTR, and nothing excuses another error.
+fn judge(process: &Process, call: impl std::fmt::Debug, errno: Errno) {
+    let text = format!("{call:?} failed with errno {} in process {}", errno.0, process.pid);
+    tracing::debug!("{text}");
+    if errno == known::READ_BESIDE_RESIZE {
+        return known::tolerate(&process.world, "known faults: a read beside a resize");
+    }
+    if [Errno::IO, Errno::STALE, Errno::INTR].contains(&errno) {
+        process.world.expect_fault(text)
+    } else {
+        process.world.fail(text)
+    }
+}

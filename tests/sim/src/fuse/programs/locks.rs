@@ -1,0 +1,85 @@
+//! File locks. A holder that has lost its lock to another one must not be able to change anything.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use fuse_mount::kernel::{Errno, LockKind};
+
+use super::super::Focus;
+use super::super::kernel::File;
+use super::super::layout;
+use super::super::observer::kernel_size;
+use super::calls::{Program, unless};
+use crate::executor::SECOND;
+
+/// A thread that holds a file lock.
+pub(in super::super) struct Holder {
+    /// The file, and whether the lock is one of flock(2).
+    resource: (usize, bool),
+    kind: LockKind,
+    is_displaced: Weak<AtomicBool>,
+}
+
+impl Program {
+    /// Locks a whole file and uses its size. The lock ends with an unlock or with the close.
+    pub(super) async fn lock(&mut self, file: usize) -> Result<(), Errno> {
+        let descriptor = self.descriptor(file, libc::O_RDWR).await?;
+        let (is_flock, waits) = (self.world().chance(50), self.world().chance(70));
+        let kind = self.pick(&[LockKind::Exclusive, LockKind::Exclusive, LockKind::Shared]);
+        let [at_grant, at_release] = [(); 2].map(|()| self.invoke(&[]));
+        if unless(self.thread.lock(&descriptor, kind, is_flock, waits).await, Errno::AGAIN)?.is_none() {
+            return Ok(());
+        }
+        let size = || [kernel_size(file, descriptor.inode.size())];
+        self.complete(at_grant, &size());
+        if self.hold((file, is_flock), kind).await {
+            self.check_refusal(&descriptor, kind).await;
+        } else if self.world().plan.is_calm() {
+            self.complete(at_release, &size());
+        }
+        if self.world().chance(70) {
+            return self.thread.lock(&descriptor, LockKind::Unlock, is_flock, false).await;
+        }
+        drop(descriptor);
+        self.close_all().await;
+        Ok(())
+    }
+
+    /// Returns whether another thread was granted a conflicting lock meanwhile.
+    async fn hold(&self, resource: (usize, bool), kind: LockKind) -> bool {
+        let (world, kernel, is_displaced) = (self.world(), &self.thread.kernel, Arc::new(AtomicBool::new(false)));
+        {
+            let mut holders = self.cluster.lock_holders.lock();
+            holders.retain(|other| other.is_displaced.strong_count() > 0);
+            let conflicts =
+                |other: &&Holder| other.resource == resource && [kind, other.kind].contains(&LockKind::Exclusive);
+            for other in holders.iter().filter(conflicts).filter_map(|other| other.is_displaced.upgrade()) {
+                world.expect_fault(format_args!("two threads hold conflicting locks on file {}", resource.0));
+                // This thread may have woken up after the loss of its own lock.
+                other.fetch_or(kernel.has_lease(), Ordering::Relaxed);
+            }
+            holders.push(Holder { resource, kind, is_displaced: Arc::downgrade(&is_displaced) });
+        }
+        world.count("file locks");
+        let is_long = self.cluster.setup.focus == Focus::Locks && !world.plan.is_calm() && world.chance(15);
+        let daemon = kernel.daemon().pid;
+        world.sleep_between(0, if is_long { 6 * SECOND } else { 20 * world.plan.disk_latency_max }).await;
+        if kernel.daemon().pid != daemon && !kernel.ledger.is_refusing() {
+            world.count("reclaimed locks");
+        }
+        is_displaced.load(Ordering::Relaxed)
+    }
+
+    /// The failure of a peer ends the shared locks of a mapped file, and fails only that file.
+    async fn check_refusal(&self, locked: &File, kind: LockKind) {
+        let thread = &self.thread;
+        let touch = async { thread.change(&thread.walk(&[layout::BALLAST]).await?, layout::OLD_MTIME).await };
+        self.world().count("lost locks");
+        if thread.sync(locked, true).await.is_ok() || kind == LockKind::Exclusive && touch.await.is_ok() {
+            self.world().fail(format!(
+                "thread {} of process {} goes on without its lock",
+                thread.id, thread.kernel.process.pid
+            ));
+        }
+    }
+}

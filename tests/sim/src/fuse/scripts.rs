@@ -1,0 +1,178 @@
+//! Scripted runs on two mounts, for rules that the oracle does not follow and races that random programs rarely reach.
+
+use std::sync::Arc;
+
+use fs_core::addr::InodeNo;
+use fs_core::attr::{Caller, Capabilities, InodeFlags, NewTime, SetAttr};
+use fs_core::fs::Fs;
+use fuse_mount::kernel::Errno;
+use libc::{O_RDONLY, O_RDWR, O_WRONLY};
+use tokio::sync::oneshot;
+
+use super::daemon::Daemon;
+use super::kernel::{EACCES, Kernel, PAGE_BYTES, Thread};
+use super::layout::{self, OLD_MTIME, SIZE_MIN, UNCHANGED};
+use super::{Focus, Generation, Setup, draw};
+use crate::executor::{MS, SECOND};
+use crate::faults::{Fault, inject};
+use crate::process::Process;
+use crate::world::{Fencing, Plan, Scenario, World};
+
+const USER: u32 = 1000;
+
+/// The rule that a run checks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Script {
+    /// touch(1) works on an append-only file.
+    Touch,
+    /// A write by a user outside the group clears the setgid bit.
+    Setgid,
+    /// A user cannot unlink the file with which a peer has just replaced that user's own in a sticky directory.
+    Sticky,
+    /// The mtime of a store survives a crash after msync(2).
+    Mtime,
+    /// An unlink that holds the directory while a peer removes a cached name does not wait for a timeout.
+    Stall,
+    /// The kernel of a killed daemon has no attributes left when a peer on its host takes over.
+    Kill,
+    /// An open obeys a local chmod that a peer has seen and that the kernel has yet to apply.
+    Chmod,
+    /// A write keeps its data while another thread learns of a peer's truncation.
+    Truncation,
+    /// A mapping keeps a peer's append through a writeback.
+    Append,
+    /// A node without disk and network has no mapped page left when a peer takes over.
+    Blackout,
+}
+
+async fn mount(world: &Arc<World>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
+    let (process, (sender, mounted)) = (Process::start(world, machine), oneshot::channel());
+    let kernel = Kernel::new(&process, setup);
+    Arc::clone(&process.clock).spawn(async move {
+        let daemon = Daemon::start(process, Arc::clone(&kernel), None, || ()).await.unwrap();
+        sender.send((kernel.new_thread(Caller::default()), Arc::clone(&daemon.fs))).ok();
+        daemon.serve().await.ok();
+    });
+    mounted.await.unwrap()
+}
+
+async fn after<T>(world: &World, milliseconds: u64, call: impl Future<Output = T>) -> T {
+    world.sleep(milliseconds * MS).await;
+    call.await
+}
+
+/// Returns whether the rule holds.
+async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool, Errno> {
+    let ((local, fs), (peer, _)) = (mount(world, 0, setup).await, mount(world, 1, setup).await);
+    world.sleep(SECOND).await;
+    let (file, user) = (local.walk(&[b"f0"]).await?, local.as_user(USER));
+    match script {
+        Script::Touch => {
+            let (ino, flags) = (InodeNo::new(file.node.0).unwrap(), InodeFlags::APPEND_ONLY);
+            fs.set_flags(ino, flags, flags, Caller::default(), Capabilities::ALL).await?;
+            Ok(local.change(&file, SetAttr { mtime: Some(NewTime::Now), ..UNCHANGED }).await.is_ok())
+        }
+        Script::Setgid => {
+            local.change(&file, SetAttr { permissions: Some(0o2666), ..UNCHANGED }).await?;
+            user.write(&*user.open(&[b"f0"], O_WRONLY).await?, 0, b"data").await?;
+            Ok(peer.stat(&peer.walk(&[b"f0"]).await?).await?.permissions == 0o666)
+        }
+        Script::Sticky => {
+            peer.change(&peer.walk(&[b"d0"]).await?, SetAttr { permissions: Some(0o1777), ..UNCHANGED }).await?;
+            peer.change(&peer.walk(&[b"d0", b"c"]).await?, SetAttr { uid: Some(USER), ..UNCHANGED }).await?;
+            let own = local.walk(&[b"d0", b"c"]).await?;
+            let lock = own.lock.write().await;
+            let replace = async {
+                world.sleep(100 * MS).await;
+                peer.rename(&[b"d0", b"d"], &[b"d0", b"c"]).await.map(|()| drop(lock))
+            };
+            let (unlinked, replaced) = tokio::join!(user.unlink(&[b"d0", b"c"]), replace);
+            replaced.map(|()| unlinked == Err(Errno::PERM))
+        }
+        Script::Mtime => {
+            let open = local.open(&[b"f0"], O_RDWR).await?;
+            let mapping = local.map(&open).await?;
+            local.change(&file, OLD_MTIME).await?;
+            local.sync(&open, false).await?;
+            local.store(&mapping, 0, b"data").await?;
+            local.sync(&open, true).await?;
+            local.kernel.daemon().kill();
+            Ok(Some(NewTime::At(peer.stat(&peer.walk(&[b"f0"]).await?).await?.mtime)) != OLD_MTIME.mtime)
+        }
+        Script::Kill => {
+            local.kernel.daemon().kill();
+            peer.change(&peer.walk(&[b"f0"]).await?, SetAttr { uid: Some(USER), ..UNCHANGED }).await?;
+            Ok(local.stat(&file).await?.uid == USER)
+        }
+        Script::Chmod => {
+            let (owner, user, remote) =
+                (local.delayed(0, 300 * MS), user.delayed(0, 100 * MS), peer.walk(&[b"f0"]).await?);
+            let (_, seen, opened, _) = tokio::try_join!(
+                owner.change(&file, SetAttr { permissions: Some(0o600), ..UNCHANGED }),
+                after(world, 20, peer.stat(&remote)),
+                after(world, 50, async { Ok(user.open(&[b"f0"], O_RDONLY).await) }),
+                after(world, 80, peer.change(&remote, OLD_MTIME)),
+            )?;
+            Ok(seen.permissions == 0o600 && opened.err() == Some(EACCES))
+        }
+        Script::Truncation => {
+            let (open, remote) = (local.open(&[b"f0"], O_RDWR).await?, peer.open(&[b"f0"], O_RDONLY).await?);
+            peer.change(&remote.inode, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+            let (writer, data) = (local.delayed(100 * MS, 0), layout::pattern(7, PAGE_BYTES));
+            tokio::try_join!(writer.write(&open, 0, &data), after(world, 20, local.stat(&file)))?;
+            Ok(peer.read(&remote, 0..PAGE_BYTES).await? == data)
+        }
+        Script::Append => {
+            let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+            peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, b"peer").await?;
+            local.store(&mapping, SIZE_MIN - 4, b"data").await?;
+            local.kernel.begin_writeback(&file, 0..u64::MAX).await;
+            Ok(local.load(&mapping, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
+        }
+        Script::Blackout => {
+            // The writeback of a hole needs the disk, and blocks the invalidation of the next page.
+            let mapping = local.map(&local.open(&[b"f2"], O_RDWR).await?).await?;
+            let (remote, bytes) = (peer.open(&[b"f2"], O_WRONLY).await?, PAGE_BYTES..PAGE_BYTES + 4);
+            local.store(&mapping, 0, b"data").await?;
+            local.load(&mapping, bytes.clone()).await?;
+            inject(world, Fault::Blackout, 0, 60 * SECOND);
+            peer.write(&remote, bytes.start, b"peer").await?;
+            Ok(local.kernel.cached_data(&mapping.0.inode, &bytes, true).is_none())
+        }
+        Script::Stall => {
+            let (directory, _cached) = (local.walk(&[b"d0"]).await?, local.walk(&[b"d0", b"d"]).await?);
+            let (lock, began) = (directory.lock.write().await, world.now());
+            let remove = async {
+                world.sleep(100 * MS).await;
+                peer.unlink(&[b"d0", b"d"]).await.map(|()| drop(lock))
+            };
+            tokio::try_join!(local.unlink(&[b"d0", b"c"]), remove)?;
+            Ok(local.walk(&[b"d0", b"d"]).await.is_err() && world.now() - began < 500 * MS)
+        }
+    }
+}
+
+/// Runs `script` with the switches `mutants`.
+///
+/// # Errors
+/// The rule is broken.
+pub fn check_script(script: Script, generation: Generation, mutants: &str) -> Result<(), String> {
+    fuse_mount::simulation::enable_mutants(mutants);
+    let (plan, setup, rng) = draw(1);
+    let fencing = if script == Script::Blackout { Fencing::Reservation } else { Fencing::SameHost };
+    let plan = Plan { scenario: Scenario::Kills, fencing, machines: 2, disk_latency_max: 100, ..plan };
+    let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, ..setup };
+    let world = World::on(layout::volume(false, false), plan, rng);
+    let player = Arc::clone(&world);
+    world.spawn(async move {
+        match play(script, &player, &setup).await {
+            Ok(true) => player.finish(),
+            Ok(false) => player.fail("the rule is broken".to_owned()),
+            Err(errno) => player.fail(format!("a call failed with errno {}", errno.0)),
+        }
+    });
+    let ran = world.executor.run(|| world.is_over());
+    world.dismantle();
+    ran.and(world.violation().map_or(Ok(()), Err))
+}
