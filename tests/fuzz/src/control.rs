@@ -1,0 +1,83 @@
+//! Lines of the control protocol, and the service definitions in them. No command is executed.
+
+use std::fmt::Debug;
+
+use control::{Command, ExtendedCommand, ExtendedRequest, Outcome, Request, Response, ServiceRequest, VERSION};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{from_slice, json, to_vec};
+use service::catalog::{Catalog, Change};
+use service::definition::{Definition, Program};
+use service::edit::Edit;
+use service::options::{Options, Spec};
+
+pub const TARGET: crate::Target = crate::Target { seeds, run };
+
+fn definition(program: Program, check: &str, address: &str) -> Definition {
+    let (nodes, addresses) = (vec!["one".into(), "two".into()], vec![address.parse().unwrap()]);
+    Definition { name: "app".into(), nodes, addresses, failback: true, check: Some(check.into()), program }
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let command = definition(Program::Command(vec!["true".into()]), "tcp://localhost:80", "192.0.2.1/24");
+    let unit = definition(Program::Unit("a@b.service".into()), "http://[::1]:80/path", "2001:db8::1/64");
+    let mut options = Options::default();
+    (options.after, options.user, options.stop_timeout_ms) = (vec!["db".into()], Some("user".into()), Some(5000));
+    options.env.insert("NAME".into(), "value".into());
+    let spec = Spec::new(command.clone(), options);
+    let edits = [
+        Edit::Add(spec.clone().into()),
+        Edit::Apply { services: vec![(spec, Some(true))], prune: true },
+        Edit::Standby { node: "one".into(), is_standby: true },
+    ];
+    let changes = [Change::Add(command), Change::Add(unit), Change::Move { name: "app".into(), node: "one".into() }];
+    let mut extended = vec![
+        ExtendedCommand::Contention { inode: Some(1) },
+        ExtendedCommand::GrowChecked { assume_rescanned: true },
+        ExtendedCommand::Restart { program: "lunfs".into(), ledger_versions: vec![1] },
+        ExtendedCommand::SetFencing { methods: vec!["agent".into(), "watchdog".into()] },
+    ];
+    extended.extend(edits.map(|edit| ExtendedCommand::EditServices { edit, dry_run: false }));
+    extended.extend(changes.map(|change| ExtendedCommand::Service { request: ServiceRequest::Change(change) }));
+    let basic = [
+        Command::Journals { add: 1 },
+        Command::Label { label: "label".into() },
+        Command::Trim { start_bytes: 0, len_bytes: u64::MAX, min_bytes: 4096 },
+    ];
+    let outcomes = [
+        Outcome::Result(json!(control::Grown { added_bytes: 1, size_bytes: 2 })),
+        Outcome::Error(control::Refusal { errno: 1, message: "text".into() }),
+    ];
+    let lines = extended.into_iter().map(|command| to_vec(&ExtendedRequest { version: VERSION, command }));
+    let lines = lines.chain(basic.map(|command| to_vec(&Request { version: VERSION, command })));
+    lines.chain(outcomes.map(|outcome| to_vec(&Response { version: VERSION, outcome }))).map(Result::unwrap).collect()
+}
+
+fn assert_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T) {
+    assert_eq!(&from_slice::<T>(&to_vec(value).unwrap()).unwrap(), value);
+}
+
+fn run(line: &[u8]) {
+    if let Ok(request) = from_slice::<Request>(line) {
+        assert_round_trip(&request);
+    } else if let Ok(ExtendedRequest { command, .. }) = from_slice(line) {
+        assert_round_trip(&command);
+        validate(command);
+    } else {
+        drop(from_slice::<Response>(line));
+    }
+}
+
+fn validate(command: ExtendedCommand) {
+    match command {
+        ExtendedCommand::SetFencing { methods } => drop(node::linux::fence::methods::parse(&methods)),
+        ExtendedCommand::EditServices { edit: Edit::Add(spec), .. } => drop(spec.validate()),
+        ExtendedCommand::Service { request: ServiceRequest::Change(change) } => {
+            // Every node must be able to read the catalog that an accepted change stores.
+            let Ok(catalog) = Catalog::default().with(&change) else { return };
+            let Ok(stored) = catalog.encode() else { return };
+            assert_eq!(Catalog::decode(&stored), Ok(catalog));
+        }
+        _ => {}
+    }
+}
