@@ -50,6 +50,16 @@ impl Detached {
         Self { dir, _mounted: mounted }
     }
 
+    /// As [`Self::mount`], with another build of lunfs.
+    #[track_caller]
+    #[must_use]
+    pub fn mount_of(program: &Path, image: &Path, dir: PathBuf, options: &str) -> Self {
+        std::fs::create_dir(&dir).unwrap();
+        let mounted = Guard::new(Leftover::Mount(dir.clone()));
+        run(program, ["mount".as_ref(), image, &dir, "-o".as_ref(), options.as_ref()]).ok();
+        Self { dir, _mounted: mounted }
+    }
+
     /// The mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {

@@ -84,5 +84,6 @@ fn create_and_unlink_are_seen_by_readdir() {
 
 #[test]
 fn a_store_to_a_mapping_is_seen_under_a_file_lock() {
+    need::linux_at_least((5, 14), "shared mappings");
     assert_never_stale(Change::Mapping);
 }

@@ -49,6 +49,7 @@ fn is_stale(nodes: &Mounts, scenario: &str) -> bool {
     match python.arg(nodes.mounts[0].pid().unwrap().to_string()).status().unwrap().code() {
         Some(0) => false,
         Some(3) => true,
+        Some(4) if need::linux() < (5, 14) => need::skip("needs Linux 5.14 for shared mappings"),
         other => panic!("the scenario {scenario} failed with {other:?}"),
     }
 }
@@ -91,6 +92,23 @@ fn the_barrier_follows_a_local_rename() {
 }
 
 #[test]
+fn the_barrier_lets_the_holder_of_the_directory_pass() {
+    let _watchdog = Watchdog::minutes("a directory that two nodes change", 5);
+    if std::fs::read("/proc/self/stack").is_err() {
+        need::skip("needs /proc/PID/stack");
+    }
+    let Some(nodes) = nodes_with("") else { return };
+    assert!(!is_stale(&nodes, "sessions"));
+    assert!(!nodes.mounts[0].log().contains("waited for cached names to expire"));
+    nodes.end();
+}
+
+#[test]
+fn a_write_through_of_zeroes_succeeds_after_a_truncation() {
+    assert_needed("zeroes_after_truncation", OLD_KERNEL, &[]);
+}
+
+#[test]
 fn a_listing_is_invalidated_although_the_mtime_is_restored() {
     assert_needed("listing", "", &["KeepListing"]);
 }
@@ -113,6 +131,33 @@ fn a_write_through_invalidates_refilled_pages() {
 #[test]
 fn a_write_through_does_not_wait_for_the_page_that_its_writer_holds() {
     assert_needed("locked_page", OLD_KERNEL, &[]);
+}
+
+#[test]
+fn a_direct_read_into_a_mapping_reaches_its_file() {
+    assert_needed("read_into_mapping", "", &["IgnoreReadDestination"]);
+}
+
+#[test]
+fn a_direct_read_sees_the_stores_to_a_mapping() {
+    assert_needed("direct_read", "", &[]);
+}
+
+#[test]
+fn stores_to_a_mapping_survive_a_resize_during_a_demotion() {
+    let mutants: &[_] = if need::linux() >= (6, 16) { &[] } else { &["SkipHeldWriteback"] };
+    assert_needed("resized", "SlowTruncation", mutants);
+}
+
+#[test]
+fn the_sticky_bit_protects_a_file_that_a_peer_has_just_put_in_place() {
+    assert_needed("sticky", SLOW_OLD_KERNEL, &[]);
+}
+
+#[test]
+fn msync_makes_the_new_mtime_durable() {
+    let _watchdog = Watchdog::minutes("the mtime after msync", 5);
+    assert_ne!(nodes_with("").map(|nodes| is_stale(&nodes, "mapped_mtime")), Some(true));
 }
 
 #[test]

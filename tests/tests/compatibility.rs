@@ -1,16 +1,17 @@
-//! Compatibility with the baseline, commit f1ef123: volumes that it wrote, and a cluster of it and the current code.
+//! Compatibility with the released commits: volumes that they wrote, mixed clusters, and an upgrade while mounted.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::io::{Seek, Write};
+use std::path::Path;
 use std::time::Duration;
 
-use lunfs_tests::command::{bash, run, until};
-use lunfs_tests::detached::Detached;
+use lunfs_tests::command::{Outcome, bash, run, until};
+use lunfs_tests::detached::{Detached, daemon_at};
 use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::ops::every_operation;
+use lunfs_tests::released::{self, fixture, unpack};
 use lunfs_tests::rng::seed;
 use lunfs_tests::scratch::Scratch;
 use lunfs_tests::site::{Mode, Site};
@@ -20,6 +21,10 @@ use lunfs_tests::{need, tree};
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 
 const BASELINE: &str = "f1ef123";
+const PREVIOUS: &str = "678aa35";
+/// Both releases print this version.
+const OLD_VERSION: &str = "0.1.0";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn needs() {
     need::root_and_fuse();
@@ -29,20 +34,9 @@ fn needs() {
     }
 }
 
-fn fixture(name: &str) -> PathBuf {
-    need::repository().join("tests/fixtures").join(BASELINE).join(name)
-}
-
-fn unpack(name: &str, scratch: &Scratch) -> PathBuf {
-    let target = scratch.path(name);
-    let script = "zstd -q -d --long=27 \"$1\" -o \"$2\"; chmod u+w \"$2\"";
-    bash(script, [&fixture(&format!("{name}.zst")), &target]).ok();
-    target
-}
-
 /// Both nodes show exactly the tree of the manifest, and the volume can be emptied and used again.
-fn assert_opens_whole(name: &str, volume: &Volume, scratch: &Scratch, also: impl Fn(&Path)) {
-    let manifest = unpack(&format!("{name}.manifest"), scratch);
+fn assert_opens_whole(commit: &str, name: &str, volume: &Volume, scratch: &Scratch, also: impl Fn(&Path)) {
+    let manifest = unpack(commit, &format!("{name}.manifest"), scratch);
     let site = Site::new(Mode::Shared, volume, scratch);
     let mount = site.mount();
     for dir in [site.dir(), site.peer_dir().unwrap()] {
@@ -60,42 +54,36 @@ fn assert_opens_whole(name: &str, volume: &Volume, scratch: &Scratch, also: impl
 }
 
 #[test]
-fn a_clean_volume_of_the_baseline_opens_whole() {
+fn clean_volumes_of_both_releases_open_whole() {
+    [BASELINE, PREVIOUS].into_iter().for_each(assert_clean_volume_opens);
+}
+
+fn assert_clean_volume_opens(commit: &str) {
     needs();
-    let _watchdog = Watchdog::minutes("a_clean_volume_of_the_baseline_opens_whole", 5);
-    let scratch = Scratch::new("baseline-clean");
-    let volume = Volume::existing(unpack("clean.img", &scratch));
+    let _watchdog = Watchdog::minutes("clean released volume", 5);
+    let scratch = Scratch::new(&format!("{commit}-clean"));
+    let volume = Volume::existing(unpack(commit, "clean.img", &scratch));
     volume.assert_sound();
-    assert_opens_whole("clean", &volume, &scratch, |_| ());
+    assert_opens_whole(commit, "clean", &volume, &scratch, |_| ());
 }
 
 #[test]
-fn a_crashed_volume_of_the_baseline_keeps_every_fsynced_file() {
+fn crashed_volumes_of_both_releases_keep_every_fsynced_file() {
+    [BASELINE, PREVIOUS].into_iter().for_each(assert_crashed_volume_recovers);
+}
+
+fn assert_crashed_volume_recovers(commit: &str) {
     needs();
-    let _watchdog = Watchdog::minutes("a_crashed_volume_of_the_baseline_keeps_every_fsynced_file", 5);
-    let scratch = Scratch::new("baseline-crashed");
-    let volume = Volume::existing(unpack("crashed.img", &scratch));
+    let _watchdog = Watchdog::minutes("crashed released volume", 5);
+    let scratch = Scratch::new(&format!("{commit}-crashed"));
+    let volume = Volume::existing(unpack(commit, "crashed.img", &scratch));
     let fsck = run("fsck.gfs2", ["-n".as_ref(), volume.image().as_os_str()]).text();
     assert_eq!(fsck.matches("is dirty").count(), 2, "expected two dirty journals:\n{fsck}");
     // The nodes ran on another machine, so only the operator can confirm that they are dead.
     bash("\"$1\" evict \"$2\" one two --confirm-dead", [&called("lunfs"), volume.image()]).ok();
-    assert_opens_whole("crashed", &volume, &scratch, |dir| {
-        bash("cd \"$1\"; sha256sum --check --quiet --strict \"$2\"", [dir, &fixture("crashed.ack")]).ok();
+    assert_opens_whole(commit, "crashed", &volume, &scratch, |dir| {
+        bash("cd \"$1\"; sha256sum --check --quiet --strict \"$2\"", [dir, &fixture(commit, "crashed.ack")]).ok();
     });
-}
-
-/// The binary that `LUNFS_BASELINE_BIN` names, or one built from the git history.
-fn baseline_binary() -> PathBuf {
-    if let Some(given) = std::env::var_os("LUNFS_BASELINE_BIN") {
-        return std::fs::canonicalize(given).expect("LUNFS_BASELINE_BIN names a file");
-    }
-    need::tools(&["git", "tar", "cargo"]);
-    let source = need::repository().join("target").join(format!("baseline-{BASELINE}"));
-    let script = r#"mkdir -p "$2"; git -C "$1" archive "$3" | tar -x -C "$2"; cd "$2"
-        env -u CARGO_TARGET_DIR -u RUSTC_WORKSPACE_WRAPPER CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false \
-            cargo build --quiet --locked --bin lunfs"#;
-    bash(script, [need::repository(), &source, BASELINE.as_ref()]).ok();
-    source.join("target/debug/lunfs")
 }
 
 /// Files and directories created on `writer` are the same on `reader`, also where `reader` has cached older contents.
@@ -147,7 +135,7 @@ fn assert_appends_interleave(dirs: [&Path; 2]) {
 }
 
 /// Kills `victim` under load. `survivor` replays its journal, finds all fsynced data, and gets its file lock.
-fn assert_recovers(victim: Mount, survivor: &Path, name: &str) {
+fn assert_recovers(victim: Mount, survivor: &Path, name: &str, operations: u64) {
     let dir = victim.path(name);
     std::fs::create_dir(&dir).unwrap();
     let held = File::create(victim.path("held")).unwrap();
@@ -156,7 +144,7 @@ fn assert_recovers(victim: Mount, survivor: &Path, name: &str) {
     println!("{name}: repeat with LUNFS_SEED={seed}");
     let histories = skeleton(&dir, 2);
     let load = Load::start(histories, seed, &dir, u64::MAX);
-    load.wait_for(1000);
+    load.wait_for(operations);
     load.expect_crash();
     victim.kill();
     assert!(load.counts().1 > 0, "the load never called fsync");
@@ -187,10 +175,20 @@ fn assert_restarts_only_without_locks(volume: &Volume, scratch: &Scratch) {
 #[ignore = "on demand: tests/run baseline"]
 fn baseline_and_current_code_form_one_cluster() {
     needs();
+    assert_one_cluster(&released::program(BASELINE, "LUNFS_BASELINE_BIN"), 1000, assert_restarts_only_without_locks);
+}
+
+#[test]
+fn previous_release_and_current_code_form_one_cluster() {
+    needs();
+    assert_one_cluster(&released::program(PREVIOUS, "LUNFS_678AA35_BIN"), 200, |_, _| ());
+}
+
+/// Each version is killed twice, after so many `operations`.
+fn assert_one_cluster(old: &Path, operations: u64, also: fn(&Volume, &Scratch)) {
     Mode::Shared.need_writable_mappings();
-    let baseline = baseline_binary();
-    let _watchdog = Watchdog::minutes("baseline_and_current_code_form_one_cluster", 15);
-    let programs = [("old", baseline.as_path()), ("new", need::lunfs())];
+    let _watchdog = Watchdog::minutes("mixed cluster", 15);
+    let programs = [("old", old), ("new", need::lunfs())];
     // Each version formats a volume and bootstraps its cluster once.
     for order in [programs, [programs[1], programs[0]]] {
         let _step = step(&format!("formatted by the {} version", order[0].0));
@@ -201,21 +199,98 @@ fn baseline_and_current_code_form_one_cluster() {
             Mount::foreground_of(program, &volume, &scratch.path(name), &format!("node={name}"))
         };
         let [first, second] = order.map(mount);
+        await_versions(&scratch.path("new"), &[("old", OLD_VERSION), ("new", VERSION)]);
         for (one, other) in [(&first, &second), (&second, &first)] {
             assert_files_are_coherent(one.dir(), other.dir(), "operations");
             assert_locks_exclude(one.dir(), other.dir());
         }
         assert_appends_interleave([first.dir(), second.dir()]);
 
-        assert_recovers(first, second.dir(), "first-killed");
+        assert_recovers(first, second.dir(), "first-killed", operations);
         let first = mount(order[0]);
-        assert_recovers(second, first.dir(), "second-killed");
+        assert_recovers(second, first.dir(), "second-killed", operations);
         let second = mount(order[1]);
         tree::assert_same("after both recoveries", &tree::read(first.dir()), &tree::read(second.dir()));
-        assert_restarts_only_without_locks(&volume, &scratch);
+        also(&volume, &scratch);
         first.umount();
         second.umount();
         volume.assert_sound();
+    }
+}
+
+/// Waits until `lunfs status` succeeds and lists each node with its version.
+fn await_versions(dir: &Path, nodes: &[(&str, &str)]) {
+    until(&format!("status lists {nodes:?}"), Duration::from_secs(60), || {
+        let Outcome { status, stdout, .. } = run(need::lunfs(), ["status".as_ref(), dir]);
+        let has = |line: &str, word| line.split_whitespace().any(|found| found == word);
+        status == 0
+            && nodes.iter().all(|(name, version)| stdout.lines().any(|line| has(line, *name) && has(line, *version)))
+    });
+}
+
+#[test]
+fn rolling_restart_from_the_previous_release_keeps_data_open_files_and_locks() {
+    const NAMES: [&str; 3] = ["one", "two", "three"];
+    needs();
+    let old = released::program(PREVIOUS, "LUNFS_678AA35_BIN");
+    let _watchdog = Watchdog::minutes("rolling restart", 10);
+    let scratch = Scratch::new("rolling-restart");
+    let volume = Volume::existing(scratch.path("volume.img"));
+    bash("\"$1\" mkfs -q -j 3 -J 16M \"$2\" 512M", [&old, volume.image()]).ok();
+    let nodes = NAMES.map(|name| Detached::mount_of(&old, volume.image(), scratch.path(name), &format!("node={name}")));
+    let program = |node: &Detached| std::fs::canonicalize(format!("/proc/{}/exe", daemon_at(node.dir()))).unwrap();
+    let mut versions = NAMES.map(|name| (name, OLD_VERSION));
+    for (index, node) in nodes.iter().enumerate() {
+        let _step = step(&format!("restarting {}", NAMES[index]));
+        assert_eq!(program(node), old.canonicalize().unwrap());
+        let peer = &nodes[(index + 1) % nodes.len()];
+        keeping_locks_and_an_orphan(node, peer, || under_appends(&nodes, || drop(node.restart().ok())));
+        assert_eq!(program(node), need::lunfs().canonicalize().unwrap());
+        versions[index].1 = VERSION;
+        await_versions(node.dir(), &versions);
+    }
+    nodes.into_iter().for_each(Detached::umount);
+    volume.assert_sound();
+}
+
+/// Across `action`, `node` keeps both kinds of file lock, and the unsynced data of a file that it has unlinked.
+fn keeping_locks_and_an_orphan(node: &Detached, peer: &Detached, action: impl FnOnce()) {
+    let (held, mut orphan) = (File::create(node.path("held")).unwrap(), File::create_new(node.path("orphan")).unwrap());
+    flock(&held, FlockOperation::LockExclusive).unwrap();
+    fcntl_lock(&held, FlockOperation::LockExclusive).unwrap();
+    std::fs::remove_file(node.path("orphan")).unwrap();
+    orphan.write_all(b"before ").unwrap();
+    action();
+    orphan.write_all(b"after").unwrap();
+    orphan.rewind().unwrap();
+    assert_eq!(std::io::read_to_string(orphan).unwrap(), "before after");
+    let contender = File::create(peer.path("held")).unwrap();
+    assert_eq!(flock(&contender, FlockOperation::NonBlockingLockExclusive), Err(rustix::io::Errno::AGAIN));
+    assert_eq!(fcntl_lock(&contender, FlockOperation::NonBlockingLockExclusive), Err(rustix::io::Errno::AGAIN));
+}
+
+/// Each node appends to one file before, during and after `action`. No write fails, is lost or is repeated.
+fn under_appends(nodes: &[Detached; 3], action: impl FnOnce() + Send) {
+    File::create(nodes[0].path("log")).unwrap();
+    let logs = nodes.each_ref().map(|node| File::options().append(true).open(node.path("log")).unwrap());
+    let mut expected = String::new();
+    let mut append = || {
+        for mut log in &logs {
+            let line = format!("{}\n", expected.len());
+            log.write_all(line.as_bytes()).unwrap();
+            expected += &line;
+        }
+    };
+    append();
+    std::thread::scope(|scope| {
+        let action = scope.spawn(action);
+        while !action.is_finished() {
+            append();
+        }
+    });
+    append();
+    for node in nodes {
+        assert_eq!(std::fs::read_to_string(node.path("log")).unwrap(), expected);
     }
 }
 

@@ -252,7 +252,7 @@ fn what_dead_nodes_have_counted_is_added() {
             nodes.mounts.push(nodes.mount(0));
         }
         until("the dead are recovered", Duration::from_secs(60), || {
-            status(&nodes.dir(0)).contains(&format!("HEALTHY, {} node", nodes.mounts.len()))
+            status(&nodes.dir(0)).matches("failed and has not returned").count() == 3 - nodes.mounts.len()
         });
         std::mem::take(&mut nodes.mounts).into_iter().for_each(Mount::umount);
         nodes.volume().assert_clean();

@@ -72,8 +72,8 @@ fn interrupted_and_unheard_it_ends_and_leaves_nothing() {
     let scratch = Scratch::new("demo-unheard");
     let (binary, tmp) = (scratch.path("lunfs"), scratch.path("tmp"));
     std::fs::copy(need::lunfs(), &binary).unwrap();
-    let all = ["messages", "source/many/file 100", "node1/generated/many", "node1/system", "node3/load/writer5"];
-    let some = [all[1], all[4]];
+    let all = ["messages", "source/many/file 100", "node1/generated/many", "node3/load/writer5"];
+    let some = [all[1], all[3]];
     for made in need::amount(&some[..], &all[..]) {
         std::fs::create_dir(&tmp).unwrap();
         let mut command = Command::new(&binary);

@@ -283,3 +283,25 @@ fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
         assert!(doctor(&[&scratch.path(name)]).status_is(&[1]).stderr.contains(name));
     }
 }
+
+#[test]
+fn doctor_warns_of_an_fstab_line_that_would_not_survive_a_slow_takeover() {
+    let machines = Machines::new("doctor-fstab", 1);
+    let (image, fstab) = (machines.volume.image(), machines.scratch.path("fstab"));
+    let doctor = |options: &str| {
+        let lines = format!("/dev/null /other lunfs rw 0 0\n{} /my\\040data lunfs {options} 0 2\n", image.display());
+        std::fs::write(&fstab, lines).unwrap();
+        let mut command = Command::new(need::lunfs());
+        command.args(["doctor", "--json"]).arg(image).env("LIBMOUNT_FSTAB", &fstab);
+        let outcome = lunfs_tests::command::finish(command);
+        Report::new(outcome.status, &outcome.stdout)
+    };
+    doctor("_netdev").assert_has("warning", "fstab", &["/my data", "90 s"]);
+    doctor("x-systemd.mount-timeout=15min").assert_has("warning", "fstab", &["_netdev"]);
+
+    let manual = include_str!("../../docs/manual/administration.md");
+    let line = manual.lines().find(|line| line.starts_with("LABEL=mydata /mydata lunfs ")).unwrap();
+    let report = doctor(line.split(' ').nth(3).unwrap());
+    report.assert_has("ok", "fstab", &["/my data"]);
+    assert_eq!(report.find("warning", "fstab", &[]), None);
+}

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use lunfs_tests::coherence::SizeUser;
 use lunfs_tests::command::{run, until};
+use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
@@ -197,5 +198,21 @@ fn a_daemon_that_is_killed_during_size_probes_ends_and_is_recovered() {
         drop((there, here));
         nodes.mounts.push(nodes.mount(1));
     }
+    nodes.end();
+}
+
+#[test]
+fn a_truncation_to_the_kernels_outdated_size_removes_a_peers_append_from_the_mapping() {
+    let _watchdog = Watchdog::minutes("a truncation to the old size", 5);
+    need::linux_at_least((5, 14), "writable shared mappings");
+    let Some(nodes) = Mounts::new("end-cut", 2) else { return };
+    let (here, there) = (open(&nodes.dir(0).join("file")), open(&nodes.dir(1).join("file")));
+    here.write_all_at(&[1; 8], 0).unwrap();
+    let mapping = Mapping::shared(&here, 32);
+    there.write_all_at(&[2; 8], 8).unwrap();
+    assert_eq!(mapping.bytes()[8..16], [2; 8]);
+    here.set_len(8).unwrap();
+    until("the cut bytes are zero", Duration::from_secs(10), || mapping.bytes()[8..16] == [0; 8]);
+    drop((mapping, here, there));
     nodes.end();
 }

@@ -307,3 +307,22 @@ fn a_node_that_hangs_is_fenced_by_its_watchdog() {
     machines.unmount(0);
     machines.volume.assert_clean();
 }
+
+#[test]
+fn the_victim_resumes_when_the_testing_node_fails() {
+    let _watchdog = Watchdog::minutes("an abandoned fencing test", 5);
+    let machines = Machines::new("fence-abandoned", 2);
+    let [mut tester, mut victim] = [0, 1].map(|node| machines.mount_in_foreground(node, "rw"));
+    // This method takes a minute, so the test cannot end by itself.
+    machines.fence(0, "set", &["silence"]).ok();
+    until("node0 can fence node1", PATIENCE, || machines.show(0)["nodes"].to_string().contains("silence"));
+    let has_logged = |text| victim.lines().iter().any(|line| line.contains(text));
+    std::thread::scope(|scope| {
+        let is_refused = || machines.fence(0, "test", &["node1", "--yes"]).stderr.contains("not tested");
+        scope.spawn(move || until("the test is accepted", PATIENCE, || !is_refused()));
+        until("the victim hangs", PATIENCE, || has_logged("simulating a hang"));
+        tester.kill();
+    });
+    until("the victim resumes", PATIENCE, || has_logged("fencing test is over"));
+    victim.kill();
+}

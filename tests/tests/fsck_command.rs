@@ -317,3 +317,29 @@ fn fsck_8_finds_it_by_type_and_by_pass_number() {
     "#;
     in_a_copy_of_the_system(&site.scratch, script).ok();
 }
+
+#[test]
+fn a_volume_beneath_swap_space_is_recovered_only_on_request() {
+    need::tools(&["mkswap", "wipefs", "blkid", "fsck.gfs2"]);
+    let site = Site::new("fsck-beneath-swap");
+    let (undo, blank) = (site.scratch.path("undo"), site.scratch.path("blank"));
+    let script = |line: &str| bash(line, [&called("fsck.lunfs"), site.image(), &undo, &blank]);
+    let kind = || script("blkid -p -s TYPE -o value $2").ok().stdout;
+    script("wipefs -qa $2; mkswap $2; truncate -s 16M $4; mkswap $4").ok();
+    assert!(!script("$1 -y $4").status_is(&[8]).text().contains("--ignore-signature"));
+    script("$1 -y --ignore-signature $4").status_is(&[8]);
+    let refusal = script("$1 -y $2").status_is(&[8]).text();
+    assert!(refusal.contains("contains swap") && refusal.contains("--ignore-signature"), "{refusal}");
+    script("$1 -p --ignore-signature $2").status_is(&[16]);
+    script("$1 -n --ignore-signature $2").status_is(&[4]);
+    script("$1 -y --ignore-signature --undo $3 $2").status_is(&[1]);
+    assert_eq!(kind(), "gfs2\n");
+    script("$1 --restore $3 $2").ok();
+    assert_eq!(kind(), "swap\n");
+
+    script("$1 -y --ignore-signature $2").status_is(&[1]);
+    site.volume.assert_sound();
+    let mount = Mount::foreground(&site.volume, &site.scratch.path("after"), "rw");
+    assert_eq!(fs::read_to_string(mount.path("docs/a")).unwrap(), "docs/a".repeat(3000));
+    mount.umount();
+}

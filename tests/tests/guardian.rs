@@ -406,6 +406,34 @@ fn killing_daemon_and_guardian_ends_the_connection_and_leaves_no_process() {
 }
 
 #[test]
+fn a_mapping_shows_nothing_stale_after_a_signal_has_forced_the_unmount() {
+    let setup = Setup::new("guardian-term");
+    let (node, peer) = (setup.mount("node"), setup.mount("peer"));
+    write_durably(&peer.path("file"), "before");
+    let (daemon, mut reader) =
+        (detached::daemon_at(node.dir()), reader("mapped", &node.path("file"), &peer.path("over")));
+    signal("TERM", &[daemon]);
+    until("the daemon has exited", PATIENCE, || has_exited(daemon));
+    write_durably(&peer.path("file"), "AFTERWARDS");
+    std::fs::write(peer.path("over"), "").unwrap();
+    assert_eq!(reader.wait().unwrap().signal(), Some(7), "SIGBUS");
+    peer.umount();
+}
+
+#[test]
+fn a_stopped_guardian_is_continued() {
+    let setup = Setup::new("guardian-stopped");
+    let node = setup.mount("node");
+    let guardian = child_of(detached::daemon_at(node.dir()), "--guard$");
+    until("the guardian has stopped", PATIENCE, || {
+        signal("STOP", &[guardian]);
+        process_state(guardian) == Some('T')
+    });
+    until("the guardian runs", PATIENCE, || process_state(guardian) != Some('T'));
+    node.umount();
+}
+
+#[test]
 fn a_stopped_or_killed_proxy_costs_no_error_and_no_stale_read() {
     let setup = Setup::new("guardian-proxy");
     let (node, peer) = (setup.mount("node"), setup.mount("peer"));
@@ -571,4 +599,46 @@ fn nodes_unmount_or_shut_down_while_a_peer_keeps_the_volume_frozen() {
     assert!(!freezer.path("blocked").exists());
     freezer.umount();
     setup.volume.assert_clean();
+}
+
+/// The kernel rejects the invalidation of an inode whose FORGET is queued.
+#[test]
+fn the_guardian_confirms_although_the_kernel_has_evicted_an_inode() {
+    let setup = Setup::new("guardian-unconfirmed");
+    let node = setup.mount("node");
+    for has_unknown_inode in [false, true] {
+        let (old, path) = (detached::daemon_at(node.dir()), node.path("file"));
+        let guardian = child_of(old, "--guard$");
+        let name = PathBuf::from(format!("/memfd:lunfs-under-way-{old} (deleted)"));
+        let descriptors = std::fs::read_dir(format!("/proc/{old}/fd")).unwrap().map(|entry| entry.unwrap().path());
+        let is_note = |path: &PathBuf| std::fs::read_link(path).is_ok_and(|target| target == name);
+        let notes: Vec<File> = descriptors.filter(is_note).map(|path| File::open(path).unwrap()).collect();
+        let is_set = |note: &File| {
+            let mut byte = [0];
+            note.read_exact_at(&mut byte, 0).map(|()| byte != [0]).unwrap()
+        };
+        write_durably(&path, "data");
+        // Closing such a descriptor makes no request, and evicts the unlinked inode.
+        let held = rustix::fs::open(&path, rustix::fs::OFlags::PATH, rustix::fs::Mode::empty()).unwrap();
+        std::fs::remove_file(&path).and_then(|()| File::open(node.dir())?.sync_all()).unwrap();
+        until("the guardian has locked the notes", PATIENCE, || {
+            notes.iter().all(|note| note.try_lock_shared().map(|()| note.unlock().unwrap()).is_err())
+        });
+        // The other note is set while a disk write is in flight.
+        until("the daemon has stopped between writes", PATIENCE, || {
+            signal("CONT", &[old]);
+            signal("STOP", &[old]);
+            let state = |task: std::fs::DirEntry| std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+            let tasks = || std::fs::read_dir(format!("/proc/{old}/task")).unwrap().flatten();
+            until("all threads have stopped", PATIENCE, || tasks().all(|task| state(task).contains(") T ")));
+            notes.iter().filter(|note| is_set(note)).count() == 1
+        });
+        let held = (!has_unknown_inode).then_some(held);
+        signal("KILL", &[old]);
+        wait_for_successor(node.dir(), old);
+        until("the guardian has exited", PATIENCE, || has_exited(guardian));
+        assert!(!notes.iter().any(is_set));
+        drop(held);
+    }
+    node.umount();
 }

@@ -34,7 +34,7 @@ fn what_flags_forbid_is_what_ext4_forbids() {
     let scratch = Scratch::new("flags");
     let ext4 = Ext4::new(&scratch);
     let script = need::repository().join("tests/tests/inode_flags/flags.py");
-    for options in ["single", "single,transport=fuser"] {
+    for options in ["single", "single,transport=fuser", "node=one"] {
         let volume = small(&scratch);
         let mount = Mount::new(&volume, &scratch.path("mnt"), options);
         for base in [scratch.dir(), mount.dir(), ext4.dir()] {

@@ -164,7 +164,9 @@ fn status_of_a_device_tells_live_nodes_from_nodes_that_did_not_unmount() {
 
     Mount::new(&volume, &scratch.path("mnt"), "node=second").umount();
     let (recovered, line) = status(volume.image());
-    assert!(line.ends_with("HEALTHY, not mounted"), "{recovered}");
+    assert!(line.ends_with("DEGRADED, node first failed and is offline"), "{recovered}");
+    lunfs("forget", volume.image(), &["first"]).ok();
+    assert!(status(volume.image()).1.ends_with("HEALTHY, not mounted"));
     corrupt_register(volume.image(), 20);
     assert!(status(volume.image()).1.ends_with("CORRUPT, the register of slot 20 is corrupt"));
 }

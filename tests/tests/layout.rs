@@ -1,12 +1,15 @@
-//! The direction of imports between the top-level modules of a crate.
+//! The direction of imports between the top-level modules of a crate, and between the files of fs-core.
 #![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+
+#[path = "layout/files.rs"]
+mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use lunfs_tests::need;
 
-/// For each top-level module, the others that it names.
+/// For each module, the others that it names.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 /// The first segments of the paths in `source` that start at the crate root, which is `depth` modules above it.
@@ -79,9 +82,10 @@ fn the_modules_of_node_and_fuse_mount_have_no_import_cycle() {
 #[test]
 fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
     let imports = imports("fs-core");
-    let layers: [(&str, &[&str]); 4] = [
+    let layers: [(&str, &[&str]); 5] = [
         ("types", &[]),
         ("error", &["types"]),
+        ("credentials", &["types"]),
         ("format", &["types", "error"]),
         (
             "cache",
@@ -92,6 +96,7 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
                 "age",
                 "blocks",
                 "bounded",
+                "credentials",
                 "disk",
                 "env",
                 "health",
@@ -105,6 +110,52 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
         let above: Vec<_> = below(&imports, module).into_iter().filter(|used| !allowed.contains(&&**used)).collect();
         assert!(above.is_empty(), "{module} depends on {above:?}");
     }
+}
+
+/// The largest set of modules that all import each other, directly or not.
+fn largest_cycle(imports: &Imports) -> Vec<&String> {
+    let below: BTreeMap<_, _> = imports.keys().map(|module| (module, below(imports, module))).collect();
+    let cycle = |module: &String| {
+        Vec::from_iter(imports.keys().filter(|other| below[module].contains(*other) && below[other].contains(module)))
+    };
+    imports.keys().map(cycle).max_by_key(Vec::len).unwrap()
+}
+
+fn files_of_fs_core() -> Imports {
+    let mut sources = files::Sources::new();
+    files::read(&need::repository().join("fs-core/src"), "crate", &mut sources);
+    files::imports(&sources)
+}
+
+#[test]
+fn no_import_cycle_in_fs_core_has_more_than_15_files() {
+    let imports = files_of_fs_core();
+    let cycle = largest_cycle(&imports);
+    assert!(cycle.len() <= 15, "{} files import each other: {cycle:#?}", cycle.len());
+}
+
+#[test]
+fn no_operation_imports_the_handling_of_peers() {
+    let imports = files_of_fs_core();
+    assert!(below(&imports, "crate::peers::demote").contains("crate::ops::glimpse"), "the imports were not found");
+    for operation in imports.keys().filter(|module| module.starts_with("crate::ops::")) {
+        let peers = below(&imports, operation).into_iter().find(|used| used.starts_with("crate::peers"));
+        assert_eq!(peers, None, "{operation} imports it");
+    }
+}
+
+#[test]
+fn an_import_leads_to_the_file_that_defines_the_item() {
+    let sources = [
+        ("crate", "pub use self::a::*;"),
+        ("crate::a", "pub use b::Old as New; pub fn f() { crate::c::g::<u8>() }"),
+        ("crate::a::b", "use super::{self, f}; pub struct Old; // crate::d"),
+        ("crate::c", "use crate::{New, d as other,}; pub fn g<T>() {}"),
+        ("crate::d", "use std::fmt;\n#[cfg(test)]\nmod tests { use crate::c; }"),
+    ];
+    let imports = files::imports(&sources.map(|(name, source)| (name.to_owned(), source.to_owned())).into());
+    assert_eq!(Vec::from_iter(&imports["crate::c"]), ["crate::a::b", "crate::d"]);
+    assert_eq!(largest_cycle(&imports), ["crate::a", "crate::a::b", "crate::c"]);
 }
 
 #[test]

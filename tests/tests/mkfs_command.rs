@@ -73,7 +73,7 @@ fn each_wrong_use_has_its_message_and_status_1() {
         (&[], &scratch.path("pipe"), None, "is a pipe"),
         (&[], &file, Some("1G"), "the device has 134217728"),
         (&[], &none, Some("1M"), "the minimum is"),
-        (&[], &none, Some("1.5G"), "invalid size"),
+        (&[], &none, Some("1,5G"), "invalid size"),
         (&[], &none, Some("99999999P"), "too large"),
         (&["-b", "300"], &file, None, "512, 1024, 2048 or 4096"),
         (&["-b", "8192"], &file, None, "512, 1024, 2048 or 4096"),
@@ -459,4 +459,30 @@ fn the_file_offset_of_a_virtual_disk_byte_is_found_in_a_vhdx_only() {
     file.read_exact_at(&mut magic, block::vhdx::file_offset(&file, 65536).unwrap()).unwrap();
     assert_eq!(magic, [0x01, 0x16, 0x19, 0x70]);
     assert_eq!(block::vhdx::file_offset(&file, u64::MAX), None);
+}
+
+#[test]
+fn sizes_may_have_fractions_and_long_units() {
+    need::tools(&["fsck.gfs2"]);
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    mkfs(&["-j", "2", "-J", "8MB"], &file, Some("0.2 GiB")).ok();
+    assert_eq!(file.metadata().unwrap().len(), ((1_u64 << 30) / 5).next_multiple_of(512));
+    assert_fsck_clean(&file);
+}
+
+#[test]
+fn an_ordinary_file_is_overwritten_only_with_force() {
+    need::tools(&["tar", "blkid"]);
+    let scratch = Scratch::new("mkfs");
+    let script = "cd $1; echo text >odd; tar cf archive odd; cp odd image; truncate -s 40M archive image
+        truncate -s 40000001 odd blank";
+    bash(script, [scratch.dir()]).ok();
+    for (name, words) in [("archive", "contains a tar archive"), ("odd", "does not look like a disk image")] {
+        let (file, before) = (scratch.path(name), std::fs::read(scratch.path(name)).unwrap());
+        refused(mkfs(&[], &file, None), words);
+        assert!(std::fs::read(&file).unwrap() == before);
+        mkfs(&["-f"], &file, None).ok();
+    }
+    ["image", "blank"].into_iter().for_each(|name| drop(mkfs(&[], &scratch.path(name), None).ok()));
 }

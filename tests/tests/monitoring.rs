@@ -5,6 +5,8 @@
 mod browser;
 #[path = "monitoring/faults.rs"]
 mod faults;
+#[path = "monitoring/nodes.rs"]
+mod nodes;
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -19,7 +21,7 @@ use browser::Browser;
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::mount::{Mount, mount_lunfs};
 use lunfs_tests::need;
-use lunfs_tests::scratch::Scratch;
+use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::services::signal;
 use lunfs_tests::volume::{Kind, Volume, kind};
 use lunfs_tests::watchdog::Watchdog;
@@ -393,6 +395,7 @@ fn prometheus_scrapes_three_nodes_and_alerts_on_an_unfenced_one() {
     });
     lunfs(&[&"evict", &a.dir(), &"c", &"--confirm-dead"]).ok();
     eventually("the alert ends", || query(alert) == Some(0));
+    eventually("another one begins", || query(r#"ALERTS{alertname="LunfsNodeOffline", node="c"}"#) == Some(2));
     eventually("the reader goes on", || site.read("read") == "data\n");
     drop(reader);
     mounts.into_iter().for_each(Mount::umount);
@@ -404,7 +407,9 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
     let (site, port) = (Site::new("monitor-page"), free_port());
     let token = site.scratch.path("token");
     fs::write(&token, format!("{TOKEN}\n")).unwrap();
-    let a = site.mount("web1", &format!("metrics=127.0.0.1:{port},metrics_token={}", token.display()));
+    let a = site.mount("web1", &format!("services,metrics=127.0.0.1:{port},metrics_token={}", token.display()));
+    site.mount("web4", "rw").kill();
+    eventually("web4 is recovered", || lunfs(&[&"status", &a.dir()]).stdout.contains("web4 failed and is offline"));
     let (b, far) = (site.mount("web2", "rw"), site.mount_far("web3", free_port()));
     let name = "<script>window.ran=1<img src=x onerror=window.ran=1>";
     fs::write(a.path(name), "").unwrap();
@@ -422,8 +427,13 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
         browser.open(&format!("http://node.test:{port}/#token={TOKEN}"));
         eventually("the token shows the name", || browser.text("#locks").contains("<script>window.ran=1"));
         eventually("the third node and the service are shown", || {
-            browser.text("#nodes").contains("web3") && browser.text("#services").contains("backup")
+            browser.text("#nodes").contains("web3") && browser.text("#services").contains("running")
         });
+        let nodes = browser.text("#nodes");
+        assert!(
+            nodes.contains("web4") && nodes.contains("offline") && nodes.contains(env!("CARGO_PKG_VERSION")),
+            "{nodes}"
+        );
         eventually("the graphs are drawn", || {
             browser.evaluate("document.querySelector('path').getBBox().width > 9") == true
         });
@@ -450,4 +460,43 @@ fn the_page_shows_names_as_text_and_a_killed_node_without_a_reload() {
     [a, b].into_iter().for_each(Mount::umount);
     eventually("the page notices the unmount", || browser.text("#health").starts_with("OFFLINE"));
     assert_eq!(browser.evaluate("window.isSamePage"), true);
+}
+
+#[test]
+fn file_names_are_hidden_from_other_local_users() {
+    need::tools(&["setpriv"]);
+    let (site, port) = (Site::new("monitor-users"), free_port());
+    let mount = site.mount("a", &format!("metrics=localhost:{port}"));
+    let fetch = format!(
+        r"exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET /status.json HTTP/1.0\r\nHost: localhost\r\n\r\n' >&3; cat <&3"
+    );
+    for (uid, is_hidden) in [("0", false), ("65534", true)] {
+        let mut reply = String::new();
+        eventually("the monitor replies", || {
+            reply = run("setpriv", ["--reuid", uid, "bash", "-c", &fetch]).stdout;
+            reply.contains("paths_hidden")
+        });
+        assert!(reply.contains(&format!("\"paths_hidden\":{is_hidden}")), "{uid}: {reply}");
+    }
+    mount.umount();
+}
+
+#[test]
+fn a_restart_upgrades_the_monitor() {
+    let (site, port) = (Site::new("monitor-upgrade"), free_port());
+    let (program, dir) = (site.scratch.path("lunfs"), site.scratch.path("a"));
+    let install = || bash(r#"cp "$1" "$2.new"; mv "$2.new" "$2""#, [need::lunfs(), &program]).ok();
+    install();
+    let script = format!(r#"mkdir "$3"; "$1" mount -o metrics=127.0.0.1:{port} "$2" "$3""#);
+    bash(&script, [&program, site.volume.image(), &dir]).ok();
+    let _mount = Guard::new(Leftover::Mount(dir.clone()));
+    await_health(port, 200, "healthy");
+    install();
+    run(&program, [Path::new("restart"), &dir]).ok();
+    eventually("the server runs the new program", || {
+        let pid = run("pgrep", ["-f", &format!("companion server {}$", dir.display())]).stdout;
+        fs::read_link(format!("/proc/{}/exe", pid.trim())).is_ok_and(|running| running == program)
+    });
+    await_health(port, 200, "healthy");
+    lunfs(&[&"umount", &dir]).ok();
 }

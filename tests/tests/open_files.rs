@@ -141,6 +141,7 @@ fn asynchronous_reads_and_writes_know_what_others_have_appended() {
 
 #[test]
 fn what_is_stored_in_a_mapping_leaves_alone_what_others_have_appended() {
+    need::linux_at_least((5, 14), "shared mappings");
     let _watchdog = Watchdog::minutes("a mapping of what grows", 5);
     let Some(nodes) = Mounts::new("open-mapped", 2) else { return };
     let path = |node: usize| nodes.dir(node).join("file");
@@ -172,6 +173,7 @@ fn what_is_stored_in_a_mapping_leaves_alone_what_others_have_appended() {
 
 #[test]
 fn what_is_stored_in_a_mapping_is_no_hole() {
+    need::linux_at_least((5, 14), "shared mappings");
     let _watchdog = Watchdog::minutes("holes and mappings", 5);
     let Some(nodes) = Mounts::new("open-holes", 1) else { return };
     let file =

@@ -35,11 +35,12 @@ fn isolated(name: &'static str, script: &str) {
 #[test]
 fn the_three_packages_have_the_same_files_and_pass_lintian() {
     need::root();
-    need::tools(&["unshare", "dpkg-shlibdeps", "lintian", "rpmbuild", "xmllint"]);
+    need::tools(&["unshare", "dpkg-deb", "lintian", "rpmbuild", "xmllint"]);
     isolated(
         "packages",
         r#"
-        "$source/packaging/build" --binary "$lunfs" --out out
+        "$source/packaging/build" --binary "$lunfs" --out out 2> said || { cat said; exit 1; }
+        grep -E "the program (is static|needs glibc 2)" said
         dpkg-deb --extract out/*.deb deb
         # Some distributions link /usr/sbin to bin.
         mkdir -p tar/usr/bin
@@ -101,6 +102,27 @@ fn the_pacemaker_agent_passes_ocf_tester_and_runs_as_a_clone() {
         kill $bystander
         exits 7 agent a monitor
         agent b stop
+
+        # It also ends users in slave mount namespaces, as units with PrivateTmp= have, wherever they see the volume.
+        mount --make-rshared /
+        agent a start
+        sandbox() {
+            rm -f ready
+            unshare --mount --propagation slave sh -ec "$1; touch '$here/ready'; exec sleep 600" &
+            until [ -e ready ]; do kill -0 $!; sleep 0.05; done
+        }
+        sandbox 'cd "node a"'; user=$!
+        sandbox 'mount --bind "node a" "node a2"; exec < "node a2/file"'; elsewhere=$!
+        sandbox 'mount --make-rprivate /; umount -i "node a"; mount -t tmpfs other "node a"; cd "node a"'; bystander=$!
+        OCF_RESKEY_CRM_meta_timeout=30000 agent a stop
+        exits 143 wait $user
+        exits 143 wait $elsewhere
+        kill -KILL $bystander
+        exits 137 wait $bystander
+
+        # A fault of one node must not be fatal on all.
+        ln -s "node a" "node link"
+        exits 2 agent link start
 
         # A daemon in the foreground is not replaced.
         lunfs mount -o foreground volume.img "node a" & daemon=$!

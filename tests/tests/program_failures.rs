@@ -151,6 +151,8 @@ fn lose_a_contended_lock(cluster: &mut Cluster) {
     cluster.start(JOB);
     cluster.until("the job has the lock", |cluster| progress(cluster, JOB) > 0);
     cluster.start(CONTENDER);
+    // The new daemon keeps a lock that no peer has requested.
+    cluster.until("the contender waits for the lock", |cluster| cluster.has_lock_waiter(READERS));
     cluster.inject(Fault::Eviction, WRITERS, Duration::ZERO);
     cluster.until("the contender has the lock", |cluster| progress(cluster, CONTENDER) > 0);
     let before = attempts(cluster);

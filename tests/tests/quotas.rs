@@ -345,7 +345,8 @@ fn a_limit_counts_on_all_nodes_together() {
     nodes.remove(2).kill();
     // Who mounts before gets a new journal, and the old one is looked at when all have left.
     until("it is recovered", Duration::from_secs(60), || {
-        !run(called("lunfs"), ["status".as_ref(), nodes[0].dir().as_os_str()]).ok().stdout.contains("node2")
+        let status = run(called("lunfs"), ["status".as_ref(), nodes[0].dir().as_os_str()]).ok().stdout;
+        status.contains("node2 failed and is offline")
     });
     detach(&scratch.path("node2"));
     nodes.push(mount(2));
@@ -358,4 +359,19 @@ fn a_limit_counts_on_all_nodes_together() {
     until("all of it is there again", Duration::from_secs(60), || all_say(&nodes) == 0);
     nodes.into_iter().for_each(Mount::umount);
     assert_counted(&volume);
+}
+
+#[test]
+fn a_limit_that_cannot_work_as_meant_is_set_with_a_warning() {
+    needs();
+    let _watchdog = Watchdog::minutes("a_limit_that_cannot_work_as_meant_is_set_with_a_warning", 5);
+    let scratch = Scratch::new("quota-warnings");
+    let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);
+    let set = |spec: &Path, levels: &str| quota(spec, &format!("set --user 5 {levels}")).ok().stderr;
+    assert_eq!(set(volume.image(), "--limit 10GB --warn 1.5G"), "");
+    let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single");
+    let warnings = set(mount.dir(), "--limit 10");
+    assert!(["above the limit", "in bytes", "quota=on"].iter().all(|part| warnings.contains(part)), "{warnings}");
+    assert_eq!(set(mount.dir(), "--limit none"), "");
+    mount.umount();
 }

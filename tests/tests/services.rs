@@ -6,8 +6,6 @@ use std::fs::{File, Permissions};
 use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::{Mount, process_state};
@@ -165,10 +163,6 @@ fn bad_definitions_and_other_users_change_nothing() {
     let listed = as_user(&[lunfs, "service", "list", dir]).ok().stdout;
     assert!(listed.contains("running") && !listed.contains("secret"), "{listed}");
     assert_eq!(cluster.command("list", 0, &["--json"]).ok().stdout, before);
-
-    run("setfattr", ["-n", "trusted.lunfs.services", "-v", "{", dir]).ok();
-    assert!(status(&cluster, 0).contains("definitions on the volume are invalid"));
-    assert!(cluster.has_address(0, FLOATING_V4), "invalid definitions stop nothing");
     cluster.end();
 }
 
@@ -208,7 +202,9 @@ fn add_warns_of_an_unknown_node_and_accepts_an_address_that_a_peer_has_released(
         let added =
             cluster.command("add", 0, &["app", "--nodes", "nod0,node1", "--address", address, "--", "sleep", "600"]);
         let warnings = added.ok().stderr;
-        assert!(warnings.contains("no mounted node is called nod0") && warnings.lines().count() == 1, "{warnings}");
+        // The test may run in a cloud.
+        let count = warnings.lines().filter(|line| !line.contains("gratuitous ARP")).count();
+        assert!(warnings.contains("no mounted node is called nod0") && count == 1, "{warnings}");
         // The refusal leaves a neighbour entry on node0, which is outdated in the next round.
         until("node1 replies", PATIENCE, || is_refused(&cluster, FLOATING_V4));
         cluster.command("rm", 0, &["app"]).ok();
@@ -295,7 +291,7 @@ fn status_does_not_call_the_service_of_a_hung_owner_stopped() {
 fn status_of_a_dead_mount_is_failed_although_the_other_nodes_are_healthy() {
     let (_watchdog, mut cluster) = mounted("service-dead-mount", &["rw", "rw"]);
     cluster.take(1).kill();
-    until("node1 is recovered", PATIENCE, || status(&cluster, 0).contains("HEALTHY, 1 node"));
+    until("node1 is recovered", PATIENCE, || status(&cluster, 0).contains("node node1 failed and is offline"));
     let headline = format!("{}: FAILED", cluster.dir(1).display());
     let named = run(need::lunfs(), ["status".as_ref(), cluster.dir(1).as_os_str()]).status_is(&[1]);
     assert!(named.stdout.starts_with(&headline), "{}", named.text());
@@ -353,109 +349,5 @@ fn a_peer_on_the_same_host_waits_for_the_supervisor_of_a_killed_daemon() {
     cluster.await_owner("app", 1);
     assert!(!std::fs::read_to_string(&starts_path).unwrap().contains("twice"));
     assert_eq!(start_nodes(&cluster), ["node0", "node1"]);
-    cluster.end();
-}
-
-/// Stands in for systemctl with one unit, whose state is a file per node. It logs the calls that change the state.
-const SYSTEMCTL: &str = r#"#!/bin/sh
-state=$(dirname "$0")/state
-case $1 in
-is-active) cat "$state" ;;
-is-system-running) echo running ;;
-start) echo active >"$state"; echo "$*" >>"$state.log" ;;
-stop | kill) echo inactive >"$state"; echo "$*" >>"$state.log" ;;
-esac
-"#;
-
-/// Mounts a node on which the script `systemctl`, installed in `bin`, stands in for systemctl.
-fn mount_with_systemctl(cluster: &mut ServiceCluster, node: usize, bin: &Path, systemctl: &str, options: &str) {
-    std::fs::create_dir(bin).unwrap();
-    std::fs::write(bin.join("systemctl"), systemctl).unwrap();
-    std::fs::set_permissions(bin.join("systemctl"), Permissions::from_mode(0o755)).unwrap();
-    std::fs::write(bin.join("state"), "active\n").unwrap();
-    // A wrapper puts the stand-in first in the daemon's PATH.
-    let wrapper = format!("#!/bin/sh\nPATH='{}':$PATH exec '{}' \"$@\"\n", bin.display(), need::lunfs().display());
-    std::fs::write(bin.join("lunfs"), wrapper).unwrap();
-    assert!(Command::new("chmod").arg("+x").arg(bin.join("lunfs")).status().unwrap().success());
-    let (dir, options) = (cluster.dir(node), format!("{options},{}", cluster.identity(node)));
-    let mount = || Mount::foreground_of(&bin.join("lunfs"), cluster.volume(), &dir, &options);
-    let mount = cluster.hosts()[node].inside(mount);
-    cluster.put(node, mount);
-    until("the control socket replies", PATIENCE, || cluster.command("list", node, &[]).status == 0);
-}
-
-#[test]
-fn a_unit_is_active_on_one_node_only() {
-    let _watchdog = Watchdog::minutes("services", 5);
-    let mut cluster = ServiceCluster::new("service-unit", 2);
-    let bins = [0, 1].map(|node| cluster.path(&format!("bin{node}")));
-    for (node, bin) in bins.iter().enumerate() {
-        mount_with_systemctl(&mut cluster, node, bin, SYSTEMCTL, "services");
-    }
-    let read = |node: usize, name: &str| std::fs::read_to_string(bins[node].join(name)).unwrap_or_default();
-    cluster.command("add", 0, &["web", "--nodes", "node0,node1", "--unit", "web.service"]).ok();
-    until("the stray unit is stopped", PATIENCE, || read(1, "state") == "inactive\n");
-    assert_eq!(read(0, "state.log"), "stop --no-block web.service\nstart web.service\n");
-
-    std::fs::write(bins[0].join("state"), "failed\n").unwrap();
-    until("the unit is restarted", PATIENCE, || read(0, "state") == "active\n");
-    cluster.take(0).kill();
-    cluster.await_owner("web", 1);
-    assert!(read(0, "state.log").ends_with("stop --no-block web.service\nkill --signal=KILL web.service\n"));
-    assert_eq!(read(1, "state"), "active\n");
-    cluster.take(1).umount();
-    assert_eq!(read(1, "state.log"), "stop --no-block web.service\nstart web.service\nstop --no-block web.service\n");
-    cluster.end();
-}
-
-/// A systemd that hangs while the file `hangs` exists. The unit `alias` is another name of `real.service`.
-const SLOW_SYSTEMCTL: &str = r#"#!/bin/sh
-while [ -e "$(dirname "$0")/hangs" ]; do sleep 0.1; done
-case $1 in
-show) echo Id=real.service ;;
-is-active) grep -q . 'GROUP/cgroup.procs' && echo active || echo inactive ;;
-start) setsid sleep 600 >/dev/null 2>&1 & echo $! >'GROUP/cgroup.procs' ;;
-stop | kill) xargs -r kill -KILL <'GROUP/cgroup.procs' ;;
-esac
-"#;
-
-/// The control group of a unit, in a slice of its own.
-struct UnitGroup(PathBuf);
-
-impl UnitGroup {
-    fn create(hierarchy: &Path) -> Option<Self> {
-        let group = hierarchy.join(format!("lunfstest{}.slice/real.service", std::process::id()));
-        (hierarchy.join("cgroup.procs").exists() && std::fs::create_dir_all(&group).is_ok()).then(|| Self(group))
-    }
-
-    fn processes(&self) -> Vec<u32> {
-        std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap().lines().flat_map(str::parse).collect()
-    }
-}
-
-impl Drop for UnitGroup {
-    fn drop(&mut self) {
-        self.processes().into_iter().for_each(|process| signal(process, Signal::KILL));
-        self.0.ancestors().take(2).for_each(|group| _ = std::fs::remove_dir(group));
-    }
-}
-
-#[test]
-fn a_unit_is_killed_at_the_deadline_although_systemd_hangs() {
-    let _watchdog = Watchdog::minutes("services", 5);
-    let mut cluster = ServiceCluster::new("service-slow-systemd", 1);
-    let hierarchies = ["/sys/fs/cgroup", "/sys/fs/cgroup/systemd"].map(Path::new);
-    let Some(group) = hierarchies.into_iter().find_map(UnitGroup::create) else {
-        need::skip("needs a writable cgroup hierarchy");
-    };
-    let (bin, systemctl) = (cluster.path("bin"), SLOW_SYSTEMCTL.replace("GROUP", group.0.to_str().unwrap()));
-    mount_with_systemctl(&mut cluster, 0, &bin, &systemctl, "services,lease=2");
-    cluster.command("add", 0, &["web", "--unit", "alias"]).ok();
-    assert!(!group.processes().is_empty());
-    File::create(bin.join("hangs")).unwrap();
-    signal(cluster.daemon(0), Signal::STOP);
-    until("the unit is dead", PATIENCE, || group.processes().is_empty());
-    std::fs::remove_file(bin.join("hangs")).unwrap();
-    signal(cluster.daemon(0), Signal::CONT);
     cluster.end();
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
-use lunfs_tests::nodes::Io;
+use lunfs_tests::nodes::{Cut, Io};
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
@@ -184,5 +184,33 @@ fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
     run(need::lunfs(), ["evict".as_ref(), nodes.dir(1).as_os_str(), "node0".as_ref(), "--confirm-dead".as_ref()]).ok();
     assert_eq!(std::fs::read_to_string(&log).unwrap(), "opened\nresumed\nsynced\n");
     drop(nodes.mounts.remove(0));
+    nodes.end();
+}
+
+#[test]
+fn a_node_without_disk_and_network_drops_mapped_pages_whose_writeback_is_blocked() {
+    let _watchdog = Watchdog::minutes("a mapping on an isolated node", 5);
+    let Some(nodes) = Mounts::apart("isolated-mapping", 2) else { return };
+    bash(r#"echo data | dd of="$1" bs=4k seek=1 conv=fsync"#, [nodes.dir(1).join("file")]).ok();
+    // The first page is a hole, so its writeback needs the glock of a resource group. mincore(2) makes no request.
+    let program = "import ctypes, mmap, os, sys, time
+pages = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+pages[0] = pages[4096]
+second, is_cached = ctypes.c_char.from_buffer(pages, 4096), ctypes.c_byte(1)
+print('stored', flush=True)
+while is_cached.value:
+    assert ctypes.CDLL(None).mincore(ctypes.byref(second), 1, ctypes.byref(is_cached)) == 0
+    time.sleep(0.05)
+open(sys.argv[2], 'w')";
+    let (file, dropped) = (nodes.dir(0).join("file"), nodes.path("dropped"));
+    let mut child =
+        Command::new("python3").args(["-c", program]).args([&file, &dropped]).stdout(Stdio::piped()).spawn().unwrap();
+    BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
+    nodes.hosts().cut(Cut::Node(0));
+    nodes.hosts()[0].disk().set(Io::Held);
+    until("the second page is dropped", PATIENCE / 2, || dropped.exists());
+    nodes.hosts().heal_all();
+    assert!(child.wait().unwrap().success());
+    until("the node serves the file again", PATIENCE, || std::fs::read(&file).is_ok());
     nodes.end();
 }

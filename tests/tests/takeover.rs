@@ -110,7 +110,10 @@ fn started(command: &mut Command) -> Child {
 }
 
 fn waits_for_the_mount(child: &Child) -> bool {
-    fs::read(format!("/proc/{}/wchan", child.id())).unwrap() == b"request_wait_answer"
+    // Debian's Linux 5.10 shows no function in `wchan`, and `stack` is optional.
+    let read = |file| fs::read_to_string(format!("/proc/{}/{file}", child.id()));
+    read("wchan").unwrap() == "request_wait_answer"
+        || read("stack").is_ok_and(|stack| stack.starts_with("[<0>] request_wait_answer"))
 }
 
 #[test]

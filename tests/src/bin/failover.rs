@@ -1,6 +1,6 @@
 //! Measures the time without service in the [failover scenario](lunfs_tests::failover). As root:
 //!
-//! `cargo build --bin lunfs --bin failover && target/debug/failover [ROUNDS [MOUNT-OPTIONS]]`
+//! `cargo build --workspace --bin lunfs --bin failover && target/debug/failover [ROUNDS [MOUNT-OPTIONS]]`
 #![allow(clippy::expect_used)] // A tool for developers: an error ends it.
 
 use std::time::Duration;

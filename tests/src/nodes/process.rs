@@ -149,11 +149,6 @@ impl Process {
         true
     }
 
-    /// SIGTERM: it is asked to end.
-    pub fn ask_to_end(&mut self) {
-        self.signal(Signal::TERM, "asked to end");
-    }
-
     /// SIGSTOP; when this returns, it does nothing more until [`Process::resume`]. What it has asked of its disk before
     /// may still be done.
     #[track_caller]

@@ -53,8 +53,6 @@ mod file_handles;
 mod file_locks;
 #[path = "../file_ranges.rs"]
 mod file_ranges;
-#[path = "../five_nodes.rs"]
-mod five_nodes;
 #[path = "../format_golden.rs"]
 mod format_golden;
 #[path = "../fsck_command.rs"]
@@ -75,8 +73,12 @@ mod install;
 mod journal_log;
 #[path = "../kernel_cache.rs"]
 mod kernel_cache;
+#[path = "../kernel_traces.rs"]
+mod kernel_traces;
 #[path = "../kernel_volumes.rs"]
 mod kernel_volumes;
+#[path = "../key_rotation.rs"]
+mod key_rotation;
 #[path = "../kill.rs"]
 mod kill;
 #[path = "../label_and_trim.rs"]
@@ -117,8 +119,22 @@ mod programs;
 mod quotas;
 #[path = "../removed_elsewhere.rs"]
 mod removed_elsewhere;
+#[path = "../scrub.rs"]
+mod scrub;
 #[path = "../semantics.rs"]
 mod semantics;
+#[path = "../service_addresses.rs"]
+mod service_addresses;
+#[path = "../service_database.rs"]
+mod service_database;
+#[path = "../service_operations.rs"]
+mod service_operations;
+#[path = "../service_supervision.rs"]
+mod service_supervision;
+#[path = "../service_units.rs"]
+mod service_units;
+#[path = "../service_upgrade.rs"]
+mod service_upgrade;
 #[path = "../services.rs"]
 mod services;
 #[path = "../several_nodes.rs"]
@@ -139,6 +155,8 @@ mod throttled_disk;
 mod transports;
 #[path = "../trim.rs"]
 mod trim;
+#[path = "../uuid_command.rs"]
+mod uuid_command;
 #[path = "../wrong_uses.rs"]
 mod wrong_uses;
 #[path = "../xattrs.rs"]

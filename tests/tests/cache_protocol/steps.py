@@ -4,6 +4,9 @@ Usage: steps.py SCENARIO LOCAL PEER [DAEMON_PID]
 LOCAL and PEER are two mounts of one volume. Exits with 3 if LOCAL shows stale data.
 """
 
+import contextlib
+import ctypes
+import errno
 import mmap
 import os
 import signal
@@ -15,6 +18,7 @@ import time
 
 PAGE = mmap.PAGESIZE
 STALE = 3
+MAPPING_REFUSED = 4
 
 
 def mapped(path, flags=os.O_RDONLY):
@@ -135,12 +139,16 @@ def frozen(local, _peer):
     reader, log = os.open(f"{local}/file", os.O_RDONLY), os.open(f"{local}/file", os.O_WRONLY | os.O_APPEND)
     lunfs = os.environ["LUNFS_BIN"]
     subprocess.run([lunfs, "freeze", sys.argv[2]], check=True)
+    # Before Linux 6.16, close(2) waits for the blocked write. So nothing closes the file or calls exec until the thaw.
+    thaw = subprocess.Popen(["sh", "-c", 'read -r _; exec "$0" thaw "$1"', lunfs, sys.argv[2]], stdin=subprocess.PIPE)
     writer = threading.Thread(target=os.write, args=(log, b"n"))
     writer.start()
     while writer.is_alive() and not is_in_request(writer):
         time.sleep(0.001)
-    is_fresh = os.pread(reader, 1, 0) == read(f"{local}/file")[-1:] == b"o"
-    subprocess.run([lunfs, "thaw", sys.argv[2]], check=True)
+    late_reader = os.open(f"{local}/file", os.O_RDONLY)
+    is_fresh = os.pread(reader, 1, 0) == os.read(late_reader, 4 * PAGE)[-1:] == b"o"
+    thaw.communicate()
+    assert thaw.returncode == 0
     writer.join()
     return is_fresh
 
@@ -162,13 +170,173 @@ def killed(local, peer):
         return True
 
 
+def repeat(seconds, *steps):
+    """Repeats each step in its own process. Returns False if one has returned False or failed with EIO."""
+    end, children = time.monotonic() + seconds, []
+    for step in steps:
+        children.append(os.fork())
+        if children[-1] == 0:
+            status, turn = 1, 0
+            try:
+                while (is_fresh := step(turn) is not False) and time.monotonic() < end:
+                    turn += 1
+                status = 0 if is_fresh else STALE
+            except Exception as error:
+                print(f"{step.__name__}: {error!r}", file=sys.stderr, flush=True)
+                status = STALE if getattr(error, "errno", 0) == errno.EIO else 1
+            finally:
+                os._exit(status)
+    statuses = {os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children}
+    assert statuses <= {0, STALE}
+    return statuses == {0}
+
+
+def reader_of(path):
+    def read_first_byte(_turn):
+        with open(path, "rb", buffering=0) as file:
+            file.read(1)
+        time.sleep(0.002)
+
+    return read_first_byte
+
+
+def read_into_mapping(local, peer):
+    """A peer takes the target's glock while the kernel has the target's pages pinned for a direct read."""
+    size = 128 * PAGE
+    os.truncate(f"{local}/file", size)
+    _, memory = mapped(f"{local}/file", os.O_RDWR)
+    source, view = os.open(f"{local}/source", os.O_CREAT | os.O_RDWR | os.O_APPEND), memoryview(memory)
+
+    def copy(turn):
+        data = os.urandom(size)
+        os.write(source, data)
+        os.lseek(source, turn * size, os.SEEK_SET)
+        buffers = [view[:100], view[100:]]
+        assert (os.readv(source, buffers) if turn % 2 else os.preadv(source, buffers, turn * size)) == size
+        memory.flush()
+        return read(f"{peer}/file") == data
+
+    return repeat(1, copy, reader_of(f"{peer}/file"))
+
+
+def direct_read(local, _peer):
+    """Descriptors that bypass the page cache read what was stored to a mapping."""
+    _, memory = mapped(f"{local}/file", os.O_RDWR)
+    buffer = mmap.mmap(-1, PAGE)
+    for value, flags in enumerate([os.O_RDWR | os.O_APPEND, os.O_DIRECT]):
+        fd = os.open(f"{local}/file", flags)
+        memory[0] = value
+        if os.preadv(fd, [buffer], 0) != PAGE or buffer[0] != value:
+            return False
+    return True
+
+
+def resized(local, peer):
+    """The kernel holds back the writeback of a store while a slow truncation runs and a peer reads."""
+    fd, memory = mapped(f"{local}/file", os.O_RDWR)
+    assert memory[0:1] == b"o"
+
+    def resize(_turn):
+        os.ftruncate(fd, 5 * PAGE)
+
+    def sync(_turn):
+        time.sleep(0.3)
+        memory[0:1] = b"n"
+        # close(2) starts writeback at once; msync(2) first waits for the inode lock.
+        os.close(os.dup(fd))
+        memory.flush()
+
+    def look(_turn):
+        while memory[0:1] != b"n":
+            time.sleep(0.05)
+        time.sleep(0.3)
+        return read(f"{peer}/file")[0:1] == b"n"
+
+    return repeat(0, resize, sync, look)
+
+
+def mapped_mtime(local, peer):
+    """A store that msync(2) has made durable does not come back with the old mtime."""
+    fd, memory = mapped(f"{local}/file", os.O_RDWR)
+    memory[0] = 1
+    memory.flush()
+    os.utime(fd, (1, 1))
+    os.fsync(fd)
+    memory[0] = 2
+    memory.flush()
+    os.kill(int(sys.argv[4]), signal.SIGKILL)
+    assert read(f"{peer}/file")[0] == 2
+    return os.stat(f"{peer}/file").st_mtime != 1
+
+
+def sticky(local, peer):
+    """A peer replaces a user's file with one of root, while that user's unlink waits for the lock of a slow write."""
+    os.chmod(peer, 0o1777)
+    os.chown(f"{peer}/file", 1000, 1000)
+    os.close(os.open(f"{peer}/of-root", os.O_CREAT))
+    directory, fd = os.open(local, os.O_PATH), os.open(f"{local}/file", os.O_RDWR)
+    if (user := os.fork()) == 0:
+        os.setuid(1000)
+        threading.Thread(target=os.write, args=(fd, b"n")).start()
+        time.sleep(0.03)
+        with contextlib.suppress(PermissionError):
+            os.unlink("file", dir_fd=directory)
+        os._exit(0)
+    time.sleep(0.1)
+    os.rename(f"{peer}/of-root", f"{peer}/file")
+    assert os.waitpid(user, 0)[1] == 0
+    return os.path.exists(f"{peer}/file")
+
+
+def sessions(local, peer):
+    """Creates and unlinks hold the directory while a peer removes cached names. No path walk passes the barrier."""
+    is_fresh = True
+    for round_number in range(12):
+        here, there = f"{local}/{round_number}", f"{peer}/{round_number}"
+        os.mkdir(there)
+        for name in ("cached", "0", "2"):
+            os.mknod(f"{there}/{name}")
+        os.stat(f"{here}/cached")
+
+        def churn(path):
+            for _ in range(10):
+                os.close(os.open(path, os.O_CREAT))
+                os.rename(path, f"{path}.old")
+                os.unlink(f"{path}.old")
+
+        threads = [threading.Thread(target=churn, args=(f"{here}/{name}",)) for name in range(4)]
+        for thread in threads:
+            thread.start()
+        os.rename(f"{there}/cached", f"{there}/moved")
+        is_fresh &= not os.path.exists(f"{here}/cached")
+        for thread in threads:
+            thread.join()
+        assert os.listdir(here) == ["moved"]
+    return is_fresh
+
+
+def zeroes_after_truncation(local, peer):
+    """The daemon verifies these zeroes in the writer's buffer. Python would hide EINTR by a new call."""
+    fd = os.open(f"{local}/file", os.O_RDWR)
+    os.truncate(f"{peer}/file", 100)
+    assert os.lseek(fd, 0, os.SEEK_END) == 100
+    assert ctypes.CDLL(None).write(fd, bytes(50), 50) == 50
+    os.pwritev(fd, [b"a\0", b"\0b"], 150)
+    return read(f"{peer}/file") == b"o" * 100 + bytes(50) + b"a\0\0b"
+
+
 def main():
     scenario, local, peer = sys.argv[1:4]
     # The peer prepares a new directory, which the local node therefore does not count as contended.
     directory = tempfile.mkdtemp(dir=peer)
     with open(f"{directory}/file", "wb") as file:
         file.write(b"o" * (3 * PAGE + 100))
-    is_fresh = globals()[scenario](f"{local}/{os.path.basename(directory)}", directory)
+    try:
+        is_fresh = globals()[scenario](f"{local}/{os.path.basename(directory)}", directory)
+    except OSError as error:
+        if error.errno == errno.ENODEV:
+            sys.exit(MAPPING_REFUSED)
+        raise
     sys.exit(0 if is_fresh else STALE)
 
 

@@ -59,8 +59,9 @@ def as_user(uid, work, *args):
 
 with open("source", "wb") as source:
     source.write(b"content" * 100)
-# Setgid without execution for the group is another matter: docs/semantics.md.
-for mode in (0o4777, 0o2777, 0o6777, 0o777):
+# From Linux 6.2, ext4 also clears setgid without group execute if the user is not in the group.
+CLEARS_FOR_OUTSIDERS = [int(part) for part in os.uname().release.split(".")[:2]] >= [6, 2]
+for mode in (0o4777, 0o2777, 0o6777, 0o777) + (0o2767,) * CLEARS_FOR_OUTSIDERS:
     for user, uid in USERS.items():
         for name, change in CHANGES.items():
             with open("file", "wb") as file:

@@ -202,6 +202,11 @@ impl Cluster {
         [WRITERS, READERS].into_iter().filter_map(latest).collect()
     }
 
+    pub(crate) fn has_lock_waiter(&mut self, node: usize) -> bool {
+        let locks: Value = serde_json::from_str(&self.lunfs(&["locks", "--json"], node).ok().stdout).unwrap();
+        locks["files"].as_array().unwrap().iter().any(|lock| lock["waits"] == true)
+    }
+
     pub(crate) fn stop_programs(&mut self) {
         self.supervised = false;
         self.units.iter_mut().for_each(Unit::stop);

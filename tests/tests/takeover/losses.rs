@@ -153,6 +153,20 @@ fn an_author_without_open_files_is_refused_until_the_operator_clears_the_loss() 
 }
 
 #[test]
+fn an_author_without_open_files_is_refused_after_the_loss_of_its_stores() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-mapper");
+    pair.file("file", "original");
+    let mut program = Program::on(pair.node.dir());
+    program
+        .succeeds(&["(m := mmap.mmap(fd('file'), 8), m.write(b'replaced'), m.close(), os.close(files.pop('file')))"]);
+    pair.node.crash();
+    program.gets("EIO", &["read('file')", "write('other', '')"]);
+    drop(program);
+    pair.end();
+}
+
+#[test]
 fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
     need::linux_at_least((6, 18), "changes that stay uncommitted");
     let pair = Pair::new("loss-no-users");
@@ -214,13 +228,12 @@ fn locks_that_no_peer_has_contested_and_completed_writes_survive_without_an_erro
 #[test]
 fn a_lock_is_lost_if_a_peer_has_held_or_tested_it_or_has_deleted_its_file() {
     let pair = Pair::new("loss-locks");
-    for name in ["tested", "deleted", "kept", "mapped"] {
+    for name in ["tested", "deleted", "kept"] {
         pair.file(name, "original");
     }
     let (mut program, mut peer) = (pair.holder_of_probe(), Program::on(pair.peer.dir()));
     program.succeeds(&["lock('tested', fcntl.F_RDLCK, 100, 1, fcntl.F_OFD_SETLK)"]);
     program.succeeds(&["fcntl.flock(fd('deleted'), fcntl.LOCK_EX)", "fcntl.flock(fd('kept'), fcntl.LOCK_EX)"]);
-    program.succeeds(&["files.update(map=mmap.mmap(fd('mapped'), 8))"]);
     pair.without_daemon(|| {
         pair.await_recovery();
         peer.gets("(2, 100, 1)", &["lock('tested', fcntl.F_WRLCK, 100, 1, fcntl.F_OFD_GETLK)"]);
@@ -228,8 +241,6 @@ fn a_lock_is_lost_if_a_peer_has_held_or_tested_it_or_has_deleted_its_file() {
     });
     assert_eq!(pair.lost_paths(), ["/deleted", "/probe", "/tested"]);
     program.gets("EIO", &["os.pread(fd('probe'), 1, 0)", "read('tested')", "os.write(fd('kept'), b'x')"]);
-    program.gets("EIO", &["files['map'].write(b'stored') and files['map'].flush()"]);
-    peer.gets("original", &["read('mapped')"]);
     peer.gets("EAGAIN", &["fcntl.flock(fd('kept'), fcntl.LOCK_EX | fcntl.LOCK_NB)"]);
     peer.succeeds(&["lock('tested', fcntl.F_WRLCK, 0, 0)"]);
     program.succeeds(&["fcntl.flock(fd('kept'), fcntl.LOCK_UN)"]);
@@ -313,6 +324,7 @@ fn a_direct_write_that_was_not_flushed_is_lost_with_the_disk() {
 
 #[test]
 fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have_lost() {
+    need::linux_at_least((5, 14), "shared mappings");
     let pair = Pair::new("loss-shared-memory");
     let (mut program, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));
     let attach = |program: &mut Program, name: &str| {
@@ -342,6 +354,32 @@ fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have
     // Neither node keeps a shared lock, so the next process knows that it has to rebuild the shared memory.
     Program::on(pair.peer.dir()).succeeds(&["lock('shared', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]);
     drop((program, peer));
+    pair.end();
+}
+
+#[test]
+fn a_mapping_never_rolls_back_a_store_that_the_refusal_keeps_from_the_disk() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let pair = Pair::new("loss-refused-store");
+    for name in ["early", "late", "read"] {
+        pair.file(name, "original");
+    }
+    let mut program = pair.holder_of_probe();
+    program.succeeds(&["maps.setdefault('early', mmap.mmap(fd('early'), 8))[:]", "fd('late')"]);
+    program.succeeds(&["maps.setdefault('read', mmap.mmap(fd('read'), 8, prot=mmap.PROT_READ))[:]"]);
+    pair.without_daemon(|| pair.await_recovery());
+
+    // The kernel reports EFAULT where the program itself would get SIGBUS.
+    program.gets("EFAULT", &["os.write(os.pipe()[1], maps['early'])"]);
+    program.gets("b'original'", &["maps['read'][:]"]);
+    program.succeeds(&["maps.setdefault('late', mmap.mmap(fd('late'), 8)).write(b'DIRTY')"]);
+    assert_eq!(fs::read(pair.peer.path("late")).unwrap(), b"original");
+    fs::write(pair.peer.path("late"), "the peer").unwrap();
+    program.gets("EFAULT", &["os.write(os.pipe()[1], maps['late'])"]);
+    pair.loss(|loss| loss["file_count"] == 2);
+    assert_eq!(pair.lost_paths(), ["/late", "/probe"]);
+    drop(program);
+    until("the refusal has ended", PATIENCE, || fs::write(pair.node.path("early"), "").is_ok());
     pair.end();
 }
 

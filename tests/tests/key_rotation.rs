@@ -1,0 +1,205 @@
+//! `lunfs key`: rotation under load, after interruptions, and beside a released node.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use cluster::area::Area;
+use cluster::area::keys::Keys;
+use lunfs_tests::command::{Outcome, run, until};
+use lunfs_tests::mount::Mount;
+use lunfs_tests::scratch::Scratch;
+use lunfs_tests::volume::Volume;
+use lunfs_tests::watchdog::Watchdog;
+use lunfs_tests::{need, released};
+use node::linux::reachability;
+use tokio::runtime::Runtime;
+use transport::identity::{NodeId, VolumeId};
+use transport::secure::{ANSWER_BYTES, Credentials, Initiator, PreSharedKey};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn lunfs(words: &str, spec: &Path) -> Outcome {
+    run(need::lunfs(), words.split(' ').chain(spec.to_str()))
+}
+
+struct Site {
+    area: Area,
+    runtime: Runtime,
+    volume: Volume,
+    scratch: Scratch,
+    _watchdog: Watchdog,
+}
+
+impl Site {
+    fn new(name: &'static str) -> Self {
+        need::root_and_fuse();
+        need::tools(&["fsck.gfs2"]);
+        let (_watchdog, scratch, runtime) = (Watchdog::minutes(name, 5), Scratch::new(name), Runtime::new().unwrap());
+        let image = scratch.path("volume.img");
+        run(need::lunfs(), ["mkfs", "-q", "-j4", "-J8", image.to_str().unwrap(), "200M"]).ok();
+        let device = block::open(&image, block::OpenOptions { read_only: false, io_uring: false }).unwrap();
+        let area = runtime.block_on(Area::open(device, &[])).unwrap();
+        Self { area, runtime, volume: Volume::existing(image), scratch, _watchdog }
+    }
+
+    fn mount(&self, name: &str) -> Mount {
+        self.mount_with(need::lunfs(), name)
+    }
+
+    fn mount_with(&self, program: &Path, name: &str) -> Mount {
+        Mount::foreground_of(program, &self.volume, &self.scratch.path(name), &format!("node={name},addr=127.0.0.1"))
+    }
+
+    fn keys(&self) -> Keys {
+        self.runtime.block_on(self.area.keys()).unwrap()
+    }
+
+    /// Whether the node `name` answers a TCP handshake of a peer with `keys`. The handshake is not completed.
+    fn greets(&self, name: &str, keys: Keys) -> bool {
+        let (seal, node) = (&self.area.header().seal, NodeId { slot: 999, generation: 1 });
+        let credentials = Credentials { key: PreSharedKey(keys.current(seal)), volume: VolumeId(seal.cluster), node };
+        let mut stream = TcpStream::connect(self.find(name).1).unwrap();
+        let request = Initiator::start(&credentials, 0).unwrap().1;
+        stream.write_all(&request).and_then(|()| stream.read_exact(&mut [0; ANSWER_BYTES])).is_ok()
+    }
+
+    /// The same for a membership datagram.
+    fn replies(&self, name: &str, keys: Keys) -> bool {
+        let ((nonce, address), key) = (self.find(name), keys.current(&self.area.header().seal));
+        self.runtime.block_on(reachability::check(&key, nonce, address)).udp.is_ok()
+    }
+
+    fn find(&self, name: &str) -> (cluster::id::Nonce, SocketAddr) {
+        let mut found = None;
+        until("the heartbeat is readable", PATIENCE, || {
+            found = self.runtime.block_on(self.area.beats()).unwrap().into_iter().find(|it| it.person.name == name);
+            found.is_some()
+        });
+        found.map(|beat| (beat.nonce, ([127, 0, 0, 1], beat.person.addresses[0].port()).into())).unwrap()
+    }
+}
+
+fn assert_share(writer: &Mount, reader: &Mount, text: &str) {
+    fs::write(writer.path("shared"), text).unwrap();
+    assert_eq!(fs::read_to_string(reader.path("shared")).unwrap(), text);
+}
+
+/// Appends a byte to a file that all nodes contend for.
+fn append(dir: &Path) {
+    let mut file = File::options().append(true).open(dir.join("log")).unwrap();
+    file.lock().and_then(|()| file.write_all(b"x")).and_then(|()| file.sync_all()).unwrap();
+}
+
+#[test]
+fn three_nodes_under_load_see_no_error_and_refuse_the_old_key() {
+    let site = Site::new("key-load");
+    let (nodes, old) = (["a", "b", "c"].map(|name| site.mount(name)), site.keys());
+    until("the original key is accepted", PATIENCE, || site.greets("b", old) && site.replies("b", old));
+    let dirs = nodes.each_ref().map(Mount::dir);
+    fs::write(nodes[0].path("log"), "").unwrap();
+    // Every node rotates at the same time, while a fourth one joins.
+    let rotations = dirs.map(Path::to_owned).map(|dir| std::thread::spawn(move || lunfs("key rotate", &dir)));
+    let is_running = || rotations.iter().any(|rotation| !rotation.is_finished());
+    let (late, appended) = std::thread::scope(|scope| {
+        let load = |dir| std::iter::repeat_with(|| append(dir)).take_while(|()| is_running()).count() + 1;
+        let loads = dirs.map(|dir| scope.spawn(move || load(dir)));
+        (site.mount("d"), loads.into_iter().map(|load| load.join().unwrap()).sum::<usize>())
+    });
+    rotations.into_iter().for_each(|rotation| drop(rotation.join().unwrap().ok()));
+    println!("{appended} synced appends");
+    assert_eq!(fs::read(late.path("log")).unwrap().len(), appended);
+    let new = site.keys();
+    assert_eq!((new.rotations(), new.is_rotating()), (3, false));
+    for name in ["a", "b", "c", "d"] {
+        assert!(!site.greets(name, old), "{name}");
+        until("the new key is accepted", PATIENCE, || site.greets(name, new) && site.replies(name, new));
+    }
+    assert!(!site.replies("b", old));
+    until("the rotation is logged", PATIENCE, || lunfs("events", dirs[0]).stdout.contains("rotated the cluster key"));
+    nodes.into_iter().chain([late]).for_each(Mount::umount);
+    site.volume.assert_sound();
+}
+
+#[test]
+fn a_node_joins_and_completes_a_rotation_that_stopped_at_any_step() {
+    let site = Site::new("key-interrupted");
+    let (survivor, header) = (site.mount("a"), site.area.header());
+    for stop in 0..3 {
+        let (old, steps) = (site.keys(), site.keys().steps_to([7; 32]).unwrap());
+        // The last step has reached one copy of the header and torn the other, and no member was prompted.
+        let places = [0, header.layout.header_b];
+        let (whole, torn) = (places[stop % 2], places[1 - stop % 2]);
+        site.runtime.block_on(site.area.write(whole, &steps[stop].encode(header, whole))).unwrap();
+        site.runtime.block_on(site.area.write(torn, &[0xff; 4096])).unwrap();
+        let shown: serde_json::Value = lunfs("key show --json", survivor.dir()).ok().stdout.parse().unwrap();
+        assert_eq!(shown["complete"], stop == 2);
+        let joined = site.mount(&format!("b{stop}"));
+        assert_share(&survivor, &joined, &format!("step {stop}"));
+        lunfs("key rotate", joined.dir()).ok();
+        assert!(!site.greets("a", old) && !site.greets("a", steps[2]));
+        assert_share(&joined, &survivor, "rotated");
+        joined.umount();
+    }
+    survivor.umount();
+    site.volume.assert_sound();
+}
+
+#[test]
+fn the_survivors_go_on_when_the_rotating_node_is_killed() {
+    let site = Site::new("key-killed");
+    let ([a, b, c], old) = (["a", "b", "c"].map(|name| site.mount(name)), site.keys());
+    let dir = a.dir().to_owned();
+    let rotation = std::thread::spawn(move || lunfs("key rotate", &dir));
+    until("the rotation has begun", PATIENCE, || site.keys() != old);
+    a.kill();
+    rotation.join().unwrap();
+    assert_share(&b, &c, "interrupted");
+    lunfs("key rotate", b.dir()).ok();
+    assert!(!site.greets("c", old));
+    assert_share(&c, &b, "rotated");
+    [b, c].into_iter().for_each(Mount::umount);
+}
+
+#[test]
+fn the_key_of_an_unmounted_volume_is_rotated_and_survives_repairs() {
+    let site = Site::new("key-offline");
+    lunfs("key rotate", site.volume.image()).ok();
+    let rotated = site.keys();
+    assert!(!rotated.is_original() && !rotated.is_rotating());
+    for place in [0, site.area.header().layout.header_b] {
+        site.runtime.block_on(site.area.write(place, &[0xff; 4096])).unwrap();
+        lunfs("fsck -y", site.volume.image()).status_is(&[1]);
+    }
+    assert_eq!(site.keys(), rotated);
+    lunfs("key reset", site.volume.image()).ok();
+    assert!(site.keys().is_original());
+}
+
+#[test]
+#[ignore = "on demand: tests/run baseline"]
+fn baseline_members_prevent_a_rotation_and_open_a_rotated_volume() {
+    for (commit, variable) in [("678aa35", "LUNFS_678AA35_BIN"), ("f1ef123", "LUNFS_BASELINE_BIN")] {
+        let (program, site) = (released::program(commit, variable), Site::new("key-released"));
+        let (new, old) = (site.mount("new"), site.mount_with(&program, "old"));
+        let refusal = lunfs("key rotate", new.dir()).status_is(&[1]).stderr;
+        assert!(refusal.contains("0.1.0 on old"), "{refusal}");
+        assert!(lunfs("key rotate", old.dir()).status_is(&[1]).stderr.contains("too old"));
+        assert_eq!(site.keys(), Keys::default());
+        old.umount();
+        lunfs("key rotate", new.dir()).ok();
+        new.umount();
+
+        let olds = ["old", "older"].map(|name| site.mount_with(&program, name));
+        assert_share(&olds[0], &olds[1], "rotated");
+        olds.into_iter().for_each(Mount::umount);
+        let new = site.mount("new");
+        lunfs("key reset", new.dir()).ok();
+        let old = site.mount_with(&program, "old");
+        assert_share(&old, &new, "reset");
+        [old, new].into_iter().for_each(Mount::umount);
+    }
+}

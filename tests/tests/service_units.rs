@@ -1,0 +1,187 @@
+//! Services that are systemd units, under real systemd managers.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
+
+use std::os::unix::fs::symlink;
+
+use lunfs_tests::command::until;
+use lunfs_tests::services::{PATIENCE, signal};
+use lunfs_tests::systemd::SystemdCluster;
+use lunfs_tests::watchdog::Watchdog;
+use rustix::process::Signal;
+
+/// Like Debian's postgresql.service, it has no process, and stops before the server does.
+const WRAPPER: &str =
+    "[Unit]\nWants=server.service\n[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/true\n";
+const PART: &str = "[Unit]\nPartOf=wrapper.service\nBefore=wrapper.service\n";
+const SLEEP: &str = "[Service]\nExecStart=/bin/sleep 600\n";
+const SERVER: &str = "server.service";
+
+/// `DIR` in a unit stands for the mount point.
+fn booted(name: &str, count: usize, options: &str, units: &[(&str, &str)]) -> (Watchdog, SystemdCluster) {
+    let watchdog = Watchdog::minutes("units", 5);
+    let mut cluster = SystemdCluster::new(name, count);
+    units.iter().for_each(|(name, text)| cluster.add_unit(name, &text.replace("DIR", &cluster.dir())));
+    (0..count).for_each(|node| cluster.boot(node, "", options));
+    (watchdog, cluster)
+}
+
+fn add(cluster: &SystemdCluster, unit: &str, flags: &[&str]) {
+    cluster.service(0, "add", &[&["app", "--nodes", "n1,n2", "--unit", unit], flags].concat()).ok();
+}
+
+/// Runs `fault` on the server's process, and waits until that is dead and the service runs again.
+fn replace_server(cluster: &SystemdCluster, node: usize, fault: impl FnOnce(u32)) {
+    let old = cluster.processes(node, SERVER)[0];
+    fault(old);
+    until("the server is replaced", PATIENCE, || {
+        let processes = cluster.processes(node, SERVER);
+        !processes.is_empty() && !processes.contains(&old)
+    });
+    cluster.await_owner("app", node);
+}
+
+#[test]
+fn a_move_waits_for_all_units_that_stop_with_the_named_one() {
+    let slow = format!("{SLEEP}ExecStop=/bin/sh -c 'sleep 1; echo %n >>DIR/stopped'\n");
+    let server = format!("{PART}Wants=bound.service\n{slow}");
+    // A member of a member, whose processes systemd does not kill.
+    let bound = format!("[Unit]\nBindsTo=server.service\nBefore=server.service\n{slow}KillMode=none\n");
+    let optional = format!("{PART}{SLEEP}");
+    let units =
+        [("wrapper.service", WRAPPER), (SERVER, &server), ("bound.service", &bound), ("job.service", &optional)];
+    let (_watchdog, cluster) = booted("unit-move", 2, "", &units);
+    let oracles = [SERVER, "bound.service"].map(|unit| cluster.watch_overlap(unit));
+    add(&cluster, "wrapper", &[]);
+    // A member that does not start with the service may come and go.
+    let before = cluster.processes(0, SERVER);
+    for action in ["start", "stop", "start"] {
+        cluster.run(0, &["systemctl", action, "job"]).ok();
+    }
+    assert_eq!(cluster.processes(0, SERVER), before);
+    cluster.service(0, "move", &["app", "n2"]).ok();
+    assert_eq!(oracles.map(|oracle| oracle.end()), [[0, 1], [0, 1]]);
+    assert!(cluster.processes(0, "job.service").is_empty());
+    let stopped = cluster.run(1, &["cat", &format!("{}/stopped", cluster.dir())]).ok().stdout;
+    assert_eq!(stopped, "server.service\nbound.service\n");
+    cluster.service(0, "disable", &["app"]).ok();
+    cluster.end();
+}
+
+#[test]
+fn a_unit_belongs_to_one_service_also_as_a_member_of_another_unit() {
+    let server = format!("{PART}{SLEEP}");
+    let (_watchdog, cluster) = booted("unit-shared", 2, "", &[("wrapper.service", WRAPPER), (SERVER, &server)]);
+    let oracle = cluster.watch_overlap(SERVER);
+    add(&cluster, "wrapper", &[]);
+    let second =
+        |cluster: &SystemdCluster, unit: &str| cluster.service(1, "add", &["second", "--nodes", "n2", "--unit", unit]);
+    let refusal = second(&cluster, "server").status_is(&[1]).stderr;
+    assert!(
+        refusal.contains("server.service would belong to both") && cluster.report(0, "second").is_null(),
+        "{refusal}"
+    );
+    // The units can also come to overlap after the definition.
+    second(&cluster, "later").status_is(&[1]);
+    cluster.add_unit("later.service", &WRAPPER.replace("Wants", "PropagatesStopTo=server.service\nWants"));
+    cluster.run(1, &["systemctl", "daemon-reload"]).ok();
+    let refusal = cluster.service(1, "enable", &["second"]).status_is(&[1]).stderr;
+    assert!(refusal.contains("would belong to both"), "{refusal}");
+    assert_eq!(oracle.end(), [0]);
+    cluster.service(0, "disable", &["app"]).ok();
+    cluster.end();
+}
+
+#[test]
+fn crashes_of_a_member_count_although_the_unit_asks_for_restarts() {
+    let server = format!("{PART}{SLEEP}Restart=always\nRestartSec=0\n");
+    let (_watchdog, cluster) = booted("unit-crash", 2, "", &[("wrapper.service", WRAPPER), (SERVER, &server)]);
+    add(&cluster, "wrapper", &[]);
+    // A package upgrade restarts the unit, which is not a failure.
+    replace_server(&cluster, 0, |_| _ = cluster.run(0, &["systemctl", "restart", "wrapper"]).ok());
+    for _ in 0..2 {
+        replace_server(&cluster, 0, |server| signal(server, Signal::KILL));
+    }
+    signal(cluster.processes(0, SERVER)[0], Signal::KILL);
+    cluster.await_owner("app", 1);
+    let report = cluster.service(0, "list", &[]).text();
+    assert!(report.contains("unit server.service is failed (signal)"), "{report}");
+    assert!(cluster.processes(0, SERVER).is_empty());
+    cluster.end();
+}
+
+#[test]
+fn a_unit_without_processes_fails_and_names_the_unit_to_use() {
+    let hanging = "[Service]\nType=notify\nExecStart=/bin/sleep 600\n";
+    let units = [("wrapper.service", WRAPPER), (SERVER, SLEEP), ("hanging.service", hanging)];
+    let (_watchdog, cluster) = booted("unit-empty", 1, "", &units);
+    for (flags, message) in [
+        (&["--unit", "wrapper"][..], "has no process, and neither has a unit that stops with it; name server.service"),
+        (&["--unit", "missing"], "missing.service not found"),
+        (&["--unit", "hanging", "--start-timeout", "1"], "did not start within 1 s"),
+    ] {
+        let failed = cluster.service(0, "add", &[&["app"], flags].concat()).status_is(&[1]);
+        assert!(failed.stderr.contains(message), "{}", failed.text());
+        cluster.service(0, "rm", &["app"]).ok();
+        assert!([SERVER, "hanging.service"].iter().all(|unit| cluster.processes(0, unit).is_empty()));
+    }
+    cluster.end();
+}
+
+#[test]
+fn only_the_owner_can_start_the_unit_until_the_service_is_removed() {
+    const CONNECT: &str = "import socket; socket.create_connection(('127.0.0.1', 8080))";
+    let server = format!("{PART}{SLEEP}");
+    let socket = "[Socket]\nListenStream=127.0.0.1:8080\n";
+    let enabled = ("default.target", "[Unit]\nWants=server.socket\n");
+    let units = [("wrapper.service", WRAPPER), (SERVER, &server), ("server.socket", socket), enabled];
+    let (_watchdog, cluster) = booted("unit-stray", 2, "", &units);
+    cluster.run(1, &["systemctl", "start", "server"]).ok();
+    add(&cluster, "wrapper", &[]);
+    until("the stray server is stopped", PATIENCE, || cluster.property(1, SERVER, "ActiveState") == "inactive");
+    let attempt_starts = |node: usize| {
+        for unit in ["wrapper", "server", "server.socket"] {
+            cluster.run(node, &["systemctl", "restart", unit]);
+            assert!(cluster.processes(node, SERVER).is_empty(), "{unit}");
+        }
+        assert!(cluster.run(node, &["python3", "-c", CONNECT]).stderr.contains("refused"));
+    };
+    attempt_starts(1);
+    cluster.run(0, &["python3", "-c", CONNECT]).ok();
+    cluster.service(0, "move", &["app", "n2"]).ok();
+    attempt_starts(0);
+
+    cluster.service(0, "rm", &["app"]).ok();
+    until("the operator can start the unit", PATIENCE, || {
+        cluster.run(0, &["systemctl", "start", "wrapper"]);
+        !cluster.processes(0, SERVER).is_empty()
+    });
+    cluster.end();
+}
+
+#[test]
+fn members_are_killed_without_systemd_the_supervisor_or_the_daemon() {
+    // The server has a file open, so its exit waits for a daemon. Its stop command must not run after a kill.
+    let program = "ExecStart=/bin/sh -c 'exec sleep 600 >>DIR/open'\nExecStop=/bin/sleep 600\nTimeoutStopSec=1h";
+    let server = format!("{PART}[Service]\n{program}\nRestart=always\n");
+    let (_watchdog, cluster) = booted("unit-kill", 1, "lease=2", &[("wrapper.service", WRAPPER), (SERVER, &server)]);
+    symlink("wrapper.service", cluster.path("units/alias.service")).unwrap();
+    cluster.run(0, &["systemctl", "daemon-reload"]).ok();
+    add(&cluster, "alias", &["--stop-timeout", "1"]);
+
+    replace_server(&cluster, 0, |_| signal(cluster.supervisors(0)[0], Signal::KILL));
+    replace_server(&cluster, 0, |_| signal(cluster.daemon(0), Signal::KILL));
+    replace_server(&cluster, 0, |_| {
+        let (daemon, supervisor) = (cluster.daemon(0), cluster.supervisors(0)[0]);
+        signal(supervisor, Signal::STOP);
+        [daemon, supervisor].into_iter().for_each(|process| signal(process, Signal::KILL));
+    });
+    replace_server(&cluster, 0, |_| {
+        let manager = cluster.manager(0);
+        [manager, cluster.daemon(0)].into_iter().for_each(|process| signal(process, Signal::STOP));
+        until("the deadline kills the server", PATIENCE, || cluster.processes(0, SERVER).is_empty());
+        signal(manager, Signal::CONT);
+    });
+    let stopped = cluster.service(0, "disable", &["app"]).ok();
+    assert!(cluster.processes(0, SERVER).is_empty() && stopped.took.as_secs() < 30, "{:?}", stopped.took);
+    cluster.end();
+}
