@@ -2,19 +2,23 @@
 
 import json
 import re
+import sys
 from collections import Counter, defaultdict
 from dataclasses import dataclass
+from pathlib import Path
 from xml.etree import ElementTree
 
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 # The names of programs that contain several test files of a package.
 MERGED_PROGRAMS = ("all", "extended")
 
+# On one CPU, Rust's test harness prints the name first, and the test's output continues that line.
+LINE_START = r"^(?:test \S+ \.\.\. )?"
 # Rust's test harness cannot skip a test at run time, so such a test prints its reason and returns. New tests use the
 # first form, through `need::skip`.
-NOT_RUN = re.compile(r"^(?:not run: (.+)|(.+), nothing tested.*|(only lunfs .+))$", re.MULTILINE)
+NOT_RUN = re.compile(LINE_START + r"(?:not run: (.+)|(.+), nothing tested.*|(only lunfs .+))$", re.MULTILINE)
 # A test that ran, but left out one of its checks.
-NOT_CHECKED = re.compile(r"^not checked: (.+)$", re.MULTILINE)
+NOT_CHECKED = re.compile(LINE_START + r"not checked: (.+)$", re.MULTILINE)
 
 
 @dataclass
@@ -82,3 +86,8 @@ def print_summary(results, totals_path=None):
             counts.update(json.loads(totals_path.read_text() or "{}"))
         totals_path.write_text(json.dumps(counts))
     print(f"\n{counts_line(counts)}")
+
+
+if __name__ == "__main__":
+    # Prints the sum of the given files of `--totals`.
+    print(counts_line(sum((Counter(json.loads(Path(name).read_text())) for name in sys.argv[1:]), Counter())))

@@ -22,6 +22,7 @@ class Results(unittest.TestCase):
     def test_each_form_of_skip_has_its_reason(self):
         for stream, line, reason in (
             ("out", "not run: needs root", "needs root"),
+            ("out", "test kill::survives ... not run: on one CPU", "on one CPU"),
             ("err", "no loop device here, nothing tested: denied", "no loop device here"),
             ("out", "only lunfs has several nodes", "only lunfs has several nodes"),
         ):

@@ -1,11 +1,13 @@
 """Installs the programs that the tests and the linters need."""
 
+import contextlib
 import fcntl
 import glob
 import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 # Program, or pattern of a file: Debian package.
 PACKAGES = {
@@ -40,6 +42,9 @@ SUITE_PACKAGES = {
         "xmllint": "libxml2-utils",
     },
     "program_failures": {"/usr/lib/postgresql/*/bin/initdb": "postgresql"},
+    "service_database": {"/lib/systemd/systemd": "systemd", "/usr/lib/postgresql/*/bin/initdb": "postgresql"},
+    "service_supervision": {"nginx": "nginx-light"},
+    "service_units": {"/lib/systemd/systemd": "systemd"},
 }
 FULL_PACKAGES = {
     "/usr/lib/postgresql/*/bin/initdb": "postgresql",
@@ -47,14 +52,23 @@ FULL_PACKAGES = {
     "nginx": "nginx-light",
     "stress-ng": "stress-ng",
 }
-CRATES = {"cargo-nextest": "0.9.143", "fsx": "0.3.2", "pjdfstest": "0.2.2"}
-RUFF = "ruff==0.17.8"
+CRATES = {"cargo-deny": "0.19.0", "cargo-nextest": "0.9.143", "fsx": "0.3.2", "pjdfstest": "0.2.2"}
+PYTHON_TOOLS = {"mypy": "2.5.0", "ruff": "0.17.8"}
 
 
 def absent(names):
     return [name for name in names if not (glob.glob(name) if "/" in name else shutil.which(name))]
 
 
+@contextlib.contextmanager
+def apt_lock():
+    """Lets concurrent runs install packages one after the other."""
+    with open(__file__) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+@apt_lock()
 def install_packages(wanted):
     """Returns the names that are still missing, which happens only for a user other than root or without apt-get."""
     missing = absent(wanted)
@@ -82,12 +96,26 @@ def start_crate_installation(names, root):
         return subprocess.Popen(command, pass_fds=[lock.fileno()], env=os.environ | {"CARGO_INCREMENTAL": "0"})
 
 
-def install_ruff(root):
-    """Installs the pinned version below `root`, and returns the program's path."""
-    target = root / RUFF.replace("==", "-")
-    if not (target / "bin/ruff").exists():
+def install_cargo_deny(root: Path) -> Path:
+    """Installs the pinned version below `root`, and returns the program's path. Building it takes minutes."""
+    version = CRATES["cargo-deny"]
+    target = root / f"cargo-deny-{version}"
+    program = target / "bin/cargo-deny"
+    if not program.exists() and shutil.which("micromamba"):
+        create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+        subprocess.call([*create, "--prefix", target, f"cargo-deny={version}"])
+    if not program.exists():
+        start_crate_installation(["cargo-deny"], target).wait()
+    return program
+
+
+def install_python_tool(name: str, root: Path) -> list[str]:
+    """Installs the pinned version below `root`, and returns the command that runs it."""
+    target = root / f"{name}-{PYTHON_TOOLS[name]}"
+    if not (target / "bin" / name).exists():
         pip = [sys.executable, "-m", "pip"]
         if subprocess.call([*pip, "--version"], stdout=subprocess.DEVNULL) != 0:
             install_packages({"/usr/bin/pip3": "python3-pip"})
-        subprocess.call([*pip, "install", "--quiet", "--disable-pip-version-check", "--target", target, RUFF])
-    return target / "bin/ruff"
+        install = [*pip, "install", "--quiet", "--disable-pip-version-check", "--no-compile", "--target", str(target)]
+        subprocess.call([*install, f"{name}=={PYTHON_TOOLS[name]}"])
+    return ["env", f"PYTHONPATH={target}", str(target / "bin" / name)]

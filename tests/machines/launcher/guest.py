@@ -32,6 +32,8 @@ class Platform:
     switch: network.Switch
     # TCP ports of the host's loopback address that guests reach at MOCK_ADDRESS.
     mock_ports: list[int]
+    # Guests see the files of the host, read-only, under an overlay. `root` holds the changes and /scratch.
+    host_root: bool = False
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,9 @@ class Hardware:
     # An i6300ESB, as /dev/watchdog0. A reset leaves the guest off.
     watchdog: bool = False
     memory_mib: int = 768
+    # Under emulation, time follows the instructions executed, so a busy host cannot make leases and timeouts expire.
+    # Only for a guest without peers.
+    counted_time: bool = False
     qemu_arguments: Sequence[str] = ()
 
 
@@ -139,10 +144,18 @@ class Guest:
     def _arguments(self, link: int, agent: int) -> list[str]:
         platform, hardware = self._platform, self._hardware
         identity = f"NODE_NAME={self.name} NODE_NUMBER={self.number} NODE_ADDRESS={self.address}"
+        shares = [("host", platform.share, ",readonly=on"), ("out", self.directory, ""),
+                  ("modules", platform.kernel.modules, ",readonly=on")]
+        if platform.host_root:
+            identity += " HOST_ROOT=1"
+            shares.append(("root", Path("/"), ",readonly=on"))
+        cpu, clock = qemu.accelerator(platform.kernel), qemu.clock_options()
+        if hardware.counted_time and cpu == qemu.EMULATION:
+            cpu, clock = (*cpu, *qemu.COUNTED_TIME), qemu.COUNTED_TIME_OPTIONS
         arguments = [
-            *qemu.accelerator(platform.kernel), "-name", self.name, "-m", str(hardware.memory_mib),
+            *cpu, "-name", self.name, "-m", str(hardware.memory_mib),
             "-kernel", str(platform.kernel.image), "-initrd", str(platform.kernel.initramfs),
-            "-append", f"{KERNEL_OPTIONS} {qemu.clock_options()} {identity}",
+            "-append", f"{KERNEL_OPTIONS} {clock} {identity}",
             "-chardev", f"file,id=console,append=on,path={qemu.escape(self.directory)}/console.log",
             "-serial", "chardev:console",
             "-chardev", f"socket,id=agent,fd={agent}",
@@ -152,8 +165,7 @@ class Guest:
             "-drive", f"if=none,id=root,format=raw,snapshot=on,cache=unsafe,file={qemu.escape(platform.root)}",
             "-device", "virtio-blk-pci,drive=root",
         ]
-        for tag, path, access in (("host", platform.share, ",readonly=on"), ("out", self.directory, ""),
-                                  ("modules", platform.kernel.modules, ",readonly=on")):
+        for tag, path, access in shares:
             arguments += ["-virtfs", f"local,mount_tag={tag},security_model=none,multidevs=remap,"
                                      f"path={qemu.escape(path)}{access}"]
         for index, path in enumerate(hardware.disks):

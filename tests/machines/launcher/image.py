@@ -23,6 +23,14 @@ def root_image() -> Path:
     return cache.entry("root", (host.suite(), PACKAGES, OPTIONS), lambda path: build(path, PACKAGES)) / "root.img"
 
 
+def empty_image(directory: Path) -> Path:
+    """An empty, sparse ext4 image, for guests that use the files of the host."""
+    path = directory / "empty.img"
+    host.run("mkfs.ext4", "-q", "-O", "^has_journal,^metadata_csum", "-E", "lazy_itable_init=0", "-N", "262144", path,
+             "32G")
+    return path
+
+
 def build(directory: Path, packages: tuple[str, ...]) -> None:
     """Makes `directory`/root.img."""
     archive, tree = directory / "root.tar", directory / "tree"

@@ -10,15 +10,25 @@ from pathlib import Path
 from . import cache, host
 from .errors import Failure
 
-SUITES = {"6.1": "bookworm", "6.12": "trixie"}
+SUITES = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie"}
 BOOT_MODULES = ("virtio_pci", "virtio_blk", "crc32c_generic", "ext4", "9pnet_virtio", "9p", "virtio_console",
-                "virtio_net", "fuse")
+                "virtio_net", "fuse", "overlay")
 # The rest of the boot is /host/guest/init, which can change without a new image.
 INIT = """#!/busybox sh
 set -e
 /busybox mount -t devtmpfs dev /dev
 for module in /modules/*; do /busybox insmod "$module"; done
-/busybox mount -t ext4 -o noatime /dev/vda /root
+if [ -n "$HOST_ROOT" ]; then
+  /busybox mkdir /lower /disk
+  /busybox mount -t 9p -o trans=virtio,version=9p2000.L,msize=262144,ro,cache=loose root /lower
+  /busybox mount -t ext4 -o noatime /dev/vda /disk
+  /busybox mkdir -p /disk/upper/scratch /disk/work /disk/scratch
+  /busybox chmod 1777 /disk/scratch
+  /busybox mount -t overlay -o lowerdir=/lower,upperdir=/disk/upper,workdir=/disk/work root /root
+  /busybox mount --bind /disk/scratch /root/scratch
+else
+  /busybox mount -t ext4 -o noatime /dev/vda /root
+fi
 /busybox mkdir -p /root/host
 /busybox mount -t 9p -o trans=virtio,version=9p2000.L,msize=262144,ro host /root/host
 /busybox mount --move /dev /root/dev

@@ -17,7 +17,7 @@ from .network import Switch
 class Lab(contextlib.ExitStack):
     """Leaving the context powers off all guests and stops all servers."""
 
-    def __init__(self, directory: Path, kernel: Kernel) -> None:
+    def __init__(self, directory: Path, kernel: Kernel, host_root: bool = False) -> None:
         super().__init__()
         self.directory = directory
         # Guests see this directory as /host, read-only.
@@ -26,7 +26,8 @@ class Lab(contextlib.ExitStack):
         shutil.copytree(host.REPOSITORY / "tests/machines/guest", self.share / "guest")
         self.switch = Switch()
         self.callback(self.switch.close)
-        self._platform = Platform(kernel, image.root_image(), self.share, self.switch, [])
+        root = image.empty_image(directory) if host_root else image.root_image()
+        self._platform = Platform(kernel, root, self.share, self.switch, [], host_root)
         self._started = time.monotonic()
 
     def guest(self, name: str, number: int, hardware: Hardware | None = None) -> Guest:

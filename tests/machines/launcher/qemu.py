@@ -18,6 +18,10 @@ PROGRAM = ("qemu-system-x86_64", "-machine", "q35,hpet=off,sata=off,smbus=off", 
            "-display", "none", "-no-reboot")
 EMULATION = ("-accel", "tcg,tb-size=256", "-cpu", "Nehalem,+rdrand")
 KVM = ("-accel", "kvm", "-cpu", "host")
+# While the CPU is busy, each instruction advances the guest's clocks by 4 ns. The TSC counts those nanoseconds.
+COUNTED_TIME = ("-icount", "shift=2")
+COUNTED_TIME_OPTIONS = "tsc_early_khz=1000000"
+CPU_INFO = Path("/proc/cpuinfo")
 # QEMU is killed when the thread that started it exits. This thread lives as long as the launcher.
 _PARENT = ThreadPoolExecutor(1)
 
@@ -25,7 +29,7 @@ _PARENT = ThreadPoolExecutor(1)
 @functools.cache
 def accelerator(kernel: Kernel) -> tuple[str, ...]:
     """KVM if a kernel boots under it, as far as the search for its root: nested virtualisation often hangs instead."""
-    if not os.access("/dev/kvm", os.R_OK | os.W_OK):
+    if not os.access("/dev/kvm", os.R_OK | os.W_OK) or not re.search(r"\b(vmx|svm)\b", CPU_INFO.read_text()):
         return EMULATION
     probe = [*PROGRAM, *KVM, "-m", "256", "-kernel", str(kernel.image), "-serial", "stdio",
              "-append", "console=ttyS0 quiet panic=-1"]
@@ -42,7 +46,7 @@ def clock_options() -> str:
     On a busy host, the guest's own calibration can make its clock run ten times too fast.
     """
     # On x86, Linux derives BogoMIPS from the TSC: twice its frequency in MHz.
-    found = re.search(r"^bogomips\s*: ([\d.]+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    found = re.search(r"^bogomips\s*: ([\d.]+)$", CPU_INFO.read_text(), re.MULTILINE)
     return f"tsc_early_khz={float(found[1]) * 500:.0f}" if found and platform.machine() == "x86_64" else ""
 
 

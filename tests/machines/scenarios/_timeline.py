@@ -41,7 +41,7 @@ class Timeline:
             if fenced := re.search(r"node fenced .*elapsed_ms=(\d+)\n", text):
                 self.mark("evicted", int(fenced[1]) / 1000)
                 self.mark("fenced")
-            for line, event in (("failed node recovered", "replayed"), ("service stopped", "stopped"),
-                                ("starting the service", "lock granted")):
+            for line, event in (("failed node recovered", "replayed"), ("service web stopped", "stopped"),
+                                ("service web moved", "lock granted")):
                 if line in text:
                     self.mark(event)

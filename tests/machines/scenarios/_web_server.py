@@ -104,6 +104,6 @@ def run(lab: Lab, options: str) -> None:
     lab.check(watch.owners == owners, f"one node had the address at a time: {' '.join(watch.owners)}")
     check_records(lab, cluster, page, owners)
     ends = [line for node in cluster.nodes for line in node.log().splitlines()
-            if "service killed" in line or "service failed" in line]
+            if "it was killed" in line or "service failed" in line]
     lab.check(not ends, f"no running node lost the service {ends or ''}")
     cluster.check_volume()

@@ -28,7 +28,7 @@ def pause_past_eviction(lab: Lab, owner: Guest, successor: Guest, clock_runs: bo
         wait_for_ticks(successor)
         before = ticks(owner)
     resumed = time.monotonic()
-    wait_until("the service is killed", lambda: "service killed" in owner.log(), 60, 0.05)
+    wait_until("the service is killed", lambda: "it was killed" in owner.log(), 60, 0.05)
     seconds, steps = time.monotonic() - resumed, ticks(owner) - before
     lab.check(seconds < STOPPED_WITHIN and steps <= (1 if clock_runs else STOPPED_WITHIN * 10),
               f"clock {'running' if clock_runs else 'stopped'}: the service ran {steps} more steps of 0.1 s, "
