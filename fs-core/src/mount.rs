@@ -118,6 +118,7 @@ pub async fn mount(
     let glocks = Glocks::new(locks, Arc::clone(cache.ages()));
     let glocks = Arc::new(glocks.retaining(inodes_max, move |ino| ino == root || subscribe(ino)));
     disk.meter.attach(&env);
+    disk.unreadable.attach(refs.paths(root));
     glocks.contention().attach(&env, refs.paths(root));
     // Nobody else mounts the volume meanwhile, so what no living node has is nobody's.
     let mounting = if glocks.is_shared() { Some(lock_mounting(&env, &glocks).await?) } else { None };

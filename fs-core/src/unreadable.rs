@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -18,19 +19,24 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const LOG_BURST: u32 = 10;
 
 /// A block whose last read failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnreadableBlock {
     /// Its address, in filesystem blocks.
     pub block: BlockAddr,
     /// The inode that it belongs to. `None` for a resource group header or a bitmap, and if it is unknown.
     pub inode: Option<InodeNo>,
+    /// The path by which this node had reached that inode when a read failed. Only shared mounts record paths.
+    pub path: Option<Vec<u8>>,
     /// The number of failed reads.
     pub count: u64,
 }
 
-#[derive(Debug, Default)]
+type PathOf = Box<dyn Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync>;
+
+#[derive(Default)]
 pub(crate) struct Unreadable {
+    path_of: OnceLock<PathOf>,
     /// Spares every successful request the lock.
     has_blocks: AtomicBool,
     state: Mutex<State>,
@@ -46,13 +52,19 @@ struct State {
 }
 
 impl Unreadable {
+    /// An inode has a path only while the host references it, which may end with the failed request.
+    pub(crate) fn attach(&self, path_of: impl Fn(InodeNo) -> Option<Vec<u8>> + Send + Sync + 'static) {
+        self.path_of.get_or_init(|| Box::new(path_of));
+    }
+
     pub(crate) fn record(&self, block: BlockAddr, inode: Option<InodeNo>, error: &DeviceError, now: Duration) {
+        let path = inode.zip(self.path_of.get()).and_then(|(inode, path_of)| path_of(inode));
         let mut state = self.state.lock();
         state.total += 1;
         let mut count = 1;
         if state.blocks.len() < UNREADABLE_BLOCKS_MAX || state.blocks.contains_key(&block) {
-            let entry = state.blocks.entry(block).or_insert(UnreadableBlock { block, inode, count: 0 });
-            entry.inode = inode.or(entry.inode);
+            let entry = state.blocks.entry(block).or_insert(UnreadableBlock { block, inode, path: None, count: 0 });
+            (entry.inode, entry.path) = (inode.or(entry.inode), path.or(entry.path.take()));
             entry.count += 1;
             count = entry.count;
             self.has_blocks.store(true, Ordering::Relaxed);
@@ -91,7 +103,7 @@ impl Unreadable {
     }
 
     pub(crate) fn list(&self) -> Vec<UnreadableBlock> {
-        self.state.lock().blocks.values().copied().collect()
+        self.state.lock().blocks.values().cloned().collect()
     }
 
     pub(crate) fn total(&self) -> u64 {

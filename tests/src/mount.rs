@@ -82,6 +82,12 @@ impl Mount {
         Self::spawn(command, volume, dir, options).wait_until_mounted(volume, dir)
     }
 
+    /// Has the kernel evict the unused dentries and inodes of this mount, as memory pressure would.
+    pub fn evict_unused(&self) {
+        let picked = rustix::mount::fspick(rustix::fs::CWD, self.dir(), rustix::mount::FsPickFlags::FSPICK_CLOEXEC);
+        rustix::mount::fsconfig_reconfigure(picked.unwrap()).unwrap();
+    }
+
     #[track_caller]
     fn wait_until_mounted(self, volume: &Volume, dir: &Path) -> Self {
         let mut mount = self;

@@ -228,6 +228,7 @@ fn an_unreadable_block_shows_with_its_path_until_it_is_cleared() {
     for _ in 0..2 {
         lunfs(&[&"status", &"--check", &a.dir(), &b.dir()]).ok();
         assert!(fs::read(a.path(ODD)).is_err());
+        a.evict_unused();
         eventually("the peer shows it", || names_it(lunfs(&[&"status", &b.dir()]).stdout));
         assert!(names_it(unhealthy(a.dir())));
         await_event(b.dir(), "node a has found 1 unreadable block");

@@ -94,7 +94,6 @@ impl Keeper {
     /// Supplies paths, by inode, for the unreadable blocks that have none.
     pub(super) fn add_paths(&self, paths: &BTreeMap<u64, &str>) {
         let (mut own, blocks) = (self.shared.own.lock(), self.shared.sources.fs.unreadable_blocks());
-        let blocks = blocks.iter().map(|found| (found.block.0, found.inode.map(|inode| inode.get())));
         own.set_unreadable(blocks, |inode| Some(paths.get(&inode)?.as_bytes().to_vec()));
     }
 
@@ -127,9 +126,8 @@ impl Shared {
         let report = {
             let mut own = self.own.lock();
             own.set_loss(self.sources.tracker.as_ref().and_then(|tracker| tracker.loss()));
-            let (fs, blocks) = (&self.sources.fs, self.sources.fs.unreadable_blocks());
-            let blocks = blocks.iter().map(|found| (found.block.0, found.inode.map(|inode| inode.get())));
-            own.set_unreadable(blocks, |number| fs.path_of_lock(Name { kind: Kind::Inode, number }));
+            let fs = &self.sources.fs;
+            own.set_unreadable(fs.unreadable_blocks(), |number| fs.path_of_lock(Name { kind: Kind::Inode, number }));
             own.report()
         };
         if report.is_empty() { report } else { self.identified(report) }

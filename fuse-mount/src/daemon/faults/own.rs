@@ -25,20 +25,22 @@ impl Own {
         self.loss = loss;
     }
 
-    /// Replaces the blocks that this daemon cannot read. A path stays known after the kernel has evicted its inode.
+    /// Replaces the blocks that this daemon cannot read. `path_of` supplies the paths that they lack.
     pub(super) fn set_unreadable(
         &mut self,
-        blocks: impl Iterator<Item = (u64, Option<u64>)>,
+        blocks: Vec<fs_core::unreadable::UnreadableBlock>,
         path_of: impl Fn(u64) -> Option<Vec<u8>>,
     ) {
         let mut old = std::mem::take(&mut self.unreadable);
-        for (block, inode) in blocks {
+        for found in blocks {
+            let (block, inode) = (found.block.0, found.inode.map(|inode| inode.get()));
             let known = old.remove(&block);
             if known.is_none() {
                 self.unreadable_time_s = now_s();
             }
             let path = known.and_then(|known| known.path);
-            let path = path.or_else(|| Some(shortened(&String::from_utf8_lossy(&path_of(inode?)?))));
+            let find = || found.path.or_else(|| path_of(inode?));
+            let path = path.or_else(|| Some(shortened(&String::from_utf8_lossy(&find()?))));
             self.unreadable.insert(block, UnreadableBlock { block, inode, path });
         }
     }
