@@ -1,9 +1,9 @@
 //! Asynchronous direct I/O on a shared mount.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -11,6 +11,7 @@ use fuse_mount::control::ExtendedCommand;
 use fuse_mount::control::activity::Activity;
 use fuse_mount::control::client::Daemon;
 use lunfs_tests::command::run;
+use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{aio, data, need};
@@ -95,6 +96,25 @@ fn the_parts_of_a_large_append_keep_their_order() {
 fn an_append_that_fills_the_volume_keeps_the_appends_of_a_peer() {
     let _watchdog = Watchdog::minutes("an AIO append on a full volume", 3);
     let Some(nodes) = Mounts::sized("aio-full", 2, "128M") else { return };
+    assert_failed_appends_keep_those_of_the_peer(nodes);
+}
+
+/// Such a daemon cannot tell the kernel's truncation from one by the process.
+#[test]
+fn a_daemon_that_cannot_see_the_writer_keeps_the_appends_of_a_peer() {
+    let _watchdog = Watchdog::minutes("an AIO append from outside the daemon's container", 3);
+    need::tools(&["unshare"]);
+    let Some(mut nodes) = Mounts::sized("aio-hidden", 2, "128M") else { return };
+    let wrapper = nodes.path("lunfs");
+    let script = format!("#!/bin/sh\nexec unshare --pid --kill-child '{}' \"$@\"\n", need::lunfs().display());
+    std::fs::write(&wrapper, script).unwrap();
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+    nodes.mounts.remove(0).umount();
+    nodes.mounts.insert(0, Mount::foreground_of(&wrapper, nodes.volume(), &nodes.dir(0), "rw"));
+    assert_failed_appends_keep_those_of_the_peer(nodes);
+}
+
+fn assert_failed_appends_keep_those_of_the_peer(nodes: Mounts) {
     let [ours, theirs] = [0, 1].map(|node| nodes.dir(node).join("log"));
     let (file, room) = (open_direct(&ours, libc::O_APPEND), nodes.dir(0).join("room"));
     std::fs::write(&theirs, [1; BLOCK]).unwrap();

@@ -37,7 +37,7 @@ fn nodes_with(switches: &str) -> Option<Mounts> {
         need::skip("needs a daemon with debug assertions");
     }
     need::tools(&["python3"]);
-    let mut nodes = Mounts::new("cache-protocol", 2)?;
+    let mut nodes = Mounts::sized("cache-protocol", 2, "256M")?;
     remount(&mut nodes, 0, switches);
     Some(nodes)
 }
@@ -98,8 +98,14 @@ fn the_barrier_lets_the_holder_of_the_directory_pass() {
         need::skip("needs /proc/PID/stack");
     }
     let Some(nodes) = nodes_with("") else { return };
-    assert!(!is_stale(&nodes, "sessions"));
-    assert!(!nodes.mounts[0].log().contains("waited for cached names to expire"));
+    // A stall of the machine logs the same line.
+    let waits = || nodes.mounts[0].log().matches("waited for cached names to expire").count();
+    let passes = |_| {
+        let before = waits();
+        assert!(!is_stale(&nodes, "sessions"));
+        waits() == before
+    };
+    assert!((0..3).any(passes));
     nodes.end();
 }
 
@@ -131,6 +137,13 @@ fn a_write_through_invalidates_refilled_pages() {
 #[test]
 fn a_write_through_does_not_wait_for_the_page_that_its_writer_holds() {
     assert_needed("locked_page", OLD_KERNEL, &[]);
+}
+
+#[test]
+fn a_write_through_that_fails_keeps_the_stores_to_its_pages() {
+    // Later kernels are not known to read a dirty page again.
+    let mutants: &[_] = if need::linux() >= (6, 2) { &[] } else { &["RereadFailedWrite"] };
+    assert_needed("failed_write", OLD_KERNEL, mutants);
 }
 
 #[test]

@@ -13,7 +13,7 @@ const THREADS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct FailedWrites {
-    /// Threads whose last write failed, newest last.
+    /// Threads whose write to a file has failed, newest last. All threads outside the daemon's container are 0.
     threads: Mutex<VecDeque<(u32, NodeId)>>,
 }
 
@@ -21,7 +21,7 @@ impl FailedWrites {
     /// A write of `process` is about to fail.
     pub(super) fn expect_truncation(&self, node: NodeId, process: Process) {
         let mut threads = self.threads.lock();
-        threads.retain(|(pid, _)| *pid != process.pid);
+        threads.retain(|failed| *failed != (process.pid, node));
         threads.push_back((process.pid, node));
         if threads.len() > THREADS_MAX {
             threads.pop_front();

@@ -286,7 +286,7 @@ impl Coherence {
     pub(crate) async fn write(
         &self,
         ino: InodeNo,
-        (offset, mut data): (u64, Vec<u8>),
+        (offset, data): (u64, Vec<u8>),
         flags: WriteFlags,
         process: Process,
     ) -> Result<u32, Errno> {
@@ -303,20 +303,17 @@ impl Coherence {
         let mut overwrite = self.overwrite(node, end, excluded).await;
         let written = match cached {
             Some(cache) if !Mutant::LoseWrittenPages.is_enabled() => {
-                let was_zeroed = !flags.append && cache.restore_zeroed(node, offset, &mut data).await?;
-                let mut through = cache.begin_write_through(node, offset, &data).await;
-                // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
-                if flags.append || was_zeroed {
-                    through.doubt();
-                }
-                self.fs.write_through(ino, offset, data, flags, process.caller).await
+                self.write_through(cache, ino, (offset, data), flags, process.caller).await
             }
-            _ => self.fs.write(ino, offset, data, flags, process.caller).await,
+            _ => self.fs.write(ino, offset, data, flags, process.caller).await.map_err(Errno::from),
         };
         let written = match written {
-            Ok(len) if is_data_sync => self.fs.fdatasync(ino).await.map(|()| len),
+            Ok(len) if is_data_sync => self.fs.fdatasync(ino).await.map(|()| len).map_err(Errno::from),
             written => written,
         };
+        if let Some(cache) = cached {
+            cache.save_stores(node, offset.saturating_add(written.unwrap_or(0).into())..end).await;
+        }
         // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
         if let Some(recall) = &overwrite.recall {
             recall.invalidate_after_reads().await;
@@ -331,7 +328,25 @@ impl Coherence {
             (Err(_), Policy::Unshared(unshared), Some(kernel)) => unshared.write_failed(&**kernel, node, offset..end),
             _ => {}
         }
-        written.map_err(Errno::from)
+        written
+    }
+
+    async fn write_through(
+        &self,
+        cache: &Arc<KernelCache>,
+        ino: InodeNo,
+        (offset, mut data): (u64, Vec<u8>),
+        flags: WriteFlags,
+        caller: Caller,
+    ) -> Result<u32, Errno> {
+        let node = NodeId(ino.get());
+        let was_zeroed = !flags.append && cache.restore_zeroed(node, offset, &mut data).await?;
+        let mut through = cache.begin_write_through(node, offset, &data).await;
+        // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
+        if flags.append || was_zeroed {
+            through.doubt();
+        }
+        Ok(self.fs.write_through(ino, offset, data, flags, caller).await?)
     }
 
     /// Writeback of a mapping.

@@ -69,6 +69,8 @@ pub(crate) enum Mutant {
     ExemptPathWalk,
     /// A write-through stores the zeroes that a new size has put into its page.
     TrustZeroedWrite,
+    /// A write-through fails while its pages may be dirty.
+    RereadFailedWrite,
     /// msync(2) does not make the new mtime durable.
     LoseMappedMtime,
     /// A write by a user outside the file's group keeps the setgid bit.

@@ -228,9 +228,19 @@ impl Coherence {
     }
 
     /// Whether a SETATTR is the kernel's reaction to a failed write, and must not be executed.
-    pub(crate) async fn is_kernel_truncation(&self, node: NodeId, change: &SetAttr, process: Process) -> bool {
-        let kernel = self.kernel.get().filter(|_| self.failed_writes.is_expected(node, change, process));
-        OptionFuture::from(kernel.map(|kernel| kernel.truncates_in_write(process.pid))).await == Some(true)
+    ///
+    /// # Errors
+    /// `EINTR` if the daemon cannot tell. The kernel ignores that, and a process repeats its call.
+    pub(crate) async fn is_kernel_truncation(
+        &self,
+        node: NodeId,
+        change: &SetAttr,
+        process: Process,
+    ) -> Result<bool, Errno> {
+        match self.kernel.get().filter(|_| self.failed_writes.is_expected(node, change, process)) {
+            Some(kernel) => kernel.truncates_in_write(process.pid).await.ok_or(Errno::INTR),
+            None => Ok(false),
+        }
     }
 
     /// The kernel is about to read an ACL.

@@ -33,7 +33,7 @@ impl Handlers {
 
     async fn change_attributes(&self, node: NodeId, change: &SetAttr, mut process: Process) -> Result<Attr, Errno> {
         let (ino, mut change) = (self.inode(node)?, *change);
-        if self.coherence.is_kernel_truncation(node, &change, process).await {
+        if self.coherence.is_kernel_truncation(node, &change, process).await? {
             let attr = self.fs.getattr(ino).await.map_err(refused)?;
             // The kernel goes on with the size that it knows, and asks when somebody wants to know.
             return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });

@@ -78,6 +78,11 @@ fn each_script_passes_and_detects_its_mutant() {
     }
 }
 
+#[test]
+fn a_write_that_the_guardian_fails_hides_no_lost_store() {
+    assert_eq!(check_script(Script::FailedWrite, Generation::WriteThrough, ""), Ok(()));
+}
+
 const OLD: Option<Generation> = Some(Generation::WriteThrough);
 const NEW: Option<Generation> = Some(Generation::Current);
 

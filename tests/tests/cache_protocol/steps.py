@@ -325,6 +325,27 @@ def zeroes_after_truncation(local, peer):
     return read(f"{peer}/file") == b"o" * 100 + bytes(50) + b"a\0\0b"
 
 
+def failed_write(local, peer):
+    """The write covers a hole and a dirty page. It fails on a full volume, so the kernel rereads both pages."""
+    with open(f"{peer}/sparse", "wb") as file:
+        file.seek(PAGE)
+        file.write(b"o" * PAGE)
+    filler = os.open(f"{local}/filler", os.O_WRONLY | os.O_CREAT)
+    for length in (1 << 20, PAGE):
+        with contextlib.suppress(OSError):
+            while True:
+                os.posix_fallocate(filler, os.fstat(filler).st_size, length)
+    fd, memory = mapped(f"{local}/sparse", os.O_RDWR)
+    memory[-4:] = b"data"
+    with contextlib.suppress(OSError):
+        os.pwrite(fd, b"w" * (PAGE + 1), 0)
+        sys.exit("the volume is not full")
+    is_read = os.pread(fd, 4, 2 * PAGE - 4) == b"data"
+    memory.flush()
+    os.ftruncate(filler, 0)
+    return is_read and read(f"{peer}/sparse")[-4:] == b"data"
+
+
 def main():
     scenario, local, peer = sys.argv[1:4]
     # The peer prepares a new directory, which the local node therefore does not count as contended.

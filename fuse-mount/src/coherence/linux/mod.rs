@@ -98,7 +98,7 @@ impl Kernel for Linux {
         self.call(move |_| probe::copy_buffer(write?))
     }
 
-    fn truncates_in_write(&self, thread: u32) -> Call<bool> {
+    fn truncates_in_write(&self, thread: u32) -> Call<Option<bool>> {
         self.call(move |_| thread::truncates_in_write(thread))
     }
 

@@ -41,16 +41,16 @@ fn functions(stack: &str) -> impl Iterator<Item = &str> {
     stack.lines().filter_map(|line| line.split(' ').nth(1)?.split(['+', '.']).next())
 }
 
-pub(super) fn truncates_in_write(thread: u32) -> bool {
+pub(super) fn truncates_in_write(thread: u32) -> Option<bool> {
     use libc::{SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
     let calls = [SYS_io_submit, SYS_io_uring_enter, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
-    let is_writing = match system_call(thread).unwrap_or_default().split_ascii_whitespace().collect::<Vec<_>>()[..] {
+    let is_writing = match system_call(thread)?.split_ascii_whitespace().collect::<Vec<_>>()[..] {
         // An io_uring worker has no user stack. It can also run a real truncation.
         [.., "0x0", "0x0"] => true,
         [number, ..] => number.parse().is_ok_and(|number| calls.contains(&number)),
         [] => false,
     };
-    is_writing && !functions(&text(thread, "stack").unwrap_or_default()).any(|name| name == "do_truncate")
+    Some(is_writing && !functions(&text(thread, "stack").unwrap_or_default()).any(|name| name == "do_truncate"))
 }
 
 pub(super) fn origin(thread: u32) -> Option<Origin> {

@@ -93,6 +93,8 @@ pub(in super::super) struct File {
     pub(super) mappers: usize,
     /// Invalidations that must end before the kernel learns the file's size.
     pub(super) stale_tails: usize,
+    /// The pages of a failed write-through that may be dirty until those have ended.
+    pub(super) unsaved: Ranges,
     /// The READs that are being served.
     pub(super) reading: Vec<Range<u64>>,
     pub(super) parked: Vec<Parked>,
@@ -127,6 +129,13 @@ impl File {
         let rest = size..pages_of(&(size..size)).end;
         if self.mappers > 0 && !rest.is_empty() {
             self.cuts.insert(rest);
+        }
+    }
+
+    pub(super) fn end_stale_tail(&mut self) {
+        self.stale_tails -= 1;
+        if self.stale_tails == 0 {
+            self.unsaved = Ranges::default();
         }
     }
 

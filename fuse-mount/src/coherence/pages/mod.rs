@@ -157,8 +157,11 @@ impl KernelCache {
     /// Returns when a READ for the page cache may be served.
     ///
     /// # Errors
-    /// The requester was killed.
+    /// `EINTR` if the requester was killed, or if the reply could overwrite [stores](KernelCache::save_stores).
     pub(super) async fn begin_read(self: &Arc<Self>, node: NodeId, range: Range<u64>) -> Result<Reading, Errno> {
+        if self.holds(node, |file| file.unsaved.overlaps(&range)) {
+            return Err(Errno::INTR);
+        }
         let thread = requester::thread();
         loop {
             let admitted = self.table.lock().with_file(node, |file, is_frozen| {
@@ -285,7 +288,7 @@ impl KernelCache {
             recall.passes_inode_lock = passes_inode_lock;
             recall.invalidate_after_reads().await;
             drop(recall);
-            cache.update_file(node, |file| file.stale_tails -= 1);
+            cache.update_file(node, File::end_stale_tail);
         });
     }
 

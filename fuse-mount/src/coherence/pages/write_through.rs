@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::super::generations::Mappings;
 use super::super::mutant::Mutant;
 use super::file::{File, Refills, overlap};
-use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, pages_of};
+use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, YIELD_MAX, pages_of};
 use crate::kernel::{Errno, NodeId, requester};
 
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
@@ -121,6 +121,20 @@ impl KernelCache {
                 }
             }
         }
+    }
+
+    /// The write-through of `range` is about to fail. The kernel then reads those pages again, even over the stores to
+    /// a mapping, so they are written back first. If that is blocked, as it is by a page that the writer holds, their
+    /// READs fail until it has ended.
+    pub(in super::super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
+        let pages = pages_of(&range);
+        let may_be_dirty = |file: &File| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
+        if range.is_empty() || !self.holds(node, may_be_dirty) || Mutant::RereadFailedWrite.is_enabled() {
+            return;
+        }
+        self.invalidate_tail(node, range.start);
+        self.clock.timeout(YIELD_MAX, self.wait_while(node, |file| file.stale_tails > 0)).await;
+        self.with(node, |file| (file.stale_tails > 0).then(|| file.unsaved.insert(pages)));
     }
 
     /// Whether the node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through

@@ -60,6 +60,9 @@ pub(super) struct Shared {
     locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
     /// The kernel may still have pages of the previous daemon.
     pub(super) has_old_pages: AtomicBool,
+    /// The files on which a write through the page cache has failed. The kernel reads its pages again even if they
+    /// are dirty, and an invalidation that went around that READ would not find the stores that it overwrites.
+    rereading: Mutex<HashSet<NodeId>>,
     is_over: AtomicBool,
     /// Requests fail instead of waiting.
     pub(super) is_failing: AtomicBool,
@@ -186,6 +189,7 @@ impl Shared {
             waiting: Mutex::default(),
             is_restart,
             has_old_pages: AtomicBool::new(has_old_pages),
+            rereading: Mutex::default(),
             is_over: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
             administrative: Mutex::default(),
@@ -286,10 +290,15 @@ impl Shared {
             Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
                 self.fail(slot, Errno::IO);
             }
+            Opcode::READ if slot.locks_pages() && self.may_hide_stores(slot.node()) => self.fail(slot, Errno::INTR),
             _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN),
             _ if is_inspected && is_mount_command(slot.pid()) => self.administrative.lock().push(slot),
             _ => self.waiting.lock().push(slot),
         }
+    }
+
+    fn may_hide_stores(&self, node: NodeId) -> bool {
+        self.has_old_pages.load(Ordering::SeqCst) && self.rereading.lock().contains(&node)
     }
 
     /// Whether the next daemon needs a FLUSH. It needs only one of a series by the same lock owner.
@@ -325,6 +334,9 @@ impl Shared {
     }
 
     fn fail(&self, slot: Slot, errno: Errno) {
+        if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
+            self.rereading.lock().insert(slot.node());
+        }
         self.send(slot, errno.0);
         // After a failed direct write the kernel truncates the file, which revoking the description prevents.
         let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;

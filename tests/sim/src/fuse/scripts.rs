@@ -44,6 +44,8 @@ pub enum Script {
     Append,
     /// A node without disk and network has no mapped page left when a peer takes over.
     Blackout,
+    /// A store is kept, or its loss reported, if the guardian fails a write to its page and a thread then reads that.
+    FailedWrite,
 }
 
 async fn mount(world: &Arc<World>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
@@ -139,6 +141,19 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             inject(world, Fault::Blackout, 0, 60 * SECOND);
             peer.write(&remote, bytes.start, b"peer").await?;
             Ok(local.kernel.cached_data(&mapping.0.inode, &bytes, true).is_none())
+        }
+        Script::FailedWrite => {
+            let open = local.open(&[b"f0"], O_RDWR).await?;
+            local.write(&open, 0, b"old.").await?;
+            local.sync(&open, false).await?;
+            local.store(&local.map(&open).await?, 0, b"data").await?;
+            // The guardian waits for the reply that `walker` has yet to apply, before it discards the pages.
+            let (reader, walker) = (local.delayed(0, 100 * MS), local.delayed(0, 300 * MS));
+            let kill = after(world, 20, async { local.kernel.daemon().kill() });
+            let write = after(world, 50, local.write(&open, 8, b"more"));
+            _ = tokio::join!(reader.read(&open, 0..4), walker.walk(&[b"f1"]), kill, write);
+            let is_reported = local.sync(&open, true).await.is_err();
+            Ok(is_reported || peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await? == b"data")
         }
         Script::Stall => {
             let (directory, _cached) = (local.walk(&[b"d0"]).await?, local.walk(&[b"d0", b"d"]).await?);

@@ -328,7 +328,9 @@ impl Tracked {
             errno = Errno::IO.0;
         }
         let intake = tracker.intake.read_recursive();
-        let is_left = || errno == Errno::IO.0 && self.slot.is_repeatable() && tracker.service.is_superseded();
+        // The guardian fails a write through the page cache itself, because it has to know of the pages.
+        let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages();
+        let is_left = || errno == Errno::IO.0 && may_leave() && tracker.service.is_superseded();
         if *intake == Intake::Closed || is_left() {
             return;
         }

@@ -200,8 +200,8 @@ impl simulation::Kernel for Connection {
     }
 
     /// The model has no asynchronous I/O, whose failure causes such a truncation.
-    fn truncates_in_write(&self, _: u32) -> Call<bool> {
-        Box::pin(async { false })
+    fn truncates_in_write(&self, _: u32) -> Call<Option<bool>> {
+        Box::pin(async { Some(false) })
     }
 
     fn is_aborted_and_mounted(&self) -> bool {
