@@ -13,6 +13,8 @@ use super::{client, report, review};
 const MARGIN: Duration = Duration::from_secs(60);
 /// A running service gets this long to pass an edited check: two attempts, with their timeouts.
 const NEW_CHECK_TIMEOUT: Duration = Duration::from_secs(11);
+/// A node that does not reply may run the service. By then it has replied, or has been evicted.
+const UNRESPONSIVE_MAX: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(50);
 /// A state that no node can leave without help has to last this long, because the nodes report at different times.
 const SETTLE: Duration = Duration::from_millis(500);
@@ -55,12 +57,13 @@ fn until_running(daemon: &Daemon, name: &str, deadline: Instant) -> anyhow::Resu
         let overview = client::fetch(daemon)?;
         let item = report::find(&overview, name).with_context(|| format!("service {name} was removed meanwhile"))?;
         let report = &item.report;
-        if !report.is_current || report.target.is_some() || report.node.is_some() {
+        let awaits_reply = !report.unresponsive.is_empty() && started.elapsed() < UNRESPONSIVE_MAX;
+        if !report.is_current || report.target.is_some() || report.node.is_some() || awaits_reply {
             progressed = Instant::now();
         }
         let is_placed = report.is_current && report.phase == Phase::Running && report.node == report.target;
         let awaits_check = item.is_unverified && started.elapsed() < NEW_CHECK_TIMEOUT;
-        if is_placed && !awaits_check || progressed.elapsed() >= SETTLE {
+        if is_placed && !awaits_check && !awaits_reply || progressed.elapsed() >= SETTLE {
             return Ok(overview);
         }
         let is_starting = report.is_current && matches!(report.phase, Phase::Starting | Phase::Restarting);
