@@ -29,6 +29,8 @@ use crate::faults::{now_s, shortened};
 /// How often new findings are recorded.
 const RECORD_EVERY: Duration = Duration::from_secs(1);
 /// How long a cancellation waits for the steps in flight, which only a hung disk or peer delays that much.
+/// How often the findings are written after the end of a scrub, if the disk is slow to take them.
+const FINAL_ATTEMPTS_MAX: u32 = 6;
 const CANCEL_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Scrubber {
@@ -155,8 +157,10 @@ impl Scrubber {
     async fn keep_recording(&self, scrub: &Scrub, ended: impl Future) {
         let (mut ended, mut has_ended) = (pin!(ended), false);
         let (mut recorded, mut is_announced) = (Vec::new(), false);
-        while !has_ended {
-            has_ended = timeout(RECORD_EVERY, &mut ended).await.is_ok();
+        let mut final_attempts = 0;
+        while final_attempts < FINAL_ATTEMPTS_MAX {
+            has_ended = has_ended || timeout(RECORD_EVERY, &mut ended).await.is_ok();
+            final_attempts += u32::from(has_ended);
             let findings: Vec<Finding> = scrub.progress().findings.iter().map(convert).collect();
             if findings == recorded {
                 continue;
