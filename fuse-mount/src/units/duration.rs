@@ -20,7 +20,9 @@ fn with_units(text: &str) -> Option<Duration> {
     let is_split = words
         .windows(2)
         .any(|pair| matches!(pair, [left, right] if ends_in_digit(left) && !right.starts_with(char::is_alphabetic)));
-    humantime::parse_duration(text).ok().filter(|_| !is_split)
+    // It also panics if the sum comes within a second of 2^64 s, which these limits rule out.
+    let is_long = text.len() > 64 || text.split(|it: char| !it.is_ascii_digit()).any(|digits| digits.len() > 10);
+    if is_split || is_long { None } else { humantime::parse_duration(text).ok() }
 }
 
 /// The shortest form that [`parse_ms`] reads back, for up to a day.
@@ -56,6 +58,7 @@ mod tests {
         for text in ["", "s", "-1", "1,5", "1m30", "1 30s", "1:30", "never", "nan", "inf", "99999999999999999999"] {
             assert!(parse_ms(text).is_err(), "{text}");
         }
+        assert!(parse_ms("18446744073709551615s 1000ms").is_err());
     }
 
     proptest! {
