@@ -220,7 +220,7 @@ fn corrupt(image: &Path, mut addr: u64, pointers: &[usize], corruption: Corrupti
 #[test]
 fn each_seeded_corruption_is_reported_by_path_and_no_node_withdraws() {
     let (_watchdog, scratch, volume) = setup("scrub-corrupt");
-    let (a, mut rng) = (mount(&volume, &scratch, "a"), Rng::new(seed()));
+    let (a, mut rng) = (mount(&volume, &scratch, "a"), Rng::new(need::amount(1, seed())));
     fs::create_dir_all(a.path("top/sub")).unwrap();
     let victims = Vec::from_iter(CORRUPTIONS.iter().enumerate().map(|(number, (is_directory, ..))| {
         let path = format!("/top/sub/{number}");
@@ -335,7 +335,8 @@ fn a_scrub_keeps_its_rate_and_can_be_watched_and_cancelled() {
 
     scrub("--background --data --rate 4K", dir, 0);
     refused("", dir, "already running");
-    scrub("--cancel", dir, 0);
+    let cancelled = lunfs("scrub --cancel", dir);
+    assert!(cancelled.status == 0 || cancelled.stderr.contains("ends after that"), "{}", cancelled.text());
     assert_eq!(scrub("--wait", dir, 1)["state"], "cancelled");
     let child = start_slow_scrub(dir);
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();

@@ -34,19 +34,22 @@ const UPLINK: &str = "ip link add uplink type veth peer name router; ip link set
     ip address add 198.51.100.2/24 dev uplink; ip route replace default via 198.51.100.1
     ip address add 2001:db8:1::2/64 dev uplink nodad; ip route replace default via 2001:db8:1::1";
 
+/// For a test in which no node fails: a stall must not restart the service.
+const PATIENT: &str = "lease=2,dead_after=120";
+
 /// Nodes that log when they have copied the connections of a peer.
-fn mounted(name: &str, count: usize) -> (Watchdog, ServiceCluster) {
+fn mounted(name: &str, count: usize, times: &str) -> (Watchdog, ServiceCluster) {
     need::tools(&["python3"]);
     let (watchdog, mut cluster) = (Watchdog::minutes("service addresses", 5), ServiceCluster::new(name, count));
     let wrapper = format!("#!/bin/sh\nLUNFS_LOG=info,service=debug exec '{}' \"$@\"\n", need::lunfs().display());
     std::fs::write(cluster.path("lunfs"), wrapper).unwrap();
     std::fs::set_permissions(cluster.path("lunfs"), Permissions::from_mode(0o755)).unwrap();
-    (0..count).for_each(|node| mount(&mut cluster, node));
+    (0..count).for_each(|node| mount(&mut cluster, node, times));
     (watchdog, cluster)
 }
 
-fn mount(cluster: &mut ServiceCluster, node: usize) {
-    let options = format!("services,lease=2,dead_after=5,{}", cluster.identity(node));
+fn mount(cluster: &mut ServiceCluster, node: usize, times: &str) {
+    let options = format!("services,{times},{}", cluster.identity(node));
     let mount = || Mount::foreground_of(&cluster.path("lunfs"), cluster.volume(), &cluster.dir(node), &options);
     let mount = cluster.hosts()[node].inside(mount);
     cluster.put(node, mount);
@@ -113,7 +116,7 @@ fn await_resets(event: &str, clients: &[TcpStream]) {
 #[test]
 fn addresses_survive_restarts_of_their_interface_and_leave_the_host_alone() {
     const SOURCES: &str = "ip route get 192.0.2.1; ip route get 2001:db8::1; ip route get 203.0.113.1";
-    let (_watchdog, cluster) = mounted("address-restarts", 1);
+    let (_watchdog, cluster) = mounted("address-restarts", 1, PATIENT);
     shell(&cluster, 0, UPLINK);
     // A macvlan can be deleted and created again from one side. Each new one has another index and MAC address.
     let create = format!("ip link add lan link wire up type macvlan; {CONFIGURE}");
@@ -158,7 +161,7 @@ fn addresses_survive_restarts_of_their_interface_and_leave_the_host_alone() {
 
 #[test]
 fn addresses_outside_the_hosts_subnets_get_a_route_each() {
-    let (_watchdog, cluster) = mounted("address-routed", 1);
+    let (_watchdog, cluster) = mounted("address-routed", 1, PATIENT);
     shell(&cluster, 0, "ip route replace default via 192.0.2.1; ip route replace default via 2001:db8::1");
     shell_on_client(&cluster, "ip address add 203.0.113.1/24 dev lan; ip address add 2001:db8:2::1/64 dev lan nodad");
     let starts = cluster.path("starts");
@@ -177,7 +180,7 @@ fn addresses_outside_the_hosts_subnets_get_a_route_each() {
 
 #[test]
 fn the_loss_of_its_link_moves_a_service_and_resets_its_clients() {
-    let (_watchdog, mut cluster) = mounted("address-link-loss", 2);
+    let (_watchdog, mut cluster) = mounted("address-link-loss", 2, PATIENT);
     shell(&cluster, 0, UPLINK);
     add_server(&cluster, "node0,node1");
     let clients = idle_clients(&mut cluster, 0, 1);
@@ -194,7 +197,7 @@ fn the_loss_of_its_link_moves_a_service_and_resets_its_clients() {
 
     // After a new mount, node0 has never seen the subnet, and still must not take the address for a routed one.
     cluster.take(0).umount();
-    mount(&mut cluster, 0);
+    mount(&mut cluster, 0, PATIENT);
     let remounted = cluster.take(0);
     until("node0 declines", PATIENCE, || remounted.log().contains("this host has no address in the subnet"));
     cluster.put(0, remounted);
@@ -206,7 +209,7 @@ fn the_loss_of_its_link_moves_a_service_and_resets_its_clients() {
 
 #[test]
 fn idle_clients_are_reset_after_each_kind_of_failover() {
-    let (_watchdog, mut cluster) = mounted("address-resets", 4);
+    let (_watchdog, mut cluster) = mounted("address-resets", 4, "lease=2,dead_after=5");
     add_server(&cluster, "node0,node1,node2,node3");
     let clients = idle_clients(&mut cluster, 0, 1);
     cluster.set_connected(0, false);

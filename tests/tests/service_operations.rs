@@ -1,11 +1,15 @@
 //! Operating services after their creation: files of definitions, edits, start order and standby.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::need;
 use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster};
 use lunfs_tests::watchdog::Watchdog;
 
+/// No node fails here, and a stall must not restart a service.
+const OPTIONS: &str = "services,dead_after=120";
 /// Logs its start and its stop, and takes a while for both. It is healthy in between.
 const PROGRAM: &str = r#"
 log() { echo "$1 $LUNFS_SERVICE $LUNFS_NODE" >>"$0.log"; }
@@ -15,6 +19,8 @@ while :; do sleep 600 & wait; done"#;
 
 struct Site {
     cluster: ServiceCluster,
+    /// The lines of the programs' log that have been read.
+    seen: AtomicUsize,
     _watchdog: Watchdog,
 }
 
@@ -22,9 +28,9 @@ impl Site {
     fn new(name: &str, count: usize) -> Self {
         let _watchdog = Watchdog::minutes("service operations", 5);
         let mut cluster = ServiceCluster::new(name, count);
-        (0..count).for_each(|node| cluster.mount(node, "services"));
+        (0..count).for_each(|node| cluster.mount(node, OPTIONS));
         std::fs::write(cluster.path("program"), PROGRAM).unwrap();
-        Self { cluster, _watchdog }
+        Self { cluster, seen: AtomicUsize::new(0), _watchdog }
     }
 
     /// The table of a service that runs [`PROGRAM`], with further `keys`.
@@ -50,8 +56,8 @@ impl Site {
     /// What the programs have logged since the last call.
     fn log(&self) -> String {
         let text = std::fs::read_to_string(self.cluster.path("program.log")).unwrap_or_default();
-        std::fs::write(self.cluster.path("program.log"), "").unwrap();
-        text.lines().collect::<Vec<_>>().join(", ")
+        let lines: Vec<&str> = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).collect();
+        lines[self.seen.swap(lines.len(), Ordering::Relaxed)..].join(", ")
     }
 }
 
@@ -152,7 +158,7 @@ fn dependent_services_move_together_in_order_and_avoid_nodes_in_standby() {
 
     [0, 1].into_iter().for_each(|node| site.cluster.take(node).umount());
     assert_eq!(site.log(), format!("{}, stop web node1, stop db node1", started(&["db", "web"], 1)));
-    [0, 1].into_iter().for_each(|node| site.cluster.mount(node, "services"));
+    [0, 1].into_iter().for_each(|node| site.cluster.mount(node, OPTIONS));
     site.cluster.await_owner("web", 1);
     assert_eq!(site.log(), started(&["db", "web"], 1));
     site.lunfs("unstandby", "node0").ok();
@@ -203,7 +209,7 @@ fn file_tools_neither_delete_nor_copy_nor_create_definitions() {
         ! setfattr -x trusted.lunfs.services "$1" "#;
     bash(script, [site.cluster.dir(0), site.cluster.path(""), stored.into()]).ok();
     site.cluster.take(0).umount();
-    site.cluster.mount(0, "services");
+    site.cluster.mount(0, OPTIONS);
     until("the service runs again", PATIENCE, || site.cluster.report(0, "db")["state"] == "running");
     assert_eq!(site.export(), exported);
     site.cluster.end();

@@ -78,9 +78,9 @@ fn a_main_process_that_ignores_the_stop_is_bypassed_and_then_killed() {
     let (_watchdog, cluster) = mounted("supervision-timeout");
     add(&cluster, &["--stop-timeout", "600"], SCRIPT);
     let (main, _) = (pids(&cluster, "main", 1)[0], lines(&cluster, "ready", 1));
-    cluster.command("set", 0, &["app", "--stop-timeout", "3"]).ok();
+    cluster.command("set", 0, &["app", "--stop-timeout", "15"]).ok();
     let took = cluster.command("rm", 0, &["app"]).ok().took;
-    assert!((3..30).contains(&took.as_secs()) && !is_alive(main), "{took:?}");
+    assert!((15..30).contains(&took.as_secs()) && !is_alive(main), "{took:?}");
     assert_eq!(lines(&cluster, "stops", 2), ["main", "child"]);
     cluster.end();
 }

@@ -93,12 +93,14 @@ fn invalid_definitions_are_reported_and_replaced_only_on_request() {
 
 #[test]
 fn released_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
+    // Beside a node of 678aa35, a stall of almost one lease would stop the service.
+    const OPTIONS: &str = "services,lease=10";
     need::root_and_fuse();
     let (old, new) = (released::program(RELEASE, "LUNFS_678AA35_BIN"), need::lunfs());
     let _watchdog = Watchdog::minutes("service upgrade", 10);
     let mut cluster = ServiceCluster::new("service-upgrade", 3);
     let mount_old = |cluster: &mut ServiceCluster, node: usize| {
-        let options = format!("{},services", cluster.identity(node));
+        let options = format!("{},{OPTIONS}", cluster.identity(node));
         let mount =
             cluster.hosts()[node].inside(|| Mount::foreground_of(&old, cluster.volume(), &cluster.dir(node), &options));
         cluster.put(node, mount);
@@ -109,15 +111,22 @@ fn released_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     let arguments = ["app", "--nodes", "node0,node1,node2", "--no-failback", "--address", "192.0.2.80/24", "--"];
     service(&old, "add", &cluster.dir(0), &[&arguments[..], &["sh", "-c", script, log.to_str().unwrap()]].concat())
         .ok();
+    let await_start = |node: usize| {
+        let is_logged = || std::fs::read_to_string(&log).is_ok_and(|text| text.ends_with(&format!("node{node}\n")));
+        until("the program has logged its start", PATIENCE, is_logged);
+    };
+    await_start(0);
 
     cluster.take(0).umount();
     cluster.await_owner("app", 1);
-    cluster.mount(0, "services");
+    await_start(1);
+    cluster.mount(0, OPTIONS);
     // Each release changes the definitions, also through a daemon of the other one.
     service(new, "set", &cluster.dir(0), &["app", "--check", "true"]).ok();
-    service(&old, "move", &cluster.dir(2), &["app", "node0"]).ok();
-    service(new, "move", &cluster.dir(1), &["app", "node2"]).ok();
-    service(&old, "move", &cluster.dir(0), &["app", "node1"]).ok();
+    for (program, through, target) in [(&*old, 2, 0), (new, 1, 2), (&*old, 0, 1)] {
+        service(program, "move", &cluster.dir(through), &["app", &format!("node{target}")]).ok();
+        await_start(target);
+    }
     service(new, "add", &cluster.dir(1), &["extra", "--", "sleep", "600"]).ok();
     service(new, "rm", &cluster.dir(0), &["extra"]).ok();
     let refused = service(new, "set", &cluster.dir(0), &["app", "--stop-timeout", "5"]).status_is(&[1]);
@@ -126,7 +135,8 @@ fn released_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     for (node, owner) in [(1, 0), (2, 0)] {
         cluster.take(node).umount();
         cluster.await_owner("app", owner);
-        cluster.mount(node, "services");
+        await_start(owner);
+        cluster.mount(node, OPTIONS);
     }
     service(new, "set", &cluster.dir(2), &["app", "--stop-timeout", "5"]).ok();
 
@@ -138,7 +148,8 @@ fn released_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     });
     cluster.take(0).umount();
     cluster.await_owner("app", 2);
-    let log = std::fs::read_to_string(log).unwrap().replace("node", "");
+    await_start(2);
+    let log = std::fs::read_to_string(&log).unwrap().replace("node", "");
     let mut owners: Vec<&str> = log.lines().collect();
     // A node of 678aa35 stops a service for any edit, and then competes for it.
     owners.dedup();

@@ -496,7 +496,7 @@ fn locks_that_nobody_needs_are_given_back() {
     let memory: Vec<Option<u64>> = nodes.mounts.iter().map(Mount::memory).collect();
     println!("{files} files touched: {} and {} locks, memory {memory:?}", held(0), held(1));
     // The kernel keeps inodes as long as it has memory, and their nodes keep them from being freed.
-    std::fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
+    nodes.mounts.iter().for_each(Mount::evict_unused);
     // Those that are kept for the next use, and a few of the volume's own.
     const KEPT_MAX: u64 = 16_384 + 1000;
     for node in [0, 1] {

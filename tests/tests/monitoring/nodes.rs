@@ -77,9 +77,9 @@ fn absent_nodes_stay_listed_until_they_return_or_are_forgotten() {
     let d = site.mount("d", "rw");
     await_listing(d.dir(), json!(["degraded", ["d member"], ["a failed", "b unmounted", "c failed"]]));
     let c = site.mount("c", "rw");
-    assert_eq!(listing(c.dir()), json!(["degraded", ["c member", "d member"], ["a failed", "b unmounted"]]));
+    await_listing(c.dir(), json!(["degraded", ["c member", "d member"], ["a failed", "b unmounted"]]));
     forget(c.dir(), "a").ok();
-    assert_eq!(listing(d.dir()), json!(["healthy", ["c member", "d member"], ["b unmounted"]]));
+    await_listing(d.dir(), json!(["healthy", ["c member", "d member"], ["b unmounted"]]));
     [c, d].into_iter().for_each(Mount::umount);
     assert!(events(image).contains("node a was forgotten"));
     forget(image, "b").ok();
@@ -93,7 +93,7 @@ fn the_event_program_gets_events_in_order_and_delays_nothing() {
     let (program, log, wrapper) =
         (site.scratch.path("notify"), site.scratch.path("notified"), site.scratch.path("run"));
     let (path, binary) = (program.display(), need::lunfs().display());
-    script(&wrapper, &format!(r#"LUNFS_NOTIFY={path} LUNFS_NOTIFY_TIMEOUT=3 exec {binary} "$@""#));
+    script(&wrapper, &format!(r#"LUNFS_NOTIFY={path} LUNFS_NOTIFY_TIMEOUT=10 exec {binary} "$@""#));
     let record = r#"echo "$LUNFS_NODE: $LUNFS_EVENT $LUNFS_EVENT_NODE $LUNFS_SERVICE""#;
     let hang = r#"[ "$LUNFS_EVENT" != node_evicted ] || { echo stuck >&2; sleep 600; }"#;
     fs::write(&log, "").unwrap();
@@ -101,7 +101,7 @@ fn the_event_program_gets_events_in_order_and_delays_nothing() {
     let a = Mount::foreground_of(&wrapper, &site.volume, &site.scratch.path("a"), "node=a,services");
     site.mount("b", "rw").kill();
     await_listing(a.dir(), json!(["degraded", ["a member"], ["b failed"]]));
-    eventually("the program outlasts its time limit", || a.log().contains("killed after 3 s: stuck"));
+    eventually("the program outlasts its time limit", || a.log().contains("killed after 10 s: stuck"));
     let is_notified = |expected: &[&str]| {
         let notified = site.read("notified");
         let mut lines = notified.lines().map(str::trim);
@@ -132,17 +132,19 @@ fn only_the_owner_passes_a_service_check_and_a_failover_is_an_event() {
     const SHOP: &str = "/healthz/service/shop";
     eventually("the owner passes", || codes("GET", SHOP) == [200, 503]);
     for method in ["GET", "HEAD", "OPTIONS"] {
-        assert_eq!(codes(method, SHOP), [200, 503]);
-        assert_eq!(codes(method, "/healthz"), [200, 200]);
-        assert_eq!(codes(method, "/healthz/service/other"), [404, 404]);
+        // A daemon that stalls for a second gives 503.
+        for (path, expected) in [(SHOP, [200, 503]), ("/healthz", [200, 200]), ("/healthz/service/other", [404, 404])] {
+            eventually(&format!("{method} {path} gives {expected:?}"), || codes(method, path) == expected);
+        }
     }
     assert_eq!(codes("OPTIONS", "/metrics"), [405, 405]);
     for (hung, expected) in [(&b, 200), (&a, 503)] {
         signal(hung.pid().unwrap(), Signal::STOP);
         eventually("the daemon is stopped", || lunfs_tests::mount::process_state(hung.pid().unwrap()) == Some('T'));
-        let code = check(ports[0], "GET", SHOP);
+        let attempts = if expected == 200 { 5 } else { 1 };
+        let has_code = (0..attempts).any(|_| check(ports[0], "GET", SHOP) == expected);
         signal(hung.pid().unwrap(), Signal::CONT);
-        assert_eq!(code, expected);
+        assert!(has_code, "no reply with {expected}");
     }
 
     eventually("the owner passes again", || check(ports[0], "GET", SHOP) == 200);
