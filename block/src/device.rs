@@ -218,6 +218,7 @@ pub trait BlockDevice: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`BlockDevice::write`].
+    #[doc(hidden)]
     fn write_expendable(&self, offset_bytes: u64, data: IoBuf) -> IoFuture<'_, IoBuf> {
         self.write(offset_bytes, data, Durability::Cached)
     }

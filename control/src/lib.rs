@@ -30,6 +30,7 @@ pub use node::status::{Fencing, FileLock, LockCall, Locks, NodeState, NodeStatus
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+#[doc(hidden)]
 pub use self::client::Client;
 
 pub mod activity;
@@ -141,6 +142,7 @@ pub enum ExtendedCommand {
         methods: Vec<String>,
     },
     /// Changes the cluster key on all members. No result.
+    #[doc(hidden)]
     RotateKey {
         /// Returns to the key that the volume was made with.
         reset: bool,
@@ -156,8 +158,10 @@ pub enum ExtendedCommand {
         request: ServiceRequest,
     },
     /// The services with all their settings: a [`service::admin::Overview`].
+    #[doc(hidden)]
     Services,
     /// Changes the services: a `Result` of a [`service::admin::Plan`] or a [`service::catalog::Rejection`].
+    #[doc(hidden)]
     EditServices {
         /// The change.
         edit: service::edit::Edit,
@@ -185,19 +189,25 @@ pub enum ExtendedCommand {
     /// How the daemon has taken over the mount: a `fuse_mount::control::restart::Takeover`, or null if it is the first one.
     Takeover,
     /// The faults of all nodes: [`faults::Faults`]. Only root gets paths and processes.
+    #[doc(hidden)]
     Faults,
     /// Clears faults, and ends this node's refusal of changes: a [`faults::Cleared`].
+    #[doc(hidden)]
     Clear,
     /// As [`Command::Volume`]: a [`Space`].
+    #[doc(hidden)]
     Space,
     /// The versions of the nodes, and the offline nodes: a [`roster::Roster`].
+    #[doc(hidden)]
     Roster,
     /// Drops an offline node from the list. No result.
+    #[doc(hidden)]
     Forget {
         /// Its name.
         node: String,
     },
     /// An object that tells for each service whether it is running and ready on this node. It never waits.
+    #[doc(hidden)]
     Readiness,
     /// Starts, shows or cancels the online check.
     #[doc(hidden)]

@@ -132,6 +132,7 @@ impl From<DeviceError> for FsError {
 impl FsError {
     /// Whether the device has failed a read. That fails one operation and does not make the node withdraw.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Device(error) if matches!(**error, DeviceError::Io { operation: Operation::Read, .. }))
     }

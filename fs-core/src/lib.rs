@@ -56,6 +56,7 @@ pub mod scrub;
 pub mod stage;
 pub mod stats;
 pub mod types;
+#[doc(hidden)]
 pub mod unreadable;
 pub mod volume;
 pub mod xattr;

@@ -108,6 +108,7 @@ impl Volume {
 
     /// The same before a change of the UUID. The kernel cannot mount an adopted volume, whose logs only lack the stamp.
     #[must_use]
+    #[doc(hidden)]
     pub fn reason_to_keep_uuid(&self) -> Option<&'static str> {
         self.sign_of_corruption(self.has_foreign_log && !self.identity.is_lunfs())
     }
@@ -167,6 +168,7 @@ impl Volume {
     ///
     /// # Errors
     /// `Undecided` if there is a [reason to check](Self::reason_to_keep_uuid) it; failures of the device.
+    #[doc(hidden)]
     pub fn plan_uuid(&self, uuid: [u8; 16]) -> Result<Plan> {
         if let Some(reason) = self.reason_to_keep_uuid() {
             return Err(Error::Undecided(reason.to_owned()));

@@ -13,6 +13,7 @@ mod coherence;
 mod compat;
 pub mod control;
 pub mod daemon;
+#[doc(hidden)]
 pub mod faults;
 mod guardian;
 pub mod handlers;

@@ -23,6 +23,7 @@ mod test_source;
 pub mod top;
 
 pub use collector::Collector;
+#[doc(hidden)]
 pub use faults::FaultRow;
 pub use probe::Probe;
 pub use rates::{NodeRates, Sample};

@@ -24,10 +24,12 @@ pub trait Source: Send + Sync + 'static {
     /// The latest events of the cluster, oldest first.
     fn events(&self) -> Option<Vec<Event>>;
     /// The faults on record, with their paths and processes.
+    #[doc(hidden)]
     fn faults(&self) -> Option<Faults> {
         None
     }
     /// The versions, the offline nodes and the counters of service events.
+    #[doc(hidden)]
     fn roster(&self) -> Option<Roster> {
         None
     }
@@ -35,6 +37,7 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reason why this node serves no service.
+    #[doc(hidden)]
     fn readiness(&self) -> Result<BTreeMap<String, bool>, String> {
         Err("this node runs no services".to_owned())
     }

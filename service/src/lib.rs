@@ -19,9 +19,11 @@ pub mod catalog;
 mod cgroup;
 mod clock;
 pub mod definition;
+#[doc(hidden)]
 pub mod edit;
 #[cfg(test)]
 mod edit_test;
+#[doc(hidden)]
 pub mod event;
 #[cfg(test)]
 mod formats_test;
@@ -31,9 +33,11 @@ mod interlock;
 pub mod locks;
 pub mod manager;
 pub mod node;
+#[doc(hidden)]
 pub mod options;
 mod placement;
 mod protocol;
+#[doc(hidden)]
 pub mod readiness;
 mod runner;
 mod scheduler;

@@ -56,16 +56,19 @@ pub trait Node: Send + Sync {
     fn set_runs_services(&self, runs_services: bool);
 
     /// The UUID of the volume. Definitions that were stored on another volume start no service.
+    #[doc(hidden)]
     fn volume_id(&self) -> Option<String> {
         None
     }
 
     /// The names of the members whose release cannot read a catalog with options or standby nodes.
+    #[doc(hidden)]
     fn older_members(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// Records an event. It must not block.
+    #[doc(hidden)]
     fn record(&self, _event: &Event) {}
 
     /// Reads the stored catalog, if there is one. The future must be driven to its end.

@@ -7,6 +7,7 @@ pub mod beat;
 pub mod claim;
 pub mod copy;
 pub mod device;
+#[doc(hidden)]
 pub mod faults;
 pub mod header;
 #[doc(hidden)]
@@ -16,8 +17,10 @@ pub mod person;
 pub mod pointer;
 pub mod policy;
 pub mod register;
+#[doc(hidden)]
 pub mod release;
 pub mod ring;
+#[doc(hidden)]
 pub mod roster;
 pub mod seal;
 pub mod survey;

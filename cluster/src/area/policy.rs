@@ -116,6 +116,7 @@ pub struct Stored {
     /// A pending fencing test.
     pub test: Option<TestRequest>,
     /// The node that runs it. 678aa35 does not name itself.
+    #[doc(hidden)]
     pub tester: Option<(SlotNo, Nonce)>,
     sequence: u64,
     /// Index of the copy that `policy` comes from.
@@ -178,6 +179,7 @@ impl Area {
     ///
     /// # Errors
     /// The write failed.
+    #[doc(hidden)]
     pub async fn set_test_request_by(
         &self,
         tester: Option<NodeId>,

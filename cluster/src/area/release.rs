@@ -55,6 +55,7 @@ impl std::fmt::Display for Version {
     }
 }
 
+#[doc(hidden)]
 impl Area {
     /// The version in the last heartbeat of `node`; `None` if its slot holds no such heartbeat.
     ///

@@ -215,6 +215,7 @@ fn has_failed(entry: &Entry, epoch: &Epoch) -> bool {
     }
 }
 
+#[doc(hidden)]
 impl Area {
     /// Both copies of the roster. An unused or invalid copy is empty.
     async fn roster_copies(&self) -> Result<[Roster; 2], DeviceError> {

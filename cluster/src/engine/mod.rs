@@ -21,6 +21,7 @@ mod fence;
 pub mod io;
 mod join;
 mod network;
+#[doc(hidden)]
 pub mod notice;
 mod past;
 mod proof;

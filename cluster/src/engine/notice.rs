@@ -36,6 +36,7 @@ impl Notice {
     }
 }
 
+#[doc(hidden)]
 impl Engine {
     /// Takes the notices since the last call, oldest first.
     pub fn take_notices(&mut self) -> Vec<Notice> {

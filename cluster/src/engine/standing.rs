@@ -46,6 +46,7 @@ pub struct Standing {
 impl Engine {
     /// The members of the last epoch, followed by its victims.
     #[must_use]
+    #[doc(hidden)]
     pub fn present(&self) -> Vec<Present> {
         let describe = |node: NodeId| {
             let (person, version) = if node.nonce == self.nonce {
@@ -62,6 +63,7 @@ impl Engine {
 
     /// The names of the members that run f1ef123 or 678aa35. A member counts as one until its version has been read.
     #[must_use]
+    #[doc(hidden)]
     pub fn older_members(&self) -> Vec<String> {
         let is_older = |it: &Present| self.epoch.has(it.node) && !it.version.is_some_and(Version::is_stated);
         let name = |it: Present| if it.name.is_empty() { it.node.to_string() } else { it.name };

@@ -228,6 +228,7 @@ impl<R: Reservations> ReservationFence<R> {
     ///
     /// # Errors
     /// The disk's.
+    #[doc(hidden)]
     pub fn note_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
         // Without this type of reservation, a path's key may belong to other software.
         let listed: BTreeSet<u64> = if self.is_reserved()? { self.keys()? } else { Vec::new() }.into_iter().collect();

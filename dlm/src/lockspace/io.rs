@@ -125,6 +125,7 @@ impl Manner {
     /// For a new lock in `mode` that is granted on arrival if no holder conflicts, even if other requests wait. It is
     /// encoded as an alternate mode equal to the requested one, which has no effect on masters of earlier releases.
     #[must_use]
+    #[doc(hidden)]
     pub const fn overtaking(mode: Mode, try_only: bool) -> Self {
         Self { try_only, alternate: Some(mode) }
     }

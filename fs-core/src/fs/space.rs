@@ -11,6 +11,7 @@ use crate::types::{Allocation, Caller, Capabilities, InodeNo};
 
 impl Fs {
     /// The space as this node last knew it. Unlike [`Fs::statfs`], this never waits.
+    #[doc(hidden)]
     pub fn known_statfs(&self) -> Statfs {
         let counts = self.volume.counts();
         let number = |count: i64| u64::try_from(count).unwrap_or(0);
@@ -24,6 +25,7 @@ impl Fs {
     }
 
     /// The label at the time of the mount, or as this node has last set it.
+    #[doc(hidden)]
     pub fn known_label(&self) -> String {
         self.volume.label.lock().clone()
     }

@@ -19,16 +19,19 @@ impl Fs {
 
     /// The blocks whose last read on this node failed, by address. A block leaves the list when this node reads,
     /// overwrites or frees it. The list has at most [`UNREADABLE_BLOCKS_MAX`](crate::unreadable::UNREADABLE_BLOCKS_MAX).
+    #[doc(hidden)]
     pub fn unreadable_blocks(&self) -> Vec<UnreadableBlock> {
         self.volume.disk.unreadable.list()
     }
 
     /// The number of failed reads since the mount. It never decreases.
+    #[doc(hidden)]
     pub fn read_errors(&self) -> u64 {
         self.volume.disk.unreadable.total()
     }
 
     /// Empties [`Fs::unreadable_blocks`].
+    #[doc(hidden)]
     pub fn clear_unreadable_blocks(&self) {
         self.volume.disk.unreadable.clear();
     }

@@ -25,6 +25,7 @@ impl Fs {
 
     /// Whether this node holds an inode's glock, so that no other node can have an unwritten change of it.
     #[must_use]
+    #[doc(hidden)]
     pub fn holds_glock(&self, ino: InodeNo) -> bool {
         self.volume.glocks.has(Name::inode(ino), Mode::Shared)
     }

@@ -13,6 +13,7 @@ pub struct Unsynced {
     /// The last transaction with such a change; 0 if there is none.
     pub transaction: u64,
     /// The same, for changes of more than timestamps.
+    #[doc(hidden)]
     pub content: u64,
     /// File data has not been written, or the node has withdrawn and cannot tell.
     pub has_data: bool,

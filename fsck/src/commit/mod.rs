@@ -73,6 +73,7 @@ impl Plan {
     ///
     /// # Errors
     /// Failures of the device or the temporary file.
+    #[doc(hidden)]
     pub fn erase_signatures(&mut self) -> Result<()> {
         let (size, mut is_erased) = (self.repaired.size(), false);
         for addr in 0..repair_state::OFFSET_BYTES >> size.shift() {

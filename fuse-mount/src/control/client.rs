@@ -112,6 +112,7 @@ impl Daemon {
 
     /// Makes all calls fail once `limit` has passed; see [`Client::is_overdue`].
     #[must_use]
+    #[doc(hidden)]
     pub fn with_time_limit(self, limit: Duration) -> Self {
         Self { client: self.client.with_time_limit(limit), ..self }
     }

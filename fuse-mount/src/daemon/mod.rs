@@ -27,6 +27,7 @@ mod crash;
 pub mod detach;
 mod device;
 mod driver;
+#[doc(hidden)]
 pub mod events;
 mod faults;
 pub(crate) mod follow;
@@ -36,6 +37,7 @@ pub(crate) mod lifecycle;
 mod memory;
 mod plan;
 mod priority;
+#[doc(hidden)]
 pub mod proxy;
 mod restart;
 mod roster;

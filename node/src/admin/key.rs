@@ -7,6 +7,7 @@ use uuid::Uuid;
 use crate::runtime::Neighbourhood;
 use crate::status::Refusal;
 
+#[doc(hidden)]
 impl Neighbourhood {
     /// Makes all members use a random key, or with `reset` the one that the volume was made with.
     ///

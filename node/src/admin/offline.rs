@@ -116,6 +116,7 @@ pub struct Kept {
     _claim: Claim,
 }
 
+#[doc(hidden)]
 impl Kept {
     /// As [`share::Neighbourhood::rotate_key`].
     ///

@@ -17,6 +17,7 @@ pub trait Host: Send + Sync + 'static {
     fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
     /// The node has entered an epoch, and has been granted no lock of a node that it evicts. `predecessor` is the
     /// incarnation whose locks this node has kept by resuming.
+    #[doc(hidden)]
     fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
     /// The host is about to cache a range of an inode, whose glock the caller holds.
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}

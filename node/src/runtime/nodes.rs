@@ -41,16 +41,19 @@ impl Neighbourhood {
     }
 
     /// The cluster area, behind the lease gate.
+    #[doc(hidden)]
     pub fn area(&self) -> Area {
         self.member.cluster_area().clone().wrap_device(|_| Arc::clone(&self.core.device))
     }
 
     /// Adds "node NAME `predicate`" to the event log, with one of the next heartbeats.
+    #[doc(hidden)]
     pub fn log_event(&self, predicate: &str) {
         self.member.log_event(predicate);
     }
 
     /// This node's name and ID; both are empty while it is not part of the membership.
+    #[doc(hidden)]
     pub fn identity(&self) -> (String, String) {
         self.member.look(|node| {
             let mut standings = node.membership().standings(self.member.now()).into_iter();
@@ -60,16 +63,19 @@ impl Neighbourhood {
     }
 
     /// Whether this node may access the disk now.
+    #[doc(hidden)]
     pub fn has_lease(&self) -> bool {
         self.core.gate.is_open()
     }
 
     /// The IDs of the members.
+    #[doc(hidden)]
     pub fn member_ids(&self) -> Vec<String> {
         self.member.look(|node| node.membership().epoch().members.iter().map(ToString::to_string).collect())
     }
 
     /// Whether a node has failed and is not recovered yet.
+    #[doc(hidden)]
     pub fn awaits_recovery(&self) -> bool {
         self.member.look(|node| !node.membership().epoch().victims.is_empty())
     }

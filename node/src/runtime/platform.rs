@@ -101,6 +101,7 @@ pub trait Mesh: Send + Sync + 'static {
     fn peers(&self) -> Vec<(NodeId, bool)>;
     fn stop(&self);
     /// The default suits a mesh without authentication.
+    #[doc(hidden)]
     fn set_keys(&self, _current: PreSharedKey, _other: Option<PreSharedKey>) {}
 }
 

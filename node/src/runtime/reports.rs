@@ -29,6 +29,7 @@ pub(super) struct Reports {
     counts: Mutex<Vec<(String, Counts)>>,
 }
 
+#[doc(hidden)]
 impl Neighbourhood {
     /// Logs and counts an event of a service.
     pub(super) fn record(&self, event: &Event) {

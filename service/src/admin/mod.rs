@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-pub use self::report::{Failure, Item, Overview, Report};
+pub use self::report::{Failure, Report};
+#[doc(hidden)]
+pub use self::report::{Item, Overview};
 pub use self::review::Review;
 use crate::catalog::{Catalog, Change, Rejection};
 use crate::definition::{Definition, quoted};
@@ -25,6 +27,7 @@ use crate::store::{LOCK_TIMEOUT, REPLY_TIMEOUT, Store};
 /// The outcome of an edit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct Plan {
     /// The effect on each service: first the removed ones, then the others in start order.
     pub effects: Vec<(String, Effect)>,
@@ -68,6 +71,7 @@ impl Admin {
     ///
     /// # Errors
     /// The definitions cannot be read.
+    #[doc(hidden)]
     pub async fn overview(&self) -> Result<Overview, LoadError> {
         let store = self.store.clone();
         let read = async {
@@ -118,6 +122,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`Self::edit`] would refuse it.
+    #[doc(hidden)]
     pub async fn plan(&self, edit: &Edit) -> Result<Plan, Rejection> {
         let Draft { previous, next, discarded, view } = &self.draft(edit).await?;
         let review = async |definition: &Definition| {
@@ -140,6 +145,7 @@ impl Admin {
     ///
     /// # Errors
     /// The edit is invalid or cannot be stored, or a service has not stopped in time.
+    #[doc(hidden)]
     pub async fn edit(&self, edit: &Edit) -> Result<Plan, Rejection> {
         let lock = self.store.lock().await?;
         let Draft { previous, mut next, discarded, view } = self.draft(edit).await?;

@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use self::check::Checker;
 use self::failsafe::KillTimer;
-pub use self::launch::{launch, shed_daemon_settings};
+pub use self::launch::launch;
+#[doc(hidden)]
+pub use self::launch::shed_daemon_settings;
 use self::link::Link;
 use self::processes::Processes;
 use crate::address::Addresses;

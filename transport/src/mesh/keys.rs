@@ -15,6 +15,7 @@ impl Keys {
     }
 }
 
+#[doc(hidden)]
 impl Mesh {
     /// Dials with `current` from now on, and accepts it and `other`. Connections that were made with any other key are
     /// closed; their streams resume on the next connection.

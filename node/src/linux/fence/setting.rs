@@ -33,6 +33,7 @@ impl Fencing {
     ///
     /// # Errors
     /// It does not. The error has the remedy.
+    #[doc(hidden)]
     pub fn check_flushes(&self) -> Result<(), MountError> {
         let problem = self.device.as_deref().and_then(|device| Disk::below(device).ok()?.lost_flushes(device));
         let refusal = |problem| MountError::failed(format!("cannot mount for writing. {problem}"));

@@ -69,6 +69,7 @@ pub trait Client: Send + Sync + 'static {
     fn hear(&self, member: &Member, news: Output);
 
     /// A read or a write of the cluster area has failed. May call the member, and must not block.
+    #[doc(hidden)]
     fn on_area_failure(&self, _member: &Member) {}
 
     /// The services that must be gone before this node reports `Drained` or `Leave`, which release its locks at once.
