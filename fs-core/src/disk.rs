@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::blocks::BlockImage;
 use crate::credentials::Credentials;
+use crate::data_runs::DataRuns;
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
@@ -41,6 +42,7 @@ pub struct Disk {
     pub(crate) unreadable: Unreadable,
     /// Orders the transfers of file data that bypass the block cache.
     pub(crate) ranges: RangeLocks,
+    pub(crate) data_runs: DataRuns,
     /// The latest ctime in any attributes that an operation has returned, in milliseconds.
     pub(crate) ctime_reported_ms: AtomicI64,
     pub(crate) credentials: OnceLock<Box<dyn Credentials>>,
@@ -66,6 +68,7 @@ impl Disk {
             meter: Meter::default(),
             unreadable: Unreadable::default(),
             ranges: RangeLocks::default(),
+            data_runs: DataRuns::default(),
             ctime_reported_ms: AtomicI64::new(i64::MIN),
             credentials: OnceLock::new(),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),

@@ -30,6 +30,7 @@ pub mod check;
 mod compat;
 #[doc(hidden)]
 pub mod credentials;
+mod data_runs;
 pub mod dir;
 pub mod disk;
 pub mod env;

@@ -1,5 +1,6 @@
 //! Reading and writing the content of regular files.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use block::device::IoBuf;
@@ -11,6 +12,7 @@ use crate::format::meta::BlockKind;
 use crate::inode::map::{self, Extent};
 use crate::ranges::Access;
 use crate::stage::Stage;
+use crate::types::lock::Name;
 use crate::types::options::DataOrder;
 use crate::types::read_data::ReadData;
 use crate::types::{BlockAddr, InodeNo};
@@ -284,16 +286,21 @@ pub async fn seek(volume: &Volume, dinode: &Dinode, offset: u64, hole: bool) -> 
     }
     let block_bytes = volume.disk.block_size().bytes_u64();
     let end = dinode.size.div_ceil(block_bytes);
-    let mut at = offset / block_bytes;
+    let (runs, grant) = (&volume.disk.data_runs, volume.glocks.since(Name::inode(dinode.ino)));
+    let first = offset / block_bytes;
+    let Range { start, end: mut at } = if hole { runs.around(dinode.ino, grant, first) } else { first..first };
     // Data and holes take turns, so a tree that shows more of them than this has pointers that lead to one array twice.
     let mut left = dinode.blocks.saturating_mul(2).saturating_add(2);
     while at < end {
         left = left.checked_sub(1).ok_or(CorruptKind::DinodeBlocks { blocks: dinode.blocks }.at(dinode.ino.addr()))?;
         let extent = map::extent_at(&volume.blocks(dinode.ino), dinode, at, end).await?;
         if extent.addr.is_none() == hole {
-            return Ok(Some(offset.max(extent.first * block_bytes)));
+            break;
         }
         at = extent.first + extent.count;
     }
-    Ok(hole.then_some(dinode.size))
+    if hole {
+        runs.record(dinode.ino, grant, start..at);
+    }
+    Ok(if at < end { Some(offset.max(at * block_bytes)) } else { hole.then_some(dinode.size) })
 }

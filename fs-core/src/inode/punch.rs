@@ -27,6 +27,7 @@ pub async fn punch_step(
     from: u64,
     end: u64,
 ) -> Result<Option<u64>, FsError> {
+    stage.volume().disk.data_runs.invalidate(dinode.ino);
     let end = end.min(map::capacity_blocks(stage.block_size(), dinode.height));
     let (mut at, mut budget) = (from, FREE_BLOCKS_MAX);
     for _ in 0..ARRAYS_MAX {

@@ -24,6 +24,7 @@ pub(super) const LOG_BLOCKS_MAX: usize = 96;
 /// # Errors
 /// `Corrupt`; errors of reading.
 pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) -> Result<bool, FsError> {
+    stage.volume().disk.data_runs.invalidate(dinode.ino);
     let mut budget = FREE_BLOCKS_MAX;
     loop {
         if budget == 0 || stage.log_blocks() > LOG_BLOCKS_MAX {

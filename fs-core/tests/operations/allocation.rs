@@ -88,6 +88,39 @@ fn a_file_of_few_blocks_far_apart_is_filled() {
     });
 }
 
+#[test]
+fn a_repeated_search_for_a_hole_reads_nothing_and_follows_changes() {
+    const SIZE: u64 = 8 << 20;
+    run(async {
+        let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::new(512).unwrap()).await);
+        // The cache is too small for the file's indirect blocks.
+        let fs = mount(disk.clone(), 64 << 10, false).await.unwrap();
+        let ino = new_file(&fs, "image").await;
+        fallocate(&fs, ino, 0, SIZE, ALLOCATE).await.unwrap();
+        fs.sync().await.unwrap();
+        let hole = async |offset| fs.seek(ino, offset, SeekTarget::Hole).await.unwrap();
+        let reads = || fs.stats().io.reads.requests;
+        let before = reads();
+        assert_eq!(hole(0).await, SIZE);
+        let walked = reads();
+        assert!(walked - before > 100, "{} reads", walked - before);
+        for offset in (0..SIZE).step_by(1 << 20) {
+            assert_eq!(hole(offset).await, SIZE);
+        }
+        assert!(reads() - walked <= 1, "{} reads", reads() - walked);
+
+        fallocate(&fs, ino, SIZE / 2, 512, Allocation::Punch).await.unwrap();
+        assert_eq!([hole(0).await, hole(SIZE / 2 + 1).await], [SIZE / 2, SIZE / 2 + 1]);
+        write_all(&fs, ino, SIZE / 2, b"x").await.unwrap();
+        assert_eq!(hole(0).await, SIZE);
+        for size in [SIZE / 4, SIZE] {
+            fs.setattr(ino, &SetAttr { size_bytes: Some(size), ..SetAttr::default() }, ROOT).await.unwrap();
+        }
+        assert_eq!(hole(0).await, SIZE / 4);
+        close(fs, &disk, "holes").await;
+    });
+}
+
 /// One random change of a file and of its model.
 async fn change(fs: &Fs, ino: InodeNo, content: &mut Vec<u8>, rng: &mut Rng, block: u64) {
     let limit = 200 * block;

@@ -1,0 +1,45 @@
+//! The blocks of large files that are known to contain no hole, so that `SEEK_HOLE` need not walk them again. QEMU makes
+//! that call for each piece of an image that it copies.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use parking_lot::Mutex;
+
+use crate::age::Age;
+use crate::types::InodeNo;
+
+/// Beyond this many files, all runs are dropped.
+const FILES_MAX: usize = 1024;
+/// A shorter run is quick to walk.
+const BLOCKS_MIN: u64 = 1024;
+
+/// For each file, the run that was found last, and the grant of the inode's glock under which it was.
+#[derive(Debug, Default)]
+pub(crate) struct DataRuns(Mutex<HashMap<InodeNo, (Age, Range<u64>)>>);
+
+impl DataRuns {
+    /// The known run that contains `block` or ends there, or else an empty one at `block`.
+    pub(crate) fn around(&self, ino: InodeNo, grant: Age, block: u64) -> Range<u64> {
+        match self.0.lock().get(&ino) {
+            Some((age, run)) if *age == grant && (run.start..=run.end).contains(&block) => run.clone(),
+            _ => block..block,
+        }
+    }
+
+    pub(crate) fn record(&self, ino: InodeNo, grant: Age, run: Range<u64>) {
+        if run.end - run.start < BLOCKS_MIN {
+            return;
+        }
+        let mut runs = self.0.lock();
+        if runs.len() >= FILES_MAX && !runs.contains_key(&ino) {
+            runs.clear();
+        }
+        runs.insert(ino, (grant, run));
+    }
+
+    /// Blocks of the file are about to be freed, under its exclusive glock.
+    pub(crate) fn invalidate(&self, ino: InodeNo) {
+        self.0.lock().remove(&ino);
+    }
+}
