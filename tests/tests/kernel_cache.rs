@@ -170,6 +170,25 @@ fn warm_listing_makes_no_readdir() {
 }
 
 #[test]
+fn without_selinux_a_long_listing_asks_for_one_label_and_stored_labels_stay_readable() {
+    const FILES: u64 = 50;
+    let _watchdog = Watchdog::minutes("requests of ls -l", 5);
+    if fs::read_to_string("/proc/filesystems").unwrap().contains("selinuxfs") {
+        need::skip("needs a host without SELinux");
+    }
+    let Some(nodes) = Mounts::new("kernel-cache-labels", 1) else { return };
+    let (dir, label) = (nodes.dir(0), "security.selinux");
+    (0..FILES).for_each(|number| drop(File::create(dir.join(number.to_string())).unwrap()));
+    let list = || drop(run("ls", ["-l".as_ref(), dir.as_os_str()]).ok());
+    if let Err(requests) = settle(&Counter::of(&dir), list, |requests| requests.of(&["GETXATTR"]) < FILES / 2) {
+        panic!("ls -l of {FILES} files made {requests}");
+    }
+    rustix::fs::setxattr(dir.join("0"), label, b"label", rustix::fs::XattrFlags::empty()).unwrap();
+    assert_eq!(rustix::fs::getxattr(dir.join("0"), label, &mut [0; 16][..]), Ok(5));
+    nodes.end();
+}
+
+#[test]
 fn calls_stay_cached_while_a_peer_creates_files_in_an_ancestor() {
     const CREATES: u64 = 20;
     const CALLS_PER_CREATE: u64 = 500;

@@ -1,5 +1,7 @@
 //! Extended attributes and access control lists.
 
+use std::sync::LazyLock;
+
 use fs_core::attr::{Caller, SetXattr};
 use fs_core::error::FsError;
 use service::catalog::ATTRIBUTE;
@@ -12,6 +14,10 @@ const LISTS: &[u8] = b"system.posix_acl_";
 /// On the root directory, the attribute that processes call [`ATTRIBUTE`] is stored under this name. File tools therefore
 /// never reach the service definitions, and restoring a backup that contains some succeeds and starts nothing.
 const INERT: &[u8] = b"trusted.lunfs.services.inert";
+const LABEL: &[u8] = b"security.selinux";
+
+static LACKS_SELINUX: LazyLock<bool> =
+    LazyLock::new(|| std::fs::read_to_string("/proc/filesystems").is_ok_and(|types| !types.contains("selinuxfs")));
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
 impl Handlers {
@@ -30,7 +36,11 @@ impl Handlers {
         if name.starts_with(LISTS) {
             self.coherence.reads_acl(node);
         }
-        self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(refused)
+        match self.fs.getxattr(ino, self.stored_name(node, name)?).await.map_err(refused) {
+            // ls(1) then stops asking for the label of each file.
+            Err(Errno(libc::ENODATA)) if name == LABEL && *LACKS_SELINUX => Err(Errno::OPNOTSUPP),
+            found => found,
+        }
     }
 
     /// LISTXATTR: all names, each ended by a zero.
