@@ -17,6 +17,7 @@ use super::layout::{Layout, REGISTER_BYTES, SECTOR_BYTES};
 use super::person::Host;
 use super::pointer::POINTER_BYTES;
 use super::register::Record;
+use super::release::Version;
 use super::seal::{Flaw, Kind, RawSeal, SEAL_BYTES, Seal, check_form};
 use super::survey::{entry_offsets, range};
 
@@ -68,17 +69,18 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
         record.iter_mut().skip(FIELDS_END).for_each(|byte| *byte = 0);
     }
     seal.close(kind, offset, record);
+    let version = Some(Version::of_sector(record));
     let changed = match kind {
         Kind::Beat => Beat::decode(seal, offset, record).ok().map(|mut beat| {
             if matches!(beat.state, State::Founding | State::Member | State::Frozen) {
                 beat.state = State::Drained;
             }
             beat.person.host = Host::default();
-            beat.encode(seal, offset)
+            beat.encode_as(version, None, seal, offset)
         }),
         Kind::Claim => Claim::decode(seal, offset, record).ok().map(|mut claim| {
             claim.person.host = Host::default();
-            claim.encode(seal, offset)
+            claim.encode_as(version, seal, offset)
         }),
         Kind::Register => Record::decode(seal, offset, record).ok().map(|mut register| {
             register.person.host = Host::default();
@@ -142,7 +144,7 @@ mod tests {
         put(0, &header.encode(0));
         put(1000, b"torn");
         put(layout.header_b, &header.encode(layout.header_b));
-        put(slot(0), &beat.encode(&seal, slot(0)));
+        put(slot(0), &beat.encode_as(Some(Version::own()), None, &seal, slot(0)));
         put(slot(1), &beat.encode(&seal, slot(0)));
         put(slot(2), &beat.encode(&Seal { key: [2; 32], ..seal.clone() }, slot(2)));
         put(slot(3), &header.encode(slot(3)));
@@ -158,6 +160,7 @@ mod tests {
         let after = Survey::decode(&header, &area);
         assert_eq!((after.headers[0].corruption(), flaws(&after)), (Some(Flaw::Torn), flaws(&before)));
         assert_eq!(flaws(&after).iter().flatten().count(), 4);
+        assert_eq!(Version::of_sector(&area[range(slot(0), SECTOR_BYTES)]), Version::own());
         let person = Person { name: "a".into(), ..Person::default() };
         assert_eq!(after.slots[0].beat.record, Ok(Beat { state: State::Drained, person, ..beat }));
     }
