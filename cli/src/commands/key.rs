@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use cluster::area::keys::Keys;
 use fuse_mount::control::ExtendedCommand;
@@ -86,7 +86,8 @@ fn change(place: &Place, reset: bool) -> anyhow::Result<()> {
             Err(error) if error.is_unknown_command() => {
                 bail!("the daemon of this mount is too old to change the cluster key; upgrade every node first")
             }
-            result => Ok(result.map(drop)?),
+            Err(error) => bail!("{:#}. 'lunfs key show' tells whether a change is incomplete", anyhow!(error)),
+            Ok(_) => Ok(()),
         },
         Place::Device(device) => match open_raw(device, Access::Change) {
             Err(MountError::InUseElsewhere { nodes }) => {

@@ -22,8 +22,8 @@ pub(crate) const COMMAND: Command = Command::new::<UuidCommand>("uuid");
 /// Show or change the UUID of a volume
 ///
 /// A snapshot or clone has the UUID and the cluster key of its original. A change replaces both and replays the journals,
-/// so that the copy can be mounted beside the original. No node may mount the device meanwhile. If the change is
-/// interrupted, run fsck.lunfs -y and repeat it.
+/// so that the copy can be mounted beside the original. 'lunfs key' counts the new, random key as the original one. No
+/// node may mount the device meanwhile. If the change is interrupted, run fsck.lunfs -y and repeat it.
 ///
 /// The label and the fencing policy stay. Services are disabled until 'lunfs service enable'. Each host's fencing file
 /// is named after the UUID, so a fence agent or watchdog has to be configured again. The original's nodes are listed as

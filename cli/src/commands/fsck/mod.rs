@@ -223,8 +223,11 @@ fn check_only(
         plan.erase_signatures()?;
     }
     report.repairs(&plan, &volume);
-    let remedy =
-        if user.is_some() { "unmount it on every node and check again" } else { "run fsck.lunfs -y to repair it" };
+    let remedy = match user {
+        Some(_) => "unmount it on every node and check again",
+        None if ignores_signature => "run fsck.lunfs -y --ignore-signature to repair it",
+        None => "run fsck.lunfs -y to repair it",
+    };
     Ok(if check.errors == 0 { Outcome::Clean { is_written: false } } else { Outcome::Corrupt(remedy.to_owned()) })
 }
 
