@@ -25,7 +25,9 @@ pub enum AreaError {
     #[error("not enough contiguous free space for the cluster area (4 MiB, or 1 MiB on volumes under 1 GiB)")]
     NoRoom,
     /// Neither copy of the header counts.
-    #[error("no usable cluster area: {0} (lunfs adopt creates one on a GFS2 volume)")]
+    #[error(
+        "no usable cluster area: {0} (fsck.lunfs restores a destroyed one; lunfs adopt creates one on a GFS2 volume)"
+    )]
     Header(Flaw),
     /// It was made on another device.
     #[error(

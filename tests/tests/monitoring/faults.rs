@@ -1,5 +1,6 @@
 //! Faults stay visible on every node until they are repaired or cleared, and status commands do not wait without limit.
 
+use cluster::area::layout::{Layout, START_BYTES};
 use lunfs_tests::detached::{Detached, daemon_at, wait_for_successor};
 use lunfs_tests::nodes::Nodes;
 use lunfs_tests::volume::called;
@@ -27,6 +28,21 @@ fn zero_block(site: &Site, block: u64) {
 
 fn preen(site: &Site) -> Outcome {
     run(called("fsck.lunfs"), ["-p".as_ref(), site.volume.image().as_os_str()])
+}
+
+#[test]
+fn a_cluster_area_that_is_overwritten_under_a_mount_shows_as_corruption() {
+    let site = Site::new("faults-area");
+    let (image, a) = (site.volume.image(), site.mount("a", "rw"));
+    let layout = Layout::of_volume(fs::metadata(image).unwrap().len()).unwrap();
+    [0, layout.header_b].into_iter().for_each(|header| zero_block(&site, (START_BYTES + header) / 4096));
+    eventually("status shows it", || unhealthy(a.dir()).contains("the cluster area has been overwritten"));
+    let advice = lunfs(&[&"doctor", &a.dir()]).status_is(&[1]).stdout;
+    assert!(advice.contains("lunfs fsck") && !advice.contains("-o single"), "{advice}");
+    a.umount();
+    run(called("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
+    site.mount("a", "rw").umount();
+    site.volume.assert_clean();
 }
 
 #[test]

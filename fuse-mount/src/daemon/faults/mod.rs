@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use block::device::{BlockDevice, DeviceError};
-use cluster::area::Area;
+use cluster::area::{Area, AreaError};
 use fs_core::error::one_line;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
@@ -25,9 +25,9 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use self::own::Own;
-use crate::control::faults::{Cleared, Faults, Report};
+use crate::control::faults::{Cleared, Corruption, Faults, Report};
 use crate::faults::table::{Record, Table};
-use crate::faults::{corruption, shortened};
+use crate::faults::{corruption, now_s, shortened};
 use crate::kernel::Tracker;
 
 /// How often the tracker and the filesystem are checked for new faults.
@@ -221,11 +221,28 @@ impl Task {
     async fn read(&mut self) {
         self.synchronize().await;
         let found = corruption::read(&*self.shared.sources.device).await;
+        let destroyed = self.destroyed_area().await;
         let mut others = self.shared.others.lock();
         match found {
-            Ok(found) => (others.is_corrupt, others.corruption) = (found.is_corrupt, found.corruption),
+            Ok(found) => {
+                others.is_corrupt = found.is_corrupt || destroyed.is_some();
+                others.corruption = destroyed.into_iter().chain(found.corruption).collect();
+            }
             Err(error) => others.unknown = Some(one_line(&error)),
         }
+    }
+
+    /// Members do not need the header of the cluster area again, but no node can join without one of its copies.
+    async fn destroyed_area(&self) -> Option<Corruption> {
+        let area = self.area.as_ref()?;
+        let Err(AreaError::Header(_)) = area.keys().await else { return None };
+        Some(Corruption {
+            node: self.shared.identified(Report::default()).node,
+            time_s: now_s(),
+            block: area.extent().offset_bytes / u64::from(self.shared.sources.fs.known_statfs().block_size_bytes),
+            problem: "the cluster area has been overwritten, so no node can mount or replace its daemon".to_owned(),
+            path: None,
+        })
     }
 
     /// Brings the table and the event log up to date with this mount's faults.
