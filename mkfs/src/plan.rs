@@ -15,6 +15,7 @@ use crate::options::{
     RGRP_BYTES_MIN, journal_bytes_default, rgrp_bytes_default,
 };
 use crate::rgrps::{Rgrps, divide};
+use crate::stripe::Stripe;
 use crate::system::{NodeFiles, NodeInodes, Numbers, SharedFiles, SharedInodes};
 
 /// Free blocks of the smallest volume: something can be done with it, and be repaired on it.
@@ -108,19 +109,45 @@ impl Plan {
         check(geometry, options)?;
         let frame = Frame { size_bytes, block_size: options.block_size };
         let (journals, journal_bytes) = choose_journals(frame, options)?;
-        let rgrp_bytes = options.rgrp_bytes.unwrap_or_else(|| rgrp_bytes_default(size_bytes, journals));
-        Self::lay_out(frame, journals, journal_bytes, rgrp_bytes, options).ok_or(PlanError::TooManyRgrps { size_bytes })
+        Self::lay_out(frame, journals, journal_bytes, None, options).ok_or(PlanError::TooManyRgrps { size_bytes })
     }
 
-    fn lay_out(frame: Frame, journals: u32, journal_bytes: u64, rgrp_bytes: u64, options: &Options) -> Option<Self> {
+    /// The same volume with its resource groups aligned to `stripe`; `None` if it is too small for that. `options` are
+    /// those of this plan. The first group stays at the end of the cluster area, where a repair expects it.
+    #[must_use]
+    pub fn aligned(&self, stripe: Stripe, options: &Options) -> Option<Self> {
+        let frame = Frame { size_bytes: self.size_bytes, block_size: self.block_size };
+        Self::lay_out(frame, self.journals, self.journal_bytes(), Some(stripe), options)
+    }
+
+    fn lay_out(
+        frame: Frame,
+        journals: u32,
+        journal_bytes: u64,
+        stripe: Option<Stripe>,
+        options: &Options,
+    ) -> Option<Self> {
         let block_size = frame.block_size;
+        let rgrp_bytes = options.rgrp_bytes.unwrap_or_else(|| rgrp_bytes_default(frame.size_bytes, journals));
         let journal_blocks = journal_bytes / block_size.bytes_u64();
         let mut rgrps = Rgrps::starting_at(frame.first_rgrp(), block_size);
         let journal_span = frame.journal_span(journal_bytes);
-        rgrps.append(u64::from(journals), journal_span)?;
-        let rest = frame.space().checked_sub(journal_span.checked_mul(u64::from(journals))?)?;
+        match stripe {
+            None => rgrps.append(u64::from(journals), journal_span)?,
+            Some(stripe) => {
+                for count in [1, journals.saturating_sub(1)] {
+                    rgrps.append(u64::from(count), stripe.span(rgrps.end(), journal_span, block_size))?;
+                }
+            }
+        }
+        let rest = frame.space().checked_sub(rgrps.end() - frame.first_rgrp())?;
         let target = rgrp_bytes / block_size.bytes_u64();
-        for (count, span) in divide(rest, target, frame.unit(), |count| frame.system_span(journals, count))? {
+        let system_span = |count| frame.system_span(journals, count);
+        let parts = match stripe {
+            None => divide(rest, target, frame.unit(), system_span)?,
+            Some(stripe) => stripe.divide(rest, target, block_size, system_span)?,
+        };
+        for (count, span) in parts {
             rgrps.append(count, span)?;
         }
 

@@ -89,3 +89,43 @@ fn blocks_are_not_smaller_than_sectors() {
     let refused = Plan::new(GIB, &geometry(4096), &options).unwrap_err();
     assert_eq!(refused, PlanError::BlockBelowSector { block_bytes: 512, sector_bytes: 4096 });
 }
+
+#[test]
+fn aligned_groups_start_at_successive_stripe_units_and_waste_nothing() {
+    const KIB: u64 = 1024;
+    let stripes = [(4, 4, 0), (64, 256, 0), (192, 576, 0), (256, 768, 12), (1024, 10_240, 0), (32_768, 262_144, 0)];
+    for (unit, width, offset) in stripes.map(|(unit, width, offset)| (unit * KIB, width * KIB, offset * KIB)) {
+        let stripe = Stripe::new(unit, width, offset).unwrap();
+        for block_size in block_sizes() {
+            for size in [20 << 20, GIB / 8, GIB + 12_345 * 512, 100 * GIB, 64 * TIB] {
+                for rgrp_bytes in [None, Some(RGRP_BYTES_MIN), Some(RGRP_BYTES_MAX)] {
+                    let options = Options { block_size, rgrp_bytes, ..Options::default() };
+                    let plain = plan(size, &options).unwrap();
+                    let story = format!("{stripe:?} {size} {options:?}");
+                    let Some(aligned) = plain.aligned(stripe, &options) else {
+                        assert!(size < 16 * width, "{story}");
+                        continue;
+                    };
+                    check_layout(&aligned);
+                    assert_eq!(aligned.first_rgrp(), plain.first_rgrp());
+                    let block = block_size.bytes_u64();
+                    let count = aligned.rgrps.count();
+                    for number in (1..count.min(200)).chain([count - 1]) {
+                        let [before, group] = [number - 1, number].map(|number| aligned.rgrps.place(number).unwrap());
+                        assert_eq!(group.addr.0 * block % unit, offset, "{story}: group {number}");
+                        let step = (group.addr.0 - before.addr.0) * block;
+                        assert!(number == 1 || step % width == unit % width, "{story}: group {number}");
+                        assert!((group.end().0 - group.addr.0) * block <= RGRP_BYTES_MAX, "{story}: group {number}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn impossible_stripes_are_refused() {
+    for (unit, width) in [(0, 0), (0, 4096), (4096, 0), (512, 4096), (8192, 12_288), (4096, GIB), (1 << 63, 1 << 63)] {
+        assert_eq!(Stripe::new(unit, width, 0), None, "{unit} {width}");
+    }
+}

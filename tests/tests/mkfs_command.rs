@@ -225,7 +225,7 @@ fn every_option_of_mkfs_gfs2_is_accepted() {
         -U 123e4567-e89b-42d3-a456-426614174000 -o sunit=65536,swidth=262144 -o align=1,format=1801";
     let mut args: Vec<&str> = line.split_whitespace().collect();
     let said = mkfs(&args, &file, Some("200M")).ok();
-    for warning in ["-c is ignored", "-o sunit and swidth are ignored", "-o format is ignored"] {
+    for warning in ["-c is ignored", "-o format is ignored"] {
         assert!(said.stderr.contains(warning), "{}", said.stderr);
     }
     assert_fsck_clean(&file);
@@ -233,6 +233,47 @@ fn every_option_of_mkfs_gfs2_is_accepted() {
     assert_eq!(mkfs(&args, &file, None).ok().text(), "");
     assert!(run(called("mkfs.lunfs"), ["-o", "help"]).ok().stdout.contains("swidth=BYTES"));
     assert!(run(called("lunfs"), ["mkfs", "-o", "help"]).ok().stdout.contains("swidth=BYTES"));
+}
+
+/// The addresses of the resource groups, in blocks.
+fn group_addresses(image: &Path) -> Vec<u64> {
+    let listed = run("gfs2_edit", ["-p".as_ref(), "rindex".as_ref(), image.as_os_str()]).ok().stdout;
+    let values = listed.lines().filter_map(|line| line.trim_start().strip_prefix("ri_addr"));
+    values.map(|value| value.split_whitespace().next().unwrap().parse().unwrap()).collect()
+}
+
+#[test]
+fn resource_groups_are_aligned_to_stripes_and_the_volume_can_grow() {
+    need::tools(&["fsck.gfs2", "gfs2_edit"]);
+    let scratch = Scratch::new("mkfs");
+    let file = scratch.path("file");
+    let make = |options| {
+        let said = mkfs(&["-f", "-j", "3", "-o", options], &file, Some("300M")).ok();
+        (group_addresses(&file), said.stderr)
+    };
+    let (plain, _) = make("align=1");
+    for (options, warning) in [
+        ("sunit=64K,swidth=192K,align=0", ""),
+        ("sunit=64K", "specify both"),
+        ("sunit=0,swidth=0", "specify both"),
+        ("sunit=64K,swidth=256M", "too small"),
+    ] {
+        let (groups, said) = make(options);
+        assert!(
+            groups == plain && said.contains(warning) && said.is_empty() == warning.is_empty(),
+            "{options}: {said}"
+        );
+    }
+
+    let (groups, said) = make("sunit=64K,swidth=192K");
+    assert!(groups.len() > 6 && said.is_empty(), "{groups:?} {said}");
+    assert!(groups.iter().all(|addr| addr % 16 == 0), "{groups:?}");
+    assert!(groups.windows(2).all(|pair| (pair[1] - pair[0]) % 48 == 16), "{groups:?}");
+    assert_fsck_clean(&file);
+    std::fs::File::options().write(true).open(&file).unwrap().set_len(400 << 20).unwrap();
+    run(called("lunfs"), ["grow".as_ref(), file.as_os_str()]).ok();
+    assert!(group_addresses(&file).len() > groups.len());
+    assert_fsck_clean(&file);
 }
 
 #[test]

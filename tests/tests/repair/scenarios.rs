@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use block::device::BlockDevice;
 use fs_core::addr::BlockAddr;
+use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
@@ -182,13 +184,41 @@ fn a_corrupt_log_is_replayed_as_far_as_it_is_valid() {
 
 #[test]
 fn lost_group_headers_and_a_lost_rindex_are_inferred() {
-    let disk = shared_volume(SIZE);
+    assert_groups_are_inferred(&shared_volume(SIZE));
+}
+
+#[test]
+fn groups_that_are_aligned_to_stripes_are_inferred() {
+    let disk = Arc::new(ForkDisk::new(128 << 20));
+    let options = mkfs::options::Options { journals: Some(2), ..Default::default() };
+    let plan = mkfs::plan::Plan::new(disk.size_bytes(), &disk.geometry(), &options).unwrap();
+    let plan = plan.aligned(mkfs::stripe::Stripe::new(768 << 10, 3840 << 10, 0).unwrap(), &options).unwrap();
+    let created = Timestamp { sec: 1_600_000_000, nsec: 0 };
+    let identity = mkfs::options::Identity { uuid: uuid::Uuid::from_u128(0x1f5), created, seed: 5 };
+    run(async {
+        mkfs::format(&*disk, &plan, &identity, false, &|_| ()).await.unwrap();
+        let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
+        let file = fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        write_all(&fs, file, 0, &pattern(1, 500_000)).await.unwrap();
+        fs.unmount().await.unwrap();
+    });
+    // The repair adds the cluster area.
+    let disk = oracle::repair(&disk).unwrap().0;
+    assert_groups_are_inferred(&disk);
+    let corrupt = disk.fork();
+    zero(&corrupt, plan.shared.rindex.ino.get() * 4096, 4096);
+    let repaired = Subject::new(disk.fork(), SIZE).assert_repairs(&corrupt, "rindex");
+    assert!(plan.rgrps.iter().all(|group| get(&repaired.block(group.addr.0, SIZE), 48, 8) == group.data0.0));
+}
+
+/// Destroys the rindex and each group header in turn.
+fn assert_groups_are_inferred(disk: &ForkDisk) {
     let subject = Subject::new(disk.fork(), SIZE);
     let is_placed =
         |addr: &u64| get(&disk.block(*addr, SIZE), 48, 8).checked_sub(*addr).is_some_and(|length| length < 9);
-    let headers: Vec<u64> = blocks_of_kind(&disk, BlockKind::RGRP).into_iter().filter(is_placed).collect();
+    let headers: Vec<u64> = blocks_of_kind(disk, BlockKind::RGRP).into_iter().filter(is_placed).collect();
     let rindex =
-        blocks_of_kind(&disk, BlockKind::DINODE).into_iter().find(|it| get(&disk.block(*it, SIZE), 132, 4) == 1100);
+        blocks_of_kind(disk, BlockKind::DINODE).into_iter().find(|it| get(&disk.block(*it, SIZE), 132, 4) == 1100);
     assert!(headers.len() > 4);
     in_parallel(0..headers.len() as u64, |number| {
         let corrupt = disk.fork();

@@ -1,11 +1,15 @@
-//! The options of mkfs.gfs2 that have no effect in lunfs. They are validated, so that a typing error is still reported.
+//! The options of mkfs.gfs2. Those without effect in lunfs are validated, so that a typing error is still reported.
 
 use std::ffi::OsStr;
+use std::path::Path;
 
 use clap::Args;
 use clap::builder::TypedValueParser;
 use fs_core::format::superblock::{FORMAT_MAX, FORMAT_MIN};
 use fuse_mount::units::size;
+use mkfs::stripe::{Stripe, WIDTH_BYTES_MAX};
+
+use super::topology;
 
 /// Options accepted for compatibility with mkfs.gfs2.
 #[derive(Debug, Args)]
@@ -19,8 +23,8 @@ pub(super) struct Gfs2Options {
     /// Size of each quota change file in MiB; accepted for compatibility with mkfs.gfs2 and ignored
     #[arg(short = 'c', value_name = "MIB", hide_short_help = true)]
     quota_change_mib: Option<u32>,
-    /// Extended options: sunit=BYTES, swidth=BYTES, align=0|1, format=N; accepted for compatibility with mkfs.gfs2 and
-    /// ignored. "-o help" prints this help
+    /// Extended options: sunit=BYTES and swidth=BYTES give the RAID stripe unit and width to align resource groups to
+    /// [default: as the device reports]; align=0 turns alignment off; format=N is ignored. "-o help" prints this help
     #[arg(short = 'o', value_name = "KEY=VALUE", value_delimiter = ',', value_parser = ExtendedParser, hide_short_help = true)]
     extended: Vec<Extended>,
     /// Same as -v, for compatibility with mkfs.gfs2
@@ -35,29 +39,54 @@ impl Gfs2Options {
             (self.protocol.is_some(), "-p is ignored: lunfs uses its own lock protocol"),
             (self.table.is_some(), "-t is ignored: lunfs needs no cluster name; use -L to set a label"),
             (self.quota_change_mib.is_some_and(|mib| mib != 1), "-c is ignored: quota change files are always 1 MiB"),
-            (
-                self.extended.contains(&Extended::Stripe),
-                "-o sunit and swidth are ignored: resource groups are aligned to 4 KiB, not to RAID stripes",
-            ),
             (self.extended.contains(&Extended::OldFormat), "-o format is ignored: lunfs creates format 1802"),
         ]
         .into_iter()
         .filter_map(|(applies, warning)| applies.then_some(warning))
+    }
+
+    /// The stripe to align to. The error is a warning, because release 0.1.0 accepts any values.
+    pub(super) fn stripe(&self, device: &Path) -> Result<Option<Stripe>, String> {
+        let (mut unit, mut width, mut aligns) = (None, None, true);
+        for item in &self.extended {
+            match *item {
+                Extended::StripeUnit(bytes) => unit = Some(bytes),
+                Extended::StripeWidth(bytes) => width = Some(bytes),
+                Extended::Align(is_on) => aligns = is_on,
+                Extended::OldFormat | Extended::NoEffect => {}
+            }
+        }
+        if !aligns {
+            return Ok(None);
+        }
+        if (unit, width) == (None, None) {
+            return Ok(topology::stripe(device));
+        }
+        unit.zip(width).and_then(|(unit, width)| Stripe::new(unit, width, 0)).map(Some).ok_or_else(|| {
+            format!(
+                "-o sunit and swidth are ignored: specify both, sunit as a multiple of 4 KiB, and swidth as a multiple \
+                 of sunit of at most {} MiB",
+                WIDTH_BYTES_MAX >> 20
+            )
+        })
     }
 }
 
 /// One item of `-o`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Extended {
-    Stripe,
+    StripeUnit(u64),
+    StripeWidth(u64),
+    Align(bool),
     OldFormat,
     NoEffect,
 }
 
 fn extended(text: &str) -> Result<Extended, String> {
     match text.split_once('=') {
-        Some(("sunit" | "swidth", value)) => size::bytes(value).map(|_| Extended::Stripe),
-        Some(("align", "0" | "1")) => Ok(Extended::NoEffect),
+        Some(("sunit", value)) => size::bytes(value).map(Extended::StripeUnit),
+        Some(("swidth", value)) => size::bytes(value).map(Extended::StripeWidth),
+        Some(("align", value @ ("0" | "1"))) => Ok(Extended::Align(value == "1")),
         Some(("format", value)) => match value.parse() {
             Ok(FORMAT_MAX) => Ok(Extended::NoEffect),
             Ok(FORMAT_MIN) => Ok(Extended::OldFormat),

@@ -3,6 +3,7 @@
 mod gfs2;
 mod ordinary;
 pub(super) mod target;
+mod topology;
 
 use std::io::{self, IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
@@ -204,7 +205,7 @@ impl Mkfs {
             (Err(_), Content::Image(image)) if !self.force => anyhow::bail!(
                 "{name}: contains {image}; lunfs can format only block devices, raw image files and .vhdx files"
             ),
-            (plan, _) => plan?,
+            (plan, _) => self.align(plan?),
         };
         may_overwrite(&self.device, self.force, &existing_data(&self.device, &signatures, &content))?;
         // Also with -f: they would go on writing.
@@ -236,7 +237,7 @@ impl Mkfs {
             Some(geometry) => geometry,
             None => target::open_read_only(&self.device)?.geometry(),
         };
-        let plan = self.plan(&geometry)?;
+        let plan = self.align(self.plan(&geometry)?);
         self.print(out, &plan, &geometry, None)
     }
 
@@ -250,20 +251,39 @@ impl Mkfs {
             Some(size) => size,
             None => geometry.size_bytes,
         };
-        let options = Options {
-            block_size: self.block_size,
-            journals: self.journals,
-            journal_bytes: self.journal_size,
-            rgrp_bytes: self.rgrp_size,
-            label: self.label.clone(),
-        };
         let name = self.device.display();
-        Plan::new(size_bytes, geometry, &options).map_err(|error| match error {
+        Plan::new(size_bytes, geometry, &self.options()).map_err(|error| match error {
             PlanError::TooSmall { .. } if self.size.is_some() => {
                 anyhow::anyhow!("{name}: {error}; SIZE without a unit (K, M, G, T) is in bytes, not in blocks")
             }
             _ => anyhow::anyhow!("{name}: {error}"),
         })
+    }
+
+    fn options(&self) -> Options {
+        Options {
+            block_size: self.block_size,
+            journals: self.journals,
+            journal_bytes: self.journal_size,
+            rgrp_bytes: self.rgrp_size,
+            label: self.label.clone(),
+        }
+    }
+
+    /// Aligns the resource groups to the stripes, if there are any.
+    fn align(&self, plan: Plan) -> Plan {
+        let warning = match self.gfs2.stripe(&self.device) {
+            Ok(None) => return plan,
+            Ok(Some(stripe)) => match plan.aligned(stripe, &self.options()) {
+                Some(aligned) => return aligned,
+                None => "resource groups are not aligned: the volume is too small for its stripe width".to_owned(),
+            },
+            Err(warning) => warning,
+        };
+        if !self.quiet {
+            warn(&warning);
+        }
+        plan
     }
 
     fn bar(&self) -> ProgressBar {
