@@ -13,6 +13,7 @@ mod drill;
 mod fencer;
 mod follow;
 pub mod host_file;
+mod host_lock;
 pub mod methods;
 mod neighbour;
 mod registration;

@@ -11,9 +11,9 @@ use cluster::fence::FenceError;
 use cluster::fence::nvme::{Nvme, NvmeDevice};
 use cluster::fence::reservation::{ReservationFence, Reservations};
 use cluster::fence::scsi::{Scsi, SgDevice};
-use rustix::fs::{FlockOperation, flock};
 
 use super::disk::{self, Disk, Kind};
+use super::host_lock::Owner;
 
 const NAME: &str = "reservation";
 
@@ -31,14 +31,16 @@ pub(super) trait Paths: Send {
 
     /// See [`disk::redetect_write_cache`].
     fn redetect_write_cache(&self, _path: &Path) {}
+
+    /// See [`Owner::complete`].
+    fn complete_lock(&self) {}
 }
 
 /// The paths below a block device of this host.
 struct KernelPaths {
     device: PathBuf,
     kind: Kind,
-    /// Locked by the node that registers.
-    _owner: Vec<File>,
+    owner: Owner,
 }
 
 impl Paths for KernelPaths {
@@ -61,12 +63,10 @@ impl Paths for KernelPaths {
             disk::redetect_write_cache(path);
         }
     }
-}
 
-/// The sysfs directories that the nodes of a host lock, because other programs lock the device itself. Release 0.1.0
-/// locks only the first path, which may be gone when the next node starts.
-fn lock_directories(disk: &Disk) -> impl Iterator<Item = &PathBuf> {
-    disk.multipath.iter().chain(disk.paths.first())
+    fn complete_lock(&self) {
+        self.owner.complete();
+    }
 }
 
 /// A disk that may support reservations. This node is the one of its machine that registers there.
@@ -82,16 +82,11 @@ pub(super) struct Registration {
 impl Registration {
     /// Opens `disk`, which is below `device`, and changes nothing there.
     pub(super) fn open(device: &Path, disk: &Disk) -> Result<Self, FenceError> {
-        let lock = |directory| {
-            let failed = |source| FenceError::Io { method: NAME, doing: "cannot inspect the disk", source };
-            let owner = File::open(directory).map_err(failed)?;
-            let reason = "another node on this host is registered with the disk, and this node shares its registration";
-            flock(&owner, FlockOperation::NonBlockingLockExclusive)
-                .map_err(|_| FenceError::Unusable { method: NAME, reason: reason.to_owned() })?;
-            Ok(owner)
-        };
-        let owner = lock_directories(disk).map(lock).collect::<Result<_, FenceError>>()?;
-        Ok(Self::over(Box::new(KernelPaths { device: device.to_owned(), kind: disk.kind, _owner: owner })))
+        let failed = |source| FenceError::Io { method: NAME, doing: "cannot inspect the disk", source };
+        let reason = "another node on this host is registered with the disk, and this node shares its registration";
+        let owner = Owner::lock(disk).map_err(failed)?;
+        let owner = owner.ok_or_else(|| FenceError::Unusable { method: NAME, reason: reason.to_owned() })?;
+        Ok(Self::over(Box::new(KernelPaths { device: device.to_owned(), kind: disk.kind, owner })))
     }
 
     pub(super) fn over(source: Box<dyn Paths>) -> Self {
@@ -103,6 +98,7 @@ impl Registration {
     /// # Errors
     /// There are paths, and none can be opened.
     pub(super) fn refresh(&mut self) -> Result<(), FenceError> {
+        self.source.complete_lock();
         let listed = self.source.list();
         if listed == self.open {
             return Ok(());
@@ -138,24 +134,5 @@ impl Registration {
     /// The positions of those `paths` in `fence` that are still open.
     pub(super) fn indexes(&self, paths: &[PathId]) -> Vec<usize> {
         paths.iter().filter_map(|path| self.open.iter().position(|open| open == path)).collect()
-    }
-}
-
-/// What each node of this machine holds that uses a disk.
-#[derive(Debug)]
-pub(super) struct Users(Vec<File>);
-
-impl Users {
-    pub(super) fn join(disk: &Disk) -> std::io::Result<Self> {
-        let lock = |directory: &PathBuf| {
-            let file = File::open(directory.join("queue"))?;
-            flock(&file, FlockOperation::NonBlockingLockShared)?;
-            Ok(file)
-        };
-        lock_directories(disk).map(lock).collect::<std::io::Result<_>>().map(Self)
-    }
-
-    pub(super) fn is_last(&self) -> bool {
-        self.0.iter().all(|file| flock(file, FlockOperation::NonBlockingLockExclusive).is_ok())
     }
 }

@@ -26,8 +26,9 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::disk::{Disk, Kind};
+use super::host_lock::{RUN_DIRECTORY, Users};
 use super::in_words;
-use super::registration::{Registration, Users};
+use super::registration::Registration;
 use roster::Roster;
 
 pub(in crate::linux) use retry::ConflictRetry;
@@ -99,7 +100,7 @@ impl Reserver {
         Self {
             area,
             host,
-            users: disk.as_ref().ok().and_then(|disk| Users::join(disk).ok()),
+            users: disk.as_ref().ok().and_then(|disk| Users::join(RUN_DIRECTORY.as_ref(), disk).ok()),
             disk,
             device,
             registration: Mutex::default(),
