@@ -177,7 +177,7 @@ pub async fn mount(
         start,
     );
     let quota_blocks = if options.quota.accounts() {
-        quota::leftover::blocks(&cache, &read_dinode(&*cache, files.quota_change).await?).await?
+        quota::leftover::blocks(&*cache, &read_dinode(&*cache, files.quota_change).await?).await?
     } else {
         Vec::new()
     };

@@ -343,14 +343,13 @@ fn a_limit_counts_on_all_nodes_together() {
     as_user(nodes[2].dir(), "rm 0/1* 1/1*").ok();
     bash("sync \"$1/0\" \"$1/1\"", [nodes[2].dir()]).ok();
     nodes.remove(2).kill();
-    // Who mounts before gets a new journal, and the old one is looked at when all have left.
     until("it is recovered", Duration::from_secs(60), || {
         let status = run(called("lunfs"), ["status".as_ref(), nodes[0].dir().as_os_str()]).ok().stdout;
         status.contains("node2 failed and is offline")
     });
     detach(&scratch.path("node2"));
-    nodes.push(mount(2));
     until("the space is there again", Duration::from_secs(60), || all_say(&nodes) < full - 40);
+    nodes.push(mount(2));
     as_user(nodes[0].dir(), "rm -r 0 1 2").ok();
     // A kernel that remembers a name which was not there keeps the directory for it, until it looks for that again.
     for (node, name) in nodes.iter().flat_map(|node| ["0", "1", "2"].map(|name| (node, name))) {

@@ -13,9 +13,10 @@ use crate::format::meta::BlockKind;
 use crate::format::system_files::RawStatfs;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::patiently;
+use crate::interrupt::{self, Steps, patiently};
 use crate::mount::survey;
 use crate::ops::journals;
+use crate::quota::leftover;
 use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;
@@ -98,20 +99,35 @@ pub async fn fold(volume: &Volume) -> Result<(), FsError> {
     write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await
 }
 
-/// Does what nodes that have gone have left: adds to the statfs file what they have not, and has inodes without names searched for. `settling`
-/// is held.
+/// Cleans up after nodes that have gone: takes over their statfs and quota changes, and schedules the scan for orphans.
+/// `settling` is held.
 ///
 /// # Errors
 /// Errors of reading and of the journal.
 pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     // Nobody looks for a free journal meanwhile.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
-    let files = journals::statfs_changes(volume).await?;
+    let files = journals::node_files(volume, "statfs_change").await?;
+    let has_quotas = volume.options.quota.accounts();
+    let quota_files = if has_quotas { journals::node_files(volume, "quota_change").await? } else { Vec::new() };
     // Before any counters are read: who has done half of this, and died, had this lock.
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;
     let mut journals = Vec::new();
-    let added = add_counters(volume, files, &mut journals).await;
-    if let Ok(true) = added {
+    let (steps, mut is_changed) = (Steps::begin(), false);
+    let added = async {
+        is_changed = add_counters(volume, files, &mut journals).await?;
+        // The glock of the quota file may wait for a failed node.
+        steps.done();
+        for (jid, file) in quota_files {
+            if journals.iter().any(|journal| journal.name() == Name::journal(jid)) {
+                unless_unreadable(leftover::merge(volume, file, &mut is_changed).await)?;
+            }
+        }
+        Ok::<_, FsError>(())
+    };
+    let added = added.await;
+    if is_changed {
+        interrupt::bind();
         // Whoever takes one of the journals reads its counters from the disk.
         volume.journal.empty().await?;
     }

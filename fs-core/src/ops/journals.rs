@@ -67,16 +67,16 @@ async fn child(volume: &Volume, parent: InodeNo, name: &'static str) -> Result<I
     link.map(|link| link.ino).ok_or_else(|| CorruptKind::SystemFileMissing { name }.at(parent.addr()))
 }
 
-/// The files in which the journals' nodes count, by journal.
+/// The files of `per_node` whose names start with `prefix`, by journal.
 ///
 /// # Errors
 /// `Corrupt`; errors of reading.
-pub(crate) async fn statfs_changes(volume: &Volume) -> Result<Vec<(u32, InodeNo)>, FsError> {
+pub(crate) async fn node_files(volume: &Volume, prefix: &str) -> Result<Vec<(u32, InodeNo)>, FsError> {
     let per_node = child(volume, volume.superblock.master, "per_node").await?;
     let (_guard, dir) = volume.lock_inode(per_node, Mode::Shared).await?;
     let mut files = Vec::new();
     for jid in 0..JOURNALS_MAX {
-        let name = format!("statfs_change{jid}");
+        let name = format!("{prefix}{jid}");
         let Some(link) = dir::lookup(&volume.blocks(per_node), &dir, name.as_bytes()).await? else { break };
         files.push((jid, link.ino));
     }

@@ -1,17 +1,17 @@
-//! What stands in change files when a volume is mounted: of this node after a crash, of others since they died.
+//! Changes that were left in change files: in this node's after a crash, in those of other nodes when they failed.
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::changes::{SLOT_BYTES, offset_in_block, slots_per_block};
 use super::{Kind, QuotaId, accounts, fold};
 use crate::blocks::{Blocks, Edit};
-use crate::cache::Cache;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::meta::{self, BlockKind};
 use crate::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawQuotaChange};
 use crate::glock::service::{Mode, Name};
 use crate::inode::map;
+use crate::interrupt::Steps;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
@@ -43,7 +43,7 @@ pub(crate) fn records(block: &[u8]) -> impl Iterator<Item = Leftover> {
 ///
 /// # Errors
 /// `SystemFileShape` for one of impossible size, or with a hole; errors of reading.
-pub(crate) async fn blocks(cache: &Cache, dinode: &Dinode) -> Result<Vec<BlockAddr>, FsError> {
+pub(crate) async fn blocks(cache: &impl Blocks, dinode: &Dinode) -> Result<Vec<BlockAddr>, FsError> {
     let wrong = || CorruptKind::SystemFileShape { name: "quota_change" }.at(dinode.ino.addr());
     let size = dinode.size;
     if size == 0 || !size.is_multiple_of(QUOTA_CHANGE_BYTES) || size > QUOTA_CHANGE_BYTES_MAX {
@@ -65,7 +65,7 @@ pub(crate) async fn blocks(cache: &Cache, dinode: &Dinode) -> Result<Vec<BlockAd
 pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsError> {
     for (number, ino) in files.iter().enumerate() {
         let dinode = volume.dinode(*ino).await?;
-        let blocks = blocks(&volume.cache, &dinode).await?;
+        let blocks = blocks(&*volume.cache, &dinode).await?;
         for (at, chunk) in (0..).step_by(READ_BLOCKS).zip(blocks.chunks(READ_BLOCKS)) {
             volume.cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
             for (at, addr) in (at..).zip(chunk) {
@@ -81,6 +81,36 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
         }
     }
     if volume.options.read_only { Ok(()) } else { fold::fold(volume).await }
+}
+
+/// Moves the changes in `file` into this node's change file, and requests a fold. The caller holds the glock of the
+/// file's journal. If `is_changed` gets set, also on an error, it must empty the log before it releases that glock.
+///
+/// # Errors
+/// `Interrupted`, `Corrupt`; device errors.
+pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool) -> Result<(), FsError> {
+    // Its node has changed it without a glock.
+    let (now, steps) = (volume.cache.since(volume.cache.ages().next()), Steps::begin());
+    for chunk in blocks(&now, &now.dinode(file).await?).await?.chunks(READ_BLOCKS) {
+        // The prefetch skips cached blocks, however old.
+        chunk.iter().for_each(|addr| volume.cache.forget(*addr));
+        volume.cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
+        for addr in chunk {
+            volume.rgrps.check_data(*addr, 1)?;
+            let found: Vec<Leftover> = records(&now.meta(*addr, BlockKind::QUOTA_CHANGE).await?).collect();
+            if found.is_empty() {
+                continue;
+            }
+            if !take_over_in_time(volume, file, *addr, &found).await? {
+                tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
+                return Ok(());
+            }
+            *is_changed = true;
+            volume.quotas.due.notify_one();
+            steps.done();
+        }
+    }
+    Ok(())
 }
 
 /// Makes slots of this node's file its own, `block` being their block's number in the file. Where nothing is written, all

@@ -16,6 +16,7 @@ mod flags;
 mod freeze;
 mod growing;
 mod handles;
+mod joining;
 mod journals;
 mod mounting;
 mod orphan_scan;

@@ -1,0 +1,125 @@
+//! What the nodes of a shared volume do when a peer joins or fails.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use fs_core::attr::{Caller, Timestamp};
+use fs_core::format::block_size::BlockSize;
+use fs_core::format::log::Writer;
+use fs_core::fs::{Fs, MountOptions};
+use fs_core::glock::service::{Answer, Demands, Grant, Kind, LockService, Mode, Name, Neighbours};
+use fs_core::mount::dead::Journals;
+use fs_core::mount::{self, counts};
+use fs_core::quota::{self, QuotaId};
+use fs_core::volume::Volume;
+use parking_lot::Mutex;
+
+use crate::common::{ForkDisk, Step, TickingEnv, checker, new_volume_of};
+
+/// The lock manager of all nodes. It arbitrates only the glocks of journals, so one node at a time may write.
+#[derive(Default)]
+struct Cluster {
+    members: BTreeSet<Writer>,
+    journals: HashMap<Name, Writer>,
+}
+
+struct Locks {
+    me: Writer,
+    cluster: Arc<Mutex<Cluster>>,
+    held: Mutex<BTreeSet<Name>>,
+}
+
+impl LockService for Locks {
+    fn neighbours(&self) -> Option<Neighbours> {
+        let others = self.cluster.lock().members.iter().copied().filter(|node| *node != self.me).collect();
+        Some(Neighbours { me: self.me, others })
+    }
+
+    fn ask_by(&self, _: Arc<Demands>) {}
+
+    fn acquire(&self, name: Name, _: Mode, _: bool) -> Answer<'_> {
+        let is_refused =
+            name.kind == Kind::Journal && *self.cluster.lock().journals.entry(name).or_insert(self.me) != self.me;
+        let grant = match is_refused {
+            true => Grant::Refused,
+            false if self.held.lock().insert(name) => Grant::Anew,
+            false => Grant::Still,
+        };
+        Box::pin(std::future::ready(Ok(grant)))
+    }
+
+    fn release(&self, name: Name, keep: Mode) {
+        if keep == Mode::Unlocked && self.held.lock().remove(&name) {
+            self.cluster.lock().journals.remove(&name);
+        }
+    }
+}
+
+struct Nodes {
+    disk: Arc<ForkDisk>,
+    cluster: Arc<Mutex<Cluster>>,
+}
+
+const fn writer(slot: u32) -> Writer {
+    Writer { slot, generation: 1 }
+}
+
+fn options(read_only: bool) -> MountOptions {
+    MountOptions { cache_bytes: 8 << 20, quota: quota::Mode::Account, read_only, ..MountOptions::default() }
+}
+
+impl Nodes {
+    async fn new() -> Self {
+        Self { disk: Arc::new(new_volume_of(64 << 20, BlockSize::MAX, 4).await), cluster: Arc::default() }
+    }
+
+    fn admit(&self, slot: u32) -> Arc<Locks> {
+        self.cluster.lock().members.insert(writer(slot));
+        Arc::new(Locks { me: writer(slot), cluster: Arc::clone(&self.cluster), held: Mutex::default() })
+    }
+
+    async fn join(&self, slot: u32, read_only: bool) -> Volume {
+        let env = Arc::new(TickingEnv::default());
+        mount::mount(self.disk.clone(), options(read_only), env, self.admit(slot)).await.unwrap()
+    }
+
+    fn remove(&self, slot: u32) {
+        let mut cluster = self.cluster.lock();
+        cluster.members.remove(&writer(slot));
+        cluster.journals.retain(|_, holder| *holder != writer(slot));
+    }
+
+    /// A node joins, creates three files of user 7, fails and is recovered.
+    async fn fail_one(&self) {
+        let env = Arc::new(TickingEnv::default());
+        let fs = Fs::mount_with(self.disk.clone(), options(false), env, self.admit(9)).await.unwrap();
+        for name in [b"a", b"b", b"c"] {
+            let file = fs.mknod(fs.root(), name, 0o100_644, (0, 0), Caller { uid: 7, gid: 7, umask: 0 }).await.unwrap();
+            fs.fsync(file.ino).await.unwrap();
+        }
+        drop(fs);
+        let journals = Journals::find(self.disk.clone()).await.unwrap();
+        let dead = journals.inspect(writer(9)).await.unwrap().unwrap();
+        journals.replay(&dead, Timestamp { sec: 1_700_000_000, nsec: 0 }).await.unwrap();
+        self.remove(9);
+    }
+}
+
+#[tokio::test]
+async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
+    let _step = Step::new("quota changes of a failed node".to_owned());
+    let nodes = Nodes::new().await;
+    let used = async |node: &Volume| quota::get(node, QuotaId::user(7)).await.unwrap().used_blocks;
+    // As the first node, it caches all change files.
+    let survivor = nodes.join(1, false).await;
+    nodes.fail_one().await;
+    for _ in 0..2 {
+        counts::take_over(&survivor).await.unwrap();
+        assert_eq!(used(&survivor).await, 3);
+    }
+    let successor = nodes.join(2, true).await;
+    assert_eq!((successor.journal.jid(), used(&successor).await), (1, 0), "the change file is empty on the disk");
+    nodes.remove(2);
+    mount::unmount(&survivor).await.unwrap();
+    assert_eq!(checker::errors_with_quotas(nodes.disk.clone()).await, [""; 0]);
+}
