@@ -222,7 +222,11 @@ pub async fn mount(
     let recount = is_first.then_some(recovered.recount || is_foreign || is_hidden);
     let (done, ended) = tokio::sync::oneshot::channel::<()>();
     let completed = async {
-        let completed = complete(&volume, &files, local, own, recount).await;
+        let mut completed = complete(&volume, &files, local, own, recount).await;
+        if completed.is_ok() && own_head.leaves_orphans && glocks.is_shared() && !volume.options.read_only {
+            // This node will scan. While the flag names the journal's last writer, each join makes its peers scan too.
+            completed = volume.journal.tell_of_orphans().await;
+        }
         // From here on it can be.
         drop(not_frozen);
         // Who mounts next may wait for it already, and what others want is given back before this ends.

@@ -39,6 +39,8 @@ struct Inner {
     are_kept: bool,
     /// An unreadable block has left unlinked inodes to the next mount.
     has_abandoned: bool,
+    /// By journal, the sequence number of a flagged header whose orphans a scan has found, and that it could not replace.
+    scanned: HashMap<u32, u64>,
 }
 
 impl Inner {
@@ -205,6 +207,16 @@ impl Refs {
     /// Unlinked inodes cannot be found or freed because of an unreadable block. The next mount tries again.
     pub(crate) fn abandon_orphans(&self) {
         self.inner.lock().has_abandoned = true;
+    }
+
+    /// A scan has found the orphans that header `sequence` of journal `jid` announces.
+    pub(crate) fn note_scanned(&self, jid: u32, sequence: u64) {
+        self.inner.lock().scanned.insert(jid, sequence);
+    }
+
+    /// See [`Refs::note_scanned`].
+    pub(crate) fn has_scanned(&self, jid: u32, sequence: u64) -> bool {
+        self.inner.lock().scanned.get(&jid) == Some(&sequence)
     }
 
     /// How many inodes wait to be freed.

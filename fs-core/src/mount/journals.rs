@@ -134,7 +134,8 @@ pub(super) async fn left(volume: &Volume) -> Result<Option<Searched>, FsError> {
         if journal.jid() != volume.journal.jid() {
             let header = head::find(&**volume.disk.device(), &journal).await?.header;
             let end = LogEnd::of(&header);
-            if end.leaves_orphans && !living.contains(&header.writer) {
+            let is_scanned = volume.refs.has_scanned(journal.jid(), end.sequence);
+            if end.leaves_orphans && !living.contains(&header.writer) && !is_scanned {
                 others.push((journal, end));
             }
         }
@@ -185,7 +186,9 @@ async fn recover_journals(
             continue;
         }
         if head.header.is_clean() {
-            let end = LogEnd::of(&head.header);
+            let mut end = LogEnd::of(&head.header);
+            // A peer frees its own orphans. If it goes, `left` finds its flag.
+            end.leaves_orphans &= !others.contains(&head.header.writer);
             recovered.foreign |= !head.header.stamped;
             recovered.orphans_likely |= end.leaves_orphans;
             recovered.heads.push(end);

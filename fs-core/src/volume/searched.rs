@@ -58,7 +58,11 @@ impl Searched {
         for (journal, end) in self.others {
             // Another node may have taken it since.
             let name = Name::journal(journal.jid());
-            let Some(lock) = volume.glocks.lock_at_once(name, Mode::Exclusive).await? else { continue };
+            let Some(lock) = volume.glocks.lock_at_once(name, Mode::Exclusive).await? else {
+                // A read-only node leaves the header as it is for as long as it stays.
+                volume.refs.note_scanned(journal.jid(), end.sequence);
+                continue;
+            };
             if LogEnd::of(&head::find(&**volume.disk.device(), &journal).await?.header) != end {
                 lock.give_back(Mode::Unlocked);
                 continue;

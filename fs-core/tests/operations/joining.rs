@@ -123,3 +123,46 @@ async fn a_survivor_counts_the_quota_usage_of_a_failed_node_once() {
     mount::unmount(&survivor).await.unwrap();
     assert_eq!(checker::errors_with_quotas(nodes.disk.clone()).await, [""; 0]);
 }
+
+/// Does what a node does after a change of membership. Returns whether it has a scan to do, and completes that.
+async fn scans(node: &Volume) -> bool {
+    counts::take_over(node).await.unwrap();
+    let Some(scan) = node.survey_due.lock().await.take() else { return false };
+    scan.settle(node).await.unwrap();
+    true
+}
+
+#[tokio::test]
+async fn a_join_starts_no_scan_for_a_recovered_journal_that_an_idle_peer_uses() {
+    let _step = Step::new("joins after a recovery".to_owned());
+    let nodes = Nodes::new().await;
+    nodes.fail_one().await;
+    // The first mount after this one has nothing to write.
+    let first = nodes.join(1, false).await;
+    first.journal.leave_orphans(true);
+    first.journal.close().await.unwrap();
+    nodes.remove(1);
+
+    let heir = nodes.join(2, false).await;
+    assert!(scans(&heir).await);
+    let peer = nodes.join(3, false).await;
+    assert!(!scans(&peer).await, "the joining node");
+    let _last = nodes.join(4, false).await;
+    assert!(!scans(&peer).await && !scans(&heir).await, "the mounted nodes");
+
+    // The flag still counts once its node is gone.
+    nodes.remove(2);
+    assert!(scans(&peer).await);
+}
+
+#[tokio::test]
+async fn a_node_scans_once_for_a_recovered_journal_that_a_read_only_peer_uses() {
+    let _step = Step::new("joins beside a read-only node".to_owned());
+    let nodes = Nodes::new().await;
+    let survivor = nodes.join(1, false).await;
+    nodes.fail_one().await;
+    let _reader = nodes.join(2, true).await;
+    assert!(scans(&survivor).await);
+    let _last = nodes.join(3, true).await;
+    assert!(!scans(&survivor).await);
+}
