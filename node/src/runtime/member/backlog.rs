@@ -15,12 +15,16 @@ use crate::runtime::platform::Mesh;
 /// So much waits for one member beside what its stream holds. Who has much to send that nobody waits for stops long before that ([`LONG_BYTES`]), so
 /// only who does not read at all, or is about to be evicted, comes to it.
 pub(super) const BYTES_MAX: usize = 256 << 20;
+/// So many of the largest bursts may wait in addition. After a change of membership the lock manager reports all its
+/// locks in one step, before the peer can read any. Its backup records follow, and the next epoch can repeat both.
+/// A burst is smaller than the lock table that it describes, so that bounds the memory.
+pub(super) const BURSTS_MAX: usize = 4;
 /// More than this is no moment to add what can wait.
 const LONG_BYTES: usize = 1 << 20;
 /// What a message costs beside its bytes.
 const OVERHEAD_BYTES: usize = 64;
 
-/// More than [`BYTES_MAX`] would wait for a member.
+/// More than [`BYTES_MAX`] and [`BURSTS_MAX`] allow would wait for a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Overflow;
 
@@ -28,12 +32,18 @@ pub(super) struct Overflow;
 struct Waiting {
     messages: VecDeque<Bytes>,
     bytes: usize,
+    /// The bytes that the node's current step has added, and the most that one step has.
+    burst_bytes: usize,
+    burst_bytes_max: usize,
 }
 
 impl Waiting {
     fn push(&mut self, message: Bytes) -> Result<(), Overflow> {
-        let bytes = self.bytes.saturating_add(message.len()).saturating_add(OVERHEAD_BYTES);
-        if bytes > BYTES_MAX {
+        let cost = message.len().saturating_add(OVERHEAD_BYTES);
+        self.burst_bytes = self.burst_bytes.saturating_add(cost);
+        self.burst_bytes_max = self.burst_bytes_max.max(self.burst_bytes);
+        let bytes = self.bytes.saturating_add(cost);
+        if bytes > BYTES_MAX.saturating_add(self.burst_bytes_max.saturating_mul(BURSTS_MAX)) {
             return Err(Overflow);
         }
         self.bytes = bytes;
@@ -91,6 +101,11 @@ impl Backlog {
             Err(error) => tracing::debug!(node = %to, %error, "dropped message to peer"),
         }
         Ok(())
+    }
+
+    /// The node has sent all messages of one step.
+    pub(super) fn end_burst(&mut self) {
+        self.waiting.values_mut().for_each(|waiting| waiting.burst_bytes = 0);
     }
 
     /// What waits for this member is lost.

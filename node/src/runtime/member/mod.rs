@@ -420,6 +420,7 @@ impl Member {
                 news => state.queue.tell(news),
             }
         }
+        state.streams.backlog.end_burst();
         if let Some(read) = state.node.poll_steady_read() {
             self.read_steadily(read);
         }

@@ -98,7 +98,7 @@ impl Streams {
     }
 
     fn cut_off(&mut self, mesh: &dyn Mesh, to: dlm::NodeId) {
-        let why = format!("node {to} is not reading its messages ({} MiB queued)", backlog::BYTES_MAX >> 20);
+        let why = format!("node {to} is not reading its messages (over {} MiB queued)", backlog::BYTES_MAX >> 20);
         tracing::error!(node = %to, reason = %why, "disconnecting peer; it will leave the cluster");
         self.blame(to, why);
         self.backlog.forget(to);

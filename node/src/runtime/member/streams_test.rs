@@ -76,10 +76,13 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
     // All are one piece of memory.
     let message = Bytes::from(vec![0; 60_000]);
     let fits = backlog::BYTES_MAX / (message.len() + 64);
-    member.with(|state| (0..fits).for_each(|_| state.streams.send(&member, deaf, message.clone())));
+    let send = |count| member.with(|state| (0..count).for_each(|_| state.streams.send(&member, deaf, message.clone())));
+    // The reports on millions of locks come in one step, and again if the next epoch cuts this one short.
+    send(2 * fits);
+    send(2 * fits);
     assert!(!member.0.state.lock().streams.is_blamed(deaf), "so much may wait");
     assert!(member.room().now_or_never().is_none(), "what can wait should not be added");
-    member.with(|state| (0..fits).for_each(|_| state.streams.send(&member, deaf, message.clone())));
+    (0..2 * backlog::BURSTS_MAX).for_each(|_| send(fits));
     assert!(member.0.state.lock().streams.is_blamed(deaf));
     member.room().await;
 
