@@ -115,6 +115,7 @@ impl Plan {
     /// The same volume with its resource groups aligned to `stripe`; `None` if it is too small for that. `options` are
     /// those of this plan. The first group stays at the end of the cluster area, where a repair expects it.
     #[must_use]
+    #[doc(hidden)]
     pub fn aligned(&self, stripe: Stripe, options: &Options) -> Option<Self> {
         let frame = Frame { size_bytes: self.size_bytes, block_size: self.block_size };
         Self::lay_out(frame, self.journals, self.journal_bytes(), Some(stripe), options)
