@@ -315,7 +315,7 @@ def main():
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="tests/run", description=__doc__, formatter_class=formatter)
     parser.add_argument("--full", action="store_true", help="the long versions, one test at a time; takes hours")
-    parser.add_argument("--totals", type=Path, metavar="FILE", help="add the counts to those in FILE; print the sum")
+    parser.add_argument("--totals", type=Path, metavar="FILE", help="add the results to those in FILE; print the sum")
     parser.add_argument("--kernel", help="run `guest` and the named tests in a guest with this Linux: 5.10, 6.1, 6.12")
     parser.add_argument("--build", action="store_true", help="install and build, but do not run the suites")
     parser.add_argument("--background", action="store_true", help="run at a low priority, beside another tests/run")

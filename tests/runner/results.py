@@ -4,7 +4,7 @@ import json
 import re
 import sys
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -59,12 +59,13 @@ def read_junit(path):
         yield Result(*suite_and_test(case.get("classname"), case.get("name")), outcome, float(case.get("time")), detail)
 
 
-def counts_line(counts):
+def counts_line(results):
+    counts = Counter(result.outcome for result in results)
     return ", ".join(f"{counts[outcome]} {outcome}" for outcome in (PASSED, FAILED, SKIPPED))
 
 
 def print_summary(results, totals_path=None):
-    """The last line includes the counts stored in `totals_path`, which is then updated."""
+    """The last line includes the results stored in `totals_path`, which is then updated."""
     suites, skips = defaultdict(list), defaultdict(list)
     for result in results:
         suites[result.suite].append(result)
@@ -72,22 +73,34 @@ def print_summary(results, totals_path=None):
             skips[result.detail].append(f"{result.suite}: {result.test}")
     for suite, own in sorted(suites.items(), key=lambda item: -sum(result.seconds for result in item[1])):
         seconds = sum(result.seconds for result in own)
-        print(f"{seconds:6.0f} s  {suite}: {counts_line(Counter(result.outcome for result in own))}")
+        print(f"{seconds:6.0f} s  {suite}: {counts_line(own)}")
     for reason, tests in sorted(skips.items()):
         print(f"\nskipped, {reason}:", *tests, sep="\n  ")
-    for outcome, heading in ((PASSED, "passed in part"), (FAILED, "FAILED")):
-        for result in results:
-            if result.outcome == outcome and (result.detail or outcome == FAILED):
-                print(f"\n{heading}: {result.suite}: {result.test}\n{result.detail}")
+    print_details(results, PASSED, "passed in part")
+    print_details(results, FAILED, "FAILED")
 
-    counts = Counter(result.outcome for result in results)
     if totals_path:
-        if totals_path.exists():
-            counts.update(json.loads(totals_path.read_text() or "{}"))
-        totals_path.write_text(json.dumps(counts))
-    print(f"\n{counts_line(counts)}")
+        results = read_totals(totals_path) + results
+        totals_path.write_text(json.dumps([asdict(result) for result in results]))
+    print(f"\n{counts_line(results)}")
+
+
+def print_details(results, outcome, heading):
+    for result in results:
+        if result.outcome == outcome and (result.detail or outcome == FAILED):
+            print(f"\n{heading}: {result.suite}: {result.test}\n{result.detail}")
+
+
+def read_totals(path):
+    return [Result(**fields) for fields in json.loads(path.read_text() or "[]")] if path.exists() else []
+
+
+def print_totals(paths):
+    """Repeats the failures of all stages, which are far apart in the output, and prints the sum."""
+    results = [result for path in paths for result in read_totals(path)]
+    print_details(results, FAILED, "FAILED")
+    print(f"\n{counts_line(results)}")
 
 
 if __name__ == "__main__":
-    # Prints the sum of the given files of `--totals`.
-    print(counts_line(sum((Counter(json.loads(Path(name).read_text())) for name in sys.argv[1:]), Counter())))
+    print_totals(map(Path, sys.argv[1:]))

@@ -6,7 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from results import FAILED, PASSED, SKIPPED, Result, print_summary, read_junit
+from results import FAILED, PASSED, SKIPPED, Result, print_summary, print_totals, read_junit
 
 
 def classify(body):
@@ -37,6 +37,15 @@ class Results(unittest.TestCase):
             for outcomes in ((PASSED, FAILED), (PASSED, SKIPPED)):
                 print_summary([Result("suite", "test", outcome) for outcome in outcomes], Path(folder, "totals"))
         self.assertEqual(output.getvalue().splitlines()[-1], "2 passed, 1 failed, 1 skipped")
+
+    def test_totals_repeat_the_failure_of_an_earlier_stage(self):
+        with tempfile.TemporaryDirectory() as folder:
+            with contextlib.redirect_stdout(io.StringIO()):
+                for outcome in (FAILED, PASSED):
+                    print_summary([Result("suite", "test", outcome, detail="why")], Path(folder, "totals"))
+            with contextlib.redirect_stdout(io.StringIO()) as output:
+                print_totals([Path(folder, "totals")])
+        self.assertEqual(output.getvalue(), "\nFAILED: suite: test\nwhy\n\n1 passed, 1 failed, 0 skipped\n")
 
 
 if __name__ == "__main__":
