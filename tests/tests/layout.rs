@@ -97,6 +97,7 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
                 "blocks",
                 "bounded",
                 "credentials",
+                "data_runs",
                 "disk",
                 "env",
                 "health",
