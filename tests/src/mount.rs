@@ -170,7 +170,7 @@ impl Mount {
     #[track_caller]
     pub fn umount(mut self) {
         let _step = watchdog::step(&format!("umounting {}", self.dir.display()));
-        let pid = self.pid();
+        let pid = self.pid().map(behind_unshare);
         let said = match self.kind {
             Kind::Lunfs => run(called("umount.lunfs"), [&self.dir]),
             Kind::Ext4 => {
@@ -187,22 +187,14 @@ impl Mount {
                 pid.is_none_or(|pid| matches!(process_state(pid), None | Some('Z')))
             });
         }
-        let child = self.daemon.as_mut().and_then(|daemon| daemon.child.take());
-        if let Some(mut child) = child {
-            // Ended, though not yet waited for: that is ours to do.
-            let state = process_state(child.id());
-            assert!(
-                matches!(state, None | Some('Z')),
-                "umount returned while the daemon is in state {state:?}; it said: {said}"
-            );
+        let state = pid.and_then(process_state);
+        assert!(
+            matches!(state, None | Some('Z')),
+            "umount returned while the daemon is in state {state:?}; it said: {said}"
+        );
+        if let Some(mut child) = self.daemon.as_mut().and_then(|daemon| daemon.child.take()) {
             let status = child.wait().unwrap();
             assert!(status.success(), "the daemon ended with {status} after umount\n{}", self.log());
-        } else if let Some(pid) = pid {
-            let state = process_state(pid);
-            assert!(
-                matches!(state, None | Some('Z')),
-                "umount returned while the daemon is in state {state:?}; it said: {said}"
-            );
         }
         assert!(!mountinfo().iter().any(|line| line.dir == self.dir), "still mounted after umount");
         self.gone();
@@ -349,6 +341,15 @@ fn memory_of(pid: u32, what: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(what)).expect("the kernel tells it");
     line.trim().trim_end_matches(" kB").trim().parse::<u64>().unwrap() * 1024
+}
+
+/// The child of `pid` if that is unshare(1), which ends a moment after its child. Otherwise `pid`.
+fn behind_unshare(pid: u32) -> u32 {
+    let status = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    if !status(pid).starts_with("Name:\tunshare\n") {
+        return pid;
+    }
+    processes().into_iter().find(|other| status(*other).contains(&format!("\nPPid:\t{pid}\n"))).unwrap()
 }
 
 /// The letter that /proc shows for a process (`R`, `S`, `D`, `Z` …); `None` if there is no such process.
