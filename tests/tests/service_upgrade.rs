@@ -121,6 +121,12 @@ fn released_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     cluster.await_owner("app", 1);
     await_start(1);
     cluster.mount(0, OPTIONS);
+    // A node of 678aa35 refuses a move to a member whose name it has not read yet.
+    until("the old nodes know the new one", PATIENCE, || {
+        [1, 2]
+            .iter()
+            .all(|node| run(&old, ["status".as_ref(), cluster.dir(*node).as_os_str()]).stdout.contains("node0 "))
+    });
     // Each release changes the definitions, also through a daemon of the other one.
     service(new, "set", &cluster.dir(0), &["app", "--check", "true"]).ok();
     for (program, through, target) in [(&*old, 2, 0), (new, 1, 2), (&*old, 0, 1)] {
