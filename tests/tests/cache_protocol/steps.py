@@ -326,24 +326,31 @@ def zeroes_after_truncation(local, peer):
 
 
 def failed_write(local, peer):
-    """The write covers a hole and a dirty page. It fails on a full volume, so the kernel rereads both pages."""
+    """A write covers a hole and a dirty page. It fails on a full volume, so the kernel rereads both pages."""
+    # In any one round, a block may still be free, or the page may be written back before the write fails.
+    ends = range(2 * PAGE, 41 * PAGE, 2 * PAGE)
     with open(f"{peer}/sparse", "wb") as file:
-        file.seek(PAGE)
-        file.write(b"o" * PAGE)
+        for end in ends:
+            file.seek(end - PAGE)
+            file.write(b"o" * PAGE)
     filler = os.open(f"{local}/filler", os.O_WRONLY | os.O_CREAT)
     for length in (1 << 20, PAGE):
         with contextlib.suppress(OSError):
             while True:
                 os.posix_fallocate(filler, os.fstat(filler).st_size, length)
     fd, memory = mapped(f"{local}/sparse", os.O_RDWR)
-    memory[-4:] = b"data"
-    with contextlib.suppress(OSError):
-        os.pwrite(fd, b"w" * (PAGE + 1), 0)
-        sys.exit("the volume is not full")
-    is_read = os.pread(fd, 4, 2 * PAGE - 4) == b"data"
+    kept = []
+    for end in ends:
+        memory[end - 4 : end] = b"data"
+        try:
+            os.pwrite(fd, b"w" * (PAGE + 1), end - 2 * PAGE)
+        except OSError:
+            kept.append(os.pread(fd, 4, end - 4) == b"data")
+    assert kept, "the volume is not full"
     memory.flush()
     os.ftruncate(filler, 0)
-    return is_read and read(f"{peer}/sparse")[-4:] == b"data"
+    content = read(f"{peer}/sparse")
+    return all(kept) and all(content[end - 4 : end] == b"data" for end in ends)
 
 
 def main():
