@@ -17,10 +17,11 @@ pub fn in_a_copy_of_the_system(scratch: &Scratch, script: &str) -> Outcome {
         mkdir -p "$here"/{sbin,local,mnt,prefix}
         mount --make-rprivate /
         for pair in /usr/sbin:sbin /usr/local:local; do
-            # A folder of links to everything that is there now.
+            # A folder of links to everything that is there now, except an installed lunfs.
             from=${pair%%:*} to=$here/${pair##*:}
             mkdir "$to.below"; mount --bind "$from" "$to.below"
             for file in "$to.below"/*; do ln -s "$file" "$to/$(basename "$file")"; done
+            rm -f "$to"/*lunfs
             mount --bind "$to" "$from"
         done
         cd "$here"
