@@ -1,71 +1,81 @@
-//! The hold policy of contended glocks. Nodes that change one file or directory concurrently would pay a demotion for
-//! each operation. Two rules prevent that, both based on what the node did the last time that it held the glock:
+//! The hold policy of contended glocks. Nodes that use one file or directory concurrently would pay a demotion for each
+//! operation, so they take turns. The rule: **a node keeps a glock until its turn is over or its work pauses, if it has
+//! the credit to wait for that pause.**
 //!
-//! * **Minimum hold time.** A demotion is deferred while the node keeps making changes, if its request finds a change in
-//!   progress or the last demotion made an operation wait. Neither happens to nodes that take turns, which would gain
-//!   nothing from a deferral.
-//! * **Early upgrade.** If the node read and then made a change, as a lookup precedes a create, its next read requests
-//!   the glock exclusively. A shared grant would go back to the peer before the change.
+//! * *Work* is an operation that needs the glock exclusively, or a read of data that the turn has not read yet. A
+//!   program that polls for a peer's change does none.
+//! * A deferral costs *credit*, and work during it restores all credit. A demotion that collides with a local operation
+//!   earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never wait.
 //!
-//! A program that polls for the peer's change looks busy too, and both rules would slow it. They therefore back off
-//! when they have not paid.
+//! A turn begins with a request for the mode that the previous turns ended up needing.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::Glocks;
 use super::service::{Kind, Mode, Name};
+use super::{GlockGuard, Glocks};
 
 /// The glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
 const HISTORIES_MAX: usize = 1024;
-/// The hold ends once it has lasted as long as this many demotions, and has served [`USES_MIN`] operations.
-const COST_FACTOR: u32 = 8;
-const USES_MIN: u32 = 128;
-/// The longest hold, counted from the grant.
-const HOLD_MAX: Duration = Duration::from_millis(250);
-/// A glock is idle if it has had no change for as long as a demotion takes, within these bounds.
-const IDLE_MIN: Duration = Duration::from_millis(1);
-const IDLE_MAX: Duration = Duration::from_millis(25);
-/// A change counts as the sequel of a read if it follows the shared grant within this time.
-const UPGRADE_WITHIN: Duration = Duration::from_millis(250);
-/// Early upgrades end this long after the node's last change, because they invalidate the peers' caches.
-const UPGRADES_FOR: Duration = Duration::from_secs(2);
-/// After `n` misses in a row, neither rule applies to the next `2ⁿ⁻¹ - 1` demotions. The largest `n`.
-const MISSES_MAX: u32 = 7;
+/// The offsets that a turn remembers. Reads of further ones all count as work.
+const OFFSETS_MAX: usize = 64;
+/// A turn lasts as long as this many demotions, within the bounds below. A pause is this fraction of a turn.
+const TURN_FACTOR: u32 = 16;
+const TURN_MIN: Duration = Duration::from_millis(16);
+const TURN_MAX: Duration = Duration::from_millis(250);
+/// The price of a deferral, in collisions.
+const DEFERRAL: u32 = 64;
+const CREDIT_MAX: u32 = 3 * DEFERRAL;
+/// A glock is contended while it changes hands within this time.
+const CONTENDED_FOR: Duration = Duration::from_secs(1);
+/// After this many turns have read and then made a change, the next read requests the glock exclusively.
+const UPGRADES_MIN: u32 = 2;
 
-/// The demotions from exclusive mode of one glock.
-#[derive(Debug, Clone, Copy, Default)]
-struct Demotions {
-    /// Moving average of the time that one takes.
-    cost: Duration,
-    /// The last one made a local operation wait.
-    was_disruptive: bool,
+/// The time from a grant to its demotion.
+#[derive(Debug)]
+struct Turn {
+    began: Duration,
+    /// For a shared grant, how long the node waited for it. A reader's demotion costs little, so it takes as long a
+    /// turn as the writer did.
+    waited: Duration,
+    offsets: HashSet<u64>,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 struct History {
-    demotions: Demotions,
-    /// The last grant since the last demotion from exclusive mode.
-    grant: Option<(Mode, Duration)>,
-    /// When a change last followed a read. Each demotion after further changes renews it.
-    upgraded_at: Option<Duration>,
+    /// Moving average of the time that a demotion from exclusive mode takes.
+    cost: Duration,
+    /// `None` before the first collision, which earns all credit.
+    credit: Option<u32>,
+    turn: Option<Turn>,
+    /// An operation was using the glock when the pending demote request arrived.
+    was_in_use: bool,
+    /// A read has asked for the glock, or glimpsed it, since the last demotion from exclusive mode.
+    has_read: bool,
+    /// The turns that have read and then made a change, since an exclusive grant last went unused.
+    upgrades: u32,
+    /// The last demotion from exclusive mode.
+    demoted_at: Duration,
     /// When a peer first glimpsed the latest change.
     glimpsed_at: Duration,
-    /// Deferrals that served at most one change, and early upgrades that served none.
-    misses: u32,
-    skips: u32,
 }
 
 impl History {
-    fn upgrades_early(&self, now: Duration) -> bool {
-        self.skips == 0 && self.upgraded_at.is_some_and(|at| now.saturating_sub(at) < UPGRADES_FOR)
+    fn turn_length(&self) -> Duration {
+        let waited = self.turn.as_ref().map_or(Duration::ZERO, |turn| turn.waited);
+        self.cost.saturating_mul(TURN_FACTOR).max(waited).clamp(TURN_MIN, TURN_MAX)
     }
 
-    fn judge(&mut self, has_paid: bool) {
-        self.misses = if has_paid { 0 } else { (self.misses + 1).min(MISSES_MAX) };
-        self.skips = (1_u32 << self.misses >> 1).saturating_sub(1);
+    fn has_credit(&self) -> bool {
+        self.credit >= Some(DEFERRAL)
+    }
+
+    /// Records a read without the glock, and returns whether a change is likely to follow it.
+    fn read_precedes_change(&mut self, now: Duration) -> bool {
+        self.has_read = true;
+        self.upgrades >= UPGRADES_MIN && now.saturating_sub(self.demoted_at) < CONTENDED_FOR
     }
 }
 
@@ -85,113 +95,143 @@ impl Holds {
         self.0.lock().by_name.get_mut(&name).map(change)
     }
 
-    /// The mode to request for an operation that needs `needed`, while the node holds `held`.
-    pub(super) fn mode_to_request(&self, name: Name, (held, needed): (Mode, Mode), now: Duration) -> Mode {
-        let upgrades_early = self.update(name, |history| {
-            if let (Mode::Exclusive, Some((Mode::Shared, at))) = (needed, history.grant) {
-                history.upgraded_at = (now.saturating_sub(at) < UPGRADE_WITHIN).then_some(now);
-            }
-            history.upgrades_early(now) && name.kind == Kind::Inode && held == Mode::Unlocked
-        });
-        if upgrades_early == Some(true) { Mode::Exclusive } else { needed }
+    /// The mode to request for an operation that needs `needed`.
+    pub(super) fn mode_to_request(&self, name: Name, needed: Mode, now: Duration) -> Mode {
+        let is_read = needed == Mode::Shared && name.kind == Kind::Inode;
+        if is_read && !self.prefers_glimpse(name, now) { Mode::Exclusive } else { needed }
     }
 
-    pub(super) fn granted(&self, name: Name, mode: Mode, now: Duration) {
-        self.update(name, |history| history.grant = Some((mode, now)));
+    /// Begins a turn. Returns false if no peer has requested the glock before.
+    pub(super) fn granted(&self, name: Name, mode: Mode, requested_at: Duration, now: Duration) -> bool {
+        let waited = if mode == Mode::Shared { now.saturating_sub(requested_at) } else { Duration::ZERO };
+        self.update(name, |history| history.turn = Some(Turn { began: now, waited, offsets: HashSet::new() })).is_some()
     }
 
-    /// Whether to glimpse `name` instead of requesting it. A glimpse counts as a shared grant.
+    /// Whether to glimpse `name` instead of requesting it.
     pub(super) fn prefers_glimpse(&self, name: Name, now: Duration) -> bool {
-        let prefers = self.update(name, |history| {
-            history.grant = Some((Mode::Shared, now));
-            !history.upgrades_early(now)
-        });
-        prefers.unwrap_or(true)
+        self.update(name, |history| history.read_precedes_change(now)) != Some(true)
     }
 
     pub(super) fn glimpsed(&self, name: Name, now: Duration) {
         self.update(name, |history| history.glimpsed_at = now);
     }
 
-    /// Whether the glock is still too busy to demote, although nothing has changed since the last glimpse.
+    /// Whether the work has not paused yet, although nothing has changed since the last glimpse.
     pub(super) fn expects_change(&self, name: Name, now: Duration) -> bool {
-        let is_busy = |History { demotions, glimpsed_at, .. }: &mut History| {
-            demotions.was_disruptive && now.saturating_sub(*glimpsed_at) < demotions.cost.clamp(IDLE_MIN, IDLE_MAX)
+        let is_busy = |history: &mut History| {
+            history.has_credit() && now.saturating_sub(history.glimpsed_at) < history.turn_length() / TURN_FACTOR
         };
         self.update(name, is_busy).unwrap_or(false)
     }
 
-    /// Records a demote request. Returns the earlier demotions, or `None` for the first request and during a back-off.
-    fn requested(&self, name: Name) -> Option<Demotions> {
+    /// Records a demote request. Returns whether the node has the credit to defer it.
+    fn requested(&self, name: Name, is_in_use: bool) -> bool {
         let Histories { by_name, latest_cost } = &mut *self.0.lock();
         if by_name.len() >= HISTORIES_MAX && !by_name.contains_key(&name) {
             by_name.clear();
         }
-        let is_known = by_name.contains_key(&name);
-        let History { demotions: own, skips, .. } = *by_name.entry(name).or_default();
+        let history = by_name.entry(name).or_default();
         // The rename glock covers no data, but directories change hands with it.
-        let cost = if name == Name::RENAME || own.cost.is_zero() { *latest_cost } else { own.cost };
-        (is_known && skips == 0).then_some(Demotions { cost, ..own })
+        if name == Name::RENAME {
+            history.cost = *latest_cost;
+        }
+        history.was_in_use = is_in_use;
+        history.has_credit()
+    }
+}
+
+impl GlockGuard<'_> {
+    /// This holder is about to read file data at `offset`.
+    pub(crate) fn note_read(&mut self, offset: u64) {
+        if self.is_working || !self.glock.state.lock().has_turn {
+            return;
+        }
+        let is_new = self.glocks.holds.update(self.name(), |history| {
+            let offsets = &mut history.turn.as_mut()?.offsets;
+            Some(if offsets.len() < OFFSETS_MAX { offsets.insert(offset) } else { !offsets.contains(&offset) })
+        });
+        if is_new.flatten() == Some(true) {
+            self.is_working = true;
+            self.glock.state.lock().begin_work();
+        }
     }
 
-    /// Records a demotion from exclusive mode: its cost, and whether it was disruptive. `None`: the glock was upgraded
-    /// early, and no change followed.
-    pub(super) fn demoted(&self, name: Name, outcome: Option<(Duration, bool)>, now: Duration) {
-        let Histories { by_name, latest_cost } = &mut *self.0.lock();
-        let Some(history) = by_name.get_mut(&name) else { return };
-        history.grant = None;
-        history.upgraded_at = (outcome.is_some() && history.upgrades_early(now)).then_some(now);
-        history.skips = history.skips.saturating_sub(1);
-        match outcome {
-            None => history.judge(false),
-            Some(_) if name == Name::RENAME => {}
-            Some((cost, was_disruptive)) => {
-                let average = history.demotions.cost;
-                let cost = if average.is_zero() { cost } else { (average * 3 + cost) / 4 };
-                history.demotions = Demotions { cost, was_disruptive };
-                *latest_cost = cost;
-            }
+    /// Ends the turn, after a demotion that has taken `cost`.
+    pub(crate) fn end_turn(&self, cost: Duration) {
+        let (was_exclusive, was_needed, has_waiters) = {
+            let state = self.glock.state.lock();
+            (state.granted == Mode::Exclusive, !state.is_upgraded_early, !state.waiting.is_empty())
+        };
+        let now = self.glocks.contention().now();
+        let Histories { by_name, latest_cost } = &mut *self.glocks.holds.0.lock();
+        let Some(history) = by_name.get_mut(&self.name()) else { return };
+        history.turn = None;
+        if has_waiters || history.was_in_use {
+            history.credit = Some(history.credit.map_or(CREDIT_MAX, |credit| CREDIT_MAX.min(credit + 1)));
+        }
+        if !was_exclusive || self.name() == Name::RENAME {
+            return;
+        }
+        let has_upgraded = std::mem::take(&mut history.has_read) && was_needed;
+        history.upgrades = if was_needed { history.upgrades.saturating_add(has_upgraded.into()) } else { 0 };
+        history.demoted_at = now;
+        if was_needed {
+            history.cost = if history.cost.is_zero() { cost } else { (history.cost * 3 + cost) / 4 };
+            *latest_cost = history.cost;
         }
     }
 }
 
+/// The use of a glock at one moment.
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    works_begun: u32,
+    is_working: bool,
+    has_holders: bool,
+}
+
 impl Glocks {
+    fn usage(&self, name: Name) -> Usage {
+        self.table.lock().glocks.get(&name).map_or_else(Usage::default, |glock| {
+            let state = glock.state.lock();
+            let has_holders = !state.admits(Mode::Exclusive);
+            Usage { works_begun: state.works_begun, is_working: state.working > 0, has_holders }
+        })
+    }
+
     /// Returns when it is time to serve a peer's request for `name`. `sleep` waits for the given time.
     pub(crate) async fn defer_demotion<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
-        let Some(Demotions { cost, was_disruptive }) = self.holds.requested(name) else { return };
-        // The request can overtake the operation that has just been granted the glock.
-        let activity = || {
-            let glock = self.table.lock().glocks.get(&name).cloned()?;
-            let state = glock.state.lock();
-            (state.granted == Mode::Exclusive || state.exclusive || state.is_upgraded_early)
-                .then_some((state.uses, state.exclusive))
-        };
-        let is_worthwhile = |(_, is_in_use): &(u32, bool)| was_disruptive || *is_in_use;
-        let Some((mut before, mut was_in_use)) = activity().filter(is_worthwhile) else { return };
-        let idle = cost.clamp(IDLE_MIN, IDLE_MAX);
-        let since_grant = || {
-            let grant = self.holds.update(name, |history| history.grant).flatten();
-            let exclusive = grant.filter(|(mode, _)| *mode == Mode::Exclusive);
-            exclusive.map_or(Duration::ZERO, |(_, at)| self.contention().now().saturating_sub(at))
-        };
-        let (mut waited, mut changes) = (Duration::ZERO, 0_u32);
-        loop {
+        let first = self.usage(name);
+        if !self.holds.requested(name, first.has_holders) {
+            return;
+        }
+        let (mut last, mut slept) = (first, Duration::ZERO);
+        while let Some(pause) = self.next_pause(name, slept, last.has_holders) {
+            sleep(pause).await;
+            slept += pause;
+            let before = std::mem::replace(&mut last, self.usage(name));
+            if last.works_begun == before.works_begun && !before.is_working {
+                break;
+            }
+        }
+        // One read and one change are what a program does that waits for its peer afterwards.
+        let has_paid = last.works_begun.wrapping_sub(first.works_begun) > 2;
+        if !slept.is_zero() {
+            let settle = |credit: u32| if has_paid { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
+            self.holds.update(name, |history| history.credit = history.credit.map(settle));
+        }
+    }
+
+    /// How long to wait for further work, or `None` if the turn is over.
+    fn next_pause(&self, name: Name, slept: Duration, has_holders: bool) -> Option<Duration> {
+        let now = self.contention().now();
+        self.holds.update(name, |history| {
+            // The request can overtake the operation that has just been granted the glock.
+            let began = history.turn.as_ref().map(|turn| turn.began).or(has_holders.then_some(now))?;
             // A host need not have a monotonic clock.
-            let held = since_grant().max(waited);
-            if held >= HOLD_MAX || (held >= cost.saturating_mul(COST_FACTOR) && before >= USES_MIN) {
-                break;
-            }
-            sleep(idle).await;
-            let Some((uses, is_in_use)) = activity() else { return };
-            (waited, changes) = (waited + idle, changes.saturating_add(uses.saturating_sub(before)));
-            if uses == before && !was_in_use {
-                break;
-            }
-            (before, was_in_use) = (uses, is_in_use);
-        }
-        if !waited.is_zero() {
-            self.holds.update(name, |history| history.judge(changes > 1));
-        }
+            let (held, length) = (now.saturating_sub(began).max(slept), history.turn_length());
+            (held < length).then_some(length / TURN_FACTOR)
+        })?
     }
 
     /// Another node wants a lock: returns when it is time to give it back. That is at once, unless this node has come back for it before and
@@ -245,147 +285,126 @@ mod tests {
         Glocks::new(Arc::new(Granting), Arc::default())
     }
 
-    /// The time for which a demotion is deferred while each of the first `busy` sleeps sees `rate` operations.
-    async fn deferral(glocks: &Glocks, name: Name, busy: u32, rate: u32) -> Duration {
-        drop(glocks.lock(name, Mode::Exclusive).await.unwrap());
-        glocks.table.lock().glocks[&name].state.lock().uses = 0;
-        let (sleeps, slept) = (Cell::new(0), Cell::new(Duration::ZERO));
-        let (sleeps, slept) = (&sleeps, &slept);
-        let sleep = |duration| async move {
-            sleeps.set(sleeps.get() + 1);
-            slept.set(slept.get() + duration);
-            for _ in 0..if sleeps.get() <= busy { rate } else { 0 } {
-                drop(glocks.lock(name, Mode::Exclusive).await.unwrap());
-            }
-        };
-        glocks.defer_demotion(name, sleep).await;
-        slept.get()
-    }
-
-    async fn contended(cost: Duration) -> Glocks {
-        let glocks = glocks();
-        assert_eq!(deferral(&glocks, NAME, u32::MAX, 1).await, Duration::ZERO, "the first request is not deferred");
-        glocks.holds.demoted(NAME, Some((cost, true)), Duration::ZERO);
-        glocks
-    }
-
-    /// Gives the glock to a peer. With `is_disruptive`, a read waits meanwhile and gives up.
-    async fn demote(glocks: &Glocks, is_disruptive: bool) {
-        glocks.holds.requested(NAME);
-        let guard = glocks.reserve(NAME).await.unwrap();
-        let mut read = Box::pin(glocks.lock(NAME, Mode::Shared));
-        assert!(!is_disruptive || poll!(&mut read).is_pending());
-        guard.demote(Mode::Unlocked, MS);
+    /// Gives the glock to a peer. If it `collides`, a read waits meanwhile and gives up.
+    async fn demote(glocks: &Glocks, name: Name, cost: Duration, collides: bool) {
+        glocks.holds.requested(name, false);
+        let guard = glocks.reserve(name).await.unwrap();
+        let mut read = Box::pin(glocks.lock(name, Mode::Shared));
+        assert!(!collides || poll!(&mut read).is_pending());
+        guard.demote(Mode::Unlocked, cost);
     }
 
     async fn granted_for(glocks: &Glocks, mode: Mode) -> Mode {
         glocks.lock(NAME, mode).await.unwrap().granted()
     }
 
-    #[tokio::test]
-    async fn hold_time_follows_the_cost_of_a_demotion() {
-        for (cost, hold) in [(MS, 8 * MS), (5 * MS, 40 * MS), (1000 * MS, HOLD_MAX)] {
-            assert_eq!(deferral(&contended(cost).await, NAME, u32::MAX, 100).await, hold);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_rename_in_progress_keeps_the_rename_glock_for_as_long_as_a_directory_takes_to_demote() {
-        let glocks = contended(5 * MS).await;
-        glocks.holds.requested(Name::RENAME);
-        assert_eq!(deferral(&glocks, Name::RENAME, u32::MAX, 1).await, Duration::ZERO);
-        let (rename, slept) = (Cell::new(glocks.lock(Name::RENAME, Mode::Exclusive).await.ok()), Cell::default());
-        let (rename, slept): (_, &Cell<Duration>) = (&rename, &slept);
-        let sleep = |duration| async move {
-            drop(rename.take());
-            slept.set(slept.get() + duration);
-        };
-        glocks.defer_demotion(Name::RENAME, sleep).await;
-        assert_eq!(slept.get(), 10 * MS, "one interval for the rename to end, and one for the next to begin");
-    }
-
-    #[tokio::test]
-    async fn hold_ends_when_idle_and_is_longer_for_slow_operations() {
-        let glocks = contended(MS).await;
-        assert_eq!(deferral(&glocks, NAME, 3, 100).await, 4 * MS);
-        assert_eq!(deferral(&glocks, NAME, u32::MAX, 1).await, USES_MIN * MS);
-    }
-
-    #[tokio::test]
-    async fn a_demotion_is_deferred_only_if_the_previous_one_made_an_operation_wait() {
+    async fn contended(cost: Duration) -> Glocks {
         let glocks = glocks();
         granted_for(&glocks, Mode::Exclusive).await;
-        for is_disruptive in [false, false, true, true, false] {
-            demote(&glocks, is_disruptive).await;
-            assert_eq!(deferral(&glocks, NAME, 1, 2).await.is_zero(), !is_disruptive);
+        demote(&glocks, NAME, cost, true).await;
+        glocks
+    }
+
+    /// The time for which a demotion is deferred. `step` runs before the request and in each sleep, with its number.
+    async fn deferral(glocks: &Glocks, name: Name, step: impl AsyncFn(u64)) -> Duration {
+        let (sleeps, slept, step) = (&Cell::new(0), &Cell::new(Duration::ZERO), &step);
+        step(0).await;
+        let sleep = |duration| async move {
+            sleeps.set(sleeps.get() + 1);
+            slept.set(slept.get() + duration);
+            step(sleeps.get()).await;
+        };
+        glocks.defer_demotion(name, sleep).await;
+        slept.get()
+    }
+
+    async fn deferral_for_changes(glocks: &Glocks, name: Name, changes: u64) -> Duration {
+        let change = async |step| {
+            if step <= changes {
+                drop(glocks.lock(name, Mode::Exclusive).await.unwrap());
+            }
+        };
+        deferral(glocks, name, change).await
+    }
+
+    #[tokio::test]
+    async fn a_turn_follows_the_cost_of_a_demotion_and_ends_at_a_pause() {
+        for (cost, turn) in [(MS / 10, TURN_MIN), (5 * MS, 80 * MS), (1000 * MS, TURN_MAX)] {
+            let glocks = contended(cost).await;
+            assert_eq!(deferral_for_changes(&glocks, NAME, u64::MAX).await, turn);
+            assert_eq!(deferral_for_changes(&glocks, NAME, 3).await, turn / 4);
+            demote(&glocks, Name::RENAME, Duration::ZERO, true).await;
+            assert_eq!(deferral_for_changes(&glocks, Name::RENAME, u64::MAX).await, turn);
         }
     }
 
     #[tokio::test]
-    async fn deferrals_that_serve_one_change_back_off_and_a_useful_one_resets() {
+    async fn a_reader_of_new_data_holds_for_as_long_as_it_waited_and_a_poller_does_not() {
+        for (offsets, expected) in [(u64::MAX, 160 * MS), (1, 10 * MS), (2, 20 * MS)] {
+            let glocks = contended(MS).await;
+            granted_for(&glocks, Mode::Shared).await;
+            glocks.holds.granted(NAME, Mode::Shared, Duration::ZERO, 160 * MS);
+            let read = async |step| glocks.lock(NAME, Mode::Shared).await.unwrap().note_read(step % offsets);
+            assert_eq!(deferral(&glocks, NAME, read).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn nodes_that_never_collide_never_wait() {
+        let glocks = glocks();
+        for _ in 0..250 {
+            assert_eq!(deferral_for_changes(&glocks, NAME, 0).await, Duration::ZERO);
+            demote(&glocks, NAME, MS, false).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn useless_deferrals_use_up_the_credit_and_a_useful_one_restores_it() {
         let glocks = contended(MS).await;
         let is_deferred = async |changes| {
-            let deferred = deferral(&glocks, NAME, 1, changes).await;
-            demote(&glocks, true).await;
+            let deferred = deferral_for_changes(&glocks, NAME, changes).await;
+            demote(&glocks, NAME, MS, true).await;
             !deferred.is_zero()
         };
         let mut tried = 0;
         for _ in 0..250 {
             tried += u32::from(is_deferred(1).await);
         }
-        assert!((7..=12).contains(&tried), "{tried}");
-        while !is_deferred(2).await {}
-        assert!(is_deferred(2).await);
+        assert_eq!(tried, 6);
+        while !is_deferred(3).await {}
+        assert!(is_deferred(3).await);
     }
 
     #[tokio::test]
     async fn reads_upgrade_early_while_changes_follow_them() {
-        let glocks = glocks();
-        granted_for(&glocks, Mode::Exclusive).await;
-        demote(&glocks, false).await;
-        assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Shared);
-        for _ in 0..2 {
+        let glocks = contended(MS).await;
+        for expected in [Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Exclusive] {
+            assert_eq!(granted_for(&glocks, Mode::Shared).await, expected);
+            assert!(!glocks.has_for_changes(NAME));
             granted_for(&glocks, Mode::Exclusive).await;
             assert!(glocks.has_for_changes(NAME));
-            demote(&glocks, false).await;
-            assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Exclusive);
-            assert!(!glocks.has_for_changes(NAME));
+            demote(&glocks, NAME, MS, false).await;
         }
-        demote(&glocks, false).await;
+        assert_eq!(glocks.holds.mode_to_request(NAME, Mode::Shared, CONTENDED_FOR), Mode::Shared, "after a pause");
+        assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Exclusive);
+        demote(&glocks, NAME, MS, false).await;
         assert_eq!(granted_for(&glocks, Mode::Shared).await, Mode::Shared, "no change followed the last read");
     }
 
     #[tokio::test]
     async fn a_glimpse_that_a_change_follows_is_replaced_by_an_early_upgrade() {
-        let glocks = glocks();
+        let glocks = contended(MS).await;
         for expected in [true, true, false] {
             assert_eq!(glocks.holds.prefers_glimpse(NAME, Duration::ZERO), expected);
             granted_for(&glocks, Mode::Exclusive).await;
-            demote(&glocks, false).await;
-        }
-    }
-
-    #[test]
-    fn a_late_change_starts_no_early_upgrades_and_a_pause_ends_them() {
-        let holds = Holds::default();
-        let request = |needed, now| holds.mode_to_request(NAME, (Mode::Unlocked, needed), now);
-        holds.requested(NAME);
-        for (change, read, expected) in [
-            (UPGRADE_WITHIN, UPGRADE_WITHIN, Mode::Shared),
-            (MS, UPGRADES_FOR, Mode::Exclusive),
-            (MS, UPGRADES_FOR + MS, Mode::Shared),
-        ] {
-            holds.granted(NAME, Mode::Shared, Duration::ZERO);
-            request(Mode::Exclusive, change);
-            holds.demoted(NAME, Some((MS, false)), change);
-            assert_eq!(request(Mode::Shared, read), expected);
+            demote(&glocks, NAME, MS, false).await;
         }
     }
 
     #[test]
     fn histories_are_bounded() {
         let holds = Holds::default();
-        (0..10_000).for_each(|number| _ = holds.requested(Name::rgrp(number)));
+        (0..10_000).for_each(|number| _ = holds.requested(Name::rgrp(number), false));
         assert!(holds.0.lock().by_name.len() <= HISTORIES_MAX);
     }
 }

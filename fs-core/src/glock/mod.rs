@@ -196,7 +196,7 @@ impl Glocks {
             self.put(&glock);
             return Ok(None);
         }
-        self.granted(GlockGuard { glocks: self, glock, mode }, grant, waits).await
+        self.granted(GlockGuard { glocks: self, glock, mode, is_working: false }, grant, waits).await
     }
 
     /// The node holds the glock exclusively; its own operations share it, and exclude each other by finer means.
@@ -269,7 +269,7 @@ impl Glocks {
         wait: Option<oneshot::Receiver<()>>,
     ) -> Result<GlockGuard<'_>, FsError> {
         match wait {
-            None => Ok(GlockGuard { glocks: self, glock, mode }),
+            None => Ok(GlockGuard { glocks: self, glock, mode, is_working: false }),
             Some(wait) => {
                 interrupt::unless_interrupted(Waiter { glocks: self, glock, mode, done: false, wait }.admitted()).await
             }
@@ -279,16 +279,20 @@ impl Glocks {
     /// The holder of `guard` gets the cluster's grant, unless the node has it already.
     async fn granted<'a>(
         &self,
-        guard: GlockGuard<'a>,
+        mut guard: GlockGuard<'a>,
         grant: Mode,
         waits: bool,
     ) -> Result<Option<GlockGuard<'a>>, FsError> {
-        let has_it = |guard: &GlockGuard<'_>| {
+        let has_it = |guard: &mut GlockGuard<'_>| {
             let mut state = guard.glock.state.lock();
             state.is_upgraded_early &= grant != Mode::Exclusive;
+            if grant == Mode::Exclusive && state.granted == grant {
+                guard.is_working = true;
+                state.begin_work();
+            }
             state.granted.covers(grant)
         };
-        if has_it(&guard) {
+        if has_it(&mut guard) {
             return Ok(Some(guard));
         }
         let glock = Arc::clone(&guard.glock);
@@ -299,12 +303,13 @@ impl Glocks {
             let Ok(turn) = glock.asking.try_lock() else { return Ok(None) };
             turn
         };
-        if has_it(&guard) {
+        if has_it(&mut guard) {
             return Ok(Some(guard));
         }
         let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name()));
+        let requested_at = if self.is_shared { self.contention().now() } else { Duration::ZERO };
         let mode = match &wait {
-            Some(_) => self.holds.mode_to_request(glock.name, (guard.granted(), grant), self.contention().now()),
+            Some(_) => self.holds.mode_to_request(glock.name, grant, requested_at),
             None => grant,
         };
         glock.state.lock().is_upgraded_early = mode != grant;
@@ -317,14 +322,15 @@ impl Glocks {
             return Ok(None);
         }
         state.granted = mode;
-        state.uses = 0;
         if answer == Grant::Anew {
             state.since = self.ages.next();
         }
-        drop(state);
-        if self.is_shared {
-            self.holds.granted(glock.name, mode, self.contention().now());
+        state.has_turn = self.is_shared && self.holds.granted(glock.name, mode, requested_at, self.contention().now());
+        if grant == Mode::Exclusive {
+            guard.is_working = true;
+            state.begin_work();
         }
+        drop(state);
         Ok(Some(guard))
     }
 
@@ -344,7 +350,7 @@ impl Glocks {
         let mut table = self.table.lock();
         table.retained.remove(name);
         let glock = table.glocks.entry(name).or_insert_with(|| {
-            Arc::new(Glock { name, asking: tokio::sync::Mutex::default(), state: Mutex::new(State::of(name)) })
+            Arc::new(Glock { name, asking: tokio::sync::Mutex::default(), state: Mutex::new(State::unlocked()) })
         });
         glock.state.lock().users += 1;
         Arc::clone(glock)
@@ -432,7 +438,7 @@ impl<'a> Waiter<'a> {
         let _ = (&mut self.wait).await;
         let glock = Arc::clone(&self.glock);
         self.done = true;
-        GlockGuard { glocks: self.glocks, glock, mode: self.mode }
+        GlockGuard { glocks: self.glocks, glock, mode: self.mode, is_working: false }
     }
 }
 
@@ -461,6 +467,8 @@ pub struct GlockGuard<'a> {
     glocks: &'a Glocks,
     glock: Arc<Glock>,
     mode: Mode,
+    /// It is counted in [`State::working`].
+    is_working: bool,
 }
 
 impl GlockGuard<'_> {
@@ -478,9 +486,7 @@ impl GlockGuard<'_> {
 
     /// This holder has changed what the glock covers, although it shares the glock with other local holders.
     pub(crate) fn count_change(&self) {
-        let mut state = self.glock.state.lock();
-        state.uses = state.uses.saturating_add(1);
-        state.is_told = false;
+        self.glock.state.lock().is_told = false;
     }
 
     /// What it covers is an inode that has just been made.
@@ -490,13 +496,7 @@ impl GlockGuard<'_> {
 
     /// [`GlockGuard::give_back`] at the end of a demotion that has taken `cost`.
     pub(crate) fn demote(self, keep: Mode, cost: Duration) {
-        let (granted, outcome) = {
-            let state = self.glock.state.lock();
-            (state.granted, (!state.is_upgraded_early).then_some((cost, !state.waiting.is_empty())))
-        };
-        if granted == Mode::Exclusive {
-            self.glocks.holds.demoted(self.name(), outcome, self.glocks.contention().now());
-        }
+        self.end_turn(cost);
         self.give_back(keep);
     }
 
@@ -505,7 +505,7 @@ impl GlockGuard<'_> {
         let before = {
             let mut state = self.glock.state.lock();
             state.is_new &= keep == Mode::Exclusive;
-            state.is_upgraded_early = false;
+            (state.is_upgraded_early, state.has_turn) = (false, false);
             std::mem::replace(&mut state.granted, keep)
         };
         if before != keep {
@@ -518,6 +518,7 @@ impl Drop for GlockGuard<'_> {
     fn drop(&mut self) {
         {
             let mut state = self.glock.state.lock();
+            state.working -= u32::from(self.is_working);
             state.leave(self.mode);
             state.admit_waiting();
         }

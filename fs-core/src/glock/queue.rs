@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use tokio::sync::oneshot;
 
-use super::service::{Kind, Mode, Name};
+use super::service::Mode;
 use crate::age::Age;
 
 pub(super) struct State {
@@ -20,10 +20,11 @@ pub(super) struct State {
     pub(super) is_upgraded_early: bool,
     pub(super) shared: usize,
     pub(super) exclusive: bool,
-    /// Operations share what the node has exclusively: see [`super::Glocks::lock_for_node`].
-    pub(super) is_for_node: bool,
-    /// Operations that have changed what it covers since the node has it. Who only looks may just wait for another node's change.
-    pub(super) uses: u32,
+    /// The hold policy has a record of the current grant.
+    pub(super) has_turn: bool,
+    /// The holders whose operation counts as work for the hold policy, and a wrapping count of all such operations.
+    pub(super) working: u32,
+    pub(super) works_begun: u32,
     pub(super) waiting: VecDeque<(Mode, oneshot::Sender<()>)>,
     /// Operations that have this object in their hands, holders and waiters; an unused one may leave the table.
     pub(super) users: usize,
@@ -33,7 +34,7 @@ pub(super) struct State {
 
 impl State {
     /// Of a glock that the node does not have.
-    pub(super) fn of(name: Name) -> Self {
+    pub(super) fn unlocked() -> Self {
         Self {
             granted: Mode::Unlocked,
             since: Age::START,
@@ -42,8 +43,9 @@ impl State {
             is_upgraded_early: false,
             shared: 0,
             exclusive: false,
-            is_for_node: name.kind == Kind::Rgrp,
-            uses: 0,
+            has_turn: false,
+            working: 0,
+            works_begun: 0,
             waiting: VecDeque::new(),
             users: 0,
             idle: false,
@@ -58,9 +60,6 @@ impl State {
     }
 
     pub(super) fn admit(&mut self, mode: Mode) {
-        if mode == Mode::Exclusive || self.is_for_node {
-            self.uses = self.uses.saturating_add(1);
-        }
         match mode {
             Mode::Exclusive => {
                 self.exclusive = true;
@@ -68,6 +67,11 @@ impl State {
             }
             _ => self.shared += 1,
         }
+    }
+
+    pub(super) const fn begin_work(&mut self) {
+        self.working += 1;
+        self.works_begun = self.works_begun.wrapping_add(1);
     }
 
     pub(super) fn leave(&mut self, mode: Mode) {

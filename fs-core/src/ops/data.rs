@@ -30,7 +30,9 @@ pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
 /// # Errors
 /// `IsDirectory`, `Invalid`; errors of reading.
 pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
-    let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+    let mut guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
+    guard.note_read(offset);
+    let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
@@ -51,8 +53,9 @@ pub async fn read_pages(
     changes: bool,
 ) -> Result<ReadData, FsError> {
     let name = Name::inode(ino);
-    let guard =
+    let mut guard =
         if changes { volume.glocks.lock_for_node(name).await? } else { volume.glocks.lock(name, Mode::Shared).await? };
+    guard.note_read(offset);
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     let data = content::read(volume, &dinode, offset, len).await?;

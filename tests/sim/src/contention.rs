@@ -38,6 +38,8 @@ pub enum Workload {
     Watch,
     /// In turns, each raises a counter in a file, which it polls for its turn.
     Polling,
+    /// The first overwrites scattered blocks with `O_DIRECT`, and the second reads the file from start to end.
+    Backup,
 }
 
 /// The result of a workload.
@@ -104,6 +106,14 @@ impl Node {
             }
             Workload::DisjointWrites => {
                 self.write(self.file, Some((machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES), block).await;
+            }
+            Workload::Backup if machine == 1 => {
+                self.fs.read(self.file, step % (2 * BLOCKS) * BLOCK_BYTES, BLOCK_BYTES as u32).await.unwrap();
+            }
+            Workload::Backup => {
+                let (offset, how) =
+                    (step * 37 % BLOCKS * BLOCK_BYTES, WriteFlags { direct: true, ..WriteFlags::default() });
+                self.fs.write(self.file, offset, block, how, Caller::default()).await.unwrap();
             }
             Workload::Watch if machine == 1 => _ = self.fs.getattr(self.file).await.unwrap(),
             Workload::Appends | Workload::Watch => self.write(self.file, None, vec![step as u8; 64]).await,

@@ -40,6 +40,11 @@ fn renames_between_two_directories_share_a_flush_among_5() {
     assert_flushes(Workload::Renames, 0.2);
 }
 
+#[test]
+fn a_copy_and_a_direct_writer_get_equal_turns() {
+    assert_flushes(Workload::Backup, 0.05);
+}
+
 /// A stat that took the glock would wait for the writer's minimum hold time.
 #[test]
 fn a_busy_file_is_watched_without_demotions() {
@@ -53,5 +58,6 @@ fn a_busy_file_is_watched_without_demotions() {
 fn polling_for_a_turn_is_about_as_fast_as_being_told() {
     let turns = |workload| contend(workload, 1000, 100).operations.iter().sum::<u64>();
     let (polling, told) = (turns(Workload::Polling), turns(Workload::Handoff));
+    println!("{polling} turns by polling, {told} by being told");
     assert!(polling * 4 > told * 3, "{polling} and {told} turns");
 }
