@@ -6,9 +6,9 @@ from pathlib import Path
 from . import cache, host
 
 PACKAGES = (
-    "acl", "apache2", "attr", "busybox", "curl", "dmsetup", "e2fsprogs", "fdisk", "fence-agents", "fuse3", "gfs2-utils",
-    "ipmitool", "iproute2", "kmod", "lvm2", "multipath-tools", "open-iscsi", "procps", "python3", "python3-lmdb",
-    "python3-requests", "sg3-utils", "sqlite3", "strace", "tgt", "udev",
+    "acl", "apache2", "attr", "busybox", "corosync", "curl", "dlm-controld", "dmsetup", "e2fsprogs", "fdisk",
+    "fence-agents", "fuse3", "gfs2-utils", "ipmitool", "iproute2", "kmod", "lvm2", "multipath-tools", "open-iscsi",
+    "procps", "python3", "python3-lmdb", "python3-requests", "sg3-utils", "sqlite3", "strace", "tgt", "udev",
 )
 OPTIONS = (
     "--variant=apt",
