@@ -242,8 +242,9 @@ fn read_requests<S: Service>(
         let Some(polling) = turn.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
         let slot = unused.take().or_else(|| tracker.map(|tracker| tracker.ledger.slot()));
         let read = || {
-            reading.iter().for_each(|reading| reading.is_ready());
-            channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()))
+            let received = channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()));
+            reading.iter().for_each(|reading| reading.has_read());
+            received
         };
         let is_ready = || {
             let is_readable = channel.is_readable();

@@ -1,14 +1,12 @@
 //! The threads that read requests. The kernel queues requests in order, but a thread may still hold an earlier request
-//! when another thread has started a later one.
+//! when another thread has started a later one. Only one thread reads at a time, so a thread that is still reading holds
+//! nothing earlier than a request that has arrived.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::thread::Pid;
-
-use super::super::state_of;
 
 /// How often a thread that holds a request is checked.
 const PAUSE: Duration = Duration::from_micros(50);
@@ -20,19 +18,19 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// Whether they can be waited for: what threads do has to be seen from here.
+    /// Whether /proc shows the system calls of threads. Older kernels need that for coherent mappings.
     pub(super) fn can_be_known() -> bool {
-        Reader::of_this_thread().look("syscall").is_some()
+        std::fs::read(format!("/proc/self/task/{}/syscall", rustix::thread::gettid())).is_ok()
     }
 
     /// The calling thread reads requests until the result is dropped.
     pub(super) fn reader(&self) -> Reading<'_> {
-        let reader = Arc::new(Reader::of_this_thread());
+        let reader = Arc::new(Reader { rounds: AtomicU64::new(0), is_paused: AtomicBool::new(true) });
         self.readers.lock().push(Arc::clone(&reader));
         Reading { all: self, reader }
     }
 
-    /// Returns when each request that a thread had read is known.
+    /// Returns when each request is known that precedes one that has arrived.
     pub(super) fn until_all_have_told(&self) {
         let readers = self.readers.lock().clone();
         readers.iter().for_each(|reader| reader.until_told());
@@ -42,10 +40,9 @@ impl Readers {
 /// A thread that reads requests.
 #[derive(Debug)]
 struct Reader {
-    thread: Pid,
-    /// How often it was ready for the next one.
+    /// The number of requests that it has read.
     rounds: AtomicU64,
-    /// It holds no request and is not reading one.
+    /// It holds no request, except perhaps the latest.
     is_paused: AtomicBool,
 }
 
@@ -56,13 +53,13 @@ pub(super) struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// Everything that it has read is known.
-    pub(super) fn is_ready(&self) {
+    /// It has read a request, and still has the turn to read.
+    pub(super) fn has_read(&self) {
         self.reader.rounds.fetch_add(1, Ordering::SeqCst);
         self.reader.is_paused.store(false, Ordering::SeqCst);
     }
 
-    /// The same, and the thread reads nothing before it calls [`Reading::is_ready`].
+    /// Everything that it has read is known.
     pub(super) fn pause(&self) {
         self.reader.is_paused.store(true, Ordering::SeqCst);
     }
@@ -70,33 +67,18 @@ impl Reading<'_> {
 
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
-        self.is_ready();
+        self.pause();
         self.all.readers.lock().retain(|reader| !Arc::ptr_eq(reader, &self.reader));
     }
 }
 
 impl Reader {
-    fn of_this_thread() -> Self {
-        Self { thread: rustix::thread::gettid(), rounds: AtomicU64::new(0), is_paused: AtomicBool::new(false) }
-    }
-
     fn until_told(&self) {
         let rounds = self.rounds.load(Ordering::SeqCst);
         let has_told = || self.is_paused.load(Ordering::SeqCst) || self.rounds.load(Ordering::SeqCst) != rounds;
-        while !has_told() && !self.waits_for_requests() {
+        while !has_told() {
             std::thread::sleep(PAUSE);
         }
-    }
-
-    /// In this order: who slept elsewhere, with a request in its hands, has told it before it reads again.
-    fn waits_for_requests(&self) -> bool {
-        let sleeps = |stat: String| state_of(&stat) == Some('S');
-        let reads = |call: String| call.split(' ').next() == Some(&libc::SYS_readv.to_string());
-        self.look("stat").is_some_and(sleeps) && self.look("syscall").is_some_and(reads)
-    }
-
-    fn look(&self, file: &str) -> Option<String> {
-        std::fs::read_to_string(format!("/proc/self/task/{}/{file}", self.thread)).ok()
     }
 }
 
@@ -120,10 +102,11 @@ mod tests {
                 let thread = all.reader();
                 let mut buffer = [0];
                 loop {
-                    thread.is_ready();
+                    thread.pause();
                     if requests.read_vectored(&mut [IoSliceMut::new(&mut buffer)]).unwrap() == 0 {
                         return;
                     }
+                    thread.has_read();
                     has_read.send(()).unwrap();
                     tell.recv().unwrap();
                 }
