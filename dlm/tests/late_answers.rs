@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use dlm::placement::{bucket_of, home_of};
+use dlm::wire::Payload;
 use dlm::{
     ByteRange, Class, Epoch, EpochRecord, Input, LockId, Lockspace, Manner, Mode, NodeId, Output, RangeAnswer, RangeId,
     RangeInput, RangeManner, Refusal, ResourceName, Subjects,
@@ -20,9 +21,12 @@ struct Net {
 
 impl Net {
     fn new() -> Self {
+        Self::of(Lockspace::new)
+    }
+
+    fn of(space: impl Fn(NodeId) -> Lockspace) -> Self {
         let ids: Vec<NodeId> = (0..3).map(|slot| NodeId { slot, generation: 1 }).collect();
-        let mut net =
-            Self { spaces: ids.iter().map(|id| Lockspace::new(*id)).collect(), streams: vec![], news: vec![] };
+        let mut net = Self { spaces: ids.iter().map(|id| space(*id)).collect(), streams: vec![], news: vec![] };
         for node in 0..ids.len() {
             let record = EpochRecord { epoch: Epoch(1), members: ids.clone(), ..EpochRecord::default() };
             net.input(node, Input::Epoch(record));
@@ -33,7 +37,11 @@ impl Net {
     }
 
     fn input(&mut self, node: usize, input: Input) {
-        self.spaces[node].handle(input).unwrap();
+        self.input_with(node, input, None);
+    }
+
+    fn input_with(&mut self, node: usize, input: Input, payload: Option<Payload>) {
+        self.spaces[node].handle_with_payload(input, payload).unwrap();
         while let Some(output) = self.spaces[node].poll_output() {
             let Output::Send { to, frame } = output else {
                 self.news.push((node, output));
@@ -423,5 +431,52 @@ fn a_reader_yields_until_the_writer_withdraws() {
         assert_eq!(ask(&mut net, 2, waiting, 3, RangeManner::Wait), None);
         net.input(writer, Input::Range(RangeInput::Cancel { wish: write }));
         assert!(net.run(None).contains(&(2, granted(waiting))));
+    }
+}
+
+/// Node 0 releases a lock with a payload, for which nodes 1 and 2 wait in this order. Returns which of them gets it.
+fn payload_receivers(master: usize, without_support: Option<u16>, held: Mode, is_late: bool) -> [bool; 2] {
+    let has_support = |id: NodeId| Some(id.slot) != without_support;
+    let mut net = Net::of(|id| if has_support(id) { Lockspace::new(id).with_payloads() } else { Lockspace::new(id) });
+    assert_eq!(net.spaces[0].all_take_payloads(), without_support.is_none());
+    let (name, lock) = (ResourceName { class: Class(2), number: 7, generation: 0 }, LockId(2));
+    let ask = |net: &mut Net, node, lock, mode| {
+        net.ask(node, lock, name, mode, false);
+        net.run(None);
+    };
+    let release = |net: &mut Net, node, payload| {
+        net.input_with(node, Input::Unlock { lock, value: None }, payload);
+        net.run(None);
+    };
+    ask(&mut net, master, 1, Mode::Null);
+    ask(&mut net, 0, 2, held);
+    if is_late {
+        release(&mut net, 0, Payload::new(b"blocks"));
+    }
+    (1..3).for_each(|node| ask(&mut net, node, 2, Mode::Exclusive));
+    if !is_late {
+        release(&mut net, 0, Payload::new(b"blocks"));
+    }
+    [1, 2].map(|node| {
+        let payload = net.spaces[node].take_payload(lock);
+        release(&mut net, node, None);
+        payload == Payload::new(b"blocks")
+    })
+}
+
+#[test]
+fn a_payload_reaches_only_the_direct_successor_of_an_exclusive_holder() {
+    for master in 0..3 {
+        assert_eq!(payload_receivers(master, None, Mode::Exclusive, false), [true, false]);
+        assert_eq!(payload_receivers(master, None, Mode::Exclusive, true), [false; 2]);
+        assert_eq!(payload_receivers(master, None, Mode::ProtectedRead, false), [false; 2]);
+    }
+}
+
+#[test]
+fn a_payload_is_not_sent_to_a_node_of_an_earlier_release() {
+    for master in 0..3 {
+        assert_eq!(payload_receivers(master, Some(1), Mode::Exclusive, false), [false; 2]);
+        assert_eq!(payload_receivers(master, Some(2), Mode::Exclusive, false), [master != 2, false]);
     }
 }

@@ -60,6 +60,7 @@ impl Lockspace {
         value: Option<Vec<u8>>,
     ) -> Result<(), Misuse> {
         let (index, resource, held) = self.held_lock(lock)?;
+        self.payloads.received.remove(&lock);
         if !held.covers(mode) {
             if value.is_some() {
                 return Err(Misuse::Value);
@@ -85,7 +86,9 @@ impl Lockspace {
         let op = found.op;
         match self.table.resource(resource).map(|resource| resource.master) {
             Some(Master::Here) => self.settle(resource),
-            Some(Master::Member(slot)) => self.send_slot(slot, &Message::Down { lock, op, mode, value }),
+            Some(Master::Member(slot)) => {
+                self.send_with_payload(slot, resource, Message::Down { lock, op, mode, value })
+            }
             // What we report to the next master is the new mode.
             _ => (),
         }
@@ -96,11 +99,12 @@ impl Lockspace {
         let (index, resource, held) = self.held_lock(lock)?;
         let value = self.set_value(resource, held, value)?;
         self.keep_if_lost(resource, held);
+        self.payloads.received.remove(&lock);
         self.end_ranges(resource, index);
         self.table.remove_lock(index);
         match self.table.resource(resource).map(|resource| resource.master) {
             Some(Master::Here) => self.settle(resource),
-            Some(Master::Member(slot)) => self.send_slot(slot, &Message::Unlock { lock, value }),
+            Some(Master::Member(slot)) => self.send_with_payload(slot, resource, Message::Unlock { lock, value }),
             _ => (),
         }
         self.forget_if_unused(resource);
@@ -261,6 +265,7 @@ impl Lockspace {
                 resource.value = value.clone().map(Box::new);
             }
         }
+        self.receive_payload(resource, lock);
         self.outputs.push_back(Output::Granted { lock, mode, value });
     }
 

@@ -48,6 +48,9 @@ impl Lockspace {
     }
 
     pub(super) fn announce_extensions(&mut self) {
+        if self.payloads.is_enabled {
+            self.send_all(&Message::Registered { name: super::payload::PAYLOADS });
+        }
         if self.has_extensions {
             self.send_all(&Message::Registered { name: EXTENSIONS });
         }

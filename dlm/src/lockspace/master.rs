@@ -194,9 +194,10 @@ impl Lockspace {
         let Some(mode) = lock.held else { return };
         let value = self.table.resource(resource).and_then(|resource| resource.value.as_deref().cloned());
         if owner == self.me.slot {
+            self.receive_payload(resource, id);
             self.outputs.push_back(Output::Granted { lock: id, mode, value });
         } else {
-            self.send_slot(owner, &Message::Granted { lock: id, op, mode, value });
+            self.send_with_payload(owner, resource, Message::Granted { lock: id, op, mode, value });
         }
     }
 

@@ -28,6 +28,7 @@ mod home;
 mod io;
 mod master;
 mod moves;
+mod payload;
 mod peers;
 mod queue;
 mod range_master;
@@ -108,6 +109,7 @@ pub struct Lockspace {
     footprint: Option<footprint::Footprint>,
     backup: backup::Backup,
     reclaim: Option<reclaim::Reclaim>,
+    payloads: payload::Payloads,
     outputs: VecDeque<Output>,
 }
 
@@ -136,6 +138,7 @@ impl Lockspace {
             footprint: None,
             backup: backup::Backup::default(),
             reclaim: None,
+            payloads: payload::Payloads::default(),
             outputs: VecDeque::new(),
         }
     }

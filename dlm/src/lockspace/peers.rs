@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::footprint::EXTENSIONS;
+use super::payload::PAYLOADS;
 use super::{EpochRecord, Fault, Lockspace, Output, Phase, Question};
 use crate::name::{Epoch, NodeId, ResourceName};
 use crate::placement::bucket_of;
@@ -26,6 +27,7 @@ pub(super) struct Peer {
     /// The epoch for which it has reported all.
     pub(super) reported: Epoch,
     pub(super) has_extensions: bool,
+    pub(super) takes_payloads: bool,
     /// The names that it masters and of which this node is the backup node.
     pub(super) backup: BTreeSet<ResourceName>,
     /// `backup` is complete.
@@ -43,6 +45,7 @@ impl Peer {
             epoch: Epoch(0),
             reported: Epoch(0),
             has_extensions: false,
+            takes_payloads: false,
             backup: BTreeSet::new(),
             is_backed_up: false,
             out: Frames::default(),
@@ -261,10 +264,11 @@ impl Lockspace {
             Extension::Reclaim { name, lock, op, mode, value } => self.on_reclaim(from, name, (lock, op, mode), value),
             Extension::ReclaimRange { name, lock } => self.on_reclaim_range(from, name, lock),
             Extension::Reclaimed { granted } => self.on_reclaimed(from, granted),
+            Extension::WithPayload { message, payload } => self.on_payload(from, message, payload),
         }
     }
 
-    fn base_message(&mut self, from: NodeId, message: Message) {
+    pub(super) fn base_message(&mut self, from: NodeId, message: Message) {
         let Some(peer) = self.peers.get(from) else { return };
         let late = peer.epoch != self.epoch;
         // It may still believe in reports that we have not kept.
@@ -324,6 +328,7 @@ impl Lockspace {
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),
             Message::Register { name } => self.on_register(from, name, late),
             Message::Registered { name: EXTENSIONS } => self.with_peer(from, |peer| peer.has_extensions = true),
+            Message::Registered { name: PAYLOADS } => self.with_peer(from, |peer| peer.takes_payloads = true),
             Message::Registered { name } => self.on_registered(name),
             Message::Offer { name, locks } => self.on_offer(from, name, locks),
             Message::Taken { name, taken } => self.on_taken(from, name, taken),

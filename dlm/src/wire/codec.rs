@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{AnyMessage, Extension, FrameError, Message, Probe, Refusal, Wish};
+use super::{AnyMessage, Extension, FrameError, Message, Payload, Probe, Refusal, Wish};
 use crate::mode::Mode;
 use crate::name::{Class, Epoch, GlimpseId, LockId, NodeId, RangeId, ResourceName};
 use crate::ranges::{ByteRange, RangeAnswer, RangeLock, RangeManner, RangeOwner};
@@ -234,6 +234,30 @@ impl Field for Option<Arc<[u8]>> {
     }
 }
 
+/// Length u16 · bytes.
+impl Field for Payload {
+    fn write(&self, out: &mut Vec<u8>) {
+        u16::try_from(self.0.len()).unwrap_or(u16::MAX).write(out);
+        out.extend_from_slice(&self.0);
+    }
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, FrameError> {
+        let length = u16::read(reader, field)?;
+        let (bytes, rest) = reader.rest.split_at_checked(length.into()).ok_or(FrameError::Short)?;
+        reader.rest = rest;
+        Self::new(bytes).ok_or_else(|| reader.field(field, length.into()))
+    }
+}
+
+/// Only an extension contains a message, so the nesting has one level.
+impl Field for Message {
+    fn write(&self, out: &mut Vec<u8>) {
+        self.encode(out);
+    }
+    fn read(reader: &mut Reader<'_>, _field: &'static str) -> Result<Self, FrameError> {
+        reader.message()
+    }
+}
+
 /// A set of messages that a frame can hold.
 pub(crate) trait Encoded: Sized {
     /// Appends the message.
@@ -336,4 +360,5 @@ messages! {
     40 Reclaim { name, lock, op, mode, value }
     41 ReclaimRange { name, lock }
     42 Reclaimed { granted }
+    43 WithPayload { message, payload }
 }

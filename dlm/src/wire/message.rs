@@ -151,6 +151,31 @@ pub enum Extension {
     ReclaimRange { name: ResourceName, lock: RangeLock },
     /// The reply to either.
     Reclaimed { granted: bool },
+    /// A `Down`, `Unlock` or `Granted` with a payload. Support for it is announced separately.
+    #[doc(hidden)]
+    WithPayload { message: Message, payload: Payload },
+}
+
+/// Bytes that an exclusive holder passes to the next holders.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Payload(pub(super) Arc<[u8]>);
+
+impl Payload {
+    /// The largest payload.
+    pub const BYTES_MAX: usize = 16 << 10;
+
+    /// `None` if `bytes` is too long.
+    #[must_use]
+    pub fn new(bytes: &[u8]) -> Option<Self> {
+        (bytes.len() <= Self::BYTES_MAX).then(|| Self(bytes.into()))
+    }
+
+    /// The content.
+    #[must_use]
+    pub fn into_bytes(self) -> Arc<[u8]> {
+        self.0
+    }
 }
 
 /// Any message of a frame.

@@ -15,7 +15,7 @@ mod codec;
 mod message;
 
 pub(crate) use codec::Encoded;
-pub use message::{AnyMessage, Extension, Message, Probe, Refusal, Wish};
+pub use message::{AnyMessage, Extension, Message, Payload, Probe, Refusal, Wish};
 
 use std::ops::RangeInclusive;
 
@@ -25,7 +25,7 @@ pub const VERSION: u8 = 1;
 pub const VERSIONS: RangeInclusive<u8> = 1..=VERSION;
 /// No frame is longer, in bytes: so it fits into a record of 64 KiB with what a transport adds to it.
 pub const FRAME_BYTES_MAX: usize = 64_000;
-/// No message is longer, in bytes.
+/// No message is longer, in bytes, without its payload.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256;
 
 const HEADER_BYTES: usize = 4;
@@ -121,7 +121,13 @@ impl Frames {
         if self.count == 0 {
             self.open.extend_from_slice(&[VERSION, 0, 0, 0]);
         }
+        let start = self.open.len();
         message.encode(&mut self.open);
+        if self.open.len() > FRAME_BYTES_MAX && self.count > 0 {
+            self.open.truncate(start);
+            self.close();
+            return self.append(message);
+        }
         self.count += 1;
     }
 
@@ -161,6 +167,17 @@ mod tests {
         assert_eq!(decode(&[VERSION, 0, 1, 0]), Err(FrameError::Short));
         assert_eq!(decode(&[VERSION, 0, 0, 0, 0]), Err(FrameError::Long));
         assert_eq!(decode(&[VERSION, 0, 0, 0]), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn payloads_never_overfill_a_frame() {
+        assert_eq!(Payload::new(&vec![7; Payload::BYTES_MAX + 1]), None);
+        let payload = Payload::new(&vec![7; Payload::BYTES_MAX]).unwrap();
+        let sent = vec![AnyMessage::Extension(Extension::WithPayload { message: Message::Reported, payload }); 10];
+        let mut frames = Frames::default();
+        sent.iter().for_each(|message| frames.push_any(message));
+        let received = std::iter::from_fn(|| frames.pop()).flat_map(|frame| decode_any(&frame).unwrap());
+        assert!(received.eq(sent));
     }
 
     #[test]
