@@ -357,6 +357,16 @@ impl Since<'_> {
         shard.headers.get(addr).filter(|header| header.age >= self.since).map(|header| header.bytes)
     }
 
+    /// Keeps the dinode and the file data that came with the grant. Returns false if the dinode is invalid.
+    pub(crate) fn receive(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) -> bool {
+        let (disk, Some((first, dinode))) = (&self.cache.disk, blocks.first()) else { return false };
+        let is_valid = *first == ino.addr() && disk.check_meta(*first, dinode, BlockKind::DINODE).is_ok();
+        for (addr, image) in blocks.iter().filter(|(addr, _)| is_valid && disk.check_pointer(*addr).is_ok()) {
+            self.keep(*addr, Arc::clone(image), self.since);
+        }
+        is_valid
+    }
+
     /// Keeps a block that was read from `begun` on, unless it is there already. Returns the one that is in the cache now.
     fn keep(&self, addr: BlockAddr, image: BlockImage, begun: Age) -> BlockImage {
         let cache = self.cache;

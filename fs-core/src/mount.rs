@@ -115,7 +115,7 @@ pub async fn mount(
     let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
     let refs = Refs::default();
     let (root, subscribe) = (superblock.root, refs.subscriber());
-    let glocks = Glocks::new(locks, Arc::clone(cache.ages()));
+    let glocks = Glocks::new(locks, Arc::clone(cache.ages())).receiving_into(Arc::clone(&cache));
     let glocks = Arc::new(glocks.retaining(inodes_max, move |ino| ino == root || subscribe(ino)));
     disk.meter.attach(&env);
     disk.unreadable.attach(refs.paths(root));
@@ -347,6 +347,9 @@ pub async fn settle(volume: &Volume) -> Result<(), FsError> {
         }
         Ok(())
     };
+    if !volume.is_read_only() {
+        patiently(&volume.env, SETTLE_MAX, crate::peers::inode::restore_checksums(volume)).await?;
+    }
     let is_given_up = patiently(&volume.env, SETTLE_MAX, freed).await?.is_none();
     let is_searched = volume.survey_due.try_lock().is_ok_and(|due| due.is_none());
     // Also for whoever mounts a copy of this volume.

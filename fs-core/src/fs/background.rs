@@ -78,7 +78,8 @@ impl Fs {
                         // The last attempt was put off.
                         self.volume.refs.wake.notify_one();
                     }
-                    self.look_at_others(&mut known).await
+                    let restored = self.if_open(crate::peers::inode::restore_checksums(&self.volume)).await;
+                    restored.and(self.look_at_others(&mut known).await)
                 }
                 Either::Right((Either::Right((Either::Left(_), _)), _)) => {
                     quantum = self.quota_quantum();

@@ -7,11 +7,14 @@
 //! * A deferral costs *credit*, and work during it restores all credit. A demotion that collides with a local operation
 //!   earns a fraction of one deferral. Nodes that strictly alternate never collide, and so never wait.
 //!
-//! A turn begins with a request for the mode that the previous turns ended up needing.
+//! A turn begins with a request for the mode that the previous turns ended up needing. If that is exclusive for a
+//! read, the expected change has one pause to begin.
 
 use std::collections::{HashMap, HashSet};
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::select;
 use parking_lot::Mutex;
 
 use super::service::{Kind, Mode, Name};
@@ -105,6 +108,12 @@ impl Holds {
     pub(super) fn granted(&self, name: Name, mode: Mode, requested_at: Duration, now: Duration) -> bool {
         let waited = if mode == Mode::Shared { now.saturating_sub(requested_at) } else { Duration::ZERO };
         self.update(name, |history| history.turn = Some(Turn { began: now, waited, offsets: HashSet::new() })).is_some()
+    }
+
+    /// Whether the node has only just got `name` back from a peer.
+    pub(super) fn is_contended(&self, name: Name, now: Duration) -> bool {
+        let began = self.update(name, |history| history.turn.as_ref().map(|turn| turn.began)).flatten();
+        began.is_some_and(|began| now.saturating_sub(began) < CONTENDED_FOR)
     }
 
     /// Whether to glimpse `name` instead of requesting it.
@@ -203,7 +212,7 @@ impl Glocks {
     pub(crate) async fn defer_demotion<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
         let first = self.usage(name);
         if !self.holds.requested(name, first.has_holders) {
-            return;
+            return self.await_expected_change(name, sleep).await;
         }
         let (mut last, mut slept) = (first, Duration::ZERO);
         while let Some(pause) = self.next_pause(name, slept, last.has_holders) {
@@ -219,6 +228,19 @@ impl Glocks {
         if !slept.is_zero() {
             let settle = |credit: u32| if has_paid { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
             self.holds.update(name, |history| history.credit = history.credit.map(settle));
+        }
+    }
+
+    /// Lets the change begin for which a read has requested the glock exclusively.
+    async fn await_expected_change<P: Future<Output = ()>>(&self, name: Name, sleep: impl Fn(Duration) -> P) {
+        let Some(glock) = self.table.lock().glocks.get(&name).cloned() else { return };
+        let (needed, now) = (glock.needed.notified(), self.contention().now());
+        let left = self.holds.update(name, |history| {
+            let held = history.turn.as_ref().map_or(Duration::ZERO, |turn| now.saturating_sub(turn.began));
+            history.credit.and((history.turn_length() / TURN_FACTOR).checked_sub(held))
+        });
+        if let Some(left) = left.flatten().filter(|_| glock.state.lock().is_upgraded_early) {
+            select(pin!(needed), pin!(sleep(left))).await;
         }
     }
 

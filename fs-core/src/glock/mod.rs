@@ -29,6 +29,7 @@
 pub mod demote;
 mod hold;
 mod others;
+pub(crate) mod payload;
 mod queue;
 pub mod service;
 
@@ -63,6 +64,7 @@ pub struct Glocks {
     ages: Arc<Ages>,
     demands: Arc<Demands>,
     holds: Holds,
+    inbox: Option<payload::Inbox>,
     /// See [`Glocks::retaining`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
     table: Mutex<Table>,
@@ -80,6 +82,8 @@ struct Glock {
     state: Mutex<State>,
     /// Held by who asks the cluster for it.
     asking: tokio::sync::Mutex<()>,
+    /// Signalled when an operation needs the exclusive grant of an early upgrade.
+    needed: tokio::sync::Notify,
 }
 
 impl Glocks {
@@ -89,7 +93,16 @@ impl Glocks {
         let (is_shared, demands) = (service.neighbours().is_some(), Arc::<Demands>::default());
         service.ask_by(Arc::clone(&demands));
         let is_referenced = Box::new(|_| false);
-        Self { service, is_shared, ages, demands, holds: Holds::default(), is_referenced, table: Mutex::default() }
+        Self {
+            service,
+            is_shared,
+            ages,
+            demands,
+            holds: Holds::default(),
+            inbox: None,
+            is_referenced,
+            table: Mutex::default(),
+        }
     }
 
     /// Retains the glocks of up to `count_max` inodes. Once `is_referenced` has returned true, the end of the last
@@ -285,7 +298,9 @@ impl Glocks {
     ) -> Result<Option<GlockGuard<'a>>, FsError> {
         let has_it = |guard: &mut GlockGuard<'_>| {
             let mut state = guard.glock.state.lock();
-            state.is_upgraded_early &= grant != Mode::Exclusive;
+            if grant == Mode::Exclusive && std::mem::take(&mut state.is_upgraded_early) {
+                guard.glock.needed.notify_waiters();
+            }
             if grant == Mode::Exclusive && state.granted == grant {
                 guard.is_working = true;
                 state.begin_work();
@@ -315,6 +330,7 @@ impl Glocks {
         glock.state.lock().is_upgraded_early = mode != grant;
         let answer = self.service.acquire(guard.name(), mode, waits).await;
         drop(wait);
+        let payload = self.service.take_payload(glock.name);
         let mut state = glock.state.lock();
         state.is_upgraded_early &= answer.as_ref().is_ok_and(|answer| *answer != Grant::Refused);
         let answer = answer?;
@@ -324,6 +340,10 @@ impl Glocks {
         state.granted = mode;
         if answer == Grant::Anew {
             state.since = self.ages.next();
+            if let Some((inbox, payload)) = self.inbox.as_ref().zip(payload) {
+                inbox.receive(glock.name, state.since, &payload);
+                state.follows_writer = true;
+            }
         }
         state.has_turn = self.is_shared && self.holds.granted(glock.name, mode, requested_at, self.contention().now());
         if grant == Mode::Exclusive {
@@ -350,7 +370,12 @@ impl Glocks {
         let mut table = self.table.lock();
         table.retained.remove(name);
         let glock = table.glocks.entry(name).or_insert_with(|| {
-            Arc::new(Glock { name, asking: tokio::sync::Mutex::default(), state: Mutex::new(State::unlocked()) })
+            Arc::new(Glock {
+                name,
+                asking: tokio::sync::Mutex::default(),
+                needed: tokio::sync::Notify::new(),
+                state: Mutex::new(State::unlocked()),
+            })
         });
         glock.state.lock().users += 1;
         Arc::clone(glock)
@@ -502,14 +527,19 @@ impl GlockGuard<'_> {
 
     /// The node keeps only `keep` of the lock, which nobody else here uses. What it covers is in its place.
     pub fn give_back(self, keep: Mode) {
+        self.give_back_with(keep, None);
+    }
+
+    pub(crate) fn give_back_with(self, keep: Mode, payload: Option<&[u8]>) {
         let before = {
             let mut state = self.glock.state.lock();
             state.is_new &= keep == Mode::Exclusive;
+            state.follows_writer &= state.is_upgraded_early && keep == Mode::Shared;
             (state.is_upgraded_early, state.has_turn) = (false, false);
             std::mem::replace(&mut state.granted, keep)
         };
         if before != keep {
-            self.glocks.service.release(self.glock.name, keep);
+            self.glocks.service.release_with(self.glock.name, keep, payload);
         }
     }
 }

@@ -20,6 +20,8 @@ pub(super) struct State {
     pub(super) is_upgraded_early: bool,
     pub(super) shared: usize,
     pub(super) exclusive: bool,
+    /// The grant came with a payload, and the node has changed nothing under an earlier conversion of it.
+    pub(super) follows_writer: bool,
     /// The hold policy has a record of the current grant.
     pub(super) has_turn: bool,
     /// The holders whose operation counts as work for the hold policy, and a wrapping count of all such operations.
@@ -43,6 +45,7 @@ impl State {
             is_upgraded_early: false,
             shared: 0,
             exclusive: false,
+            follows_writer: false,
             has_turn: false,
             working: 0,
             works_begun: 0,

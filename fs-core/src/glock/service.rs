@@ -145,6 +145,24 @@ pub trait LockService: Send + Sync + 'static {
     /// The node keeps only `keep` of the lock. What it covers is in its place.
     fn release(&self, name: Name, keep: Mode);
 
+    /// Whether every node can receive a payload.
+    #[doc(hidden)]
+    fn carries_payloads(&self) -> bool {
+        false
+    }
+
+    /// As [`LockService::release`]. The nodes that get the lock directly from this one may receive the payload.
+    #[doc(hidden)]
+    fn release_with(&self, name: Name, keep: Mode, _payload: Option<&[u8]>) {
+        self.release(name, keep);
+    }
+
+    /// The payload of the grant that [`LockService::acquire`] has just returned.
+    #[doc(hidden)]
+    fn take_payload(&self, _name: Name) -> Option<Arc<[u8]>> {
+        None
+    }
+
     /// Ready when what was released has left, but for a little. Who releases many locks that nobody has asked for waits for that.
     fn room(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))

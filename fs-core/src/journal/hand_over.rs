@@ -8,11 +8,12 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
+use super::in_place::Checksum;
 use super::log::{Journal, State};
 use super::owner::Owner;
 use super::pending::owner_of;
 use crate::error::FsError;
-use crate::types::InodeNo;
+use crate::types::{BlockAddr, InodeNo};
 
 /// Writing this many blocks takes about as long as the flushes of one demotion.
 const DEMOTION_COST_BLOCKS: usize = 512;
@@ -61,13 +62,34 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn hand_over_inode(&self, ino: InodeNo) -> Result<(), FsError> {
-        if !mistake!(DemoteKeepsData) {
-            self.write_data(Some(ino)).await?;
-        }
-        if !mistake!(DemoteKeepsLog) {
-            self.release(owner_of(ino), Some(ino)).await?;
+        self.hand_over_inode_as(ino, Checksum::Restore).await
+    }
+
+    pub(crate) async fn hand_over_inode_as(&self, ino: InodeNo, checksum: Checksum) -> Result<(), FsError> {
+        if mistake!(DemoteKeepsLog) {
+            self.write_demoted_data(ino).await?;
+        } else {
+            self.release(owner_of(ino), self.write_inode_in_place(ino, checksum)).await?;
         }
         self.flush_data().await
+    }
+
+    pub(super) async fn write_demoted_data(&self, ino: InodeNo) -> Result<(), FsError> {
+        if mistake!(DemoteKeepsData) { Ok(()) } else { self.write_data(Some(ino)).await }
+    }
+
+    /// Whether the running transaction or the log has the dinode of `ino`, under its own glock.
+    pub(crate) fn has_dinode(&self, ino: InodeNo) -> bool {
+        let (state, owner) = (self.state.lock(), owner_of(ino));
+        state.running.blocks.get(&ino.addr()).is_some_and(|(found, _)| *found == owner)
+            || state.replayable.of(owner).any(|(addr, _)| addr == ino.addr())
+    }
+
+    /// The dirty data blocks of `ino`, or `None` if there are more than `count_max`.
+    pub(crate) fn dirty_blocks(&self, ino: InodeNo, count_max: usize) -> Option<Vec<BlockAddr>> {
+        let state = self.state.lock();
+        let blocks: Vec<_> = state.dirty.get(&ino).into_iter().flatten().copied().take(count_max + 1).collect();
+        (blocks.len() <= count_max).then_some(blocks)
     }
 
     /// Nothing that `owner` covers would be copied if this node's journal were recovered.
@@ -75,13 +97,20 @@ impl Journal {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn hand_over(&self, owner: Owner) -> Result<(), FsError> {
-        self.release(owner, None).await?;
+        self.release(owner, std::future::ready(Ok(()))).await?;
         self.disk.flush_staged_writes().await
     }
 
-    async fn release(&self, owner: Owner, ino: Option<InodeNo>) -> Result<(), FsError> {
+    /// `write_unlogged` writes the blocks that need no commit.
+    async fn release(
+        &self,
+        owner: Owner,
+        write_unlogged: impl Future<Output = Result<(), FsError>>,
+    ) -> Result<(), FsError> {
         self.disk.health.check()?;
-        if self.is_shared && self.state.lock().has_changes(owner) {
+        let has_changes = self.is_shared && self.state.lock().has_changes(owner);
+        write_unlogged.await?;
+        if has_changes {
             let should_empty = {
                 let mut state = self.state.lock();
                 let backlog_blocks = state.backlog_blocks();
@@ -89,9 +118,6 @@ impl Journal {
             };
             if should_empty {
                 self.empty().await?;
-            }
-            if let Some(ino) = ino {
-                self.write_dinode_in_place(ino).await?;
             }
             let number = self.state.lock().uncommitted(owner, |_| true);
             self.flush(number).await?;

@@ -1,26 +1,40 @@
-//! Writes a dinode without the log if only its timestamps or its size have changed. This takes two flushes instead of
-//! four, and commits nothing else.
+//! Writes a dinode without the log if only its timestamps or its size have changed, or data was appended in it. This
+//! takes one or two flushes instead of four, and commits nothing else.
 //!
 //! A power cut may tear a sector between any two 8-byte words. Every mixture of old and new timestamps and size is a
 //! valid dinode, but would not match the checksum. Version and checksum share one word, and version 0 means that there
 //! is no checksum. The steps therefore are:
 //!
-//! 1. Clear that word and flush. This also makes the data durable that a larger size exposes.
+//! 1. Clear that word, write the data that a larger size exposes, and flush.
 //! 2. Write the new fields and flush.
 //! 3. Set the word. If this write is lost, the dinode has no checksum until its next change.
+//!
+//! Writers that take turns omit step 3, so that an overwrite needs no step 1 either.
 
 use std::sync::atomic::Ordering;
 
 use block::device::{Durability, IoBuf};
+use futures_util::future::join;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::log::{Journal, State};
 use super::pending::{Scope, owner_of};
 use crate::blocks::BlockImage;
 use crate::error::FsError;
-use crate::format::dinode::RawDinode;
+use crate::format::dinode::{HEADER_BYTES, RawDinode};
 use crate::format::meta::{self, RawMetaHeader};
 use crate::types::InodeNo;
+
+/// Up to this many blocks of data are written concurrently with the dinode. More would hold up checkpoints.
+const CONCURRENT_BLOCKS_MAX: usize = 64;
+
+/// Whether a dinode that is written in place gets its checksum back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Checksum {
+    Restore,
+    /// The next holder of the glock does that.
+    Omit,
+}
 
 /// The header on the disk and the scope of the changes, if the log has no part in the inode's state.
 fn candidate(state: &State, ino: InodeNo) -> Option<(RawDinode, Scope)> {
@@ -41,33 +55,58 @@ fn unchecked(image: &[u8], header: RawDinode) -> IoBuf {
     block
 }
 
+/// The versions of the dinode that lead from `before` to `image`. Each must be durable before the next is written, and
+/// the file's data goes with the first. `None` is a step for the data alone.
+fn steps(image: &[u8], before: RawDinode, after: RawDinode, scope: Scope) -> Vec<Option<IoBuf>> {
+    let (mut steps, is_stuffed) = (Vec::new(), before.height.get() == 0);
+    let mut cleared = unchecked(image, before);
+    let end = usize::try_from(before.size.get()).map_or(usize::MAX, |size| size.saturating_add(HEADER_BYTES));
+    // These bytes were zeroes, and may change only once the checksum is gone.
+    let appended = cleared.get_mut(end..).filter(|_| is_stuffed && scope == Scope::Size).unwrap_or_default();
+    let has_appended = appended.iter().any(|byte| *byte != 0);
+    appended.fill(0);
+    if before.meta.version.get() != 0 {
+        steps.push(Some(cleared));
+    }
+    if has_appended {
+        steps.push(Some(unchecked(image, before)));
+    }
+    if steps.is_empty() && scope == Scope::Size {
+        steps.push(None);
+    }
+    steps.push(Some(unchecked(image, after)));
+    steps
+}
+
 impl Journal {
-    /// Takes the dinode out of the running transaction and makes it durable in place, if it qualifies. The caller holds
-    /// the glock exclusively and has written the inode's data.
-    pub(super) async fn write_dinode_in_place(&self, ino: InodeNo) -> Result<(), FsError> {
-        if candidate(&self.state.lock(), ino).is_none() {
-            return Ok(());
+    /// Writes the inode's data. If the dinode qualifies, makes it durable in place and takes it out of the running
+    /// transaction. The caller holds the glock exclusively.
+    pub(super) async fn write_inode_in_place(&self, ino: InodeNo, checksum: Checksum) -> Result<(), FsError> {
+        if !self.is_shared || candidate(&self.state.lock(), ino).is_none() {
+            return self.write_demoted_data(ino).await;
+        }
+        if self.dirty_blocks(ino, CONCURRENT_BLOCKS_MAX).is_none() {
+            self.write_demoted_data(ino).await?;
         }
         // A commit may take the dinode meanwhile. Its checkpoint must not overlap with these writes.
         let _turn = self.checkpointing.lock().await;
-        let Some((before, scope, image)) = self.seal_dinode(ino) else { return Ok(()) };
+        let Some((before, scope, image)) = self.seal_dinode(ino, checksum) else {
+            return self.write_demoted_data(ino).await;
+        };
         let (after, _) = RawDinode::read_from_prefix(&image)
             .map_err(|_| FsError::Bug("a cached dinode is shorter than its header"))?;
-        let write = async |block| {
-            self.disk.write(ino.addr(), block, Durability::Cached).await?;
-            self.data_written.fetch_add(1, Ordering::AcqRel);
-            Ok::<_, FsError>(())
-        };
-
-        let has_checksum = before.meta.version.get() != 0;
-        if has_checksum {
-            write(unchecked(&image, before)).await?;
-        }
-        if has_checksum || scope == Scope::Size {
+        for step in steps(&image, before, after, scope) {
+            let write_dinode = async {
+                if let Some(block) = step {
+                    self.disk.write(ino.addr(), block, Durability::Cached).await?;
+                    self.data_written.fetch_add(1, Ordering::AcqRel);
+                }
+                Ok(())
+            };
+            let (data, dinode) = join(self.write_demoted_data(ino), write_dinode).await;
+            data.and(dinode)?;
             self.flush_data().await?;
         }
-        write(unchecked(&image, after)).await?;
-        self.flush_data().await?;
         if after.meta.version.get() != 0 {
             self.disk.write_expendable(ino.addr(), IoBuf::copied_from(&image)).await?;
         }
@@ -82,10 +121,27 @@ impl Journal {
         Ok(())
     }
 
-    fn seal_dinode(&self, ino: InodeNo) -> Option<(RawDinode, Scope, BlockImage)> {
+    /// Step 3 for a cached dinode that equals the one on the disk. The caller holds the glock exclusively.
+    pub(crate) async fn restore_checksum(&self, ino: InodeNo) -> Result<(), FsError> {
+        if !self.disk.checksums() {
+            return Ok(());
+        }
+        // Only one word may change, so the journal number stays.
+        let seal = |block: &mut [u8]| {
+            let jid = meta::header(block).map_or(0, |header| header.jid.get());
+            meta::seal(ino.addr(), block, jid, self.disk.next_version());
+        };
+        let Some(image) = self.cache.change(ino.addr(), true, seal) else { return Ok(()) };
+        let written = self.disk.write_expendable(ino.addr(), IoBuf::copied_from(&image)).await;
+        self.cache.unpin(ino.addr());
+        written
+    }
+
+    fn seal_dinode(&self, ino: InodeNo, checksum: Checksum) -> Option<(RawDinode, Scope, BlockImage)> {
         let state = self.state.lock();
         let (before, scope) = candidate(&state, ino)?;
-        let seal = |block: &mut [u8]| meta::seal(ino.addr(), block, self.map.jid(), self.disk.next_version());
+        let version = if checksum == Checksum::Restore { self.disk.next_version() } else { 0 };
+        let seal = |block: &mut [u8]| meta::seal(ino.addr(), block, self.map.jid(), version);
         Some((before, scope, self.cache.change(ino.addr(), false, seal)?))
     }
 }

@@ -11,7 +11,7 @@ pub mod extents;
 mod flush;
 mod hand_over;
 pub mod head;
-mod in_place;
+pub(crate) mod in_place;
 pub mod log;
 mod overwrite;
 pub mod owner;

@@ -17,7 +17,7 @@ use crate::types::InodeNo;
 pub(super) enum Scope {
     /// Only timestamps of the dinode.
     Times,
-    /// Timestamps and a larger size, without an allocation.
+    /// Timestamps and a larger size, without an allocation. A stuffed file had only zeroes beyond its old size.
     Size,
     /// Anything else. It may be atomic with changes under other glocks.
     Other,
@@ -87,9 +87,15 @@ fn header_only(change: &Change, cache: &Cache) -> Option<(Owner, Entry)> {
     let (after, new_payload) = RawDinode::read_from_prefix(&block.image).ok()?;
     let RawDinode { meta, size, atime, mtime, ctime, atime_nsec, mtime_nsec, ctime_nsec, .. } = before;
     let reverted = RawDinode { meta, size, atime, mtime, ctime, atime_nsec, mtime_nsec, ctime_nsec, ..after };
-    if reverted.as_bytes() != before.as_bytes() || new_payload != old_payload || after.size.get() < size.get() {
+    if reverted.as_bytes() != before.as_bytes() || after.size.get() < size.get() {
         return None;
     }
     let scope = if after.size == size { Scope::Times } else { Scope::Size };
+    let is_stuffed_growth = scope == Scope::Size && before.height.get() == 0;
+    let kept_bytes = if is_stuffed_growth { usize::try_from(size.get()).ok()? } else { old_payload.len() };
+    let (kept, beyond) = old_payload.split_at_checked(kept_bytes)?;
+    if !new_payload.starts_with(kept) || beyond.iter().fold(0, |any, byte| any | byte) != 0 {
+        return None;
+    }
     Some((block.owner, Entry { scope, before: Some(Box::new(before)), is_waived: false }))
 }

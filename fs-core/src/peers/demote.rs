@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::asked;
+use super::{asked, inode};
 use crate::error::FsError;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Demand, Kind, Mode, Name, NothingOutside, Question};
@@ -132,12 +132,13 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
     match name.kind {
         Kind::Inode => {
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
-            volume.journal.hand_over_inode(ino).await?;
+            let payload = inode::write_back(volume, ino, &lock, keep).await?;
             // From here on others may take its last name away: those who use it here have to be known.
             if keep == Mode::Unlocked && volume.refs.tell(ino) && !mistake!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
-            lock.demote(keep, cost());
+            lock.end_turn(cost());
+            lock.give_back_with(keep, payload.as_deref());
         }
         Kind::Rgrp => {
             let header = BlockAddr(name.number);

@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, MountOptions};
-use fs_core::glock::service::Name;
+use fs_core::glock::service::{Mode, Name};
 use fs_core::types::InodeNo;
 use parking_lot::Mutex;
 
 use super::others::Others;
-use crate::common::{ForkDisk, ROOT, Rng, TickingEnv, checker, mount, new_volume_of, pattern, read_whole, write_all};
+use crate::common::{
+    ForkDisk, ROOT, Rng, Step, TickingEnv, checker, mount, new_volume_of, pattern, read_whole, write_all,
+};
 
 enum Event {
     Write(u64, IoBuf, Durability),
@@ -107,7 +109,8 @@ impl Node {
     async fn new(size_bytes: u64) -> Self {
         let disk = new_volume_of(size_bytes, BlockSize::MAX, 1).await;
         let disk = Arc::new(Recorder { disk, is_on: AtomicBool::new(false), events: Mutex::default() });
-        let (others, options) = (Others::new(), MountOptions { cache_bytes: 512 << 20, ..MountOptions::default() });
+        let (others, commit_interval) = (Others::new(), std::time::Duration::from_millis(20));
+        let options = MountOptions { cache_bytes: 512 << 20, commit_interval, ..MountOptions::default() };
         let env = Arc::new(TickingEnv::default());
         let fs = Fs::mount_with(disk.clone(), options, env, Arc::<Others>::clone(&others)).await.unwrap();
         tokio::spawn(Arc::clone(&fs).share());
@@ -122,6 +125,12 @@ impl Node {
 
     async fn demote(&self, ino: InodeNo) {
         self.others.take(Name::inode(ino)).await;
+    }
+
+    fn has_checksum(&self, ino: InodeNo) -> bool {
+        let dinode = self.disk.disk.block(ino.get(), 4096_usize);
+        fs_core::format::meta::verify(ino.addr(), &dinode).unwrap();
+        fs_core::format::meta::header(&dinode).unwrap().version.get() != 0
     }
 
     async fn write_and_demote(&self, ino: InodeNo, offset: u64, data: &[u8]) {
@@ -165,11 +174,56 @@ async fn fdatasync_takes_one_flush_for_an_overwrite_and_two_for_an_append() {
 
 #[tokio::test]
 async fn dinode_written_in_place_survives_torn_sectors() {
+    cut_demotions(5000, &[(5000, 300), (0, 100)], false).await;
+}
+
+#[tokio::test]
+async fn dinode_passed_on_without_a_checksum_survives_torn_sectors() {
+    cut_demotions(5000, &[(0, 100), (5000, 300), (200, 100)], true).await;
+}
+
+#[tokio::test]
+async fn append_to_a_stuffed_file_survives_torn_sectors() {
+    cut_demotions(101, &[(101, 700), (801, 300)], true).await;
+}
+
+#[tokio::test]
+async fn omitted_checksum_is_restored_in_time_and_at_unmount() {
+    for occasion in ["timer", "timer beside a reader", "unmount"] {
+        let node = Node::new(32 << 20).await;
+        node.others.payloads.get_or_init(Mutex::default);
+        let file = node.create(node.fs.root(), "file", &pattern(1, 5000)).await;
+        node.demote(file).await;
+        node.write_and_demote(file, 0, b"new").await;
+        assert_eq!(*node.fs.read_pages(file, 0, 3, true).await.unwrap(), *b"new");
+        if occasion == "timer beside a reader" {
+            node.others.demote(Name::inode(file), Mode::Shared).await;
+        }
+        assert!(!node.has_checksum(file));
+        match occasion {
+            "unmount" => node.fs.unmount().await.unwrap(),
+            _ => {
+                let _step = Step::new("the timer restores a checksum".to_owned());
+                tokio::spawn(Arc::clone(&node.fs).background());
+                while !node.has_checksum(file) {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+        assert!(node.has_checksum(file), "{occasion}");
+    }
+}
+
+/// Cuts the power at each point of the demotions that follow `writes`, as offset and length, to a file of `size` bytes.
+async fn cut_demotions(size: usize, writes: &[(usize, usize)], has_payloads: bool) {
     let node = Node::new(32 << 20).await;
-    let mut old = pattern(1, 5000);
+    if has_payloads {
+        node.others.payloads.get_or_init(Mutex::default);
+    }
+    let mut old = pattern(1, size);
     let file = node.create(node.fs.root(), "file", &old).await;
     node.demote(file).await;
-    for (offset, len) in [(5000, 300), (0, 100)] {
+    for &(offset, len) in writes {
         let (base, data) = (node.disk.disk.fork(), pattern(2, len));
         let events = node.disk.record(node.write_and_demote(file, offset as u64, &data)).await;
         assert!(events.iter().all(|event| !matches!(event, Event::Write(_, _, Durability::Durable))), "no log header");
@@ -181,8 +235,7 @@ async fn dinode_written_in_place_survives_torn_sectors() {
             assert!(is_mixture && [old.len(), new.len()].contains(&found.len()), "cut {cut}, seed {seed}");
             assert!(cut < events.len() || found == new, "a demotion is durable");
         }
-        let dinode = node.disk.disk.block(file.get(), 4096_usize);
-        assert_ne!(fs_core::format::meta::header(&dinode).unwrap().version.get(), 0, "the checksum is back");
+        assert_eq!(node.has_checksum(file), !has_payloads);
         old = new;
     }
 }

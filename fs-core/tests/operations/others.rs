@@ -27,6 +27,8 @@ pub(crate) struct Others {
     are_silent: watch::Sender<bool>,
     /// Much waits to be sent to them.
     is_behind: watch::Sender<bool>,
+    /// If set, they change nothing and return each payload with the next grant.
+    pub(crate) payloads: OnceLock<Mutex<HashMap<Name, Arc<[u8]>>>>,
 }
 
 impl Others {
@@ -36,13 +38,18 @@ impl Others {
             demands: OnceLock::new(),
             are_silent: watch::Sender::new(false),
             is_behind: watch::Sender::new(false),
+            payloads: OnceLock::new(),
         })
     }
 
     /// They request one lock, and have it on return.
     pub(crate) async fn take(&self, name: Name) {
-        self.demands.get().unwrap().add(name, Mode::Unlocked);
-        while self.held.lock().contains_key(&name) {
+        self.demote(name, Mode::Unlocked).await;
+    }
+
+    pub(crate) async fn demote(&self, name: Name, keep: Mode) {
+        self.demands.get().unwrap().add(name, keep);
+        while self.held.lock().get(&name).is_some_and(|held| *held != keep) {
             tokio::task::yield_now().await;
         }
     }
@@ -86,6 +93,21 @@ impl LockService for Others {
         } else {
             held.insert(name, keep);
         }
+    }
+
+    fn carries_payloads(&self) -> bool {
+        self.payloads.get().is_some()
+    }
+
+    fn release_with(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        if let Some(payload) = payload {
+            self.payloads.get().unwrap().lock().insert(name, payload.into());
+        }
+        self.release(name, keep);
+    }
+
+    fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
+        self.payloads.get()?.lock().remove(&name)
     }
 
     fn room(&self) -> Done<'_> {

@@ -34,6 +34,7 @@ use cluster::engine::stall::{Probe, StallInput};
 use cluster::engine::steady::SteadyRead;
 use cluster::epoch::Epoch;
 use cluster::id::{Nonce, Tick};
+use dlm::wire::Payload;
 use dlm::{EpochRecord, Lockspace, Misuse, NodeId, Reclaiming};
 
 use frame::{Frame, Part};
@@ -148,9 +149,17 @@ impl Node {
     /// # Errors
     /// [`Misuse`]; [`Misuse::Outside`] also while this node is not a member. Nothing has changed then.
     pub fn lock(&mut self, input: dlm::Input) -> Result<(), Misuse> {
+        self.lock_with_payload(input, None)
+    }
+
+    pub(crate) fn take_payload(&mut self, lock: dlm::LockId) -> Option<Payload> {
+        self.locks_mut()?.take_payload(lock)
+    }
+
+    pub(crate) fn lock_with_payload(&mut self, input: dlm::Input, payload: Option<Payload>) -> Result<(), Misuse> {
         use dlm::Input::{Epoch, Fenced, Frame, Recovered, Scanned};
         let is_own = matches!(input, Frame { .. } | Epoch(_) | Fenced { .. } | Scanned { .. } | Recovered { .. });
-        let result = self.locks_mut().filter(|_| !is_own).ok_or(Misuse::Outside)?.handle(input);
+        let result = self.locks_mut().filter(|_| !is_own).ok_or(Misuse::Outside)?.handle_with_payload(input, payload);
         if let Some(life) = &mut self.life {
             life.has_used_locks = true;
         }
@@ -199,7 +208,8 @@ impl Node {
     /// The lockspace of a new incarnation.
     fn new_locks(&mut self, node: cluster::id::NodeId) -> Lockspace {
         let locks = Lockspace::new(lock_node(node));
-        let mut locks = if self.membership.tolerates_stalls() { locks.with_extensions() } else { locks };
+        let mut locks =
+            if self.membership.tolerates_stalls() { locks.with_extensions().with_payloads() } else { locks };
         if let Some(predecessor) = self.suspended.take() {
             locks.inherit(predecessor);
         }

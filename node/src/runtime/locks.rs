@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cluster::epoch::Epoch;
 use cluster::id::Tick;
+use dlm::wire::Payload;
 use dlm::{LockId, Manner, Misuse, Refusal};
 use fs_core::error::FsError;
 use fs_core::format::log::Writer;
@@ -108,7 +109,7 @@ impl Locks {
         self.clock.timeout(CANCEL_MAX, join_all(requests.into_iter().map(cancel))).await;
         let mut names: Vec<Name> = self.table.lock().held.keys().copied().collect();
         names.sort_unstable();
-        names.into_iter().for_each(|name| self.unlock(name));
+        names.into_iter().for_each(|name| self.unlock(name, None));
     }
 
     /// All locks are void. Whoever waits for one gets an error.
@@ -277,7 +278,7 @@ impl Locks {
         }
     }
 
-    fn unlock(&self, name: Name) {
+    fn unlock(&self, name: Name, payload: Option<Payload>) {
         let lock = {
             let mut table = self.table.lock();
             // `give_all_back` cancels the request first.
@@ -288,11 +289,15 @@ impl Locks {
             table.names.remove(&held.lock);
             held.lock
         };
-        self.tell(dlm::Input::Unlock { lock, value: None });
+        self.tell_with(dlm::Input::Unlock { lock, value: None }, payload);
     }
 
     fn tell(&self, input: dlm::Input) {
-        if let Ok(Err(error)) = self.member().map(|member| member.lock(input)) {
+        self.tell_with(input, None);
+    }
+
+    fn tell_with(&self, input: dlm::Input, payload: Option<Payload>) {
+        if let Ok(Err(error)) = self.member().map(|member| member.lock_with_payload(input, payload)) {
             tracing::debug!(%error, "cannot release a lock");
         }
     }
@@ -380,12 +385,27 @@ impl LockService for Locks {
         self.host.thaw();
     }
 
+    fn carries_payloads(&self) -> bool {
+        self.member()
+            .is_ok_and(|member| member.look(|node| node.locks().is_some_and(dlm::Lockspace::all_take_payloads)))
+    }
+
+    fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
+        let lock = self.table.lock().held.get(&name)?.lock;
+        self.member().ok()?.take_payload(lock).map(Payload::into_bytes)
+    }
+
     fn release(&self, name: Name, keep: Mode) {
+        self.release_with(name, keep, None);
+    }
+
+    fn release_with(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
+        let payload = payload.and_then(Payload::new);
         tracing::trace!(lock = %name, %keep, "lock demoted");
-        let Some(mode) = bridge::mode(keep) else { return self.unlock(name) };
+        let Some(mode) = bridge::mode(keep) else { return self.unlock(name, payload) };
         let lock = self.table.lock().held.get(&name).map(|held| held.lock);
         if let Some(lock) = lock {
-            self.tell(dlm::Input::Convert { lock, mode, manner: Manner::default(), value: None });
+            self.tell_with(dlm::Input::Convert { lock, mode, manner: Manner::default(), value: None }, payload);
         }
     }
 

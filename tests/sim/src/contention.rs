@@ -30,6 +30,8 @@ pub enum Workload {
     DisjointWrites,
     /// Both append 64 bytes at a time to one file.
     Appends,
+    /// The same in turns.
+    AppendsInTurns,
     /// Both create small files in one directory.
     Creates,
     /// Each moves its own file to and fro between two directories.
@@ -51,6 +53,8 @@ pub struct Outcome {
     pub flushes: u64,
     /// The longest operation, in microseconds.
     pub longest: Micros,
+    /// The serial device requests that 19 in 20 operations do not exceed.
+    pub serial_requests: u64,
 }
 
 struct Node {
@@ -116,7 +120,9 @@ impl Node {
                 self.fs.write(self.file, offset, block, how, Caller::default()).await.unwrap();
             }
             Workload::Watch if machine == 1 => _ = self.fs.getattr(self.file).await.unwrap(),
-            Workload::Appends | Workload::Watch => self.write(self.file, None, vec![step as u8; 64]).await,
+            Workload::Appends | Workload::AppendsInTurns | Workload::Watch => {
+                self.write(self.file, None, vec![step as u8; 64]).await
+            }
             Workload::Creates => {
                 let name = format!("{machine}-{step}").into_bytes();
                 // As the kernel does it.
@@ -142,7 +148,7 @@ impl Node {
 
 async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros) -> Outcome {
     let nodes = [Node::mount(world, 0).await, Node::mount(world, 1).await];
-    if workload != Workload::Appends {
+    if !matches!(workload, Workload::Appends | Workload::AppendsInTurns) {
         nodes[0].write(nodes[0].file, Some(0), vec![0; (2 * BLOCKS * BLOCK_BYTES) as usize]).await;
         nodes[1].fs.fsync(nodes[1].file).await.unwrap();
     }
@@ -155,23 +161,29 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
     let flushes = || nodes.iter().map(|node| node.process.flushes.load(Ordering::Relaxed)).sum::<u64>();
     let (flushes_before, end) = (flushes(), world.now() + RUNS_FOR);
     let (operations, longest) = ([AtomicU64::new(0), AtomicU64::new(0)], AtomicU64::new(0));
+    let (chain, chains) = (|| world.disk.serial_requests.load(Ordering::Relaxed), Mutex::new(Vec::new()));
     let run = async |machines: &[usize]| {
         for machine in machines.iter().cycle().take_while(|_| world.now() < end) {
             let is_watcher = workload == Workload::Watch && *machine == 1;
             world.sleep(if is_watcher { 1 } else { operation_time }).await;
             let (started, step) = (world.now(), operations[*machine].load(Ordering::Relaxed));
+            let chain_before = chain();
             let is_done = nodes[*machine].step(workload, &nodes[1 - machine], step, (world, operation_time)).await;
             operations[*machine].fetch_add(is_done.into(), Ordering::Relaxed);
+            chains.lock().push(chain() - chain_before);
             longest.fetch_max(world.now() - started, Ordering::Relaxed);
         }
     };
-    if workload == Workload::Handoff {
+    if matches!(workload, Workload::Handoff | Workload::AppendsInTurns) {
         run(&[0, 1]).await;
     } else {
         join(run(&[0]), run(&[1])).await;
     }
     let operations = operations.map(AtomicU64::into_inner);
-    Outcome { operations, flushes: flushes() - flushes_before, longest: longest.into_inner() }
+    let mut chains = chains.into_inner();
+    chains.sort_unstable();
+    let serial_requests = chains[chains.len() * 19 / 20];
+    Outcome { operations, flushes: flushes() - flushes_before, longest: longest.into_inner(), serial_requests }
 }
 
 /// Runs `workload` on a disk with a mean latency of `disk_latency`. A program needs `operation_time` for each operation

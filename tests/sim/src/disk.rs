@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 use futures_util::FutureExt;
@@ -22,11 +22,18 @@ pub(super) const LATE_MAX: Micros = 700 * MS;
 pub(super) struct Disk {
     content: Mutex<Arc<VolatileDisk>>,
     preempted_keys: Mutex<BTreeSet<u64>>,
+    /// The longest chain of filesystem requests in which each began after the previous one had ended. A durable write
+    /// counts as a write and a flush.
+    pub(super) serial_requests: AtomicU64,
 }
 
 impl Disk {
     pub(super) fn new(content: &ForkDisk) -> Self {
-        Self { content: Mutex::new(Arc::new(VolatileDisk::new(content))), preempted_keys: Mutex::default() }
+        Self {
+            content: Mutex::new(Arc::new(VolatileDisk::new(content))),
+            preempted_keys: Mutex::default(),
+            serial_requests: AtomicU64::new(0),
+        }
     }
 
     fn content(&self) -> Arc<VolatileDisk> {
@@ -74,6 +81,9 @@ impl Path {
         if self.counts_flushes && matches!(request, Request::Flush | Request::Write(_, Durability::Durable)) {
             self.process.flushes.fetch_add(1, Ordering::Relaxed);
         }
+        let weight = 1 + u64::from(matches!(request, Request::Write(_, Durability::Durable)));
+        let chain =
+            self.process.world.disk.serial_requests.load(Ordering::Relaxed) + weight * u64::from(self.counts_flushes);
         let (process, (reply, replied)) = (Arc::clone(&self.process), oneshot::channel());
         let flight =
             Flight { content: process.world.disk.content(), key: process.key.load(Ordering::Relaxed), process };
@@ -82,6 +92,7 @@ impl Path {
             let process = Arc::clone(&flight.process);
             let result = flight.serve(offset_bytes, request).await;
             process.requests_in_flight.fetch_sub(1, Ordering::Relaxed);
+            process.world.disk.serial_requests.fetch_max(chain, Ordering::Relaxed);
             reply.send(result).ok();
         });
         let failed = || {

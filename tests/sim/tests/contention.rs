@@ -20,6 +20,15 @@ fn handoff_takes_at_most_3_flushes() {
     assert_flushes(Workload::Handoff, 3.0);
 }
 
+/// The exceptions are the first turns, and appends that allocate a block.
+#[test]
+fn an_overwrite_changes_hands_in_2_serial_requests_and_an_append_in_4() {
+    for (workload, expected) in [(Workload::Handoff, 2), (Workload::AppendsInTurns, 4)] {
+        let outcome = contend(workload, 500, 100);
+        assert!(outcome.serial_requests == expected && outcome.operations[1] > 100, "{workload:?}: {outcome:?}");
+    }
+}
+
 #[test]
 fn disjoint_writes_share_a_flush_among_20() {
     assert_flushes(Workload::DisjointWrites, 0.05);

@@ -33,6 +33,7 @@ use cluster::engine::Engine;
 use cluster::engine::io as membership;
 use cluster::engine::stall::StallInput;
 use cluster::id::{Span, Tick};
+use dlm::wire::Payload;
 use dlm::{GlimpseId, LockId, Misuse};
 use futures_util::future::AbortHandle;
 use parking_lot::Mutex;
@@ -275,6 +276,14 @@ impl Member {
     /// [`Misuse`].
     pub fn lock(&self, input: dlm::Input) -> Result<(), Misuse> {
         self.with(|state| state.node.lock(input))
+    }
+
+    pub(crate) fn lock_with_payload(&self, input: dlm::Input, payload: Option<Payload>) -> Result<(), Misuse> {
+        self.with(|state| state.node.lock_with_payload(input, payload))
+    }
+
+    pub(crate) fn take_payload(&self, lock: LockId) -> Option<Payload> {
+        self.0.state.lock().node.take_payload(lock)
     }
 
     /// Asks for a new lock, with an identifier that is higher than all before. `ask` notes it and makes the request; it must not call

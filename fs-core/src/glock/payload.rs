@@ -1,0 +1,141 @@
+//! Blocks that travel with the grant of an inode glock, so that the new holder need not read them. They are durable in
+//! place already; a payload that is lost or malformed only costs those reads.
+//!
+//! A payload is a sequence of blocks, the dinode first. Each is its address (u64) and a length (u16), both
+//! little-endian, and its content without trailing zeroes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::service::{Kind, Mode, Name};
+use super::{GlockGuard, Glocks};
+use crate::age::Age;
+use crate::blocks::{BlockImage, Blocks};
+use crate::cache::Cache;
+use crate::format::meta;
+use crate::types::{BlockAddr, InodeNo};
+
+/// The blocks of file data in a payload. A small write touches no more.
+pub(crate) const DATA_BLOCKS_MAX: usize = 2;
+/// Further dinodes get their checksum only with their next change.
+const UNSEALED_MAX: usize = 4096;
+
+/// Where payloads go.
+pub(super) struct Inbox {
+    cache: Arc<Cache>,
+    /// The dinodes that travelled without a checksum, and the data blocks with them. Only of glocks that the node holds.
+    unsealed: Mutex<BTreeMap<InodeNo, (BlockImage, Vec<BlockAddr>)>>,
+}
+
+pub(crate) fn encode(blocks: &[(BlockAddr, BlockImage)]) -> Option<Vec<u8>> {
+    let mut payload = Vec::new();
+    for (addr, image) in blocks {
+        let len = image.as_chunks::<8>().0.iter().rposition(|word| *word != [0; 8]).map_or(0, |last| 8 * (last + 1));
+        payload.extend(addr.0.to_le_bytes());
+        payload.extend(u16::try_from(len).ok()?.to_le_bytes());
+        payload.extend_from_slice(image.get(..len)?);
+    }
+    Some(payload)
+}
+
+fn decode(mut payload: &[u8], block_bytes: usize) -> Option<Vec<(BlockAddr, BlockImage)>> {
+    let mut blocks = Vec::new();
+    while !payload.is_empty() && blocks.len() <= DATA_BLOCKS_MAX {
+        let (addr, rest) = payload.split_first_chunk()?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let (content, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
+        let mut image = vec![0; block_bytes];
+        image.get_mut(..content.len())?.copy_from_slice(content);
+        blocks.push((BlockAddr(u64::from_le_bytes(*addr)), image.into()));
+        payload = rest;
+    }
+    payload.is_empty().then_some(blocks)
+}
+
+impl Inbox {
+    /// Caches the blocks of a grant from `since`, before any operation can use that grant.
+    pub(super) fn receive(&self, name: Name, since: Age, payload: &[u8]) {
+        let Some(ino) = InodeNo::new(name.number).filter(|_| name.kind == Kind::Inode) else { return };
+        let blocks = decode(payload, self.cache.block_size().bytes()).unwrap_or_default();
+        if self.cache.since(since).receive(ino, &blocks) {
+            self.note_if_unsealed(ino, &blocks);
+        }
+    }
+
+    fn note_if_unsealed(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
+        let mut unsealed = self.unsealed.lock();
+        if let [(_, dinode), data @ ..] = blocks
+            && unsealed.len() < UNSEALED_MAX
+            && meta::header(dinode).is_some_and(|header| header.version.get() == 0)
+        {
+            unsealed.insert(ino, (Arc::clone(dinode), data.iter().map(|(addr, _)| *addr).collect()));
+        }
+    }
+}
+
+impl Glocks {
+    /// The blocks that come with grants go into `cache`.
+    pub(crate) fn receiving_into(self, cache: Arc<Cache>) -> Self {
+        Self { inbox: Some(Inbox { cache, unsealed: Mutex::default() }), ..self }
+    }
+
+    /// Whether the demotion of `name` should carry a payload.
+    pub(crate) fn wants_payload(&self, name: Name) -> bool {
+        self.holds.is_contended(name, self.contention().now()) && self.service.carries_payloads()
+    }
+
+    /// The inodes whose checksum this node may have to restore.
+    pub(crate) fn unsealed(&self) -> Vec<InodeNo> {
+        self.inbox.as_ref().map_or_else(Vec::new, |inbox| inbox.unsealed.lock().keys().copied().collect())
+    }
+
+    /// Whether the dinode that travelled without a checksum is still the cached one.
+    fn is_current(&self, ino: InodeNo, dinode: &BlockImage) -> bool {
+        let cached =
+            self.inbox.as_ref().and_then(|inbox| inbox.cache.since(self.since(Name::inode(ino))).get(ino.addr()));
+        cached.is_some_and(|cached| Arc::ptr_eq(&cached, dinode))
+    }
+}
+
+impl GlockGuard<'_> {
+    /// Whether the node has got the glock directly from a peer that had changed the inode.
+    pub(crate) fn follows_writer(&self) -> bool {
+        self.glock.state.lock().follows_writer
+    }
+
+    /// The node has sent `blocks`, and keeps the glock shared.
+    pub(crate) fn note_sent(&self, ino: InodeNo, blocks: &[(BlockAddr, BlockImage)]) {
+        self.glocks.inbox.iter().for_each(|inbox| inbox.note_if_unsealed(ino, blocks));
+    }
+
+    /// If the dinode has travelled without a checksum and is unchanged, and the node may write it: the data blocks of
+    /// that payload. The caller then restores the checksum or passes that duty on.
+    pub(crate) fn take_unsealed(&self, ino: InodeNo) -> Option<Vec<BlockAddr>> {
+        let (dinode, data) = self.glocks.inbox.as_ref()?.unsealed.lock().remove(&ino)?;
+        (self.granted() == Mode::Exclusive && self.glocks.is_current(ino, &dinode)).then_some(data)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn blocks(lens: &[usize]) -> Vec<(BlockAddr, BlockImage)> {
+        lens.iter().map(|len| (BlockAddr(*len as u64), (0..512).map(|at| u8::from(at < *len)).collect())).collect()
+    }
+
+    #[test]
+    fn blocks_travel_without_their_trailing_zeroes() {
+        let payload = encode(&blocks(&[9, 0, 512])).unwrap();
+        assert_eq!((payload.len(), decode(&payload, 512)), (30 + 16 + 512, Some(blocks(&[9, 0, 512]))));
+    }
+
+    #[test]
+    fn truncated_oversized_and_surplus_blocks_are_refused() {
+        let payload = encode(&blocks(&[512])).unwrap();
+        assert!((1..payload.len()).all(|len| decode(&payload[..len], 512).is_none()));
+        assert_eq!((decode(&payload, 256), decode(&payload.repeat(DATA_BLOCKS_MAX + 2), 512)), (None, None));
+    }
+}

@@ -1,0 +1,61 @@
+//! The blocks of an inode whose glock goes to a peer.
+//!
+//! A dinode needs no checksum between two writers that would each clear it first (`journal/in_place.rs`). The nodes that
+//! hold its glock afterwards restore the checksum, unless one changes the dinode or passes it to the next writer.
+
+use crate::error::FsError;
+use crate::format::dinode::{Dinode, flags};
+use crate::glock::service::{Mode, Name};
+use crate::glock::{GlockGuard, payload};
+use crate::journal::in_place::Checksum;
+use crate::types::InodeNo;
+use crate::volume::Volume;
+
+/// Makes the inode's blocks durable in place, and returns the payload for the next holder.
+pub(super) async fn write_back(
+    volume: &Volume,
+    ino: InodeNo,
+    lock: &GlockGuard<'_>,
+    keep: Mode,
+) -> Result<Option<Vec<u8>>, FsError> {
+    let (journal, blocks, unsealed) = (&volume.journal, volume.blocks(ino), lock.take_unsealed(ino));
+    let is_unsealed = unsealed.is_some();
+    // The block of an unlinked inode may be free, and become another file's at any time.
+    let is_linked = || {
+        let dinode = blocks.get(ino.addr()).and_then(|image| Dinode::parse(ino, &image, volume.block_size()).ok());
+        dinode.is_some_and(|dinode| dinode.nlink > 0 && dinode.flags & flags::SYSTEM == 0)
+    };
+    let has_payload =
+        volume.glocks.wants_payload(lock.name()) && is_linked() && (is_unsealed || journal.has_dinode(ino));
+    let data = unsealed.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
+    let expects_writer = keep == Mode::Unlocked || lock.follows_writer();
+    let checksum = if has_payload && expects_writer { Checksum::Omit } else { Checksum::Restore };
+    journal.hand_over_inode_as(ino, checksum).await?;
+    if is_unsealed
+        && checksum == Checksum::Restore
+        && let Some(_passage) = volume.gate.try_pass().filter(|_| !volume.is_read_only())
+    {
+        journal.restore_checksum(ino).await?;
+    }
+    if !has_payload {
+        return Ok(None);
+    }
+    let sent: Vec<_> = [ino.addr()].into_iter().chain(data).map_while(|addr| Some((addr, blocks.get(addr)?))).collect();
+    if keep == Mode::Shared {
+        lock.note_sent(ino, &sent);
+    }
+    Ok(payload::encode(&sent))
+}
+
+/// Restores the checksums that are left to this node. It may wait for peers.
+pub(crate) async fn restore_checksums(volume: &Volume) -> Result<(), FsError> {
+    for ino in volume.glocks.unsealed() {
+        if volume.disk.checksums() && volume.glocks.has(Name::inode(ino), Mode::Shared) {
+            let lock = volume.glocks.lock(Name::inode(ino), Mode::Exclusive).await?;
+            if lock.take_unsealed(ino).is_some() {
+                volume.journal.restore_checksum(ino).await?;
+            }
+        }
+    }
+    Ok(())
+}
