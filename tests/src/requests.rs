@@ -35,6 +35,7 @@ impl Counter {
 }
 
 /// Numbers of requests by opcode name.
+#[derive(Debug)]
 pub struct Requests(BTreeMap<String, u64>);
 
 impl Requests {

@@ -160,6 +160,67 @@ fn warm_pread_makes_no_request() {
 }
 
 #[test]
+fn warm_pread_through_a_read_write_descriptor_makes_no_request() {
+    let _watchdog = Watchdog::minutes("requests of a database's reads", 5);
+    let Some(nodes) = web_site("rw") else { return };
+    for name in ["index.html", "new"] {
+        let [local, remote] = [0, 1].map(|node| nodes.dir(node).join(DEEP).join(name));
+        let file = open_database(&local);
+        file.write_all_at(b"old", 0).unwrap();
+        let read = || (0..CALLS).for_each(|_| assert_eq!(&read_at(&file, 0), b"old"));
+        settle(&Counter::of(&nodes.dir(0)), read, |requests| requests.total() == 0).unwrap();
+        open_database(&remote).write_all_at(b"new", 0).unwrap();
+        assert_eq!(&read_at(&file, 0), b"new");
+    }
+    nodes.end();
+}
+
+fn open_database(path: &Path) -> File {
+    File::options().read(true).write(true).create(true).truncate(false).open(path).unwrap()
+}
+
+fn read_at(file: &File, offset: u64) -> [u8; 3] {
+    let mut data = [0; 3];
+    file.read_exact_at(&mut data, offset).unwrap();
+    data
+}
+
+#[test]
+fn writes_through_a_read_write_descriptor_keep_its_pages_and_show_their_mtime() {
+    let _watchdog = Watchdog::minutes("requests of a database's writes", 5);
+    let Some(nodes) = Mounts::new("kernel-cache-database", 1) else { return };
+    let (path, counter) = (nodes.dir(0).join("database"), Counter::of(&nodes.dir(0)));
+    fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
+    let file = open_database(&path);
+    let write = |page| file.write_all_at(&[b'y'; 4096], page * 4096).unwrap();
+    settle(&counter, || (0..CALLS).for_each(write), |requests| requests.total() == CALLS).unwrap();
+    let before = file.metadata().unwrap().modified().unwrap();
+    file.read_exact_at(&mut vec![0; 1 << 20], 0).unwrap();
+    let update = |page| {
+        write(page);
+        assert_eq!([&read_at(&file, page * 4096), &read_at(&file, (CALLS + page) * 4096)], [b"yyy", b"xxx"]);
+    };
+    settle(&counter, || (0..CALLS).for_each(update), |requests| requests.of(&["READ"]) == 0).unwrap();
+    assert!(file.metadata().unwrap().modified().unwrap() > before);
+    drop(file);
+    nodes.end();
+}
+
+#[test]
+fn a_failed_write_through_a_read_write_descriptor_is_not_read_back() {
+    let _watchdog = Watchdog::minutes("a failed write", 5);
+    let Some(nodes) = web_site("rw") else { return };
+    let [local, remote] = [0, 1].map(|node| open_database(&nodes.dir(node).join(DEEP).join("index.html")));
+    rustix::fs::ioctl_setflags(&remote, rustix::fs::IFlags::IMMUTABLE).unwrap();
+    for _ in 0..CALLS {
+        local.write_all_at(&[b'y'; 4096], 0).unwrap_err();
+        assert_eq!(&read_at(&local, 0), b"xxx");
+    }
+    drop((local, remote));
+    nodes.end();
+}
+
+#[test]
 fn warm_open_fstat_read_close_makes_three_requests() {
     check_warm(Call::OpenReadClose);
 }

@@ -59,6 +59,9 @@ impl Coherence {
             // The guardian or the previous daemon has invalidated the open files.
             self.drop_inherited_pages(node).await;
         }
+        if inherited.has_failed_write {
+            cache.discard_unwritten(node, &ALL);
+        }
         for kind in kinds().filter(|kind| matches!(*kind, READER | WRITER | MAPPER)) {
             cache.open(node);
             if kind != READER {

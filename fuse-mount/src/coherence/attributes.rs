@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, FileKind, Ownership};
+use fs_core::attr::{Attr, FileKind, Ownership, Timestamp};
 use fs_core::fs::Fs;
 use fs_core::interrupt;
 use parking_lot::Mutex;
@@ -54,7 +54,10 @@ pub(super) struct Held {
     /// A SETATTR that sets the size is being served.
     is_truncating: bool,
     /// No READ has returned data beyond this offset since the last truncation.
-    read_end: u64,
+    pub(super) read_end: u64,
+    /// The mtime of the last reply, and the number of further reads that may get it in place of a newer one.
+    pub(super) mtime: Timestamp,
+    pub(super) mtime_repeats: u64,
     barrier: Weak<Barrier>,
     /// Counts reports and replies to updates.
     replies: u64,
@@ -89,6 +92,9 @@ impl Held {
     fn note_access(&mut self, attr: &Attr) {
         self.access_changes += u64::from((self.owner, self.permissions) != (owner_of(attr), attr.permissions));
         (self.owner, self.permissions) = (owner_of(attr), attr.permissions);
+        if std::mem::replace(&mut self.mtime, attr.mtime) != attr.mtime {
+            self.mtime_repeats = 0;
+        }
     }
 
     fn count_reply(&mut self) {
@@ -209,7 +215,7 @@ impl KernelCache {
         self.running_probe().is_some_and(|probe| size < probe.held_size)
     }
 
-    fn with_held<T>(&self, node: NodeId, work: impl FnOnce(&mut Held) -> T) -> Option<T> {
+    pub(super) fn with_held<T>(&self, node: NodeId, work: impl FnOnce(&mut Held) -> T) -> Option<T> {
         self.table.lock().inodes.get_mut(&node)?.held.as_mut().map(work)
     }
 
@@ -233,6 +239,8 @@ impl KernelCache {
             access_replied: 0,
             is_truncating: false,
             read_end: 0,
+            mtime: attr.mtime,
+            mtime_repeats: 0,
             barrier: Weak::new(),
             replies: 0,
             latest: None,

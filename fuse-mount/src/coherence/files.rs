@@ -85,7 +85,7 @@ impl Coherence {
         let mut opened = self.register(node);
         let checked = async {
             self.fs.open(ino, flags, caller).await?;
-            self.choose_caching(node, &mut opened, flags).await;
+            self.choose_caching(node, &mut opened, flags, false).await;
             // Cached reads do not reach the daemon.
             let reads_cache = self.mode == Mode::Cached && !opened.direct;
             if reads_cache && !requester::intent().keeps_atime && self.fs.access(ino).await? {
@@ -97,10 +97,15 @@ impl Coherence {
     }
 
     /// Opens the file that CREATE or TMPFILE has just made.
-    pub(crate) async fn open_new(&self, node: NodeId, flags: OpenFlags) -> Opened {
+    pub(crate) async fn open_new(&self, node: NodeId, flags: OpenFlags, is_temporary: bool) -> Opened {
         let mut opened = self.register(node);
-        self.choose_caching(node, &mut opened, flags).await;
+        self.choose_caching(node, &mut opened, flags, is_temporary).await;
         opened
+    }
+
+    /// Whether this node has just removed a file of this name, as a database does with its rollback journal.
+    pub(crate) fn is_recreated(&self, parent: NodeId, name: &[u8]) -> bool {
+        self.shared().is_some_and(|cache| cache.table.lock().was_removed_last(parent, name))
     }
 
     fn register(&self, node: NodeId) -> Opened {
@@ -111,7 +116,7 @@ impl Coherence {
         Opened { keep_cache: true, direct: true, handle: self.handle(READER) }
     }
 
-    async fn choose_caching(&self, node: NodeId, opened: &mut Opened, flags: OpenFlags) {
+    async fn choose_caching(&self, node: NodeId, opened: &mut Opened, flags: OpenFlags, is_temporary: bool) {
         let Some((cache, kernel)) = self.shared().zip(self.kernel.get()) else { return };
         let (mappings, intent) = (Mappings::of(kernel.protocol()), requester::intent());
         let can_map = matches!(intent.access, Access::ReadWrite | Access::ReadAppend);
@@ -121,7 +126,13 @@ impl Coherence {
         }
         if self.mode == Mode::Cached {
             let has_writers = cache.has_writers(node);
-            let pays = !has_writers && !cache.table.lock().is_contended(node, cache.now());
+            let pays = if flags.write {
+                // A writer's pages need the exclusive glock, so a peer that only reads would take them too.
+                let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
+                !(is_wanted || is_temporary || self.fs.records_each_access(false) || self.fs.is_frozen())
+            } else {
+                !has_writers && !cache.table.lock().is_contended(node, cache.now())
+            };
             // On a frozen volume, READs for pages that a mapping could dirty wait for the thaw.
             let needs_daemon =
                 !flags.write && (self.fs.records_each_access(false) || has_writers && self.fs.is_frozen());
@@ -312,7 +323,9 @@ impl Coherence {
             written => written,
         };
         if let Some(cache) = cached {
-            cache.save_stores(node, offset.saturating_add(written.unwrap_or(0).into())..end).await;
+            let unwritten = offset.saturating_add(written.unwrap_or(0).into())..end;
+            cache.save_stores(node, unwritten.clone()).await;
+            cache.discard_unwritten(node, &unwritten);
         }
         // An asynchronous write holds no inode lock, so a write-through may have cached the range again.
         if let Some(recall) = &overwrite.recall {
@@ -329,6 +342,11 @@ impl Coherence {
             _ => {}
         }
         written
+    }
+
+    /// A write through the page cache is about to fail without having been executed.
+    pub(crate) fn write_refused(&self, node: NodeId, range: &Range<u64>) {
+        self.shared().inspect(|cache| cache.discard_unwritten(node, range));
     }
 
     async fn write_through(
@@ -375,9 +393,9 @@ impl Coherence {
         }
         let written = self.fs.write_back(ino, range.start, data, flags).await?;
         // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
-        // peer has appended.
+        // peer has appended or a write-through is about to.
         if !range.end.is_multiple_of(rustix::param::page_size() as u64)
-            && range.end < written.size_bytes
+            && (range.end < written.size_bytes || cache.may_zero_write(node, range.end))
             && !Mutant::KeepStaleTail.is_enabled()
         {
             cache.invalidate_tail(node, range.end - 1);

@@ -10,7 +10,7 @@
 //! | before 6.16 | < 7.44 | No `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
 //! | from 6.17 | | Writeback zeroes the page beyond `i_size` | `KernelCache::writable_read`, `invalidate_tail` |
 //! | before 6.18 | < 7.45 | No `PRUNE` | `Kernel::prune` evicts all unused inodes |
-//! | 7.3 | | A failed cached write stays visible | `Unshared::write_failed` |
+//! | 7.3 | | A failed cached write stays visible | `Unshared::write_failed`, `KernelCache::discard_unwritten` |
 //! | 7.3 | | An aborted connection accepts no notification | The guardian invalidates before it aborts |
 
 use super::mutant::Mutant;
@@ -20,6 +20,11 @@ use crate::kernel::{MINOR_WRITES_THROUGH, Protocol};
 /// Linux 6.16 has the same version of FUSE as 6.17.
 pub(super) const fn zeroes_beyond_size(protocol: Protocol) -> bool {
     protocol.minor >= 44
+}
+
+/// Seen on Linux 7.3, and assumed from 6.18.
+pub(super) const fn keeps_failed_writes(protocol: Protocol) -> bool {
+    protocol.minor >= 45
 }
 
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
@@ -49,7 +54,7 @@ impl Mappings {
         match intent.access {
             _ if intent.is_direct => false,
             Access::Read => pays || self != Self::Direct,
-            Access::ReadWrite => self == Self::WriteThrough,
+            Access::ReadWrite => self == Self::WriteThrough || pays && self == Self::Direct,
             // The kernel would split an append at a page boundary, and cache it at an outdated offset.
             Access::Write | Access::ReadAppend => false,
         }

@@ -136,10 +136,13 @@ impl Coherence {
             cache.yield_to_invalidation(node).await;
         }
         let ticket = self.ticket();
+        let cached_mtime = cache.mtime_of_pages(node);
+        let read = async { read.await.map(|attr| Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr }) };
         let attr = cache.read_and_report(node, read).await?;
         cache.barriers(&self.fs, &attr, ticket, false).await?;
         cache.attribute_barrier(node).await?;
-        Ok(Attributes { attr, valid: cache.attribute_timeout(node, &attr, ticket, FOREVER) })
+        let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
+        Ok(Attributes { attr, valid: cache.attribute_timeout(node, &attr, ticket, limit) })
     }
 
     /// The ticket of a LOOKUP, and its time.
@@ -321,6 +324,14 @@ impl Change<'_, 1> {
     /// The name was created or removed, which ends the timeout of its dentry.
     pub(crate) fn succeeded(mut self) {
         (self.names[0].record, self.has_succeeded) = (None, true);
+    }
+
+    /// The same for UNLINK.
+    pub(crate) fn unlinked(self) {
+        if let (Some(cache), [held]) = (self.coherence.shared(), &self.names) {
+            cache.table.lock().note_removal(held.parent, held.name);
+        }
+        self.succeeded();
     }
 
     /// The same for RMDIR.

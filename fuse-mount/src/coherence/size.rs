@@ -98,6 +98,11 @@ impl SizeState {
         !self.is_exact || self.size < end || self.is_replacing() && self.pending_change().is_some()
     }
 
+    /// `i_size` before the pending update, if it is certain.
+    pub(super) fn exact(&self) -> Option<u64> {
+        self.is_exact.then_some(self.size)
+    }
+
     /// The value to pass to [`SizeState::confirm`].
     pub(super) const fn version(&self) -> u64 {
         self.version

@@ -70,9 +70,10 @@ impl Handlers {
     ) -> Result<(Entry, Opened), Errno> {
         let dir = self.inode(parent)?;
         let mode = S_IFREG | (mode & !S_IFMT);
+        let is_temporary = exclusive || self.coherence.is_recreated(parent, name);
         loop {
             match self.make((parent, name), self.fs.mknod(dir, name, mode, (0, 0), caller)).await {
-                Ok(entry) => return Ok((entry, self.coherence.open_new(entry.node, flags).await)),
+                Ok(entry) => return Ok((entry, self.coherence.open_new(entry.node, flags, is_temporary).await)),
                 Err(FsError::Exists) if !exclusive => {}
                 Err(error) => return Err(refused(error)),
             }
@@ -111,7 +112,7 @@ impl Handlers {
         let ticket = self.coherence.ticket();
         let attr = self.fs.tmpfile(self.inode(parent)?, mode, caller).await.map_err(refused)?;
         let entry = self.coherence.created((parent, b""), attr, ticket).await;
-        Ok((entry, self.coherence.open_new(entry.node, flags).await))
+        Ok((entry, self.coherence.open_new(entry.node, flags, true).await))
     }
 
     /// MKDIR.
@@ -138,7 +139,7 @@ impl Handlers {
     pub async fn unlink(&self, parent: NodeId, name: &[u8]) -> Result<(), Errno> {
         let change = self.coherence.change([(parent, name)]);
         self.fs.unlink(self.inode(parent)?, name).await.map_err(refused)?;
-        change.succeeded();
+        change.unlinked();
         Ok(())
     }
 

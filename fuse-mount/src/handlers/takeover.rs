@@ -1,6 +1,7 @@
 //! The handlers as the tracker of a ledger sees them.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use cluster::id::Tick;
@@ -60,6 +61,10 @@ impl Successor for Continuation {
 
     fn release(&self, node: NodeId) {
         self.handlers.forget(node, 1);
+    }
+
+    fn write_refused(&self, node: NodeId, range: Range<u64>) {
+        self.handlers.coherence.write_refused(node, &range);
     }
 
     fn unsynced(&self, node: NodeId) -> Unsynced {

@@ -32,6 +32,8 @@ pub(crate) struct Intent {
     pub(crate) is_write_through: bool,
     /// `O_DSYNC`: the write need not make its timestamps durable.
     pub(crate) is_data_sync: bool,
+    /// A GETATTR through an open file, for a read or a seek. No process sees its times.
+    pub(crate) is_for_size: bool,
     /// Grows in the order in which the kernel has queued its requests.
     pub(crate) sequence: u64,
 }
@@ -46,7 +48,15 @@ impl Intent {
             _ => Access::Write,
         };
         let (is_direct, keeps_atime) = (flags & libc::O_DIRECT != 0, flags & libc::O_NOATIME != 0);
-        Self { access, is_direct, keeps_atime, is_write_through: false, is_data_sync: false, sequence: 0 }
+        Self {
+            access,
+            is_direct,
+            keeps_atime,
+            is_write_through: false,
+            is_data_sync: false,
+            is_for_size: false,
+            sequence: 0,
+        }
     }
 }
 

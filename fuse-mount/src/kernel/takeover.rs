@@ -1,5 +1,6 @@
 //! What a service provides so that its connection can outlive the daemon.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -36,6 +37,8 @@ pub(crate) struct Inherited {
     pub(crate) is_open: bool,
     /// It was created by TMPFILE, and has never had a name.
     pub(crate) is_linkable: bool,
+    /// A guardian has failed a write whose data is in the page cache.
+    pub(crate) has_failed_write: bool,
 }
 
 /// The changes of an inode that a crash would lose.
@@ -58,6 +61,9 @@ pub(crate) trait Successor: Send + Sync {
 
     /// Drops the reference that [`Successor::adopt`] has taken.
     fn release(&self, node: NodeId);
+
+    /// A write through the page cache fails without reaching the service.
+    fn write_refused(&self, node: NodeId, range: Range<u64>);
 
     fn unsynced(&self, node: NodeId) -> Unsynced;
 

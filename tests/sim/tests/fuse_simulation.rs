@@ -65,7 +65,8 @@ fn each_script_passes_and_detects_its_mutant() {
         (Script::Stall, "BlockLockHolder", None),
         (Script::Kill, "GuardianKeepsAttributes", None),
         (Script::Chmod, "SkipAccessBarrier", None),
-        (Script::Truncation, "TrustZeroedWrite", OLD),
+        (Script::Truncation, "TrustZeroedWrite", None),
+        (Script::Extension, "TrustZeroedWrite", NEW),
         (Script::Append, "KeepStaleTail", NEW),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {

@@ -80,6 +80,8 @@ pub(in super::super) struct Directory {
     /// When the last local change began or ended.
     pub(super) changed: Option<(Ticket, Time)>,
     pub(super) unapplied: Option<Unapplied>,
+    /// The last name that this node has unlinked.
+    pub(super) removed: Vec<u8>,
     /// Subdirectories and symlinks get no timeout before this, because a peer has changed one.
     pub(super) paths_contended_until: Option<Time>,
     pub(super) listing: Listing,

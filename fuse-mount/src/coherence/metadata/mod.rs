@@ -47,6 +47,8 @@ pub(super) struct Grant {
     updates: u32,
     updated: Ticket,
     contended_until: Time,
+    /// The same, counting demotions to shared too.
+    wanted_until: Time,
     /// When the attributes expire, unless they were invalidated.
     pub(super) expiry: Option<Time>,
     /// The kernel has read an ACL, which has no timeout, since the last invalidation.
@@ -117,6 +119,18 @@ impl Table {
 
     pub(super) fn is_contended(&self, node: NodeId, now: Time) -> bool {
         self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now))
+    }
+
+    pub(super) fn is_wanted_by_peer(&self, node: NodeId, now: Time) -> bool {
+        self.inodes.get(&node).is_some_and(|inode| inode.grant.is_contended(now) || now < inode.grant.wanted_until)
+    }
+
+    pub(super) fn note_removal(&mut self, parent: NodeId, name: &[u8]) {
+        self.directory_mut(parent).into_iter().for_each(|directory| name.clone_into(&mut directory.removed));
+    }
+
+    pub(super) fn was_removed_last(&self, parent: NodeId, name: &[u8]) -> bool {
+        self.directory(parent).is_some_and(|directory| directory.removed == name)
     }
 
     pub(super) fn is_unchecked(&self, node: NodeId) -> bool {
@@ -244,6 +258,7 @@ impl Table {
     /// No operation holds the glock, and it is about to be released. Returns whether the attributes must be
     /// invalidated (again).
     pub(super) fn complete_demotion(&mut self, node: NodeId, keeps_shared: bool, now: Time) -> bool {
+        self.grant(node).into_iter().for_each(|grant| grant.wanted_until = now + CONTENDED);
         // A peer that only reads may see a local change that the kernel has not applied yet.
         let is_unapplied = self.directory(node).and_then(|directory| directory.live_unapplied(now)).is_some();
         if is_unapplied {

@@ -1,4 +1,4 @@
-//! Writes through the page cache, on kernels that cannot map a direct open.
+//! Writes through the page cache.
 //!
 //! The kernel copies the data into its pages and then sends the WRITE. In between, an invalidation followed by a READ
 //! can put the old data back (a *refill*). Refilled pages must go before the write is executed: a mapping could dirty
@@ -8,11 +8,17 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::super::generations::Mappings;
+use fs_core::attr::Timestamp;
+
+use super::super::generations::{Mappings, keeps_failed_writes, zeroes_beyond_size};
 use super::super::mutant::Mutant;
 use super::file::{File, Refills, overlap};
 use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, YIELD_MAX, pages_of};
 use crate::kernel::{Errno, NodeId, requester};
+
+/// Reading this much again costs about as much as one GETATTR.
+const BYTES_PER_REPEAT: u64 = 64 << 10;
+const REPEATS_MAX: u64 = 4096;
 
 /// A write-through whose pages hold its data or are absent. No READ refills them until this is dropped.
 #[derive(Debug)]
@@ -30,6 +36,48 @@ enum Next {
 }
 
 impl KernelCache {
+    /// The kernel sends GETATTR before the first read after a write, and drops all pages if the mtime has changed. So
+    /// that request gets the previous mtime and no timeout, until the requests since the last write have cost as much
+    /// as the pages are worth. `None`: the running request gets the current mtime.
+    pub(in super::super) fn mtime_of_pages(&self, node: NodeId) -> Option<Timestamp> {
+        if !requester::intent().is_for_size || !self.holds(node, |file| file.is_writable) {
+            return None;
+        }
+        self.with_held(node, |held| {
+            held.mtime_repeats = held.mtime_repeats.checked_sub(1)?;
+            Some(held.mtime)
+        })?
+    }
+
+    /// Whether a writeback that ends at `end` may have zeroed the data of an extending write-through.
+    pub(in super::super) fn may_zero_write(&self, node: NodeId, end: u64) -> bool {
+        self.kernel().is_some_and(|kernel| zeroes_beyond_size(kernel.protocol()))
+            && self.with_held(node, |held| !held.size.is_settled() || held.size.exact() != Some(end)) == Some(true)
+    }
+
+    /// The part of a write that such a writeback can reach: beyond `i_size`, in a page that has been read.
+    fn exposed_to_writeback(&self, node: NodeId, write: &Range<u64>) -> Option<Range<u64>> {
+        self.kernel().filter(|kernel| zeroes_beyond_size(kernel.protocol()))?;
+        let (size, read_end) = self.with_held(node, |held| (held.size.exact(), held.read_end))?;
+        let size = size.unwrap_or(read_end);
+        let page = pages_of(&(size..size));
+        Some(size.max(write.start)..page.end.min(write.end)).filter(|part| !part.is_empty() && read_end > page.start)
+    }
+
+    /// Drops the pages of a failed write-through, whether or not the glock covers them, on a kernel that would keep
+    /// showing its data. Cached reads wait for that in their GETATTR.
+    pub(in super::super) fn discard_unwritten(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
+        if range.is_empty() || !self.kernel().is_some_and(|kernel| keeps_failed_writes(kernel.protocol())) {
+            return;
+        }
+        self.with(node, |file| file.stale_tails += 1);
+        let (recall, mut stuck_after) = (self.recall(node, pages_of(range), false), STUCK_AFTER);
+        self.clock.spawn(async move {
+            recall.notify(recall.range.clone(), &mut stuck_after).await;
+            recall.cache.update_file(node, File::end_stale_tail);
+        });
+    }
+
     /// A thread that learns of a peer's truncation zeroes the rest of the new last page, to which the writer may just
     /// have copied its data. Takes such zeroes from the writer's buffer again, and returns whether that has others.
     ///
@@ -44,7 +92,9 @@ impl KernelCache {
         let Some(kernel) = self.kernel().filter(|_| !Mutant::TrustZeroedWrite.is_enabled()) else { return Ok(false) };
         let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
         let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
-        for cut in self.with(node, |file| file.cuts.within(&range).collect::<Vec<_>>()) {
+        let cuts = self.with(node, |file| file.cuts.within(&range).map(|cut| (cut, true)).collect::<Vec<_>>());
+        let exposed = self.exposed_to_writeback(node, &range).map(|part| (part, false));
+        for (cut, is_truncated) in cuts.into_iter().chain(exposed) {
             let Some(part) = data.get_mut(index(cut.start)..index(cut.end)).filter(|it| it.contains(&0)) else {
                 continue;
             };
@@ -53,7 +103,7 @@ impl KernelCache {
                 for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
                     (*byte, was_zeroed) = (copied, true);
                 }
-            } else if part.iter().all(|byte| *byte == 0) {
+            } else if is_truncated && part.iter().all(|byte| *byte == 0) {
                 tracing::warn!(
                     inode = node.0,
                     "another node's truncation may have zeroed a write; it fails with EINTR"
@@ -76,6 +126,7 @@ impl KernelCache {
             self.clock.sleep(STUCK_AFTER * 100).await;
         }
         let end = offset.saturating_add(data.len() as u64);
+        self.with_held(node, |held| held.mtime_repeats = (held.read_end / BYTES_PER_REPEAT).min(REPEATS_MAX));
         let pages = pages_of(&(offset..end));
         let last = pages_of(&(end.saturating_sub(1)..end));
         let mut write = WriteThrough { recall: self.recall(node, pages.clone(), false), doubtful: None };
@@ -150,7 +201,7 @@ impl KernelCache {
     /// belong to a write-through of whole pages, which waits for this writeback before it sends its request.
     pub(in super::super) async fn precedes_write_through(&self, node: NodeId, range: &Range<u64>) -> bool {
         let kernel = self.kernel().filter(|_| !Mutant::RefuseEarlyWriteback.is_enabled());
-        let Some(kernel) = kernel.filter(|it| Mappings::of(it.protocol()) == Mappings::WriteThrough) else {
+        let Some(kernel) = kernel.filter(|it| Mappings::of(it.protocol()) != Mappings::ReadOnly) else {
             return false;
         };
         kernel.retrieve(node, range.clone()).await.len() as u64 == range.end - range.start

@@ -255,6 +255,7 @@ impl<S: Service> Shared<S> {
             Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
                 Intent::of_open(flags)
             }
+            Request::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
         self.drive(&header.clone(), intent, async move {

@@ -24,7 +24,7 @@ use super::channel::{Buffer, Channel, Received};
 use super::ledger::{Field, Ledger, Slot, state};
 use super::notify::Notifier;
 use super::stoppable::Stoppable;
-use super::tracker::{has_unsynced, listed};
+use super::tracker::{has_unsynced, listed, mark_unwritten};
 
 /// Larger than any request.
 const BUFFER_BYTES: u32 = 1 << 20;
@@ -338,6 +338,9 @@ impl Shared {
             self.rereading.lock().insert(slot.node());
         }
         self.send(slot, errno.0);
+        if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
+            mark_unwritten(&self.ledger, slot.node());
+        }
         // After a failed direct write the kernel truncates the file, which revoking the description prevents.
         let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;
         if slot.opcode() == Opcode::WRITE && (is_direct || slot.is_writeback()) {

@@ -42,6 +42,8 @@ pub enum Script {
     Truncation,
     /// A mapping keeps a peer's append through a writeback.
     Append,
+    /// An extending write keeps its data through a writeback of the last page.
+    Extension,
     /// A node without disk and network has no mapped page left when a peer takes over.
     Blackout,
     /// A store is kept, or its loss reported, if the guardian fails a write to its page and a thread then reads that.
@@ -131,6 +133,13 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             local.store(&mapping, SIZE_MIN - 4, b"data").await?;
             local.kernel.begin_writeback(&file, 0..u64::MAX).await;
             Ok(local.load(&mapping, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
+        }
+        Script::Extension => {
+            let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(100 * MS, 0));
+            local.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+            let writeback = after(world, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
+            tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+            Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
         }
         Script::Blackout => {
             // The writeback of a hole needs the disk, and blocks the invalidation of the next page.

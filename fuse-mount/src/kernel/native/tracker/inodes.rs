@@ -43,6 +43,8 @@ const STALE: u64 = 8;
 const OWES_ERROR: u64 = 16;
 /// Flag of an inode: it is a directory.
 const IS_DIRECTORY: u64 = 32;
+/// Flag of an inode: a guardian has failed a write whose data is in the page cache.
+const UNWRITTEN: u64 = 64;
 /// Flags of a handle: it is open for writing,
 const WRITABLE: u64 = 1;
 /// may hold a file lock,
@@ -162,6 +164,11 @@ impl Ledger {
 pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
     ledger.get(Field::OwesSyncError) != 0
         || ledger.records(Table::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
+}
+
+/// Has the next daemon drop the pages of a file.
+pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: NodeId) {
+    ledger.records(Table::Inodes).iter().filter(|it| it.get(ID) == id.0).for_each(|it| it.mark(FLAGS, UNWRITTEN, true));
 }
 
 #[derive(Debug)]
@@ -301,7 +308,14 @@ impl Inodes {
         let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
         let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
         let handles = inode.handles.iter().copied().filter(|handle| is_inherited(*handle)).collect();
-        Some(Inherited { node: untagged(id), generation, handles, is_open: !inode.handles.is_empty(), is_linkable })
+        Some(Inherited {
+            node: untagged(id),
+            generation,
+            handles,
+            is_open: !inode.handles.is_empty(),
+            is_linkable,
+            has_failed_write: inode.has(UNWRITTEN),
+        })
     }
 
     /// The service has taken one reference, or found that the file is gone. Returns whether that reference is surplus.
@@ -311,6 +325,7 @@ impl Inodes {
             return false;
         }
         let Some(inode) = self.inodes.get_mut(&id) else { return true };
+        inode.record.mark(FLAGS, UNWRITTEN, false);
         let is_surplus = inode.inherited == 0;
         (inode.is_adopted, inode.adoption, inode.inherited) = (true, None, inode.inherited.saturating_sub(1));
         is_surplus

@@ -235,6 +235,10 @@ impl Tracked {
             Ok(())
         };
         let admitted = admitted.await;
+        if admitted.is_err() && self.opcode == Opcode::WRITE && self.slot.locks_pages() {
+            let (offset, len) = (self.slot.io().offset, self.slot.io().size);
+            self.tracker.service.write_refused(untagged(self.id()), offset..offset.saturating_add(len.into()));
+        }
         match self.released {
             // The kernel ignores the result. A repeated RELEASE must not reach the service twice.
             Some(handle) => match self.tracker.update(|inodes| inodes.release(handle)) {
