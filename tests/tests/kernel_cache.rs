@@ -25,6 +25,7 @@ const RETRY_FOR: Duration = Duration::from_secs(20);
 const CALLS: u64 = 100;
 
 const DEEP: &str = "www/site/releases/current/public";
+const NO_OPENS: &str = "ro,locks=local";
 const PAGE_BYTES: usize = 16 << 10;
 const LISTINGS: &[&str] = &["READDIR", "READDIRPLUS"];
 
@@ -311,9 +312,9 @@ impl Observer {
     const CALLS: &[&str] = &["size", "removed", "created", "listing", "pread"];
     const ALL: &[&str] = &["size", "removed", "created", "listing", "pread", "mapping"];
 
-    fn populate(nodes: &mut Mounts) {
+    fn populate(nodes: &mut Mounts, options: &str) {
         need::tools(&["python3", "pgrep"]);
-        populate(nodes, "rw", |root| {
+        populate(nodes, options, |root| {
             fs::create_dir(root.join("observed")).unwrap();
             for name in ["grown", "removed", "data", "mapped"] {
                 fs::write(root.join("observed").join(name), "old").unwrap();
@@ -372,10 +373,10 @@ impl Observer {
 }
 
 /// `fail` gets the daemon and the guardian of node 0.
-fn check_signals(checks: &[&str], fail: impl FnOnce(Pid, Pid)) {
+fn check_signals(options: &str, checks: &[&str], fail: impl FnOnce(Pid, Pid)) {
     let _watchdog = Watchdog::minutes("the caches of a failed daemon", 5);
     let Some(mut nodes) = Mounts::new("kernel-cache-signal", 2) else { return };
-    Observer::populate(&mut nodes);
+    Observer::populate(&mut nodes, options);
     let daemon = nodes.mounts[0].pid().unwrap().to_string();
     let guardian = || run("pgrep", ["-P", &daemon, "-f", "--", "--guard$"]).stdout;
     until("the guardian runs", PATIENCE, || !guardian().is_empty());
@@ -391,12 +392,12 @@ fn check_signals(checks: &[&str], fail: impl FnOnce(Pid, Pid)) {
 
 #[test]
 fn killed_daemon_leaves_nothing_stale() {
-    check_signals(Observer::ALL, |daemon, _| kill_process(daemon, Signal::KILL).unwrap());
+    check_signals("rw", Observer::ALL, |daemon, _| kill_process(daemon, Signal::KILL).unwrap());
 }
 
 #[test]
 fn killed_daemon_and_guardian_leave_nothing_stale() {
-    check_signals(Observer::CALLS, |daemon, guardian| {
+    check_signals("rw", Observer::CALLS, |daemon, guardian| {
         // Neither gets to react to the death of the other.
         for (process, signal) in [(daemon, Signal::STOP), (guardian, Signal::KILL), (daemon, Signal::KILL)] {
             kill_process(process, signal).unwrap();
@@ -406,14 +407,23 @@ fn killed_daemon_and_guardian_leave_nothing_stale() {
 
 #[test]
 fn stopped_daemon_leaves_nothing_stale() {
-    check_signals(Observer::ALL, |daemon, _| kill_process(daemon, Signal::STOP).unwrap());
+    check_signals("rw", Observer::ALL, |daemon, _| kill_process(daemon, Signal::STOP).unwrap());
 }
 
 #[test]
 fn evicted_node_serves_nothing_stale() {
+    check_eviction("rw");
+}
+
+#[test]
+fn without_opens_an_evicted_node_serves_nothing_stale() {
+    check_eviction(NO_OPENS);
+}
+
+fn check_eviction(options: &str) {
     let _watchdog = Watchdog::minutes("the caches of an evicted node", 5);
     let Some(mut nodes) = Mounts::apart("kernel-cache-evicted", 3) else { return };
-    Observer::populate(&mut nodes);
+    Observer::populate(&mut nodes, options);
     let mut observer = Observer::start(&nodes, Observer::ALL);
     nodes.hosts().cut(Cut::Node(0));
     observer.check_after_changes(&nodes);
@@ -421,4 +431,68 @@ fn evicted_node_serves_nothing_stale() {
     until("node 0 is mounted again", PATIENCE, || nodes.dir(0).join("observed/created").exists());
     observer.finish();
     nodes.end();
+}
+
+#[test]
+fn without_opens_a_running_or_killed_daemon_leaves_nothing_stale() {
+    check_signals(NO_OPENS, Observer::ALL, |_, _| {});
+    check_signals(NO_OPENS, Observer::ALL, |daemon, _| kill_process(daemon, Signal::KILL).unwrap());
+}
+
+#[test]
+fn without_opens_a_warm_file_costs_no_request_and_an_open_has_the_current_size() {
+    let _watchdog = Watchdog::minutes("requests without OPEN", 5);
+    let Some(nodes) = web_site(NO_OPENS) else { return };
+    let root = nodes.dir(0);
+    settle(&Counter::of(&root), Call::OpenReadClose.repeated(&root, CALLS), |requests| requests.total() == 0).unwrap();
+    let [local, remote] = [0, 1].map(|node| nodes.dir(node).join(DEEP).join("index.html"));
+    for round in 0..50 {
+        let content = vec![round; usize::from(round) * 7919 % 20_000];
+        fs::write(&remote, &content).unwrap();
+        // Unlike read(2), sendfile(2) does not refresh the size.
+        let (file, copy) = (File::open(&local).unwrap(), File::create(nodes.path("copy")).unwrap());
+        while rustix::fs::sendfile(&copy, &file, None, 1 << 20).unwrap() > 0 {}
+        assert!(fs::read(nodes.path("copy")).unwrap() == content, "round {round}");
+    }
+    nodes.end();
+}
+
+fn restart(root: &Path) {
+    assert!(Command::new(need::lunfs()).arg("restart").arg(root).status().unwrap().success());
+}
+
+#[test]
+fn without_opens_a_restart_keeps_an_unlinked_file_and_its_lock() {
+    let _watchdog = Watchdog::minutes("a restart without OPEN", 5);
+    let Some(nodes) = web_site(NO_OPENS) else { return };
+    let [local, remote] = [0, 1].map(|node| nodes.dir(node).join(DEEP).join("index.html"));
+    let ([file, other], writer) = ([&local; 2].map(|path| File::open(path).unwrap()), open_database(&remote));
+    file.try_lock().unwrap();
+    fs::remove_file(&remote).unwrap();
+    assert_eq!(&read_at(&file, 0), b"xxx");
+    restart(&nodes.dir(0));
+    writer.write_all_at(b"new", 0).unwrap();
+    drop(writer);
+    assert_eq!(&read_at(&file, 0), b"new");
+    assert!(other.try_lock().is_err() && !local.exists());
+    drop((file, other));
+    nodes.end();
+}
+
+#[test]
+fn local_locks_stay_on_their_node_and_only_writers_flush() {
+    let _watchdog = Watchdog::minutes("local locks", 5);
+    for (options, is_local) in [("locks=local", true), ("localflocks", false)] {
+        let Some(nodes) = web_site(options) else { return };
+        let (counter, path) = (Counter::of(&nodes.dir(0)), |node| nodes.dir(node).join(DEEP).join("index.html"));
+        let write = || (0..CALLS).for_each(|_| drop(open_database(&path(0))));
+        settle(&counter, write, |requests| requests.of(&["FLUSH"]) == CALLS).unwrap();
+        let flushes = if is_local && need::linux() >= (5, 16) { 0 } else { CALLS };
+        settle(&counter, Call::OpenReadClose.repeated(&nodes.dir(0), CALLS), |it| it.of(&["FLUSH"]) == flushes)
+            .unwrap();
+        let files = [0, 0, 1].map(|node| File::open(path(node)).unwrap());
+        assert_eq!(files.each_ref().map(|file| file.try_lock().is_ok()), [true, false, is_local]);
+        drop(files);
+        nodes.end();
+    }
 }

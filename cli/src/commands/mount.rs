@@ -110,6 +110,9 @@ Filesystem:
   coherence=cached|strict
                      let the kernel cache what no other node is changing
                      (default), or send every call to the daemon
+  locks=cluster|local
+                     file locks exclude processes on all nodes (default), or
+                     only those of this mount, which makes reading faster
   on_loss=refuse|continue
                      after a daemon has lost changes or locks, refuse changes
                      until the affected programs have exited (default), or let

@@ -21,6 +21,7 @@ impl Coherence {
     /// The connection has a ledger. Called before the first request.
     pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
         self.opens.store(Tracker::first_handle(ledger) >> super::files::KIND_BITS, Ordering::Relaxed);
+        ledger.set(Field::OmitsOpens, self.omits_opens.into());
         match &self.policy {
             Policy::Shared(cache) => {
                 cache.table.lock().direct_reads.last_inherited = ledger.last_request();

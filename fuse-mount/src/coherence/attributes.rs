@@ -225,7 +225,9 @@ impl KernelCache {
         let (owner, probe) = (owner_of(attr), self.running_probe());
         let mut table = self.table.lock();
         table.confirm_access(requester::thread());
+        let opens_unseen = table.omits_opens && attr.kind == FileKind::Regular;
         let inode = table.track(node);
+        inode.opens_unseen = opens_unseen;
         inode.lookups += lookups;
         let held = inode.held.get_or_insert_with(|| Held {
             ino: attr.ino.get(),

@@ -55,6 +55,9 @@ impl Coherence {
 
     /// OPEN.
     pub(crate) async fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> Result<Opened, Errno> {
+        if self.omits_opens {
+            return Err(Errno::NOSYS);
+        }
         let (node, opened) = (NodeId(ino.get()), self.open_without_barrier(ino, flags, caller).await?);
         if let Some(cache) = self.shared() {
             cache.repeat_missed_invalidations();

@@ -91,6 +91,7 @@ pub(crate) struct Coherence {
     /// Numbers the open descriptions.
     opens: AtomicU64,
     has_warned_of_mappings: AtomicBool,
+    pub(crate) omits_opens: bool,
 }
 
 impl Coherence {
@@ -99,7 +100,7 @@ impl Coherence {
         let unshared = || Policy::Unshared(Unshared::new(mode));
         let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, Policy::Shared);
         let (kernel, failed_writes, opens, has_warned_of_mappings) = Default::default();
-        Self { mode, fs, policy, kernel, failed_writes, opens, has_warned_of_mappings }
+        Self { mode, fs, policy, kernel, failed_writes, opens, has_warned_of_mappings, omits_opens: false }
     }
 
     /// The cache, if peers can change the volume.
@@ -117,6 +118,12 @@ impl Coherence {
             cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
         }
         self.kernel.set(kernel).ok();
+    }
+
+    /// Lets the kernel open files without a request, if it may cache them. To be called before any other method.
+    pub(crate) fn omit_opens(&mut self) {
+        self.omits_opens = self.mode == Mode::Cached;
+        self.shared().inspect(|cache| cache.table.lock().omits_opens = self.omits_opens);
     }
 
     /// A request has changed attributes in a way that the kernel does not expect.

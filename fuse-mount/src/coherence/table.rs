@@ -23,11 +23,13 @@ pub(super) struct Inode {
     pub(super) directory: Option<Box<Directory>>,
     /// Open descriptions and pages.
     pub(super) file: Option<Box<File>>,
+    /// The kernel opens it without a request.
+    pub(super) opens_unseen: bool,
 }
 
 impl Inode {
     pub(super) fn is_open(&self) -> bool {
-        self.file.as_ref().is_some_and(|file| file.opens > 0)
+        self.opens_unseen && self.lookups > 0 || self.file.as_ref().is_some_and(|file| file.opens > 0)
     }
 }
 
@@ -53,6 +55,8 @@ pub(super) struct Table {
     pub(super) last_expiry: Time,
     /// No writable page is cached.
     pub(super) is_frozen: bool,
+    /// The kernel sends no OPEN, so every file that it knows counts as open.
+    pub(super) omits_opens: bool,
 }
 
 impl Table {

@@ -76,6 +76,14 @@ impl Handlers {
         }
     }
 
+    /// Leaves file locks to the kernel. A mount that `is_read_only` from its start then needs no OPEN.
+    pub(crate) fn use_local_locks(&mut self, is_read_only: bool) {
+        self.file_locks = None;
+        if is_read_only {
+            self.coherence.omit_opens();
+        }
+    }
+
     /// Called before the first request.
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
         self.file_locks.iter().for_each(|locks| locks.connect(Arc::clone(&kernel)));

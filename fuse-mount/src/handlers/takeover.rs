@@ -45,7 +45,8 @@ impl Successor for Continuation {
     fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>> {
         Box::pin(async move {
             let ino = self.handlers.inode(inode.node)?;
-            let is_protected = !inode.handles.is_empty() && now() < self.orphans_until;
+            let was_open = !inode.handles.is_empty() || inode.is_open && self.handlers.coherence.omits_opens;
+            let is_protected = was_open && now() < self.orphans_until;
             let orphan = match inode.is_linkable {
                 _ if !is_protected && !self.pinned.lock().contains(&ino) => Orphan::Stale,
                 true => Orphan::Linkable,

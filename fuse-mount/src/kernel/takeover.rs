@@ -33,7 +33,7 @@ pub(crate) struct Inherited {
     pub(crate) generation: u64,
     /// The descriptions that earlier daemons have opened.
     pub(crate) handles: Vec<u64>,
-    /// It has those, or one that a CREATE of this daemon has opened.
+    /// It has those, or one that a CREATE of this daemon has opened, or the mount omits OPEN.
     pub(crate) is_open: bool,
     /// It was created by TMPFILE, and has never had a name.
     pub(crate) is_linkable: bool,

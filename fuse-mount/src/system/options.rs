@@ -34,7 +34,7 @@ pub struct Options {
     pub single: bool,
     /// How other nodes know this one.
     pub identity: Identity,
-    /// The options for leases, fencing, coherence, losses and metrics, in their usual spelling.
+    /// The options for leases, fencing, coherence, file locks, losses and metrics, in their usual spelling.
     pub terms: Vec<String>,
     /// Reads may go through io_uring.
     pub io_uring: bool,
@@ -193,7 +193,15 @@ impl Options {
         self.mentioned.extend(settings::of_option(name));
         if matches!(
             name,
-            "lease" | "dead_after" | "fence" | "watchdog" | "coherence" | "on_loss" | "metrics" | "metrics_token"
+            "lease"
+                | "dead_after"
+                | "fence"
+                | "watchdog"
+                | "coherence"
+                | "locks"
+                | "on_loss"
+                | "metrics"
+                | "metrics_token"
         ) {
             self.terms.push(value.map_or_else(|| name.to_owned(), |value| format!("{name}={value}")));
         }
@@ -235,6 +243,10 @@ impl Options {
             ("coherence", Some("cached" | "strict")) => {}
             ("coherence", _) => {
                 return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cached or strict" });
+            }
+            ("locks", Some("cluster" | "local")) => {}
+            ("locks", _) => {
+                return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cluster or local" });
             }
             ("on_loss", Some("refuse" | "continue")) => {}
             ("on_loss", _) => {
@@ -397,7 +409,7 @@ fn respelled(name: &str, value: &str) -> Option<String> {
         },
         "fence" if value == "silence" => Some("lease".to_owned()),
         "fence" if value == "reservation" => Some("auto".to_owned()),
-        "quota" | "data" | "coherence" | "on_loss" => Some(value.to_ascii_lowercase()),
+        "quota" | "data" | "locks" | "coherence" | "on_loss" => Some(value.to_ascii_lowercase()),
         _ => None,
     }
 }

@@ -198,7 +198,7 @@ impl KernelCache {
     }
 
     pub(super) fn is_open(&self, node: NodeId) -> bool {
-        self.holds(node, |file| file.opens > 0)
+        self.table.lock().inodes.get(&node).is_some_and(Inode::is_open)
     }
 
     pub(super) fn has_writers(&self, node: NodeId) -> bool {

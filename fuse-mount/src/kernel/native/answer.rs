@@ -54,6 +54,10 @@ impl Reply {
         Some(self)
     }
 
+    pub(super) const fn is_tracked(&self) -> bool {
+        self.tracked.is_some()
+    }
+
     /// Passes a reference to the kernel.
     pub(super) fn bind(&self, entry: &Entry) -> Entry {
         self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry))
@@ -138,9 +142,10 @@ impl Reply {
         });
     }
 
-    pub(super) fn opened(self, opened: Opened) {
-        let handle = self.open(None, opened.handle);
-        self.value(&open_out(Opened { handle, ..opened }));
+    pub(super) fn opened(self, opened: Opened, needs_flush: bool) {
+        let mut reply = open_out(Opened { handle: self.open(None, opened.handle), ..opened });
+        reply.open_flags |= if needs_flush { 0 } else { open::NOFLUSH };
+        self.value(&reply);
     }
 
     /// With a handle, the kernel caches the directory's listing.

@@ -344,7 +344,10 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
             }
         }
         Request::Open { flags, .. } => {
-            reply.result(service.open(node, linux::open_flags(flags), caller).await, Reply::opened);
+            let flags = linux::open_flags(flags);
+            // FLUSH releases file locks and reports lost writes.
+            let needs_flush = flags.write || service.has_locks() || !reply.is_tracked();
+            reply.result(service.open(node, flags, caller).await, |reply, opened| reply.opened(opened, needs_flush));
         }
         Request::Opendir { .. } => reply.opened_directory(service.opendir(node).await),
         Request::Read { offset_bytes, len_bytes, owner, .. } => {

@@ -80,6 +80,8 @@ pub(crate) enum Field {
     Peers,
     /// The PID of the last daemon that has ended by a fatal signal of its own.
     Crashed,
+    /// Nonzero: the kernel opens files without a request, so each one that it knows may be open.
+    OmitsOpens,
 }
 
 /// The kinds of records.
@@ -257,7 +259,7 @@ impl Ledger {
         for table in Table::ALL {
             self.records(table).into_iter().for_each(|record| record.set(table.key(), 0));
         }
-        (Field::Incarnation as usize..=Field::Crashed as usize).for_each(|field| self.header.set(field, 0));
+        (Field::Incarnation as usize..=Field::OmitsOpens as usize).for_each(|field| self.header.set(field, 0));
         self.set(Field::ExtendedUntil, 1);
     }
 

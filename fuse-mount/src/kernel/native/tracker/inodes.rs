@@ -119,10 +119,20 @@ impl Handle {
     }
 }
 
+/// Whether a process may have the inode open without a handle.
+fn may_be_open_unseen(ledger: &Ledger, inode: Record) -> bool {
+    ledger.get(Field::OmitsOpens) != 0
+        && inode.get(LOOKUPS) > 0
+        && inode.get(FLAGS) & IS_DIRECTORY == 0
+        && inode.get(ID) != NodeId::ROOT.0
+}
+
 /// The node IDs in a ledger: those of all inodes, and in ascending order those with an open file.
 pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
-    let open: BTreeSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
-    let all = ledger.records(Table::Inodes).into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| NodeId(it.get(ID)));
+    let mut open: BTreeSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
+    let inodes = ledger.records(Table::Inodes);
+    open.extend(inodes.iter().filter(|it| may_be_open_unseen(ledger, **it)).map(|it| it.get(ID)));
+    let all = inodes.into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| NodeId(it.get(ID)));
     (all.collect(), open.into_iter().map(NodeId).collect())
 }
 
@@ -218,9 +228,13 @@ impl Inodes {
         (self.handles.len(), self.handles.values().filter(|handle| handle.has(REVOKED)).count())
     }
 
+    fn is_open(&self, inode: &Inode) -> bool {
+        !inode.handles.is_empty() || may_be_open_unseen(&self.ledger, inode.record)
+    }
+
     /// The inodes that are open.
     pub(super) fn open_inodes(&self) -> Vec<NodeId> {
-        self.inodes.iter().filter(|(_, inode)| !inode.handles.is_empty()).map(|(id, _)| *id).collect()
+        self.inodes.iter().filter(|(_, inode)| self.is_open(inode)).map(|(id, _)| *id).collect()
     }
 
     /// The node ID by which the kernel knows, or would know, the existing file `node`. `None`: it knows another file
@@ -312,7 +326,7 @@ impl Inodes {
             node: untagged(id),
             generation,
             handles,
-            is_open: !inode.handles.is_empty(),
+            is_open: self.is_open(inode),
             is_linkable,
             has_failed_write: inode.has(UNWRITTEN),
         })

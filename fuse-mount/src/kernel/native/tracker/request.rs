@@ -8,7 +8,7 @@ use fs_core::attr::{FileKind, SetAttr};
 
 use super::super::super::{Entry, Errno, Lock, LockKind, NodeId};
 use super::super::abi::opcode::Opcode;
-use super::super::ledger::Slot;
+use super::super::ledger::{Field, Slot};
 use super::super::request::{Header, Request, Setattr};
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::usage::Usage;
@@ -340,7 +340,10 @@ impl Tracked {
         }
         match self.effect {
             Effect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => errno = Errno::IO.0,
-            Effect::Unlocks { .. } if self.opcode == Opcode::FLUSH => errno = 0,
+            // After ENOSYS the kernel sends no further FLUSH, and close(2) could not report lost writes.
+            Effect::Unlocks { .. } if self.opcode == Opcode::FLUSH => {
+                errno = if tracker.ledger.get(Field::OmitsOpens) == 0 { 0 } else { Errno::NOSYS.0 };
+            }
             Effect::Locks { handle, lock } if errno == 0 => {
                 let mut inodes = tracker.inodes.lock();
                 inodes.changes.locate(self.id(), || self.path(self.id()));
