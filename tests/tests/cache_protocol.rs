@@ -110,6 +110,21 @@ fn the_barrier_lets_the_holder_of_the_directory_pass() {
 }
 
 #[test]
+fn the_barrier_drops_names_while_the_directory_is_locked() {
+    assert_needed("locked_directory", "SlowTruncation", &["SkipForcedLookups"]);
+    assert_needed("locked_root", "SlowTruncation,BlockLockHolder", &[]);
+}
+
+#[test]
+fn the_barrier_waits_for_no_timeout_if_stacks_are_hidden() {
+    let _watchdog = Watchdog::minutes("a directory that two nodes change", 5);
+    let Some(nodes) = nodes_with("BlockLockHolder") else { return };
+    assert!(!is_stale(&nodes, "sessions"));
+    assert_eq!(nodes.mounts[0].log().lines().find(|line| line.contains("cached names")), None);
+    nodes.end();
+}
+
+#[test]
 fn a_write_through_of_zeroes_succeeds_after_a_truncation() {
     assert_needed("zeroes_after_truncation", OLD_KERNEL, &[]);
 }

@@ -4,6 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind, Lines, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -11,6 +12,7 @@ use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use lunfs_tests::command::{run, until};
+use lunfs_tests::detached::Detached;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::Cut;
@@ -19,7 +21,7 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::process::{Pid, Signal, kill_process};
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// How long a measurement is repeated. Cache entries expire every 2 s, and any one interval may include that.
+/// How long a measurement is repeated. Some cache entries expire every 2 s, and any one interval may include that.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 /// Calls in one interval.
 const CALLS: u64 = 100;
@@ -457,25 +459,31 @@ fn without_opens_a_warm_file_costs_no_request_and_an_open_has_the_current_size()
     nodes.end();
 }
 
-fn restart(root: &Path) {
-    assert!(Command::new(need::lunfs()).arg("restart").arg(root).status().unwrap().success());
+/// As [`web_site`], with a daemon on node 0 that can be replaced.
+fn restartable(options: &str) -> Option<(Mounts, Detached)> {
+    let mut nodes = web_site("rw")?;
+    nodes.mounts.remove(0).umount();
+    fs::remove_dir(nodes.dir(0)).unwrap();
+    let node = Detached::mount(nodes.volume().image(), nodes.dir(0), options);
+    Some((nodes, node))
 }
 
 #[test]
 fn without_opens_a_restart_keeps_an_unlinked_file_and_its_lock() {
     let _watchdog = Watchdog::minutes("a restart without OPEN", 5);
-    let Some(nodes) = web_site(NO_OPENS) else { return };
+    let Some((nodes, node)) = restartable(NO_OPENS) else { return };
     let [local, remote] = [0, 1].map(|node| nodes.dir(node).join(DEEP).join("index.html"));
     let ([file, other], writer) = ([&local; 2].map(|path| File::open(path).unwrap()), open_database(&remote));
     file.try_lock().unwrap();
     fs::remove_file(&remote).unwrap();
     assert_eq!(&read_at(&file, 0), b"xxx");
-    restart(&nodes.dir(0));
+    node.restart().ok();
     writer.write_all_at(b"new", 0).unwrap();
     drop(writer);
     assert_eq!(&read_at(&file, 0), b"new");
     assert!(other.try_lock().is_err() && !local.exists());
     drop((file, other));
+    node.umount();
     nodes.end();
 }
 
@@ -495,4 +503,71 @@ fn local_locks_stay_on_their_node_and_only_writers_flush() {
         drop(files);
         nodes.end();
     }
+}
+
+#[test]
+fn a_pause_costs_no_request_per_file() {
+    let _watchdog = Watchdog::minutes("requests after a pause", 5);
+    let Some(nodes) = web_site("noatime") else { return };
+    let (dir, counter) = (nodes.dir(0).join(DEEP), Counter::of(&nodes.dir(0)));
+    (0..CALLS).for_each(|number| fs::write(nodes.dir(1).join(DEEP).join(number.to_string()), "old").unwrap());
+    let scan = || {
+        for entry in fs::read_dir(&dir).unwrap().map(Result::unwrap) {
+            assert!(entry.metadata().unwrap().len() > 0 && !entry.path().with_extension("missing").exists());
+        }
+    };
+    let pause_and_scan = || {
+        std::thread::sleep(Duration::from_secs(3));
+        scan();
+    };
+    scan();
+    settle(&counter, pause_and_scan, |requests| requests.total() < 20 && requests.of(LISTINGS) == 0).unwrap();
+    fs::write(nodes.dir(1).join(DEEP).join("0"), "longer").unwrap();
+    fs::rename(nodes.dir(1).join(DEEP).join("1"), nodes.dir(1).join(DEEP).join("1.missing")).unwrap();
+    assert_eq!(fs::metadata(dir.join("0")).unwrap().len(), 6);
+    assert!(!dir.join("1").exists() && dir.join("1.missing").exists());
+    nodes.end();
+}
+
+#[test]
+fn a_new_daemon_checks_the_names_that_earlier_ones_have_cached() {
+    let _watchdog = Watchdog::minutes("inherited dentries", 5);
+    let Some((nodes, node)) = restartable("rw") else { return };
+    let ([local, remote], renamed) = ([0, 1].map(|node| nodes.dir(node).join(DEEP)), "r".repeat(255));
+    ["removed", "old", "replaced"].iter().for_each(|name| fs::write(remote.join(name), "").unwrap());
+    assert_eq!(
+        ["removed", "old", "replaced", "created"].map(|name| local.join(name).exists()),
+        [true, true, true, false]
+    );
+    fs::rename(local.join("old"), local.join(&renamed)).unwrap();
+    let kept = File::open(local.join("index.html")).unwrap();
+    node.restart().ok();
+    node.restart().ok();
+    fs::rename(remote.join("removed"), remote.join("created")).unwrap();
+    fs::rename(remote.join(&renamed), remote.join("elsewhere")).unwrap();
+    fs::remove_file(remote.join("replaced")).unwrap();
+    fs::create_dir_all(remote.join("replaced/below")).unwrap();
+    let found = ["removed", &renamed, "created", "replaced/below"].map(|name| local.join(name).exists());
+    assert_eq!(found, [false, false, true, true]);
+    // The path of an invalidated dentry ends in "(deleted)".
+    assert!(fs::read_link(format!("/proc/self/fd/{}", kept.as_raw_fd())).unwrap().ends_with("index.html"));
+    drop(kept);
+    node.umount();
+    nodes.end();
+}
+
+#[test]
+fn names_stay_cached_beside_a_rollback_journal() {
+    let _watchdog = Watchdog::minutes("lookups of a database's commits", 5);
+    let Some(nodes) = web_site("rw") else { return };
+    let [database, log, journal] = ["index.html", "log", "journal"].map(|name| nodes.dir(0).join(DEEP).join(name));
+    let commit = |_| {
+        assert!(database.exists() && !log.exists() && !journal.exists());
+        drop(open_database(&journal));
+        fs::remove_file(&journal).unwrap();
+    };
+    // Only the journal is looked up: once while it is missing, and once for its removal.
+    settle(&Counter::of(&nodes.dir(0)), || (0..CALLS).for_each(commit), |it| it.of(&["LOOKUP"]) <= 2 * CALLS + 20)
+        .unwrap();
+    nodes.end();
 }

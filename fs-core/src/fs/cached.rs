@@ -14,6 +14,12 @@ impl Fs {
         Box::pin(async move { self.checked(ops::lookup::resolve(&self.volume, dir, names).await).await })
     }
 
+    /// As [`Fs::resolve`], with the type and the formal number of each inode.
+    #[doc(hidden)]
+    pub fn links<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<crate::dir::Link>>> {
+        Box::pin(async move { self.checked(ops::lookup::links(&self.volume, dir, names).await).await })
+    }
+
     /// Whether every read of a file or directory must update its access time, so that no cache may serve it.
     #[must_use]
     pub fn records_each_access(&self, is_directory: bool) -> bool {

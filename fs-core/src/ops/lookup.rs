@@ -108,11 +108,15 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
 /// # Errors
 /// `NotDirectory`, `NameTooLong`; errors of reading.
 pub async fn resolve(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> Result<Vec<Option<InodeNo>>, FsError> {
+    Ok(links(volume, parent, names).await?.into_iter().map(|link| Some(link?.ino)).collect())
+}
+
+pub(crate) async fn links(volume: &Volume, parent: InodeNo, names: &[&[u8]]) -> Result<Vec<Option<Link>>, FsError> {
     let (_guard, dir) = volume.lock_inode(parent, Mode::Shared).await?;
     check_directory(&dir)?;
     let mut found = Vec::with_capacity(names.len());
     for name in names {
-        found.push(dir::lookup(&volume.blocks(parent), &dir, name).await?.map(|link| link.ino));
+        found.push(dir::lookup(&volume.blocks(parent), &dir, name).await?);
     }
     Ok(found)
 }

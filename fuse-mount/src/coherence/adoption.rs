@@ -12,7 +12,7 @@ use super::files::{LISTING, MAPPER, READER, WRITER, kind_of};
 use super::pages::ALL;
 use super::{Coherence, KernelCache, Policy};
 use crate::kernel::takeover::Inherited;
-use crate::kernel::{Errno, Field, Inventory, Ledger, NodeId, Tracker};
+use crate::kernel::{Errno, Field, Inventory, Ledger, NodeId, StoredDentry, Tracker};
 
 /// The kernel starts a timeout when the requester wakes up, which is later than the reply.
 const EXPIRY_SLACK: Duration = Duration::from_millis(250);
@@ -25,6 +25,7 @@ impl Coherence {
         match &self.policy {
             Policy::Shared(cache) => {
                 cache.table.lock().direct_reads.last_inherited = ledger.last_request();
+                cache.table.lock().open_store(ledger, cache.now());
                 cache.ledger.set(Arc::clone(ledger)).ok();
             }
             Policy::Unshared(policy) => _ = policy.inventory.set(Inventory::new(Arc::clone(ledger))),
@@ -32,6 +33,7 @@ impl Coherence {
     }
 
     pub(crate) fn handed_over(&self) {
+        self.shared().inspect(|cache| cache.table.lock().close_store());
         self.shared().map(|cache| cache.is_handed_over.send_replace(true));
     }
 
@@ -52,14 +54,15 @@ impl Coherence {
             _ => self.fs.reopen(ino, inherited.generation, orphan).await?,
         };
         cache.inherit(node, &attr);
+        cache.table.lock().adopt_dentries(node, cache.now());
         let kinds = || inherited.handles.iter().map(|handle| kind_of(*handle));
         if attr.kind == FileKind::Directory {
             cache.table.lock().inherit_listing(node, kinds().filter(|kind| *kind == LISTING).count());
-            self.invalidate_attributes(node);
         } else if !inherited.is_open {
             // The guardian or the previous daemon has invalidated the open files.
             self.drop_inherited_pages(node).await;
         }
+        self.invalidate_attributes(node);
         if inherited.has_failed_write {
             cache.discard_unwritten(node, &ALL);
         }
@@ -85,14 +88,31 @@ impl KernelCache {
         }
     }
 
-    /// How long the kernel may still use a dentry that a daemon of this ledger has returned. The daemon's records of
-    /// those dentries are not in the ledger, so the next one cannot check them.
+    /// How long the kernel may still use a dentry with a short timeout. Those are not in the ledger, so the next daemon
+    /// cannot check them.
     pub(crate) fn until_expiry(&self, ledger: &Ledger) -> Duration {
         (Duration::from_micros(ledger.get(Field::CacheExpiry)) + EXPIRY_SLACK).saturating_sub(self.env.monotonic())
+    }
+
+    /// The dentries with a long timeout, except those that a local change holds. `None`: there are none of either kind.
+    pub(crate) fn stored_dentries(&self) -> Option<Vec<Arc<StoredDentry>>> {
+        self.table.lock().stored_dentries()
+    }
+
+    /// The kernel will look this dentry up again.
+    pub(crate) fn note_expired(&self, dentry: &Arc<StoredDentry>) {
+        self.table.lock().note_expired(dentry);
     }
 
     /// While this is set, no reply gets a timeout.
     pub(crate) fn set_uncached(&self, is_uncached: bool) {
         self.is_uncached.store(is_uncached, Ordering::SeqCst);
+    }
+}
+
+impl Drop for KernelCache {
+    /// The kernel keeps its dentries.
+    fn drop(&mut self) {
+        self.table.get_mut().close_store();
     }
 }

@@ -201,7 +201,7 @@ impl KernelCache {
     }
 
     /// The probe that has sent the running request.
-    fn running_probe(&self) -> Option<Arc<Probe>> {
+    pub(super) fn running_probe(&self) -> Option<Arc<Probe>> {
         let is_requester = |probe: &Arc<Probe>| probe.thread.load(Ordering::SeqCst) == requester::thread();
         self.probes.lock().iter().filter_map(Weak::upgrade).find(is_requester).filter(|_| requester::thread() != 0)
     }
@@ -529,28 +529,38 @@ impl KernelCache {
         self.probe_from(0, node, action).await
     }
 
+    pub(super) fn new_probe(
+        &self,
+        held_size: u64,
+        node: NodeId,
+        action: Action,
+        name: Option<Box<[u8]>>,
+    ) -> Option<Arc<Probe>> {
+        let (ino, generation) = self.with_held(node, |held| (held.ino, held.generation))?;
+        let (requester, (thread, reported, checks)) = (requester::thread(), Default::default());
+        let probe =
+            Arc::new(Probe { node, ino, generation, requester, action, thread, held_size, reported, name, checks });
+        self.probes.lock().retain(|probe| probe.strong_count() > 0);
+        self.probes.lock().push(Arc::downgrade(&probe));
+        Some(probe)
+    }
+
     async fn probe_from(
         &self,
         held_size: u64,
         node: NodeId,
         action: Action,
     ) -> Result<Option<(Finding, Option<Finding>)>, Errno> {
-        let Some((kernel, (ino, generation))) =
-            self.kernel().zip(self.with_held(node, |held| (held.ino, held.generation)))
-        else {
+        let Some((kernel, probe)) = self.kernel().zip(self.new_probe(held_size, node, action, None)) else {
             return Ok(None);
         };
-        let (requester, (thread, reported)) = (requester::thread(), Default::default());
-        let probe = Arc::new(Probe { node, ino, generation, requester, action, thread, held_size, reported });
-        self.probes.lock().retain(|probe| probe.strong_count() > 0);
-        self.probes.lock().push(Arc::downgrade(&probe));
         match self.while_serving(kernel.probe(Arc::clone(&probe))).await.ok_or(Errno::IO)? {
             Ok(found) => Ok(Some((found, *probe.reported.lock()))),
             Err(Failure::Request(errno)) => Err(errno),
             Err(Failure::Unreachable(error)) => {
                 if !self.has_warned_of_probes.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
-                        inode = ino,
+                        inode = probe.ino,
                         %error,
                         "cannot open a file through this mount to verify its size in the kernel; programs that \
                          neither lock nor fstat a file may use an outdated size. Keep the mount point visible to \

@@ -4,19 +4,21 @@
 //! demotion therefore invalidates only the directory's attributes. The kernel refreshes them before it uses a dentry,
 //! and that request waits here, holding no glock. A create or an unlink refreshes them once more, with the inode lock
 //! held. That request uses no further dentry, so it passes a blocked barrier, and gets attributes without a timeout.
+//! [`super::blockage`] covers the requests that the daemon cannot recognise.
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::Attr;
+use fs_core::dir::Link;
 use fs_core::error::FsError;
 use fs_core::fs::Fs;
 use futures_util::FutureExt;
 
+use super::blockage::Outcome;
 use super::cache::{KernelCache, POLL};
 use super::kernel::Origin;
-use super::metadata::{Dentries, GRACE, Step, Ticket};
+use super::metadata::{Dentries, Step, Ticket};
 use super::mutant::Mutant;
 use super::pages::ALL;
-use super::table::Time;
 use crate::kernel::{NO_NAME, NodeId, requester};
 
 impl KernelCache {
@@ -37,35 +39,47 @@ impl KernelCache {
             return Ok(());
         }
         let exemption = self.until_exempt(is_lookup).shared();
+        let invalidate =
+            |names, expiry| Box::pin(self.invalidate_dentries(fs, attr.ino, (names, expiry), exemption.clone()));
         let checked = loop {
             let Some(turn) = unless(exemption.clone(), checker.lock()).await else { break None };
             let step = self.table.lock().next_step(node, requester::thread(), self.now());
             match step {
                 None => return Ok(()),
-                Some(Step::Compare(suspects)) => {
-                    let changed = self.changed_dentries(fs, attr.ino, suspects).await?;
+                Some(Step::Compare(mut suspects)) => {
+                    // Comparing these in each barrier would keep taking the glock from a peer that creates files.
+                    let mut changed: Dentries =
+                        suspects.extract_if(.., |(_, it)| it.is_old_negative(self.now())).collect();
+                    changed.extend(self.changed_dentries(fs, attr.ino, suspects).await?);
                     // An unchanged dentry must stay: invalidating it would detach mounts below it and break getcwd(3).
                     let names = changed.iter().map(|(name, _)| name.clone()).collect();
-                    if let Some(expiry) = changed.iter().map(|(_, record)| record.expiry).max()
-                        && unless(exemption.clone(), self.invalidate_dentries(expiry, node, names)).await.is_none()
-                    {
-                        break None;
-                    }
-                    // A local rename may have moved one of them to another name first.
-                    if self.table.lock().drop_records(node, &changed, self.now()) {
-                        break Some(turn);
+                    let outcome = match changed.iter().map(|(_, record)| record.expiry).max() {
+                        Some(expiry) => invalidate(names, expiry).await?,
+                        None => Outcome::Done,
+                    };
+                    match outcome {
+                        // A local rename may have moved one of them to another name first.
+                        Outcome::Done if self.table.lock().drop_records(node, &changed, self.now()) => {
+                            break Some(turn);
+                        }
+                        Outcome::Done | Outcome::Retry => {}
+                        Outcome::Pass => break None,
                     }
                 }
                 Some(Step::AwaitChange(change)) => {
                     // The thread that made the change may need the barrier for its next one, with the inode lock held.
                     drop(turn);
                     // No directory has this name, so the notification only passes through the inode lock.
-                    let passed = self.invalidate_dentries(change.expiry, node, vec![NO_NAME.into()]);
-                    let Some(()) = unless(exemption.clone(), passed).await else { break None };
-                    self.table.lock().applied(node, change);
+                    match invalidate(vec![NO_NAME.into()], change.expiry).await? {
+                        Outcome::Done => self.table.lock().applied(node, change),
+                        Outcome::Retry => {}
+                        Outcome::Pass => break None,
+                    }
                 }
             }
         };
+        let files = self.table.lock().inherited_files(node, checked.is_some());
+        self.kernel().inspect(|kernel| files.into_iter().for_each(|file| _ = kernel.invalidate_attributes(file)));
         self.repeat_missed_invalidations();
         if self.table.lock().has_outdated_listing_in_use(node) {
             self.invalidate_listing(node).await;
@@ -87,25 +101,17 @@ impl KernelCache {
         self.kernel()?.origin(requester::thread()).await
     }
 
-    async fn changed_dentries(&self, fs: &Fs, directory: InodeNo, suspects: Dentries) -> Result<Dentries, FsError> {
+    pub(super) async fn changed_dentries(
+        &self,
+        fs: &Fs,
+        directory: InodeNo,
+        suspects: Dentries,
+    ) -> Result<Dentries, FsError> {
         let names: Vec<&[u8]> = suspects.iter().map(|(name, _)| &**name).collect();
-        let found = if names.is_empty() { Vec::new() } else { fs.resolve(directory, &names).await? };
-        let target = |ino: Option<InodeNo>| ino.map(|ino| self.node_of(ino.get()));
+        let found = if names.is_empty() { Vec::new() } else { fs.links(directory, &names).await? };
+        let target = |link: Link| (self.node_of(link.ino.get()), link);
         let compared = suspects.into_iter().zip(found);
-        Ok(compared.filter(|((_, record), found)| record.target != target(*found)).map(|(entry, _)| entry).collect())
-    }
-
-    /// Returns when the dentries are invalidated or, if the inode lock stays held for that long, have expired.
-    async fn invalidate_dentries(&self, expiry: Time, parent: NodeId, names: Vec<Box<[u8]>>) {
-        let Some(kernel) = self.kernel() else { return };
-        let wait = (expiry + GRACE).saturating_sub(self.now());
-        if self.clock.timeout(wait, kernel.invalidate_entries(parent, names)).await.is_none() && wait >= GRACE {
-            tracing::info!(
-                inode = parent.0,
-                "lookups waited for cached names to expire. A local call that holds the directory was blocked, or the \
-                 daemon cannot read its /proc/PID/stack"
-            );
-        }
+        Ok(compared.filter(|((_, record), found)| !record.matches(found.map(target))).map(|(entry, _)| entry).collect())
     }
 
     /// Drops the kernel's cached listing of `node`.
@@ -116,7 +122,7 @@ impl KernelCache {
     }
 }
 
-async fn unless<T>(exemption: impl Future<Output = ()>, wait: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn unless<T>(exemption: impl Future<Output = ()>, wait: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         result = wait => Some(result),

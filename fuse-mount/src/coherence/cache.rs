@@ -153,6 +153,9 @@ impl KernelCache {
     /// The session has ended. Returns when the kernel answers nothing from its caches, so that the locks can go.
     pub(crate) async fn drain(self: &Arc<Self>) {
         drop(self.recall_pages().await);
+        if self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
+            self.invalidate_all_attributes();
+        }
         let has_timeouts = || self.now() < self.table.lock().last_expiry + TICK_MAX;
         while has_timeouts() && self.kernel().is_some_and(Kernel::is_aborted_and_mounted) {
             self.clock.sleep(POLL).await;

@@ -4,7 +4,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use fs_core::attr::{Ownership, Timestamp};
 use futures_util::future::BoxFuture;
@@ -35,6 +35,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// Starts to evict an inode. A FORGET follows unless it is in use.
     fn prune(&self, node: NodeId);
     fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>>;
+    /// Has a thread look up [`Probe::name`]. Returns true when it has revalidated the dentry, although it may still wait
+    /// for the directory's inode lock.
+    fn force_lookup(&self, probe: Arc<Probe>) -> Call<bool>;
+    /// Whether `thread` is known to have applied the replies that were sent to it.
+    fn has_applied_reply(&self, thread: u32) -> Call<bool>;
     /// The parts of the buffer of a direct READ of `thread` that are shared, writable mappings of this mount.
     fn read_destination(&self, thread: u32, node: NodeId, offset: u64, len: usize) -> Call<Vec<Destination>>;
     /// What the write call of `thread` has in its buffer for `range` of the file.
@@ -78,6 +83,17 @@ pub struct Probe {
     pub(super) held_size: u64,
     /// What the daemon has replied to that thread.
     pub(super) reported: Mutex<Option<Finding>>,
+    /// The entry of a forced lookup, and the number of its permission checks of the directory.
+    pub name: Option<Box<[u8]>>,
+    pub(super) checks: AtomicU32,
+}
+
+impl Probe {
+    /// Whether the kernel is repeating a forced lookup, and so trusts no timeout.
+    #[must_use]
+    pub fn is_revalidating(&self) -> bool {
+        self.checks.load(Ordering::SeqCst) > 1
+    }
 }
 
 /// What a probe does before it reads the kernel's cached attributes.

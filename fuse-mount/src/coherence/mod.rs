@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! 1. The kernel caches an inode's attributes, dentries, listing and pages only while the node holds its glock.
-//! 2. No timeout outlasts the lease. The kernel refreshes attributes before it uses a directory's dentries or reads a
-//!    file's pages, so their timeout bounds all caches except mappings, which the daemon or its guardian invalidates.
+//! 2. The attributes of directories and open files expire within the lease. The kernel refreshes them before it uses a
+//!    dentry or reads a page, so they bound all caches except mappings, which the daemon or its guardian invalidates.
 //! 3. A demotion never waits for a kernel lock that a request may hold while it waits for a peer.
 //!
 //! | Concern | Module |
@@ -12,7 +12,7 @@
 //! | A mount without peers | `unshared` |
 //! | Demotion, loss of the lease, end of the mount | `cache` |
 //! | The record of each inode | `table` |
-//! | Timeouts of attributes, dentries and listings | `metadata`, `barrier`, `locations` |
+//! | Timeouts of attributes, dentries and listings | `metadata`, `barrier`, `blockage`, `locations` |
 //! | `i_size`, mode and owner | `attributes`, `size`, `credentials` |
 //! | Pages | `pages`, `failed_writes` |
 //! | Inodes from an earlier daemon | `adoption` |
@@ -23,6 +23,7 @@
 mod adoption;
 mod attributes;
 mod barrier;
+mod blockage;
 mod cache;
 mod credentials;
 mod failed_writes;

@@ -63,8 +63,12 @@ pub(crate) enum Mutant {
     KeepAttributesInUpdate,
     /// The guardian confirms that it has invalidated the attributes without doing so.
     GuardianKeepsAttributes,
-    /// The holder of a directory's inode lock waits for the invalidation that it blocks.
-    BlockLockHolder,
+    /// A blocked directory barrier waits for the inode lock.
+    SkipForcedLookups,
+    /// A new daemon ignores the dentries in the ledger.
+    LoseInheritedDentries,
+    /// An open leaves a file's long timeout in place.
+    RetainOpenFile,
     /// A path walk passes a blocked directory barrier.
     ExemptPathWalk,
     /// A write-through stores the zeroes that a new size has put into its page.
@@ -81,6 +85,8 @@ pub(crate) enum Mutant {
     MissTouch,
     /// A node without a lease goes on although its pages cannot be invalidated.
     IgnoreBlockedPages,
+    /// Not a fault: the directory barrier cannot tell that a thread holds the inode lock, as when its stack is hidden.
+    BlockLockHolder,
     /// Not a fault: the mount behaves as on a kernel that cannot map a direct open.
     NoDirectMappings,
     /// Not a fault: a write-through begins late, which leaves time for a refill.

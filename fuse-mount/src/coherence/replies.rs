@@ -9,12 +9,12 @@ use fs_core::fs::Fs;
 use futures_util::future::OptionFuture;
 
 use super::attributes::Updating;
-use super::metadata::{GRACE, HeldName, Ticket, Verdict};
+use super::metadata::{GRACE, HeldName, TIMEOUT_LONG, Ticket, Verdict};
 use super::mutant::Mutant;
 use super::size::Effect;
 use super::table::Time;
 use super::{Coherence, KernelCache, Policy};
-use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, Process, requester};
+use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, Process, StoredDentry, requester};
 
 /// The kernel itself drops what its own requests change.
 pub(super) const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -34,11 +34,22 @@ impl KernelCache {
         self.table.lock().grant_attributes((node, attr), ticket, limit.min(self.timeout_limit()), self.now())
     }
 
+    /// Extends the `timeout` of a closed file's attributes.
+    fn retained(&self, node: NodeId, attr: &Attr, timeout: Duration, is_listed: bool) -> Duration {
+        if timeout.is_zero() || attr.kind != FileKind::Regular {
+            return timeout;
+        }
+        self.table.lock().retain_attributes(node, is_listed).unwrap_or(timeout)
+    }
+
     /// To be awaited between reading attributes and replying with them.
     async fn barriers(&self, fs: &Fs, attr: &Attr, ticket: Ticket, is_lookup: bool) -> Result<(), Errno> {
         let node = self.node_of(attr.ino.get());
         match attr.kind {
             FileKind::Directory => {
+                if !is_lookup {
+                    self.table.lock().adopt_dentries(node, self.now());
+                }
                 self.directory_barrier(fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
             }
             // A short read waits for this, and the invalidation of the tail for that read.
@@ -89,8 +100,24 @@ impl Coherence {
         let Some(cache) = self.shared().filter(|_| !matches!(name.1, b"." | b"..")) else {
             return self.plain_timeout();
         };
-        let limit = cache.timeout_limit();
-        cache.table.lock().grant_dentry(name, target, ticket, limit, cache.now())
+        let (limit, thread, now) = (cache.timeout_limit(), requester::thread(), cache.now());
+        let mut table = cache.table.lock();
+        let timeout = table.grant_dentry(name, target, (ticket, thread), limit, now);
+        let Some(directory) = table.directory_mut(name.0).filter(|_| !timeout.is_zero()) else { return timeout };
+        requester::keep_until_reply(Box::new(directory.note_applier(thread, now)));
+        table.retain_dentry(name, target.map(|(_, attr)| attr), thread, now).unwrap_or(timeout)
+    }
+
+    /// Gives `entry` the timeout of its dentry. Its attributes get a long one only if the ledger has that dentry.
+    fn name_entry(&self, name: Name<'_>, entry: &mut Entry, ticket: Ticket, is_listed: bool) {
+        entry.valid = self.dentry_timeout(name, Some((entry.node, &entry.attr)), ticket);
+        let Some(cache) = self.shared().filter(|_| entry.attr.kind != FileKind::Directory) else { return };
+        if entry.valid == TIMEOUT_LONG {
+            entry.attr_valid = cache.retained(entry.node, &entry.attr, entry.attr_valid, is_listed);
+        }
+        if entry.attr_valid != TIMEOUT_LONG {
+            cache.table.lock().note_short_entry(name.0);
+        }
     }
 
     fn node_of(&self, ino: InodeNo) -> NodeId {
@@ -132,6 +159,9 @@ impl Coherence {
         let Some(cache) = self.shared() else {
             return Ok(Attributes { attr: read.await?, valid: self.plain_timeout() });
         };
+        if cache.restarts_forced_lookup(node) {
+            return Err(Errno::STALE);
+        }
         if !cache.serves_probe() {
             cache.yield_to_invalidation(node).await;
         }
@@ -142,15 +172,21 @@ impl Coherence {
         cache.barriers(&self.fs, &attr, ticket, false).await?;
         cache.attribute_barrier(node).await?;
         let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
-        Ok(Attributes { attr, valid: cache.attribute_timeout(node, &attr, ticket, limit) })
+        Ok(Attributes {
+            attr,
+            valid: cache.retained(node, &attr, cache.attribute_timeout(node, &attr, ticket, limit), false),
+        })
     }
 
     /// The ticket of a LOOKUP, and its time.
-    pub(crate) async fn begin_lookup(&self) -> (Ticket, Time) {
+    pub(crate) async fn begin_lookup(&self) -> Result<(Ticket, Time), Errno> {
         if let Some(cache) = self.shared() {
+            if cache.serves_forced_lookup() {
+                return Err(Errno::STALE);
+            }
             cache.await_relocations().await;
         }
-        (self.ticket(), self.shared().map_or(Time::ZERO, |cache| cache.now()))
+        Ok((self.ticket(), self.shared().map_or(Time::ZERO, |cache| cache.now())))
     }
 
     /// The reply to a LOOKUP. It consumes the reference to the inode, even if it fails.
@@ -173,7 +209,7 @@ impl Coherence {
         cache.barriers(&self.fs, &attr, ticket, true).await.inspect_err(|_| self.fs.forget(attr.ino, 1))?;
         let mut entry = self.entry(attr, ticket, FOREVER);
         cache.locate(name, &entry).await;
-        entry.valid = self.dentry_timeout(name, Some((entry.node, &attr)), ticket);
+        self.name_entry(name, &mut entry, ticket, false);
         Ok(Found::Entry(entry))
     }
 
@@ -214,7 +250,7 @@ impl Coherence {
             return add(&Entry::omitted(attr));
         }
         let mut entry = self.entry(attr, ticket, FOREVER);
-        entry.valid = self.dentry_timeout((parent, &name.name), Some((node, &attr)), ticket);
+        self.name_entry((parent, &name.name), &mut entry, ticket, true);
         if let Some(cache) = directory {
             cache.table.lock().locations.listed(node, parent, &name.name);
         }
@@ -276,7 +312,10 @@ impl Coherence {
         let mut names = names.map(|(parent, name)| HeldName { parent, name, record: None });
         let begin =
             |cache: &Arc<KernelCache>| cache.table.lock().begin_change(&mut names, requester::thread(), cache.now());
-        Change { coherence: self, began: self.shared().and_then(begin), names, has_succeeded: false }
+        let began = self.shared().and_then(begin);
+        let has_dentry = names.iter().any(|held| held.record.is_some());
+        let stored = names.each_ref().map(|held| held.record.as_ref()?.stored.clone());
+        Change { coherence: self, began, names, stored, has_dentry, has_succeeded: false }
     }
 }
 
@@ -317,6 +356,9 @@ pub(crate) struct Change<'a, const N: usize> {
     coherence: &'a Coherence,
     names: [HeldName<'a>; N],
     began: Option<Ticket>,
+    /// The kernel keeps these dentries if the daemon ends before its reply.
+    stored: [Option<Arc<StoredDentry>>; N],
+    has_dentry: bool,
     has_succeeded: bool,
 }
 
@@ -351,6 +393,9 @@ impl Change<'_, 2> {
         let replaced = std::mem::replace(&mut target.record, source.record.take());
         source.record = replaced.filter(|_| is_exchange);
         target.record.take_if(|_| Mutant::LoseRenamedRecord.is_enabled());
+        for HeldName { parent, name, record } in [&mut *source, &mut *target] {
+            record.iter_mut().for_each(|it| it.stored = it.stored.take().and_then(|old| old.copy_to((*parent, name))));
+        }
         if let Some(cache) = self.coherence.shared() {
             let [source, target] = [source, target].map(|held| (held.parent, held.name.to_vec()));
             cache.table.lock().locations.renamed(source, target, is_exchange);
@@ -363,7 +408,13 @@ impl<const N: usize> Drop for Change<'_, N> {
         if let Some(cache) = self.coherence.shared() {
             // A failed request may have changed the directory all the same.
             let began = self.began.filter(|_| self.has_succeeded);
-            let unchecked = cache.table.lock().end_change(&self.names, began, cache.now());
+            let (thread, now, mut table) = (requester::thread(), cache.now(), cache.table.lock());
+            let unsent = self.names.each_ref().map(|held| {
+                Some(table.directory_mut(held.parent).filter(|_| self.has_dentry)?.note_applier(thread, now))
+            });
+            let unchecked = table.end_change(&self.names, began, now);
+            drop(table);
+            requester::keep_until_reply(Box::new((unsent, self.stored.each_mut().map(Option::take))));
             unchecked.into_iter().for_each(|node| self.coherence.invalidate_attributes(node));
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::attributes::Held;
 use super::locations::Locations;
-use super::metadata::{Directory, Grant, Lookups, Ticket};
+use super::metadata::{Directory, Grant, Lookups, Retention, Ticket};
 use super::pages::{DirectReads, File};
 use crate::kernel::NodeId;
 
@@ -38,6 +38,7 @@ pub(super) struct Table {
     pub(super) inodes: HashMap<NodeId, Inode>,
     pub(super) locations: Locations,
     pub(super) lookups: Lookups,
+    pub(super) retention: Retention,
     pub(super) direct_reads: DirectReads,
     /// The inodes whose attributes must be invalidated as soon as the kernel has them.
     pub(super) missed: BTreeSet<NodeId>,

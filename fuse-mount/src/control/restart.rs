@@ -68,8 +68,10 @@ pub enum RestartError {
 /// [`RestartError`]
 pub fn restart(spec: &Path) -> Result<(PathBuf, Takeover), RestartError> {
     let (old, program) = (Daemon::of(spec)?, std::env::current_exe().map_err(RestartError::Program)?);
-    let request =
-        ExtendedCommand::Restart { program: program.clone(), ledger_versions: vec![LEDGER_VERSION, Ledger::EXTENSION] };
+    let request = ExtendedCommand::Restart {
+        program: program.clone(),
+        ledger_versions: vec![LEDGER_VERSION, Ledger::EXTENSION, Ledger::DENTRIES],
+    };
     let _reporting = progress::report(|| Some("for the daemon to restart; see 'journalctl -t lunfs'".to_owned()));
     match old.call_extended(request) {
         Err(error) if error.is_unknown_command() => return Err(RestartError::OldDaemon),

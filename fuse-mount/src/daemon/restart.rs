@@ -78,7 +78,7 @@ impl Restart {
         self.check()?;
         tracing::info!(program = %program.display(), "restarting the daemon");
         self.cache.set_uncached(true);
-        let stopped = self.stop(program).await;
+        let stopped = self.stop(program, ledger_versions.contains(&Ledger::DENTRIES)).await;
         if let Err(cause) = &stopped {
             tracing::warn!("restart refused: {cause}");
             self.cache.set_uncached(false);
@@ -97,9 +97,12 @@ impl Restart {
         }
     }
 
-    async fn stop(self: &Arc<Self>, program: PathBuf) -> Result<(), String> {
+    async fn stop(self: &Arc<Self>, program: PathBuf, reads_dentries: bool) -> Result<(), String> {
         // Programs go on during these waits.
         tokio::time::sleep(self.cache.until_expiry(self.tracker.ledger())).await;
+        if !reads_dentries && timeout(TRY_FOR, self.expire_dentries()).await.is_err() {
+            return Err("a directory is busy; see 'lunfs locks' and try again later".into());
+        }
         if !self.services.drain().await {
             return Err("a service has not stopped; see 'lunfs service list'".into());
         }
@@ -120,6 +123,22 @@ impl Restart {
                 self.locks.grace.end().await;
                 Err(cause)
             }
+        }
+    }
+
+    /// Ends the long timeouts of dentries, which an older program would neither check nor wait for.
+    async fn expire_dentries(&self) {
+        while let Some(dentries) = self.cache.stored_dentries() {
+            let (kernel, cache) = (self.kernel.clone(), Arc::clone(&self.cache));
+            let expire = move || {
+                for dentry in dentries {
+                    // An error: the kernel no longer has it.
+                    kernel.expire_entry(dentry.parent(), &dentry.name()).ok();
+                    cache.note_expired(&dentry);
+                }
+            };
+            tokio::task::spawn_blocking(expire).await.ok();
+            tokio::time::sleep(POLL).await;
         }
     }
 
@@ -146,6 +165,7 @@ impl Restart {
                         absent.join(", ")
                     ));
                 }
+                self.cache.invalidate_all_attributes();
                 // No page may be cached again.
                 std::mem::forget(recalls);
                 return Ok(paused_at);

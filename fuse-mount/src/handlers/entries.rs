@@ -20,7 +20,7 @@ impl Handlers {
         if name.len() >= NO_NAME.len() {
             return Err(refused(FsError::NameTooLong));
         }
-        let start @ (ticket, _) = self.coherence.begin_lookup().await;
+        let start @ (ticket, _) = self.coherence.begin_lookup().await?;
         match self.fs.lookup(self.inode(parent)?, name).await {
             // The root by its number: no handle that the kernel gave out says that.
             Ok(attr) if name == b"." && attr.ino == self.fs.root() && parent != NodeId::ROOT => {

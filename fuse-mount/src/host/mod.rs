@@ -104,6 +104,9 @@ impl Host for KernelHost {
     }
 
     fn invalidate_open_files(&self) -> Vec<Box<dyn Recall>> {
+        // An `O_PATH` descriptor or a bind mount reaches a closed file without passing a directory.
+        let cache = Arc::clone(&self.cache);
+        self.cache.clock.spawn(async move { cache.invalidate_all_attributes() });
         self.cache.recall_open_files().into_iter().map(|recall| Box::new(recall) as _).collect()
     }
 

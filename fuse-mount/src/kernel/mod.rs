@@ -30,8 +30,10 @@ pub use interruption::{Interruption, UnderWay, Wish};
 pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
 pub(crate) use linux::state_of;
 pub use lock::{Lock, LockKind};
+pub(crate) use native::{
+    DentryStore, Field, Inventory, Ledger, READER_NAME, Standby, StoredDentry, Tracker, listed, stepped,
+};
 pub use native::{FUSE_MINOR_OLDEST, LEDGER_VERSION, Notifier, Pages, supports_shared_mappings};
-pub(crate) use native::{Field, Inventory, Ledger, READER_NAME, Standby, Tracker, listed, stepped};
 pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};

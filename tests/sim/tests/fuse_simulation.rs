@@ -62,7 +62,8 @@ fn each_script_passes_and_detects_its_mutant() {
         (Script::Setgid, "KeepSetgid", None),
         (Script::Sticky, "TrustStickyCheck", None),
         (Script::Mtime, "LoseMappedMtime", None),
-        (Script::Stall, "BlockLockHolder", None),
+        (Script::Stall, "BlockLockHolder,SkipForcedLookups", None),
+        (Script::Pause, "RetainOpenFile", None),
         (Script::Kill, "GuardianKeepsAttributes", None),
         (Script::Chmod, "SkipAccessBarrier", None),
         (Script::Truncation, "TrustZeroedWrite", None),
@@ -77,6 +78,18 @@ fn each_script_passes_and_detects_its_mutant() {
             }
         }
     }
+}
+
+#[test]
+fn the_barrier_needs_no_stack_to_pass_the_holder_of_a_directory() {
+    for generation in [Generation::WriteThrough, Generation::LateWriteback, Generation::Current] {
+        assert_eq!(check_script(Script::Stall, generation, "BlockLockHolder"), Ok(()), "{generation:?}");
+    }
+    let has_names = |seed: &u64| matches!(setup(*seed).focus, Focus::Names | Focus::Race(Race::Rename | Race::Unlink));
+    let count = setting("LUNFS_FUSE_HIDDEN_SEEDS", 8);
+    let seeds: Vec<u64> = (1..).filter(has_names).take(count as usize).collect();
+    let failure = first_failure(0..count, |index| run(seeds[index as usize], "BlockLockHolder").violation);
+    assert_eq!(failure.map(|(index, violation)| (seeds[index as usize], violation)), None);
 }
 
 #[test]
@@ -123,8 +136,12 @@ const MUTANTS: &[Mutant] = &[
 
 /// These need a kill of the daemon. `NoProxy` has the daemon's own threads wait in the kernel, and `ContinueOnLoss` is
 /// `-o on_loss=continue`.
-const OF_KILLS: &[Mutant] =
-    &[("NoProxy", Focus::Size, None), ("ContinueOnLoss", Focus::Data, None), ("ContinueOnLoss", Focus::Locks, None)];
+const OF_KILLS: &[Mutant] = &[
+    ("LoseInheritedDentries", Focus::Names, None),
+    ("NoProxy", Focus::Size, None),
+    ("ContinueOnLoss", Focus::Data, None),
+    ("ContinueOnLoss", Focus::Locks, None),
+];
 
 #[test]
 fn every_mutant_is_found() {

@@ -315,6 +315,40 @@ def sessions(local, peer):
     return is_fresh
 
 
+def locked_directory(local, peer):
+    """A slow truncation blocks an unlink, which holds the directory while a peer changes cached names."""
+    for name in ("kept", "removed", "slow", "queued"):
+        os.mknod(f"{peer}/{name}")
+    fd = os.open(f"{local}/removed", os.O_RDONLY)
+    assert [os.path.exists(f"{local}/{name}") for name in ("kept", "slow", "created")] == [True, True, False]
+    threads, seen = [], {}
+
+    def start(states, call, *arguments):
+        threads.append(threading.Thread(target=call, args=arguments))
+        threads[-1].start()
+        task = f"/proc/self/task/{threads[-1].native_id}"
+        with contextlib.suppress(OSError):
+            while read(f"{task}/stat").split()[2] not in states or b"futex" in read(f"{task}/wchan"):
+                time.sleep(0.001)
+
+    start(b"S", os.truncate, f"{local}/slow", 1)
+    start(b"D", os.unlink, f"{local}/slow")
+    start(b"D", os.unlink, f"{local}/queued")
+    os.rename(f"{peer}/removed", f"{peer}/created")
+    has_passed = os.path.exists(f"{local}/kept") and threads[0].is_alive()
+    for name in ("removed", "created"):
+        start(b"D", lambda name: seen.update({name: os.path.exists(f"{local}/{name}")}), name)
+    for thread in threads:
+        thread.join()
+    os.close(fd)
+    assert seen == {"removed": False, "created": True}
+    return has_passed
+
+
+def locked_root(local, peer):
+    return locked_directory(os.path.dirname(local), os.path.dirname(peer))
+
+
 def zeroes_after_truncation(local, peer):
     """The daemon verifies these zeroes in the writer's buffer. Python would hide EINTR by a new call."""
     fd = os.open(f"{local}/file", os.O_RDWR)

@@ -88,6 +88,17 @@ impl Kernel for Linux {
         self.probes.run(self.fs.get().copied(), self.notifier.id_of(probe.node).unwrap_or(probe.node.0), probe)
     }
 
+    fn force_lookup(&self, probe: Arc<Probe>) -> Call<bool> {
+        let fs = self.fs.get().copied();
+        self.call(move |kernel| {
+            fs.zip(kernel.id_of(probe.node).ok()).is_some_and(|(fs, node)| probe::force_lookup(fs, node, &probe))
+        })
+    }
+
+    fn has_applied_reply(&self, thread: u32) -> Call<bool> {
+        self.call(move |_| thread::has_applied_reply(thread))
+    }
+
     fn read_destination(&self, thread: u32, node: NodeId, offset: u64, len: usize) -> Call<Vec<Destination>> {
         let read = self.transfer(thread, node, offset..offset.saturating_add(len as u64));
         self.call(move |_| read.map_or(Vec::new(), probe::find_buffer))

@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
+use std::time::{Duration, Instant};
 
 use fs_core::attr::{Ownership, Timestamp};
 use parking_lot::Mutex;
@@ -15,12 +16,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::buffer::Transfer;
+use super::thread;
+use crate::coherence::cache::POLL;
 use crate::coherence::kernel::{self, Action, Destination, Failure, Finding, Probe};
 use crate::proxy::{self, Kind};
 use crate::system::mountinfo::{self, FsId};
 
 /// Concurrent probes. Each occupies a blocking thread, and invalidations need some of those too.
 const RUNNING_MAX: usize = 256;
+/// A forced lookup that is not seen waiting for the directory by then counts as failed.
+const LOOKUP_MAX: Duration = Duration::from_secs(2);
 /// The type of a FUSE file handle without a parent.
 const FILEID_INO64_GEN: i32 = 0x81;
 
@@ -39,6 +44,7 @@ struct Call {
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     Inode(Call),
+    Lookup(Call, Vec<u8>),
     Buffer(Transfer),
     Source(Transfer),
 }
@@ -87,6 +93,44 @@ fn relay(call: Call, probe: &Probe) -> Result<Finding, Failure> {
     Ok(Finding { size, owner, permissions: u32::from(mode) & 0o7777, ctime })
 }
 
+/// See [`kernel::Kernel::force_lookup`]. Blocks.
+pub(super) fn force_lookup(fs: FsId, node: u64, probe: &Arc<Probe>) -> bool {
+    let Probe { ino, generation, requester, action, .. } = **probe;
+    let call = Call { fs: (fs.major, fs.minor), node, ino, generation, requester, action };
+    let (request, relayed) = (Request::Lookup(call, probe.name.clone().unwrap_or_default().into()), Arc::clone(probe));
+    let observe = move |thread, begins| {
+        if begins {
+            relayed.checks.store(0, Ordering::SeqCst);
+        }
+        relayed.thread.store(if begins { thread } else { 0 }, Ordering::SeqCst);
+    };
+    // It can wait for long, and must not take a thread that an invalidation needs.
+    let Ok(relay) = std::thread::Builder::new().spawn(move || ask(&request, observe).unwrap_or(false)) else {
+        return false;
+    };
+    let began = Instant::now();
+    while !relay.is_finished() {
+        if probe.is_revalidating() && thread::waits_for_directory(probe.thread.load(Ordering::SeqCst)) {
+            return true;
+        }
+        if began.elapsed() > LOOKUP_MAX {
+            return false;
+        }
+        std::thread::sleep(POLL);
+    }
+    relay.join().unwrap_or(false) && probe.is_revalidating()
+}
+
+/// The proxy's side of that. Returns whether the lookup has failed as the daemon intends.
+fn look_up(target: Call, name: &[u8]) -> io::Result<bool> {
+    let mount = open_mount(FsId { major: target.fs.0, minor: target.fs.1 })?;
+    // Opening by handle checks the permissions of the mount's root, which the daemon would take for the lookup's check.
+    let is_root = stat(&mount, AtFlags::STATX_DONT_SYNC)?.stx_ino == target.ino;
+    let directory = if is_root { mount } else { open_by_handle(&mount, target)? };
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat(directory, name, flags, Mode::empty()).err() == Some(Errno::STALE))
+}
+
 /// Blocks.
 pub(super) fn find_buffer(read: Transfer) -> Vec<Destination> {
     static WARNING: Once = Once::new();
@@ -115,6 +159,7 @@ pub(super) fn copy_buffer(write: Transfer) -> Option<Vec<u8>> {
 pub(crate) fn execute(request: &[u8]) -> io::Result<Vec<u8>> {
     let target = match serde_json::from_slice(request)? {
         Request::Inode(target) => target,
+        Request::Lookup(target, name) => return Ok(serde_json::to_vec(&look_up(target, &name)?)?),
         Request::Buffer(read) => return Ok(serde_json::to_vec(&read.destinations())?),
         Request::Source(write) => return Ok(serde_json::to_vec(&write.source())?),
     };

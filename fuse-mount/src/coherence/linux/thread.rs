@@ -9,6 +9,23 @@ use crate::kernel::processes::text;
 
 /// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
 const BUSY_TICKS: u64 = 3;
+const RUNNING_POLLS: usize = 200;
+/// Parts of the names of the kernel functions that lock a directory, or into which those are inlined.
+const DIRECTORY_LOCKERS: &[&str] = &[
+    "rwsem_down",
+    "lookup_slow",
+    "walk_component",
+    "lookupat",
+    "path_walk",
+    "open_last_lookups",
+    "path_openat",
+    "filename_create",
+    "unlinkat",
+    "rmdir",
+    "rename",
+    "dirop",
+    "iterate_dir",
+];
 /// The kernel function that checks the permissions of each directory in a path.
 const PATH_WALK: &str = "link_path_walk";
 
@@ -26,14 +43,36 @@ pub(super) fn system_call(thread: u32) -> Option<String> {
         if call.trim() != "running" {
             return Some(call);
         }
-        let stat = text(thread, &format!("task/{thread}/stat"))?;
-        let times = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11).take(2);
-        let ticks: u64 = times.flat_map(str::parse::<u64>).sum();
+        let (_, ticks) = state_and_ticks(thread)?;
         if ticks >= *first_ticks.get_or_insert(ticks) + BUSY_TICKS {
             return None;
         }
         std::thread::sleep(POLL);
     }
+}
+
+fn state_and_ticks(thread: u32) -> Option<(char, u64)> {
+    let stat = text(thread, &format!("task/{thread}/stat"))?;
+    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
+    Some((fields.next()?.chars().next()?, fields.skip(10).take(2).flat_map(str::parse::<u64>).sum()))
+}
+
+/// Whether `thread` sleeps on a directory's inode lock. Unlike the stack, this needs no right to trace it.
+pub(super) fn waits_for_directory(thread: u32) -> bool {
+    text(thread, "wchan").is_some_and(|function| DIRECTORY_LOCKERS.iter().any(|part| function.contains(part)))
+}
+
+/// A reply wakes its thread, which sleeps only uninterruptibly, and takes no directory, until it has applied it.
+pub(super) fn has_applied_reply(thread: u32) -> bool {
+    let mut first_ticks = None;
+    for _ in 0..RUNNING_POLLS {
+        match state_and_ticks(thread) {
+            Some(('R', ticks)) if ticks < *first_ticks.get_or_insert(ticks) + BUSY_TICKS => std::thread::sleep(POLL),
+            Some(('D', _)) => return waits_for_directory(thread),
+            _ => return true,
+        }
+    }
+    false
 }
 
 /// The names of the functions in the text of /proc/PID/stack, without the suffixes of the compiler.

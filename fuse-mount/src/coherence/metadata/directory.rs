@@ -1,29 +1,57 @@
 //! The dentries and the listing that the kernel may have cached for one directory.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::{TIMEOUT_MAX, Ticket};
+use fs_core::attr::FileKind;
+use fs_core::dir::Link;
+
+use super::{Dentries, TIMEOUT_LONG, TIMEOUT_MAX, Ticket};
+use crate::coherence::blockage::Blockage;
 use crate::coherence::table::Time;
-use crate::kernel::NodeId;
+use crate::kernel::{NodeId, StoredDentry};
 
 /// The kernel counts a timeout from when the requester wakes up, so a record outlives its timeout by this much.
 pub(in super::super) const GRACE: Duration = Duration::from_secs(3);
+/// Further threads count as one that the daemon cannot see.
+const APPLIERS_MAX: usize = 64;
+
+pub(super) type Records = HashMap<Box<[u8]>, Record>;
 
 /// A dentry that was given a timeout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(in super::super) struct Record {
     /// `None`: a negative dentry.
     pub(in super::super) target: Option<NodeId>,
     /// The target is a directory or a symlink.
-    pub(super) is_path: bool,
+    pub(in super::super) is_path: bool,
     /// The target's glock was held after this ticket. `None`: it was not held.
     pub(super) held_since: Option<Ticket>,
     pub(in super::super) expiry: Time,
+    /// Present if the timeout is long.
+    pub(in super::super) stored: Option<Arc<StoredDentry>>,
+    /// It is from an earlier daemon, so another file may have taken the target's block.
+    pub(super) is_inherited: bool,
 }
 
 impl Record {
+    /// Whether the target, which has the right number, is also the file of this type and generation.
+    pub(super) fn is_same_file(&self, kind: FileKind, generation: u64) -> bool {
+        let stored = self.stored.as_ref().and_then(|stored| stored.target());
+        stored.is_none_or(|(_, stored)| kind == FileKind::Regular && stored == generation)
+    }
+
+    pub(in super::super) fn matches(&self, entry: Option<(NodeId, Link)>) -> bool {
+        self.target == entry.map(|(node, _)| node)
+            && entry.is_none_or(|(_, link)| !self.is_inherited || self.is_same_file(link.kind, link.formal))
+    }
+
+    /// Whether it is a negative dentry that a short timeout would have ended.
+    pub(in super::super) fn is_old_negative(&self, now: Time) -> bool {
+        self.target.is_none() && self.stored.is_some() && now + TIMEOUT_LONG >= self.expiry + TIMEOUT_MAX + GRACE
+    }
+
     pub(super) fn is_live(&self, now: Time) -> bool {
         now < self.expiry + GRACE
     }
@@ -74,11 +102,21 @@ pub(in super::super) struct Directory {
     pub(super) check: Check,
     /// Held by the request that runs the barrier.
     pub(super) checker: Arc<tokio::sync::Mutex<()>>,
-    pub(super) records: HashMap<Box<[u8]>, Record>,
+    pub(super) records: Records,
+    /// The records that a local change in progress has taken.
+    pub(super) taken: Dentries,
+    /// The threads that may hold the inode lock to apply a reply, with the time of that reply.
+    pub(in super::super) appliers: Vec<(u32, Time)>,
+    /// Each of those replies has a reference until it is sent.
+    pub(in super::super) unsent: Arc<()>,
+    pub(in super::super) blockage: Weak<Blockage>,
+    pub(super) inherited_files: Vec<NodeId>,
+    /// The files that have had a short timeout or none since the listing was begun.
+    pub(super) short_entries: usize,
     /// Local changes in progress.
-    pub(super) changes: u32,
+    pub(in super::super) changes: u32,
     /// When the last local change began or ended.
-    pub(super) changed: Option<(Ticket, Time)>,
+    pub(in super::super) changed: Option<(Ticket, Time)>,
     pub(super) unapplied: Option<Unapplied>,
     /// The last name that this node has unlinked.
     pub(super) removed: Vec<u8>,
@@ -90,6 +128,17 @@ pub(in super::super) struct Directory {
 }
 
 impl Directory {
+    /// A reply to `thread` adds or moves dentries. The result must be kept until it is sent.
+    pub(in super::super) fn note_applier(&mut self, thread: u32, now: Time) -> Arc<()> {
+        self.appliers.retain(|(other, at)| *other != thread && now < *at + TIMEOUT_MAX + GRACE);
+        if self.appliers.len() >= APPLIERS_MAX {
+            let at = self.appliers.drain(..APPLIERS_MAX / 2).map(|(_, at)| at).max();
+            self.appliers.insert(0, (0, at.unwrap_or(now)));
+        }
+        self.appliers.push((thread, now));
+        Arc::clone(&self.unsent)
+    }
+
     pub(super) fn live_unapplied(&self, now: Time) -> Option<Unapplied> {
         self.unapplied.filter(|unapplied| now < unapplied.expiry + GRACE)
     }
@@ -118,16 +167,19 @@ impl Directory {
     }
 
     /// An old description could append outdated entries to a new listing, so a new one starts only when all of those
-    /// are closed. A listing also ends after one timeout: it replaces READDIRPLUS, which renews the entries' dentries.
+    /// are closed. A listing also ends with the timeouts of most entries: it replaces READDIRPLUS, which renews them.
     pub(super) fn open_listing(&mut self, now: Time) -> ListingUse {
         let is_used = self.listing_users > 0;
+        let timeout = if self.short_entries > self.records.len() / 2 { TIMEOUT_MAX } else { TIMEOUT_LONG };
         let (listing, how) = match self.listing {
             Listing::Empty => (Listing::Current(now), ListingUse::Cached),
-            Listing::Current(since) if is_used || now < since + TIMEOUT_MAX => (self.listing, ListingUse::Cached),
+            Listing::Current(since) if is_used || now < since + timeout => (self.listing, ListingUse::Cached),
             Listing::Current(_) | Listing::Outdated if !is_used => (Listing::Clearing, ListingUse::AfterClearing),
             _ => return ListingUse::Uncached,
         };
-        self.listing = listing;
+        if std::mem::replace(&mut self.listing, listing) != listing {
+            self.short_entries = 0;
+        }
         self.listing_users += 1;
         how
     }

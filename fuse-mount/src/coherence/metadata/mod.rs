@@ -8,6 +8,7 @@
 
 mod directory;
 mod renames;
+mod retention;
 #[cfg(test)]
 mod tests;
 
@@ -22,8 +23,9 @@ use crate::kernel::NodeId;
 use directory::{Check, Listing};
 pub(super) use directory::{Directory, GRACE, ListingUse, Record, Unapplied};
 pub(super) use renames::{Lookups, Verdict};
+pub(super) use retention::{Retention, TIMEOUT_LONG};
 
-/// The longest timeout of attributes and dentries.
+/// The longest timeout that the lease bounds.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// An inode is contended for this long after a peer has taken its glock.
 const CONTENDED: Duration = Duration::from_secs(5);
@@ -32,6 +34,8 @@ const QUIET_MIN: Duration = Duration::from_millis(50);
 /// Further dentries get no timeout. A record takes about 100 bytes.
 const RECORDS_MAX: usize = 1 << 19;
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// Sweeps are that much further apart for each multiple of this many records.
+const SWEEP_RECORDS: usize = 1 << 16;
 
 /// A point in the order of demotions and local changes. A request takes one before it reads the filesystem.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,8 +53,13 @@ pub(super) struct Grant {
     contended_until: Time,
     /// The same, counting demotions to shared too.
     wanted_until: Time,
-    /// When the attributes expire, unless they were invalidated.
+    /// When the short timeout of the attributes ends, unless they were invalidated.
     pub(super) expiry: Option<Time>,
+    /// They may have a long timeout instead.
+    pub(super) is_retained: bool,
+    /// Whether the file was opened since its last refresh while closed, and after how many of those in a row.
+    was_opened: bool,
+    opens: u8,
     /// The kernel has read an ACL, which has no timeout, since the last invalidation.
     pub(super) has_acl: bool,
     /// The directory of the last dentry that got a timeout.
@@ -74,7 +83,7 @@ impl Grant {
 pub(super) type Dentries = Vec<(Box<[u8]>, Record)>;
 
 /// The next step of a directory's barrier.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum Step {
     /// Wait until the kernel has applied a local change.
     AwaitChange(Unapplied),
@@ -104,7 +113,7 @@ impl Table {
         self.inodes.get(&node)?.directory.as_deref()
     }
 
-    fn directory_mut(&mut self, node: NodeId) -> Option<&mut Directory> {
+    pub(super) fn directory_mut(&mut self, node: NodeId) -> Option<&mut Directory> {
         self.inodes.get_mut(&node)?.directory.as_deref_mut()
     }
 
@@ -135,6 +144,7 @@ impl Table {
 
     pub(super) fn is_unchecked(&self, node: NodeId) -> bool {
         self.directory(node).is_some_and(|directory| directory.check == Check::Unchecked)
+            || self.retention.inherited.contains_key(&node)
     }
 
     /// The timeout, at most `limit`, for attributes that were read after `ticket`.
@@ -156,6 +166,7 @@ impl Table {
         if is_outdated || !is_directory && grant.is_contended(now) {
             return Duration::ZERO;
         }
+        grant.is_retained &= grant.expiry.is_some();
         grant.expiry = grant.expiry.max(Some(now + limit));
         self.last_expiry = self.last_expiry.max(now + limit);
         limit
@@ -166,11 +177,13 @@ impl Table {
         &mut self,
         (parent, name): (NodeId, &[u8]),
         target: Option<(NodeId, &Attr)>,
-        ticket: Ticket,
+        (ticket, thread): (Ticket, u32),
         limit: Duration,
         now: Time,
     ) -> Duration {
         self.sweep(now);
+        let is_evicted =
+            self.directory(parent).and_then(|it| it.records.get(name)).is_some_and(|it| self.is_evicted(it));
         let inode = self.inodes.get_mut(&parent).filter(|inode| inode.grant.is_held_since(ticket));
         let Some(Inode { grant, directory, .. }) = inode.filter(|_| !limit.is_zero() && self.records < RECORDS_MAX)
         else {
@@ -180,10 +193,13 @@ impl Table {
         if directory.changes > 0 || directory.changed.is_some_and(|(changed, _)| changed > ticket) {
             return Duration::ZERO;
         }
-        // A local create or unlink can block the invalidation of a dentry until it expires. So timeouts are short where
-        // local processes make changes, and zero where peers do, except for the dentries that paths lead through.
+        // A local create or unlink can block the invalidation of a dentry. So timeouts are zero where peers make changes,
+        // except for the dentries that paths lead through, and short where threads that the daemon cannot see do.
+        // In a directory that only grows, a missing name is about to be created.
+        let ignores_changes = thread != 0 && (target.is_some() || !directory.removed.is_empty());
+        let quiet = if ignores_changes { Duration::MAX } else { directory.quiet_for(now) };
         let is_path = target.is_some_and(|(_, attr)| matches!(attr.kind, FileKind::Directory | FileKind::Symlink));
-        let timeout = match directory.quiet_for(now) {
+        let timeout = match quiet {
             quiet if is_path && directory.paths_contended_until.is_none_or(|until| until <= now) => {
                 limit.min(quiet.max(QUIET_MIN))
             }
@@ -191,32 +207,46 @@ impl Table {
             _ => return Duration::ZERO,
         };
         let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
-        let record = Record { target: target.map(|(node, _)| node), is_path, held_since, expiry: now + timeout };
+        let (node, expiry) = (target.map(|(node, _)| node), now + timeout);
+        let record = Record { target: node, is_path, held_since, expiry, stored: None, is_inherited: false };
+        let is_same =
+            |old: &Record| old.target == node && target.is_none_or(|(_, it)| old.is_same_file(it.kind, it.generation));
         match directory.records.get_mut(name) {
+            Some(old) if is_same(old) => {
+                *old = Record { expiry: expiry.max(old.expiry), stored: old.stored.take(), ..record }
+            }
             // The kernel keeps the old dentry until it has processed this reply, so the barrier needs the old record.
-            Some(old) if old.target != record.target && old.is_live(now) => return Duration::ZERO,
-            Some(old) => *old = Record { expiry: record.expiry.max(old.expiry), ..record },
+            Some(old) if old.is_live(now) && !is_evicted && (old.target != node || old.is_inherited) => {
+                return Duration::ZERO;
+            }
+            Some(old) => *old = record,
             None => {
                 directory.records.insert(name.into(), record);
                 self.records += 1;
             }
         }
-        self.note_dentry(parent, record);
+        self.note_dentry(parent, node);
         timeout
     }
 
-    fn note_dentry(&mut self, parent: NodeId, record: Record) {
+    /// Without the inode the kernel has no dentry.
+    fn is_evicted(&self, record: &Record) -> bool {
+        !record.is_inherited && record.target.is_some_and(|target| !self.inodes.contains_key(&target))
+    }
+
+    fn note_dentry(&mut self, parent: NodeId, target: Option<NodeId>) {
         self.with_records.insert(parent);
-        if let Some(grant) = record.target.and_then(|target| self.grant(target)) {
+        if let Some(grant) = target.and_then(|target| self.grant(target)) {
             grant.dentry_parent = Some(parent);
         }
     }
 
     fn sweep(&mut self, now: Time) {
-        if now < self.swept + SWEEP_EVERY {
+        if now < self.swept + SWEEP_EVERY * u32::try_from(1 + self.records / SWEEP_RECORDS).unwrap_or(1) {
             return;
         }
         (self.swept, self.records) = (now, 0);
+        self.retention.inherited.retain(|_, records| records.values().any(|record| record.is_live(now)));
         self.with_records.retain(|node| {
             let Some(directory) = self.inodes.get_mut(node).and_then(|it| it.directory.as_mut()) else { return false };
             directory.records.retain(|_, record| record.is_live(now));
@@ -278,7 +308,9 @@ impl Table {
 
     /// The inodes whose attributes have not expired.
     pub(super) fn with_timeout(&self, now: Time) -> Vec<NodeId> {
-        self.select(|inode| inode.grant.expiry.is_some_and(|expiry| now < expiry + TIMEOUT_MAX))
+        self.select(|inode| {
+            inode.grant.expiry.is_some_and(|expiry| inode.grant.is_retained || now < expiry + TIMEOUT_MAX)
+        })
     }
 
     /// The lock that serialises the barrier of `node`, if that needs one.
@@ -297,8 +329,19 @@ impl Table {
             return Some(Step::AwaitChange(unapplied));
         }
         directory.unapplied = None;
-        let directory = self.directory(node)?;
+        Some(Step::Compare(self.suspects(node, now)))
+    }
+
+    /// The records that a local change in progress has taken from the directory.
+    pub(super) fn taken(&self, node: NodeId) -> Dentries {
+        self.directory(node).map_or(Vec::new(), |directory| directory.taken.clone())
+    }
+
+    /// The dentries that a peer may have changed.
+    pub(super) fn suspects(&self, node: NodeId, now: Time) -> Dentries {
+        let Some(directory) = self.directory(node) else { return Vec::new() };
         let is_suspect = |record: &Record| match record.target {
+            _ if record.is_inherited => true,
             None => !Mutant::TrustNegativeDentries.is_enabled(),
             // Unlink and rename take the inode's glock exclusively. Without the inode the kernel has no dentry.
             Some(target) => self.inodes.get(&target).is_some_and(|inode| {
@@ -307,9 +350,9 @@ impl Table {
             }),
         };
         let suspects = directory.records.iter().filter(|(_, record)| record.is_live(now) && is_suspect(record));
-        let mut suspects: Vec<_> = suspects.map(|(name, record)| (name.clone(), *record)).collect();
+        let mut suspects: Vec<_> = suspects.map(|(name, record)| (name.clone(), record.clone())).collect();
         suspects.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        Some(Step::Compare(suspects))
+        suspects
     }
 
     /// The kernel has applied `change`, or its dentry has expired.
@@ -370,8 +413,10 @@ impl Table {
         for held in names.iter_mut() {
             let directory = self.named_directory(held.parent);
             held.record = directory.records.remove(held.name).filter(|record| record.is_live(now));
+            directory.taken.extend(held.record.clone().map(|record| (held.name.into(), record)));
+            directory.appliers.clear();
         }
-        let expiry = names.iter().filter_map(|held| Some(held.record?.expiry)).max();
+        let expiry = names.iter().filter_map(|held| Some(held.record.as_ref()?.expiry)).max();
         for held in names.iter() {
             let directory = self.named_directory(held.parent);
             directory.changes += 1;
@@ -393,9 +438,10 @@ impl Table {
             let Some(directory) = self.directory_mut(held.parent) else { continue };
             directory.changes = directory.changes.saturating_sub(1);
             directory.changed = Some((ticket, now));
-            let Some(record) = held.record else { continue };
-            directory.records.insert(held.name.into(), record);
-            self.note_dentry(held.parent, record);
+            directory.taken.clear();
+            let Some(record) = &held.record else { continue };
+            directory.records.insert(held.name.into(), record.clone());
+            self.note_dentry(held.parent, record.target);
             if !are_current {
                 self.lose(held.parent, now);
                 unchecked.push(held.parent);

@@ -57,7 +57,7 @@ impl Mount {
     fn caches_dentry(&mut self, name: &str, target: Option<(NodeId, FileKind)>, ticket: Ticket) -> bool {
         let attr = attr(target.map_or(FileKind::Regular, |(_, kind)| kind));
         let target = target.map(|(node, _)| (node, &attr));
-        !self.metadata.grant_dentry((DIR, name.as_bytes()), target, ticket, TIMEOUT_MAX, self.now).is_zero()
+        !self.metadata.grant_dentry((DIR, name.as_bytes()), target, (ticket, THREAD), TIMEOUT_MAX, self.now).is_zero()
     }
 
     fn look_up(&mut self, name: &str, target: Option<(NodeId, FileKind)>) -> bool {

@@ -229,6 +229,11 @@ impl KernelCache {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| file.opens += 1);
         table.track(node).held.iter_mut().for_each(|held| held.size.returned(requester::thread()));
+        let is_retained = table.note_open(node) && !Mutant::RetainOpenFile.is_enabled();
+        drop(table);
+        if is_retained && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
+            self.table.lock().grant(node).into_iter().for_each(|grant| grant.is_retained = false);
+        }
     }
 
     /// That description can write. On return, READs take the glock exclusively.

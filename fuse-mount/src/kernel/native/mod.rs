@@ -50,7 +50,7 @@ mod writes;
 pub(super) use channel::Channel;
 pub use init::supports_shared_mappings;
 pub use ledger::VERSION as LEDGER_VERSION;
-pub(crate) use ledger::{Field, Ledger};
+pub(crate) use ledger::{DentryStore, Field, Ledger, StoredDentry};
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
 pub(crate) use standby::Standby;

@@ -44,6 +44,8 @@ pub enum Script {
     Append,
     /// An extending write keeps its data through a writeback of the last page.
     Extension,
+    /// An open file's attributes expire within the lease, and a closed file's do not.
+    Pause,
     /// A node without disk and network has no mapped page left when a peer takes over.
     Blackout,
     /// A store is kept, or its loss reported, if the guardian fails a write to its page and a thread then reads that.
@@ -140,6 +142,12 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             let writeback = after(world, 20, local.kernel.begin_writeback(&file, 0..u64::MAX));
             tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
             Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+        }
+        Script::Pause => {
+            let open = local.open(&[b"f1"], O_WRONLY).await?;
+            local.stat(&open.inode).await?;
+            world.sleep(3 * SECOND).await;
+            Ok([&file, &open.inode].map(|inode| local.kernel.cached_attributes(inode).is_some()) == [true, false])
         }
         Script::Blackout => {
             // The writeback of a hole needs the disk, and blocks the invalidation of the next page.

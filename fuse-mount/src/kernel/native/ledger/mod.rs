@@ -14,6 +14,7 @@
 
 #![allow(unsafe_code)] // mmap(2)
 
+mod dentries;
 mod requests;
 
 use std::fs::File;
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
 
+pub(crate) use dentries::{DentryStore, StoredDentry};
 pub(super) use requests::{Slot, state};
 
 /// The version of the layout.
@@ -47,7 +49,7 @@ pub(crate) enum Field {
     Incarnation,
     /// Nonzero: a record could not be stored, so the connection cannot be continued.
     IsIncomplete,
-    /// When the last dentry or attribute timeout expires, on the clock of leases.
+    /// When the last short dentry or attribute timeout expires, on the clock of leases.
     CacheExpiry,
     /// Nonzero: changes were lost, and no SYNCFS has reported that yet.
     OwesSyncError,
@@ -93,16 +95,30 @@ pub(super) enum Table {
     Locks,
     Subjects,
     Processes,
+    Dentries,
+    /// Dentries whose names do not fit into the previous table.
+    WideDentries,
 }
 
 impl Table {
-    const ALL: [Self; 6] = [Self::Inodes, Self::Handles, Self::Requests, Self::Locks, Self::Subjects, Self::Processes];
+    const ALL: [Self; 8] = [
+        Self::Inodes,
+        Self::Handles,
+        Self::Requests,
+        Self::Locks,
+        Self::Subjects,
+        Self::Processes,
+        Self::Dentries,
+        Self::WideDentries,
+    ];
 
     const fn words(self) -> usize {
         match self {
             Self::Inodes | Self::Handles | Self::Processes => 4,
             Self::Locks => 8,
             Self::Subjects => 32,
+            Self::Dentries => 10,
+            Self::WideDentries => 36,
             Self::Requests => requests::SLOT_WORDS,
         }
     }
@@ -193,9 +209,11 @@ struct Pools {
 }
 
 impl Ledger {
-    /// The fields from [`Field::ExtendedUntil`] on and the tables from [`Table::Locks`] on. A program that maintains
-    /// them lists this number among its versions.
+    /// The fields from [`Field::ExtendedUntil`] on and the tables of locks, subjects and processes. A program that
+    /// maintains them lists this number among its versions.
     pub(crate) const EXTENSION: u64 = 2;
+    /// The same for the tables of dentries. They must be empty before a program without this number takes over.
+    pub(crate) const DENTRIES: u64 = 3;
 
     /// An empty ledger, owned by this process.
     ///

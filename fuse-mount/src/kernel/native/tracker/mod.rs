@@ -358,8 +358,9 @@ impl Tracker {
         if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
             self.ledger.set(Field::IsDiskInDoubt, 1);
         }
-        drop(intake);
+        // Before a request can end without its reply, and take that for sent.
         self.service.handed_over();
+        drop(intake);
         self.readers.stop();
     }
 

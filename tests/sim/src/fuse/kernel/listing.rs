@@ -88,6 +88,7 @@ impl Thread {
         let (node, issued) = (inode.node, self.kernel.attribute_version());
         let opcode = if position == 0 { "READDIRPLUS" } else { "READDIR" };
         let request = Request::new(opcode, node).io(directory.opened.handle, position..position + PAGE_BYTES, 0, 0);
+        let _applying = self.applying();
         let found = self.request(request).await?.listing(position == 0);
         let entries: Vec<DirEntry> = found.iter().map(|(name, _)| name.clone()).collect();
         if is_cached {

@@ -92,6 +92,8 @@ pub(super) struct Kernel {
     write_buffers: Mutex<BTreeMap<u32, (u64, Vec<u8>)>>,
     /// Where the last request of each thread has come from.
     origins: Mutex<BTreeMap<u32, Origin>>,
+    /// See [`Thread::applying`].
+    appliers: Mutex<BTreeMap<u32, Weak<()>>>,
     last_thread: AtomicU32,
     queue: Mutex<queue::Queue>,
     /// Signalled when a request starts or ends.
@@ -125,6 +127,7 @@ impl Kernel {
             mapped_buffers: Mutex::default(),
             write_buffers: Mutex::default(),
             origins: Mutex::default(),
+            appliers: Mutex::default(),
             last_thread: AtomicU32::new(0),
             queue: Mutex::default(),
             progress: Notify::new(),
@@ -255,6 +258,13 @@ impl Thread {
     /// Another thread, which is preempted for this long before each request and after each reply.
     pub(super) fn delayed(&self, before: Micros, after: Micros) -> Self {
         Self { delays: (before, after), ..self.kernel.new_thread(self.caller) }
+    }
+
+    /// Stands in for its state in /proc: until the result is dropped, it may have a reply that changes dentries.
+    fn applying(&self) -> Arc<()> {
+        let applying = Arc::new(());
+        self.kernel.appliers.lock().insert(self.id, Arc::downgrade(&applying));
+        applying
     }
 
     /// The same thread with another user ID.

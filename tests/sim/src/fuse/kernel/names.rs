@@ -170,6 +170,7 @@ impl Thread {
 
     /// Looks up a name that the cache lacks. The caller holds the directory's lock.
     async fn look_up_new(&self, name: Name<'_>) -> Result<Arc<Dentry>, Errno> {
+        let _applying = self.applying();
         let (found, issued) = self.lookup(name, false).await;
         let entry = found?;
         let target = if entry.node.0 == 0 { None } else { Some(self.kernel.enter(&entry, Some(issued)).await) };
@@ -201,6 +202,13 @@ impl Thread {
             }
         }
         dentry.and_then(|dentry| dentry.target.clone()).ok_or(Errno::NOENT)
+    }
+
+    /// One step of a path walk, up to the directory's lock. Returns whether it was repeated and found no valid dentry.
+    pub(super) async fn misses_on_repetition(&self, name: Name<'_>) -> bool {
+        self.check_access(name.0).await == Err(Errno::STALE)
+            && self.check_access(name.0).await.is_ok()
+            && self.repeating().revalidate(name, false).await.is_none()
     }
 
     /// Resolves a path from the root of the mount.
@@ -247,13 +255,14 @@ impl Thread {
             return Err(EEXIST);
         }
         let arguments = [(flags | libc::O_CREAT | libc::O_EXCL).cast_unsigned(), 0o100_666, 0, 0];
+        let applying = self.applying();
         let mut reply = self.request(Request::new("CREATE", parent.node).words(&arguments).name(name)).await?;
         let (entry, opened) = (reply.entry(), reply.opened());
         let inode = self.kernel.enter(&entry, None).await;
         self.kernel.add_dentry((&parent, name), Some(Arc::clone(&inode)), entry.valid);
         parent.note_changed_entries(self.kernel.generation);
         let file = File::new(&self.kernel, inode, opened, flags);
-        drop(lock);
+        drop((lock, applying));
         self.check_access(&file.inode).await?;
         Ok(file)
     }
@@ -275,6 +284,7 @@ impl Thread {
         }
         self.check_access(&parent).await?;
         let _inode = inode.lock.write().await;
+        let _applying = self.applying();
         let entry = self.request(Request::new("LINK", parent.node).longs(&[inode.node.0]).name(name)).await?.entry();
         self.kernel.add_dentry((&parent, name), Some(self.kernel.enter(&entry, None).await), entry.valid);
         parent.note_changed_entries(self.kernel.generation);
@@ -300,6 +310,7 @@ impl Thread {
             return Err(Errno::PERM);
         }
         let _inode = inode.lock.write().await;
+        let _applying = self.applying();
         self.request(Request::new("UNLINK", parent.node).name(name)).await?;
         parent.note_changed_entries(self.kernel.generation);
         self.kernel.outdate(inode, fields::OTHERS);
@@ -339,6 +350,7 @@ impl Thread {
         for file in files {
             locks.push(file.lock.write().await);
         }
+        let _applying = self.applying();
         self.request(Request::new("RENAME", source.node).longs(&[target.node.0]).name(old).name(new)).await?;
         inode.invalidate(fields::OTHERS);
         replaced.target.iter().for_each(|inode| self.kernel.outdate(inode, fields::OTHERS));

@@ -180,6 +180,22 @@ impl simulation::Kernel for Connection {
         })
     }
 
+    fn force_lookup(&self, probe: Arc<Probe>) -> Call<bool> {
+        or_default(self.call(probe.node, async move |kernel, directory| {
+            let mut thread = kernel.new_thread(Caller::default());
+            thread.id |= OF_DAEMON;
+            kernel.world().count("forced lookups");
+            probe.thread.store(thread.id, Ordering::SeqCst);
+            thread.misses_on_repetition((&directory, probe.name.as_ref().unwrap())).await && probe.is_revalidating()
+        }))
+    }
+
+    fn has_applied_reply(&self, thread: u32) -> Call<bool> {
+        or_default(self.call(NodeId::ROOT, async move |kernel, _| {
+            kernel.appliers.lock().get(&thread).is_none_or(|applying| applying.strong_count() == 0)
+        }))
+    }
+
     /// Stands in for the search in /proc.
     fn read_destination(&self, thread: u32, node: NodeId, _: u64, len: usize) -> Call<Vec<Destination>> {
         or_default(self.call(node, async move |kernel, _| {

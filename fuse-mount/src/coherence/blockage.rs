@@ -1,0 +1,210 @@
+//! A directory barrier whose invalidation cannot get the inode lock.
+//!
+//! The holder may wait for a peer, or for this barrier. A *forced lookup* drops a dentry without that lock: a probe
+//! looks the name up, and the daemon fails its permission check with ESTALE. The kernel repeats the call and now
+//! revalidates the dentry whatever its timeout. That fails too, so the kernel drops it, and only then takes the lock.
+//!
+//! Requests then pass the barrier. The directory stays unchecked until the invalidation has ended.
+
+use std::collections::HashSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fs_core::addr::InodeNo;
+use fs_core::error::FsError;
+use fs_core::fs::Fs;
+use futures_util::FutureExt;
+use futures_util::future::{Shared, join_all};
+
+use super::barrier::unless;
+use super::cache::{KernelCache, POLL};
+use super::kernel::{Action, Call, Kernel};
+use super::metadata::{Dentries, GRACE, TIMEOUT_MAX, Ticket};
+use super::mutant::Mutant;
+use super::table::Time;
+use crate::kernel::NodeId;
+
+const BLOCKED_AFTER: Duration = Duration::from_millis(50);
+/// No short timeout lasts longer.
+const BLOCKED_MAX: Duration = TIMEOUT_MAX.saturating_add(GRACE);
+/// Each forced lookup occupies a thread until the lock is free.
+const FORCED_MAX: usize = 512;
+const FORCED_AT_ONCE: usize = 16;
+
+/// How the wait for an invalidation has ended.
+pub(super) enum Outcome {
+    /// The kernel no longer uses the dentries.
+    Done,
+    /// An earlier invalidation has ended, and this one was not sent.
+    Retry,
+    /// It is still blocked, but the running request cannot reach an outdated dentry.
+    Pass,
+}
+
+/// A blocked invalidation.
+pub(super) struct Blockage {
+    since: Time,
+    ended: Shared<Call<()>>,
+    forced: tokio::sync::Mutex<Forced>,
+}
+
+/// The dentries that forced lookups have dropped since a local change. A rename can bring one back.
+#[derive(Default)]
+struct Forced {
+    since: Option<Ticket>,
+    names: HashSet<Box<[u8]>>,
+}
+
+impl KernelCache {
+    /// Invalidates `names` in `directory`, whose timeouts end at `expiry`.
+    ///
+    /// # Errors
+    /// Those of reading the directory. `Stale` if only an error can make the holder release the inode lock.
+    pub(super) async fn invalidate_dentries(
+        &self,
+        fs: &Fs,
+        directory: InodeNo,
+        (names, expiry): (Vec<Box<[u8]>>, Time),
+        exemption: impl Future<Output = ()>,
+    ) -> Result<Outcome, FsError> {
+        let (Some(kernel), node) = (self.kernel(), self.node_of(directory.get())) else { return Ok(Outcome::Done) };
+        let earlier = self.blockage(node);
+        let ended =
+            earlier.as_ref().map_or_else(|| kernel.invalidate_entries(node, names).shared(), |it| it.ended.clone());
+        let (is_own, limit) = (earlier.is_none(), (expiry + GRACE).saturating_sub(self.now()));
+        let mut wait = pin!(unless(exemption, self.clock.timeout(limit, self.while_serving(ended.clone()))).map(
+            |ended| match ended {
+                None | Some(Some(None)) => Outcome::Pass,
+                Some(Some(Some(()))) if !is_own => Outcome::Retry,
+                Some(None) if limit >= GRACE => {
+                    tracing::info!(
+                        inode = node.0,
+                        "lookups waited for cached names to expire, because a local call held the directory"
+                    );
+                    Outcome::Done
+                }
+                Some(_) => Outcome::Done,
+            }
+        ));
+        if is_own && let Some(outcome) = self.clock.timeout(BLOCKED_AFTER, &mut wait).await {
+            return Ok(outcome);
+        }
+        let blockage = earlier.or_else(|| self.blockage(node)).unwrap_or_else(|| self.begin_blockage(node, ended));
+        loop {
+            let (change, is_changing) = self.last_change(node);
+            let [suspects, taken] = {
+                let table = self.table.lock();
+                [table.suspects(node, self.now()), table.taken(node)]
+            };
+            let (mut changed, taken) = (
+                self.changed_dentries(fs, directory, suspects).await?,
+                self.changed_dentries(fs, directory, taken).await?,
+            );
+            // The local change itself may have moved that directory, whose mounts must stay.
+            let may_force = taken.iter().all(|(_, record)| !record.is_path);
+            changed.extend(taken);
+            let force = async { may_force && self.force_lookups(kernel, node, &blockage, (changed, change)).await };
+            tokio::select! {
+                biased;
+                outcome = &mut wait => return Ok(outcome),
+                are_gone = force => if are_gone && self.last_change(node).0 == change {
+                    return Ok(Outcome::Pass);
+                },
+            }
+            if !is_changing && self.last_change(node).0 == change && self.now() >= blockage.since + BLOCKED_MAX {
+                tracing::warn!(
+                    inode = node.0,
+                    "cannot drop the cached names of a locked directory; a call is repeated or fails with ESTALE. Keep \
+                     the mount point visible to the daemon, and give the daemon CAP_DAC_READ_SEARCH"
+                );
+                return Err(FsError::Stale);
+            }
+            if let Some(outcome) = self.clock.timeout(BLOCKED_AFTER, &mut wait).await {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    fn blockage(&self, node: NodeId) -> Option<Arc<Blockage>> {
+        self.table.lock().directory_mut(node)?.blockage.upgrade().filter(|blockage| blockage.ended.peek().is_none())
+    }
+
+    fn begin_blockage(&self, node: NodeId, ended: Shared<Call<()>>) -> Arc<Blockage> {
+        let blockage = Arc::new(Blockage { since: self.now(), ended, forced: tokio::sync::Mutex::default() });
+        self.table.lock().directory_mut(node).into_iter().for_each(|it| it.blockage = Arc::downgrade(&blockage));
+        let kept = Arc::clone(&blockage);
+        self.clock.spawn(async move { kept.ended.clone().await });
+        blockage
+    }
+
+    /// When a local change last began or ended, and whether one is in progress.
+    fn last_change(&self, node: NodeId) -> (Option<Ticket>, bool) {
+        let mut table = self.table.lock();
+        table.directory_mut(node).map_or((None, false), |it| (it.changed.map(|(ticket, _)| ticket), it.changes > 0))
+    }
+
+    /// Returns whether the kernel has none of the dentries that were found `changed` after the local `change`.
+    async fn force_lookups(
+        &self,
+        kernel: &dyn Kernel,
+        node: NodeId,
+        blockage: &Blockage,
+        (mut changed, change): (Dentries, Option<Ticket>),
+    ) -> bool {
+        let mut forced = blockage.forced.lock().await;
+        if changed.len() > FORCED_MAX || Mutant::SkipForcedLookups.is_enabled() {
+            return false;
+        }
+        self.await_appliers(kernel, node).await;
+        if forced.since != change {
+            *forced = Forced { since: change, names: HashSet::new() };
+        }
+        changed.retain(|(name, _)| !forced.names.contains(name));
+        for batch in changed.chunks(FORCED_AT_ONCE) {
+            if self.last_change(node).0 != change {
+                return false;
+            }
+            let force = |name: &[u8]| {
+                let probe = self.new_probe(0, node, Action::Nothing, Some(name.into()));
+                probe.map_or_else(|| std::future::ready(false).boxed(), |probe| kernel.force_lookup(probe))
+            };
+            let lookups: Vec<_> = batch.iter().map(|(name, _)| force(name)).collect();
+            let Some(results) = self.while_serving(join_all(lookups)).await else { return true };
+            forced
+                .names
+                .extend(batch.iter().zip(&results).filter(|(_, is_gone)| **is_gone).map(|(it, _)| it.0.clone()));
+            if results.contains(&false) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns when no earlier reply can add a dentry after its forced lookup.
+    async fn await_appliers(&self, kernel: &dyn Kernel, node: NodeId) {
+        let found = self.table.lock().directory_mut(node).map(|it| (it.appliers.clone(), Arc::downgrade(&it.unsent)));
+        let (appliers, unsent) = found.unwrap_or_default();
+        for applier @ (thread, at) in appliers {
+            let is_listed = || self.table.lock().directory_mut(node).is_some_and(|it| it.appliers.contains(&applier));
+            while is_listed()
+                && self.now() < at + if thread == 0 { GRACE } else { BLOCKED_MAX }
+                && !(thread != 0 && unsent.strong_count() <= 1 && kernel.has_applied_reply(thread).await)
+            {
+                self.clock.sleep(POLL * 5).await;
+            }
+            self.table.lock().directory_mut(node).into_iter().for_each(|it| it.appliers.retain(|it| *it != applier));
+        }
+    }
+
+    /// Counts the running GETATTR if it is a forced lookup's check of its directory. Returns whether it is the first.
+    pub(super) fn restarts_forced_lookup(&self, node: NodeId) -> bool {
+        let probe = self.running_probe().filter(|probe| probe.name.is_some() && probe.node == node);
+        probe.is_some_and(|probe| probe.checks.fetch_add(1, Ordering::SeqCst) == 0)
+    }
+
+    pub(super) fn serves_forced_lookup(&self) -> bool {
+        self.running_probe().is_some_and(|probe| probe.is_revalidating())
+    }
+}

@@ -1,0 +1,105 @@
+//! The dentries whose timeout is too long for the next daemon to wait for.
+
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+use super::{Ledger, Record, Table};
+use crate::kernel::NodeId;
+
+/// The words of a record. The target of a negative dentry is 0.
+const PARENT: usize = 0;
+const TARGET: usize = 1;
+const GENERATION: usize = 2;
+const NAME: usize = 3;
+
+/// One daemon's access to the dentries of a ledger.
+#[derive(Debug)]
+pub(crate) struct DentryStore {
+    ledger: Arc<Ledger>,
+    is_closed: RwLock<bool>,
+}
+
+/// Dropping it frees its record.
+#[derive(Debug)]
+pub(crate) struct StoredDentry {
+    store: Arc<DentryStore>,
+    table: Table,
+    record: Record,
+}
+
+impl DentryStore {
+    /// Also returns the dentries of earlier daemons.
+    pub(crate) fn open(ledger: &Arc<Ledger>) -> (Arc<Self>, Vec<StoredDentry>) {
+        let store = Arc::new(Self { ledger: Arc::clone(ledger), is_closed: RwLock::new(false) });
+        let mut dentries = Vec::new();
+        for table in [Table::Dentries, Table::WideDentries] {
+            let load = |record| StoredDentry { store: Arc::clone(&store), table, record };
+            dentries.extend(ledger.records(table).into_iter().map(load));
+        }
+        (store, dentries)
+    }
+
+    /// Leaves all records to the next daemon.
+    pub(crate) fn close(&self) {
+        *self.is_closed.write() = true;
+    }
+
+    pub(crate) fn count(self: &Arc<Self>) -> usize {
+        Arc::strong_count(self) - 1
+    }
+
+    /// `target` has the inode and its generation. `None`: the store is closed.
+    pub(crate) fn insert(
+        self: &Arc<Self>,
+        (parent, name): (NodeId, &[u8]),
+        target: Option<(NodeId, u64)>,
+    ) -> Option<Arc<StoredDentry>> {
+        let is_closed = self.is_closed.read();
+        if *is_closed {
+            return None;
+        }
+        let fits = name.len() <= (Table::Dentries.words() - NAME - 1) * 8;
+        let table = if fits { Table::Dentries } else { Table::WideDentries };
+        let (record, (node, generation)) = (self.ledger.allocate(table), target.unwrap_or((NodeId(0), 0)));
+        record.set_bytes(NAME, name);
+        record.set(GENERATION, generation);
+        record.set(TARGET, node.0);
+        record.set(PARENT, parent.0);
+        Some(Arc::new(StoredDentry { store: Arc::clone(self), table, record }))
+    }
+}
+
+impl StoredDentry {
+    pub(crate) fn parent(&self) -> NodeId {
+        NodeId(self.record.get(PARENT))
+    }
+
+    pub(crate) fn name(&self) -> Vec<u8> {
+        self.record.bytes(NAME)
+    }
+
+    /// The inode and its generation.
+    pub(crate) fn target(&self) -> Option<(NodeId, u64)> {
+        Some((NodeId(self.record.get(TARGET)), self.record.get(GENERATION))).filter(|(node, _)| node.0 != 0)
+    }
+
+    /// Gives it a target that no directory entry has.
+    pub(crate) fn doubt(&self) {
+        self.record.set(TARGET, u64::MAX);
+    }
+
+    /// A second record with the same target.
+    pub(crate) fn copy_to(&self, name: (NodeId, &[u8])) -> Option<Arc<Self>> {
+        self.store.insert(name, self.target())
+    }
+}
+
+impl Drop for StoredDentry {
+    fn drop(&mut self) {
+        let is_closed = self.store.is_closed.read();
+        if !*is_closed {
+            self.store.ledger.free(self.table, self.record);
+        }
+    }
+}
