@@ -8,4 +8,8 @@ pub trait Credentials: std::fmt::Debug + Send + Sync {
     fn is_in_group(&self, gid: u32) -> bool;
     /// Whether it may remove an entry of a sticky `directory`. `owners` are those of the directory and of the entry.
     fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool;
+    /// Whether a rename may move the entry `name` of `directory`, which has turned out to be that of `inode`.
+    fn may_move(&self, _directory: InodeNo, _name: &[u8], _inode: InodeNo) -> bool {
+        true
+    }
 }

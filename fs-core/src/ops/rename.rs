@@ -197,6 +197,10 @@ async fn attempt<'a>(
         check_changeable(inode)?;
         let owner = Ownership { uid: inode.uid, gid: inode.gid };
         check_sticky(volume, locked.get(place.dir)?, owner)?;
+        let is_moved = link.ino == source.ino || mode == RenameMode::Exchange;
+        if is_moved && volume.disk.credentials.get().is_some_and(|it| !it.may_move(place.dir, place.name, link.ino)) {
+            return Err(FsError::Stale);
+        }
     }
     check_changeable(locked.get(from.dir)?)?;
     // A directory that can only be added to may get a new name, and does not lose one.

@@ -18,6 +18,12 @@ impl Credentials for Requester {
         requester::process().is_member(gid) || Mutant::KeepSetgid.is_enabled()
     }
 
+    fn may_move(&self, directory: InodeNo, name: &[u8], inode: InodeNo) -> bool {
+        let Some(cache) = self.0.as_ref().filter(|_| !Mutant::MoveOutdatedDentry.is_enabled()) else { return true };
+        let (name, node) = ((cache.node_of(directory.get()), name), cache.node_of(inode.get()));
+        cache.table.lock().may_move(requester::thread(), name, node, cache.now())
+    }
+
     fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool {
         let Some(cache) = self.0.as_ref().filter(|_| !Mutant::TrustStickyCheck.is_enabled()) else { return true };
         let process = requester::process();

@@ -65,6 +65,8 @@ pub(crate) enum Mutant {
     GuardianKeepsAttributes,
     /// A blocked directory barrier waits for the inode lock.
     SkipForcedLookups,
+    /// A rename moves the cached dentry of a file that a peer has replaced.
+    MoveOutdatedDentry,
     /// A new daemon ignores the dentries in the ledger.
     LoseInheritedDentries,
     /// An open leaves a file's long timeout in place.

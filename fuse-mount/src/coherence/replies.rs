@@ -210,6 +210,9 @@ impl Coherence {
         let mut entry = self.entry(attr, ticket, FOREVER);
         cache.locate(name, &entry).await;
         self.name_entry(name, &mut entry, ticket, false);
+        if entry.valid.is_zero() {
+            cache.table.lock().refute(name);
+        }
         Ok(Found::Entry(entry))
     }
 

@@ -64,6 +64,7 @@ fn each_script_passes_and_detects_its_mutant() {
         (Script::Mtime, "LoseMappedMtime", None),
         (Script::Stall, "BlockLockHolder,SkipForcedLookups", None),
         (Script::Pause, "RetainOpenFile", None),
+        (Script::Move, "MoveOutdatedDentry", None),
         (Script::Kill, "GuardianKeepsAttributes", None),
         (Script::Chmod, "SkipAccessBarrier", None),
         (Script::Truncation, "TrustZeroedWrite", None),

@@ -33,6 +33,8 @@ pub(in super::super) struct Record {
     pub(in super::super) stored: Option<Arc<StoredDentry>>,
     /// It is from an earlier daemon, so another file may have taken the target's block.
     pub(super) is_inherited: bool,
+    /// A later LOOKUP has got no timeout, as that of a repeated rename does.
+    pub(super) is_refuted: bool,
 }
 
 impl Record {

@@ -208,7 +208,8 @@ impl Table {
         };
         let held_since = target.is_some_and(|(_, attr)| !attr.is_passing).then_some(ticket);
         let (node, expiry) = (target.map(|(node, _)| node), now + timeout);
-        let record = Record { target: node, is_path, held_since, expiry, stored: None, is_inherited: false };
+        let record =
+            Record { target: node, is_path, held_since, expiry, stored: None, is_inherited: false, is_refuted: false };
         let is_same =
             |old: &Record| old.target == node && target.is_none_or(|(_, it)| old.is_same_file(it.kind, it.generation));
         match directory.records.get_mut(name) {

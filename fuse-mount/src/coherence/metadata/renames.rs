@@ -102,6 +102,27 @@ impl Table {
         })
     }
 
+    /// Whether a rename may move the entry of `node`. If the kernel has a valid dentry of another file there, it would
+    /// show that file under the new name to the lookups that wait for the directory. The kernel then repeats the call.
+    pub(in super::super) fn may_move(&mut self, thread: u32, name: (NodeId, &[u8]), node: NodeId, now: Time) -> bool {
+        let mut taken = self.directory(name.0).into_iter().flat_map(|directory| &directory.taken);
+        let is_outdated = taken.any(|(other, it)| **other == *name.1 && !it.is_refuted && it.target != Some(node));
+        if is_outdated && thread != 0 {
+            let name = self.lookups.hasher.hash_one(name);
+            self.lookups
+                .by_thread
+                .insert(thread, Lookup { node: NodeId(0), name, at: now, repeated: 2, is_rename: true });
+        }
+        !is_outdated
+    }
+
+    /// A LOOKUP of this name gets no timeout.
+    pub(in super::super) fn refute(&mut self, (parent, name): (NodeId, &[u8])) {
+        if let Some(record) = self.directory_mut(parent).and_then(|directory| directory.records.get_mut(name)) {
+            record.is_refuted = true;
+        }
+    }
+
     /// `thread` has found no entry or has begun a change, so its next lookup of a file belongs to another call.
     pub(in super::super) fn end_lookups(&mut self, thread: u32) {
         self.lookups.by_thread.remove(&thread);

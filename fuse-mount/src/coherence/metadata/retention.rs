@@ -43,8 +43,18 @@ impl Table {
             }
             let (target, expiry) = (dentry.target().map(|(node, _)| node), now + TIMEOUT_LONG + TIMEOUT_MAX);
             let stored = Some(Arc::new(dentry));
-            records
-                .insert(name, Record { target, is_path: false, held_since: None, expiry, stored, is_inherited: true });
+            records.insert(
+                name,
+                Record {
+                    target,
+                    is_path: false,
+                    held_since: None,
+                    expiry,
+                    stored,
+                    is_inherited: true,
+                    is_refuted: false,
+                },
+            );
         }
     }
 

@@ -46,6 +46,8 @@ pub enum Script {
     Extension,
     /// An open file's attributes expire within the lease, and a closed file's do not.
     Pause,
+    /// A lookup that waits for a rename does not find the source that a peer has just replaced.
+    Move,
     /// A node without disk and network has no mapped page left when a peer takes over.
     Blackout,
     /// A store is kept, or its loss reported, if the guardian fails a write to its page and a thread then reads that.
@@ -148,6 +150,19 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             local.stat(&open.inode).await?;
             world.sleep(3 * SECOND).await;
             Ok([&file, &open.inode].map(|inode| local.kernel.cached_attributes(inode).is_some()) == [true, false])
+        }
+        Script::Move => {
+            let (old, walker) = (local.walk(&[b"d0", b"c"]).await?, local.delayed(0, 0));
+            let lock = old.lock.write().await;
+            let replace = async { peer.rename(&[b"d0", b"d"], &[b"d0", b"c"]).await.map(|()| drop(lock)) };
+            let look_up = walker.walk(&[b"d0", b"a"]);
+            let renamer = local.delayed(0, 20 * MS);
+            let (renamed, found, replaced) = tokio::join!(
+                renamer.rename(&[b"d0", b"c"], &[b"d0", b"a"]),
+                after(world, 10, look_up),
+                after(world, 100, replace)
+            );
+            renamed.and(replaced).map(|()| found.ok().is_none_or(|found| found.node != old.node))
         }
         Script::Blackout => {
             // The writeback of a hole needs the disk, and blocks the invalidation of the next page.
