@@ -2,10 +2,12 @@
 //!
 //! Laws
 //! * A device knows bytes and sectors, never filesystem blocks.
-//! * Reads may run through io_uring; writes and discards are synchronous calls on threads of this process, because a
-//!   process's exit waits for those: "the process is gone" then proves that nothing of it is still on its way.
+//! * Reads may run through io_uring. Writes and discards are synchronous calls on threads of this process, because its
+//!   exit waits for those. Only a process that has arranged for a later fence writes through Linux AIO.
 //! * Two overlapping writes in flight have no order. Whoever needs one waits for the first.
 
+#[doc(hidden)]
+pub mod aio;
 pub mod claim;
 pub mod completion;
 pub mod device;

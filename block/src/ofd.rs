@@ -56,7 +56,16 @@ pub fn wait_for(file: impl AsFd, lock: Lock) -> io::Result<()> {
 /// # Errors
 /// What the system reports.
 pub fn is_locked(file: impl AsFd) -> io::Result<bool> {
-    let found = ask(&file, libc::F_OFD_GETLK, Lock::Shared, Range::WHOLE)?;
+    is_part_locked(file, Range::WHOLE)
+}
+
+/// As [`is_locked`], for a part of the file.
+///
+/// # Errors
+/// What the system reports.
+#[doc(hidden)]
+pub fn is_part_locked(file: impl AsFd, part: Range) -> io::Result<bool> {
+    let found = ask(&file, libc::F_OFD_GETLK, Lock::Shared, part)?;
     Ok(i32::from(found.l_type) != libc::F_UNLCK)
 }
 

@@ -3,7 +3,7 @@
 //! Laws
 //! * A block device is never read or written through the page cache: another machine may change it at any time.
 //! * Reads go through io_uring where it is to be had, else through threads. Writes, flushes and discards are
-//!   synchronous calls on threads of this process.
+//!   synchronous calls on threads of this process. Small transfers of a block device try [`aio`] first.
 //! * When the device is dropped, none of its requests is on its way any more.
 
 use std::io;
@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
+use crate::aio::{self, Outcome};
 use crate::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation, write_zero_buffers};
 use crate::pool::{Gone, Pool};
 use crate::sys;
@@ -43,11 +44,13 @@ pub struct RawDevice {
     reads: Reads,
     writers: Arc<Pool>,
     write_window: Arc<BlockingWindow>,
+    /// For the reads that bypass the ring.
+    read_window: Arc<BlockingWindow>,
 }
 
 enum Reads {
     Ring(Ring),
-    Threads(Pool, Arc<BlockingWindow>),
+    Threads(Pool),
     /// The device is being dropped.
     Ended,
 }
@@ -199,19 +202,18 @@ impl RawDevice {
                 if io_uring {
                     tracing::warn!(%error, "io_uring is unavailable; using a thread pool for reads, which is slower");
                 }
-                Reads::Threads(Pool::start("lunfs-reads", READERS_MAX)?, Arc::default())
+                Reads::Threads(Pool::start("lunfs-reads", READERS_MAX)?)
             }
         };
-        Ok(Self { file, reads, writers, write_window: Arc::default() })
+        Ok(Self { file, reads, writers, write_window: Arc::default(), read_window: Arc::default() })
     }
 
     /// See [`BlockDevice::priority_lane`].
     pub(crate) fn open_lane(&self) -> io::Result<Self> {
         self.write_window.enable();
-        match &self.reads {
-            Reads::Ring(ring) => ring.enable_window(),
-            Reads::Threads(_, window) => window.enable(),
-            Reads::Ended => {}
+        self.read_window.enable();
+        if let Reads::Ring(ring) = &self.reads {
+            ring.enable_window();
         }
         Self::start_shared(Arc::clone(&self.file), matches!(self.reads, Reads::Ring(_)))
     }
@@ -236,14 +238,23 @@ impl RawDevice {
         &self.writers
     }
 
+    /// An image file does not use AIO, because its filesystem may block the submission for the whole transfer.
+    async fn try_aio(&self, operation: Operation, offset_bytes: u64, buf: IoBuf) -> Outcome {
+        let window = if operation == Operation::Write { &self.write_window } else { &self.read_window };
+        match self.file.medium {
+            Medium::Device => aio::transfer(operation, (&self.file.fd, window), offset_bytes, buf).await,
+            Medium::File => Outcome::Declined(buf),
+        }
+    }
+
     /// Fills `buf` without looking at the size of the medium.
     pub(crate) async fn read_unchecked(&self, offset_bytes: u64, mut buf: IoBuf) -> Result<IoBuf, DeviceError> {
         let len_bytes = buf.len() as u64;
         let answer = match &self.reads {
             Reads::Ring(ring) => ring.read(offset_bytes, buf).await.map_err(|_| Gone),
             Reads::Ended => Err(Gone),
-            Reads::Threads(pool, window) => {
-                let (fd, window) = (Arc::clone(&self.file.fd), Arc::clone(window));
+            Reads::Threads(pool) => {
+                let (fd, window) = (Arc::clone(&self.file.fd), Arc::clone(&self.read_window));
                 let read = move || {
                     let done = window.transfer(buf.len(), |range| {
                         let at = offset_bytes + range.start as u64;
@@ -277,10 +288,12 @@ impl Drop for RawDevice {
         // The ring hands what it leaves unfinished to the writers, so it ends before them.
         match std::mem::replace(&mut self.reads, Reads::Ended) {
             Reads::Ring(ring) => drop(ring),
-            Reads::Threads(pool, _) => drop(pool),
+            Reads::Threads(pool) => drop(pool),
             Reads::Ended => {}
         }
         self.writers.close();
+        self.read_window.drain();
+        self.write_window.drain();
     }
 }
 
@@ -295,18 +308,28 @@ impl BlockDevice for RawDevice {
 
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
-            self.file.check(Operation::Read, offset_bytes, buf.len() as u64)?;
+            let len_bytes = buf.len() as u64;
+            self.file.check(Operation::Read, offset_bytes, len_bytes)?;
             if buf.is_empty() {
                 return Ok(buf);
             }
-            self.read_unchecked(offset_bytes, buf).await
+            match self.try_aio(Operation::Read, offset_bytes, buf).await {
+                Outcome::Ended(result) => finish(Ok(result), Operation::Read, offset_bytes, len_bytes),
+                Outcome::Declined(buf) => self.read_unchecked(offset_bytes, buf).await,
+            }
         })
     }
 
-    fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+    fn write(&self, offset_bytes: u64, mut data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
             let len_bytes = data.len() as u64;
             self.file.check(Operation::Write, offset_bytes, len_bytes)?;
+            if durability == Durability::Cached {
+                data = match self.try_aio(Operation::Write, offset_bytes, data).await {
+                    Outcome::Ended(result) => return finish(Ok(result), Operation::Write, offset_bytes, len_bytes),
+                    Outcome::Declined(data) => data,
+                };
+            }
             let (file, window) = (Arc::clone(&self.file), Arc::clone(&self.write_window));
             let write = move || {
                 let done = window.transfer(data.len(), |range| {

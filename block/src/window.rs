@@ -113,13 +113,29 @@ impl BlockingWindow {
         loop {
             let (piece, admission) = self.admit(len - done);
             let result = transfer(done..done + piece);
-            self.queue.lock().window.complete(admission, Instant::now());
-            self.changed.notify_all();
+            self.complete(admission);
             done += piece;
             if result.is_err() || done == len {
                 return result;
             }
         }
+    }
+
+    /// Admits a whole transfer, unless it would have to wait or to be split.
+    pub(crate) fn try_admit(&self, len: usize) -> Option<Admission> {
+        let Queue { window, next_ticket, serving } = &mut *self.queue.lock();
+        let fits = serving == next_ticket && window.piece(len) == len && window.has_room(len);
+        fits.then(|| window.admit(len, Instant::now()))
+    }
+
+    pub(crate) fn complete(&self, admission: Admission) {
+        self.queue.lock().window.complete(admission, Instant::now());
+        self.changed.notify_all();
+    }
+
+    /// Blocks until nothing is in flight.
+    pub(crate) fn drain(&self) {
+        self.changed.wait_while(&mut self.queue.lock(), |queue| queue.window.in_flight > 0);
     }
 
     fn admit(&self, len: usize) -> (usize, Admission) {

@@ -9,7 +9,7 @@ use cluster::fence::same_host::{SameHostFence, host_of};
 
 use super::fence::{Fencing, Ladder, Setup};
 use super::socket::Sockets;
-use super::{clock, random};
+use super::{address_space, clock, random};
 use crate::runtime::member::{Client, Member, Settings};
 use crate::runtime::platform::Platform;
 
@@ -24,6 +24,7 @@ pub(super) fn platform(
     setup: Option<Setup>,
 ) -> io::Result<(Platform, Arc<Ladder>)> {
     let network = Arc::new(Sockets::bind(settings.port, settings.is_sole)?);
+    address_space::register(&host);
     let same_host =
         SameHostFence { own: host, executable: std::fs::read_link("/proc/self/exe")?, timeout: EXIT_TIMEOUT };
     let ladder = Arc::new(Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));

@@ -1,5 +1,6 @@
 //! A node on a Linux host: clock, sockets, fencing methods, and the steps of joining that depend on the host.
 
+mod address_space;
 mod boot;
 mod bystander;
 pub mod clock;

@@ -7,7 +7,6 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Setter, opcode};
@@ -83,12 +82,6 @@ impl Channel {
                 Received::Nothing => {}
             }
         }
-    }
-
-    /// Whether a read would return at once.
-    pub(super) fn is_readable(&self) -> bool {
-        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-        rustix::event::poll(&mut [PollFd::new(&self.fuse, PollFlags::IN)], Some(&at_once)) == Ok(1)
     }
 
     /// Reads once. Unless `slot` is empty, the kernel writes the start of the request there, and `buffer` gets a copy.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
 
-use block::plug;
+use block::{aio, plug};
 
 use super::TransportOptions;
 use super::drive::Driver;
@@ -38,6 +38,7 @@ mod polling;
 mod readers;
 mod request;
 mod serve;
+mod sources;
 mod spill;
 mod standby;
 #[doc(hidden)]
@@ -59,9 +60,9 @@ pub(crate) use tracker::{Inventory, Tracker, listed};
 use answer::Reply;
 use channel::{Buffer, Received};
 use decode::Forms;
-use polling::Polling;
 use readers::Readers;
 use serve::{Next, Shared};
+use sources::Sources;
 use stoppable::Stoppable;
 use turns::Turns;
 
@@ -85,7 +86,7 @@ pub(super) struct NativeSession<S> {
 
 /// How the threads of a session share the reading of requests.
 struct Intake {
-    turns: Turns<Polling>,
+    turns: Turns<Sources>,
     /// The number of threads that a backlog does not wake.
     spare: usize,
 }
@@ -182,7 +183,7 @@ impl<S: Service> NativeSession<S> {
         let (count, processors) = (options.threads.max(1), std::thread::available_parallelism().map_or(1, usize::from));
         // The processes that make the requests need CPUs too.
         let spare = count.saturating_sub((processors / 2).max(1));
-        let intake = Arc::new(Intake { turns: Turns::new(Polling::new(processors)), spare });
+        let intake = Arc::new(Intake { turns: Turns::new(Sources::new(processors)), spare });
         for number in 0..count {
             let (shared, intake, ended) = (Arc::clone(&shared), Arc::clone(&intake), ended.clone());
             threads.spawn(format!("{READER_NAME}{number}"), move |is_stopping| {
@@ -235,25 +236,30 @@ fn read_requests<S: Service>(
     let (mut buffer, tracker) = (Buffer::new(shared.data_max_bytes), shared.tracker.as_deref());
     let reading = shared.readers.as_deref().map(Readers::reader);
     let mut unused = None;
+    aio::attend();
     loop {
         reading.iter().for_each(|reading| reading.pause());
-        let mut turn = intake.turns.take();
+        let mut turn = intake.turns.try_take().unwrap_or_else(|| {
+            aio::submit();
+            intake.turns.take()
+        });
         shared.writes.throttle();
-        let Some(polling) = turn.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
+        let Some(sources) = turn.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
         let slot = unused.take().or_else(|| tracker.map(|tracker| tracker.ledger.slot()));
         let read = || {
             let received = channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()));
             reading.iter().for_each(|reading| reading.has_read());
             received
         };
-        let is_ready = || {
-            let is_readable = channel.is_readable();
-            if !is_readable {
-                plug::release();
-            }
-            is_readable
+        let Some(received) = sources.next(channel, read) else {
+            unused = slot;
+            // A task that continues here may wait for a request that is still unread.
+            turn.expect_return();
+            drop(turn);
+            aio::run();
+            continue;
         };
-        let len = match polling.read(is_ready, read)? {
+        let len = match received? {
             Received::Request(len) => len,
             Received::End => break,
             Received::Nothing => {
@@ -262,8 +268,8 @@ fn read_requests<S: Service>(
                 continue;
             }
         };
-        let has_backlog = polling.backlog() > 0;
-        let needs_help = polling.backlog() >= BACKLOG_MIN && turn.sleeping() > intake.spare;
+        let has_backlog = sources.polling.backlog() > 0;
+        let needs_help = sources.polling.backlog() >= BACKLOG_MIN && turn.sleeping() > intake.spare;
         if len < LARGE_BYTES && !needs_help {
             turn.expect_return();
         }

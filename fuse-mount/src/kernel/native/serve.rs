@@ -21,7 +21,7 @@ use super::decode::{self, Forms, Refused, Unusable};
 use super::late_writes::LateWrites;
 use super::ledger::{Slot, state};
 use super::notify::{Pages, Retrievals};
-use super::polling::Polling;
+use super::sources::Sources;
 use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request, Write};
 use super::standby::suspects;
@@ -104,7 +104,7 @@ impl<S: Service> Shared<S> {
         channel: &Arc<Channel>,
         (buffer, len): (&mut Buffer, usize),
         slot: Option<Slot>,
-        turn: Option<Turn<'_, Polling>>,
+        turn: Option<Turn<'_, Sources>>,
     ) -> Result<Next, Unusable> {
         let mut header = decode::header(buffer.head(), len)?;
         let mut decoded = if header.opcode == Opcode::WRITE {

@@ -67,6 +67,16 @@ impl<T> Turns<T> {
             }
             state.sleeping -= 1;
         }
+        self.grant(&mut state)
+    }
+
+    /// Takes the turn if it is free.
+    pub(super) fn try_take(&self) -> Option<Turn<'_, T>> {
+        let mut state = self.state.lock();
+        state.free.is_some().then(|| self.grant(&mut state))
+    }
+
+    fn grant(&self, state: &mut State<T>) -> Turn<'_, T> {
         state.taken += 1;
         state.is_offered = false;
         Turn { turns: self, value: state.free.take(), wakes_successor: true }

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use block::aio::Veto;
 use cluster::area::person::Host;
 use cluster::engine::io::{self as membership, Rung};
 use cluster::epoch::Epoch;
@@ -19,7 +20,7 @@ use super::{Finding, Ladder, follow, reserve};
 use crate::engine::io::Input;
 use crate::linux::clock::now;
 use crate::linux::under_way::Notes;
-use crate::linux::{boot, supervisors};
+use crate::linux::{address_space, boot, supervisors};
 use crate::runtime::member::Member;
 use crate::runtime::platform::{Duty, Fencer};
 
@@ -136,7 +137,7 @@ impl Fencer for Ladder {
             }
             let is_fenced = self.apply(rung, target.clone(), member.look(|node| node.membership().member())).await;
             match rung {
-                Rung::SameHost if is_fenced => supervisors::wait_for_exit(&target.person.host).await,
+                Rung::SameHost if is_fenced => wait_for_remains(&target.person.host).await,
                 Rung::Agent if is_fenced => drop(tokio::spawn(member.switch_on(target))),
                 _ => {}
             }
@@ -149,7 +150,7 @@ impl Fencer for Ladder {
             let has_exited =
                 tokio::task::spawn_blocking(move || self.same_host.has_exited(&process)).await.ok()?.ok()?;
             if has_exited {
-                supervisors::wait_for_exit(&process).await;
+                wait_for_remains(&process).await;
             }
             Some(has_exited)
         })
@@ -158,7 +159,7 @@ impl Fencer for Ladder {
     fn wait_for_exit(self: Arc<Self>, process: Host) -> BoxFuture<'static, io::Result<bool>> {
         Box::pin(async move {
             let in_doubt = exit(self, process).await?;
-            supervisors::wait_for_exit(&process).await;
+            wait_for_remains(&process).await;
             Ok(in_doubt)
         })
     }
@@ -193,15 +194,22 @@ impl Fencer for Ladder {
     }
 }
 
+/// Waits for what can outlive the exit of a daemon.
+async fn wait_for_remains(daemon: &Host) {
+    address_space::wait_for_end(daemon).await;
+    supervisors::wait_for_exit(daemon).await;
+}
+
 /// Waits for the exit; whether something of the process may still land.
 async fn exit(ladder: Arc<Ladder>, host: Host) -> io::Result<bool> {
     let found = tokio::task::spawn_blocking(move || {
         // In this order: where the process is found afterwards, the notes were not those of another one with its number.
         let notes = Notes::of(host.pid);
         let process = ladder.same_host.open(&host).map_err(io::Error::other)?;
-        Ok::<_, io::Error>(process.map(|process| (process, notes)))
+        let veto = || (!address_space::is_registered(&host)).then(Veto::impose);
+        Ok::<_, io::Error>(process.map(|process| (process, notes, veto())))
     });
-    let Some((process, notes)) = found.await.map_err(io::Error::other)?? else { return Ok(true) };
+    let Some((process, notes, _veto)) = found.await.map_err(io::Error::other)?? else { return Ok(true) };
     // SAFETY: `process` owns its descriptor, and nothing replaces or closes that before the registration ends.
     let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?;
     process.readable().await?.retain_ready();

@@ -6,6 +6,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use block::aio::Veto;
 use cluster::fence::FenceError;
 use cluster::fence::watchdog::{self, Watchdog};
 use cluster::id::Span;
@@ -104,13 +105,15 @@ pub(in crate::linux) struct Armed {
     timeout_s: u32,
     fires_within: Span,
     watchdog: Mutex<Option<Watchdog>>,
+    /// The exit disarms the watchdog, so no write may outlive it.
+    _veto: Veto,
 }
 
 impl Armed {
     /// Arms and disarms the device once. The result is not armed.
     pub(super) fn try_out(choice: WatchdogChoice, bounds: Bounds) -> Result<Self, FenceError> {
         let timeout_s = choice.timeout_s(bounds);
-        let mut armed = Self { choice, timeout_s, fires_within: Span(0), watchdog: Mutex::new(None) };
+        let mut armed = Self { choice, timeout_s, fires_within: Span(0), watchdog: Mutex::new(None), _veto: Veto::impose() };
         let watchdog = armed.arm()?;
         let granted_s = watchdog.timeout_s();
         armed.fires_within = Span::ms(watchdog.fires_within_ms().into());

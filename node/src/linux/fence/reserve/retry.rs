@@ -93,7 +93,7 @@ impl BlockDevice for RetryDevice {
     fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
         let Some(reserver) = self.registered() else { return self.device.write(offset_bytes, data, durability) };
         // A failed write does not return its buffer.
-        let request = move || self.device.write(offset_bytes, IoBuf::copied_from(&data), durability);
+        let request = move || self.device.write(offset_bytes, data.clone(), durability);
         Box::pin(with_retry(reserver, self.is_area, Operation::Write, request))
     }
 

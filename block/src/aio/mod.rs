@@ -1,0 +1,223 @@
+//! Small transfers through Linux AIO, for threads that have an event loop.
+//!
+//! Such a thread [attends](attend) the process's queue. It submits its transfers in batches and runs the tasks that wait
+//! for them, so no other thread is woken.
+//!
+//! Invariants
+//! * Every transfer ends, whatever the attending threads do: a backstop thread also submits and reaps.
+//! * One thread submits at a time, so a device whose queue is full blocks only one.
+//! * A write can outlive the process, but not its address space. Writes are therefore refused before [`allow_writes`],
+//!   and while a [`Veto`] exists.
+
+mod context;
+
+use std::cell::Cell;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+use crate::completion;
+use crate::device::{IoBuf, Operation};
+use crate::window::{Admission, BlockingWindow};
+use context::{Context, Ended, Transfer};
+
+/// The most transfers in the queue. Further ones go to the device's threads.
+const DEPTH: usize = 128;
+/// Copying a longer transfer takes more time than waking another thread for it.
+const TRANSFER_MAX_BYTES: usize = 128 << 10;
+const BACKSTOP_INTERVAL: Duration = Duration::from_millis(2);
+
+thread_local! {
+    static IS_ATTENDING: Cell<bool> = const { Cell::new(false) };
+}
+
+static CONTEXT: LazyLock<Option<Context<Waiter>>> = LazyLock::new(|| {
+    let start = || {
+        let context = Context::new(DEPTH)?;
+        std::thread::Builder::new().name("lunfs-aio".to_owned()).spawn(backstop).map(|_| context)
+    };
+    let warn = |error: &io::Error| {
+        tracing::warn!(%error, "Linux AIO is unavailable; using threads, which is slower. Check the sysctl fs.aio-max-nr");
+    };
+    start().inspect_err(warn).ok()
+});
+static QUEUE: LazyLock<Mutex<Queue>> = LazyLock::new(Mutex::default);
+static ACTIVATED: Condvar = Condvar::new();
+static WRITES_ENDED: Condvar = Condvar::new();
+
+#[derive(Default)]
+struct Queue {
+    unsubmitted: Vec<Transfer<Waiter>>,
+    /// The transfers that have not ended, and the writes among them.
+    outstanding: usize,
+    writes: usize,
+    allows_writes: bool,
+    vetoes: usize,
+    is_submitting: bool,
+    /// The backstop is awake.
+    is_active: bool,
+    /// An attending thread has reaped since the backstop last looked.
+    is_attended: bool,
+}
+
+struct Waiter {
+    window: Arc<BlockingWindow>,
+    admission: Admission,
+    reply: oneshot::Sender<Outcome>,
+}
+
+pub(crate) enum Outcome {
+    Ended(io::Result<IoBuf>),
+    /// The caller has to make the transfer in another way.
+    Declined(IoBuf),
+}
+
+/// Reads or writes `buf` on a block device that is open with `O_DIRECT`.
+pub(crate) async fn transfer(
+    operation: Operation,
+    (fd, window): (&Arc<OwnedFd>, &Arc<BlockingWindow>),
+    offset_bytes: u64,
+    buf: IoBuf,
+) -> Outcome {
+    if !IS_ATTENDING.get() || buf.len() > TRANSFER_MAX_BYTES || CONTEXT.is_none() {
+        return Outcome::Declined(buf);
+    }
+    let (reply, replied) = oneshot::channel();
+    {
+        let (mut queue, is_write) = (QUEUE.lock(), operation == Operation::Write);
+        let is_accepted = queue.outstanding < DEPTH && (!is_write || queue.allows_writes && queue.vetoes == 0);
+        let Some(admission) = is_accepted.then(|| window.try_admit(buf.len())).flatten() else {
+            return Outcome::Declined(buf);
+        };
+        let tag = Waiter { window: Arc::clone(window), admission, reply };
+        queue.unsubmitted.push(Transfer { operation, fd: Arc::clone(fd), offset_bytes, buf, tag });
+        queue.outstanding += 1;
+        queue.writes += usize::from(is_write);
+        if !std::mem::replace(&mut queue.is_active, true) {
+            ACTIVATED.notify_one();
+        }
+    }
+    replied.await.unwrap_or_else(|error| Outcome::Ended(Err(io::Error::other(error))))
+}
+
+/// From now on, this thread's small transfers go through the queue. It should follow [`demand`] whenever it is idle.
+pub fn attend() {
+    IS_ATTENDING.set(true);
+}
+
+/// What the queue needs from an attending thread.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum Demand {
+    /// The queue is not in use.
+    Nothing,
+    /// A call of [`run`].
+    Run,
+    /// A call of [`run`] once this descriptor is readable.
+    Watch(BorrowedFd<'static>),
+}
+
+/// What the queue needs now.
+pub fn demand() -> Demand {
+    let queue = QUEUE.lock();
+    match queue.is_active.then(|| CONTEXT.as_ref()).flatten() {
+        None => Demand::Nothing,
+        Some(_) if !queue.unsubmitted.is_empty() && !queue.is_submitting => Demand::Run,
+        Some(context) => Demand::Watch(context.completed()),
+    }
+}
+
+/// Submits, and runs the tasks whose transfers have ended. The caller must hold no lock.
+pub fn run() {
+    submit();
+    QUEUE.lock().is_attended = true;
+    reap(|reply, outcome| completion::announce(|| wake(reply, outcome)));
+}
+
+/// Passes the queued transfers to the kernel, unless another thread is doing that.
+pub fn submit() {
+    let mut queue = QUEUE.lock();
+    while !queue.is_submitting
+        && !queue.unsubmitted.is_empty()
+        && let Some(context) = &*CONTEXT
+    {
+        let batch = std::mem::take(&mut queue.unsubmitted);
+        queue.is_submitting = true;
+        MutexGuard::unlocked(&mut queue, || finish(context.submit(batch), wake));
+        queue.is_submitting = false;
+    }
+}
+
+type Deliver = fn(oneshot::Sender<Outcome>, Outcome);
+
+fn wake(reply: oneshot::Sender<Outcome>, outcome: Outcome) {
+    reply.send(outcome).ok();
+}
+
+fn reap(deliver: Deliver) {
+    CONTEXT.iter().for_each(|context| finish(context.reap(), deliver));
+}
+
+/// Accounts for all of `ended` before any task runs, because a task may wait for the device to drain.
+fn finish(ended: Vec<Ended<Waiter>>, deliver: Deliver) {
+    if ended.is_empty() {
+        return;
+    }
+    {
+        let mut queue = QUEUE.lock();
+        for (transfer, _) in &ended {
+            transfer.tag.window.complete(transfer.tag.admission);
+            queue.outstanding -= 1;
+            queue.writes -= usize::from(transfer.operation == Operation::Write);
+        }
+    }
+    WRITES_ENDED.notify_all();
+    for (transfer, result) in ended {
+        let Transfer { buf, tag, .. } = *transfer;
+        let is_short = result.as_ref().is_ok_and(|done| *done < buf.len());
+        deliver(tag.reply, if is_short { Outcome::Declined(buf) } else { Outcome::Ended(result.map(|_| buf)) });
+    }
+}
+
+fn backstop() {
+    loop {
+        ACTIVATED.wait_while(&mut QUEUE.lock(), |queue| !queue.is_active);
+        std::thread::sleep(BACKSTOP_INTERVAL);
+        let mut queue = QUEUE.lock();
+        if !std::mem::take(&mut queue.is_attended) {
+            queue.is_active = queue.outstanding > 0;
+            drop(queue);
+            reap(wake);
+            submit();
+        }
+    }
+}
+
+/// The caller has arranged that the end of the address space, and not the exit, counts as the end of this process.
+pub fn allow_writes() {
+    QUEUE.lock().allows_writes = true;
+}
+
+/// While it exists, no write of this process can outlive its exit.
+#[derive(Debug)]
+pub struct Veto(());
+
+impl Veto {
+    /// Blocks until the queued writes have ended.
+    pub fn impose() -> Self {
+        let mut queue = QUEUE.lock();
+        queue.vetoes += 1;
+        WRITES_ENDED.wait_while(&mut queue, |queue| queue.writes > 0);
+        Self(())
+    }
+}
+
+impl Drop for Veto {
+    fn drop(&mut self) {
+        QUEUE.lock().vetoes -= 1;
+    }
+}

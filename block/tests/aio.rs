@@ -1,0 +1,65 @@
+//! Transfers through Linux AIO. The queue belongs to the process, so there is one test.
+
+#![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
+
+mod common;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+
+use block::aio::{self, Veto};
+use block::device::{BlockDevice, Durability, IoBuf};
+use block::{OpenOptions, open};
+use common::{Loop, Scratch, assert_holds, block_on, work_at_random};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+/// The names of the threads that have woken a task.
+#[derive(Default)]
+struct Wakeups(Mutex<Vec<String>>);
+
+impl Wake for Wakeups {
+    fn wake(self: Arc<Self>) {
+        self.0.lock().push(std::thread::current().name().unwrap().to_owned());
+    }
+}
+
+/// Whether the device's own threads complete any of 50 writes while this thread runs the queue.
+fn writes_use_threads(device: &dyn BlockDevice) -> bool {
+    let wakeups = Arc::<Wakeups>::default();
+    let waker = Waker::from(Arc::clone(&wakeups));
+    for _ in 0..50 {
+        let mut write = pin!(device.write(0, IoBuf::zeroed(4096), Durability::Cached));
+        while write.as_mut().poll(&mut Context::from_waker(&waker)).map(Result::unwrap).is_pending() {
+            aio::run();
+        }
+    }
+    wakeups.0.lock().iter().any(|name| name == "lunfs-writes")
+}
+
+#[test]
+fn small_writes_need_no_thread_once_allowed_and_end_even_if_unattended() {
+    let (scratch, mut model) = (Scratch::new(), vec![0; 2 << 20]);
+    let Some(disk) = Loop::over(&scratch.image("image", 2 << 20), &[]) else { return };
+    let device = open(disk.path(), OpenOptions::default()).unwrap();
+    aio::attend();
+    assert!(writes_use_threads(&*device));
+    aio::allow_writes();
+    assert!(!writes_use_threads(&*device));
+
+    let mut write = device.write(0, IoBuf::copied_from(&[9; 4096]), Durability::Cached);
+    drop(write.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+    let veto = Veto::impose();
+    assert_eq!(std::fs::read(scratch.path("image")).unwrap()[0], 9, "a veto waits for queued writes");
+    assert!(writes_use_threads(&*device));
+    drop(veto);
+
+    // More than the queue takes, and this thread no longer runs it.
+    model.chunks_mut(4096).zip((1..=251).cycle()).for_each(|(block, byte)| block.fill(byte));
+    let blocks = model.chunks(4096).zip(0..);
+    let writes = blocks.map(|(block, index)| device.write(index * 4096, IoBuf::copied_from(block), Durability::Cached));
+    assert!(block_on(join_all(writes)).iter().all(Result::is_ok));
+    work_at_random(&*device, &mut model, 100, 256 << 10, 1);
+    assert_holds(&*device, &model);
+}
