@@ -39,10 +39,10 @@ pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Re
     }
     let block_bytes = volume.disk.block_size().bytes_u64();
     let (first, last) = (offset / block_bytes, (offset + len - 1) / block_bytes);
-    let extents = map::extents(&volume.blocks(dinode.ino), dinode, first, last - first + 1).await?;
     let start = usize::try_from(offset % block_bytes).unwrap_or(0);
     let _memory = volume.disk.admit_read(u32::try_from((last - first + 1) * block_bytes).unwrap_or(u32::MAX)).await;
     let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, Access::Read).await;
+    let extents = map::extents(&volume.blocks(dinode.ino), dinode, first, last - first + 1).await?;
     let buf = match extents.as_slice() {
         [single] => read_extent(volume, dinode.ino, single).await?,
         several => {

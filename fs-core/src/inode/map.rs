@@ -320,6 +320,26 @@ pub async fn map_for_write(
     Ok(found)
 }
 
+/// Adds `extent`, which `stage` has allocated, to a tree that is high enough. Returns false if the file has one of its
+/// blocks already; `stage` must then be dropped.
+pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent: &Extent) -> Result<bool, FsError> {
+    let (Some(start), mut done) = (extent.addr, 0) else { return Ok(true) };
+    while done < extent.count {
+        let array = descend_for_write(stage, dinode, extent.first + done).await?;
+        let from = digit(stage.block_size(), dinode.height, 0, extent.first + done);
+        let target = stage.edit(array.addr, array.kind()).await?;
+        for (index, step) in (from..array.len()).zip(done..extent.count) {
+            if array.get(index).is_some() {
+                return Ok(false);
+            }
+            dinode.goal = BlockAddr(start.0 + step);
+            indirect::set_pointer(target, array.first, index, Some(dinode.goal));
+            done = step + 1;
+        }
+    }
+    more_blocks(dinode, extent.count).map(|()| true)
+}
+
 impl Extent {
     /// The block behind the extent: the best place for what follows.
     #[must_use]

@@ -167,7 +167,7 @@ pub(crate) async fn write_as(
     volume.check_writable()?;
     if how.direct
         && !(how.append || how.from_cache || is_cached)
-        && let Some(dinode) = overwrite(volume, ino, offset, data).await?
+        && let Some(dinode) = overwrite(volume, ino, offset, data, caller).await?
     {
         volume.disk.meter.file_written(data.len());
         if is_synchronous(&dinode, how) {
@@ -318,7 +318,10 @@ async fn try_write(
 /// # Errors
 /// `NoSuchRange`; errors of reading.
 pub async fn seek(volume: &Volume, ino: InodeNo, offset: u64, target: SeekTarget) -> Result<u64, FsError> {
-    let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+    let _guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
+    // Direct writes fill holes under the shared glock, and the walk checks the tree against the block count.
+    let _tree = volume.disk.ranges.lock(ino, DINODE, Access::Read).await;
+    let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
     let hole = target == SeekTarget::Hole;
     content::seek(volume, &dinode, offset, hole).await?.ok_or(FsError::NoSuchRange)

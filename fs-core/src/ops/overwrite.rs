@@ -1,7 +1,10 @@
-//! `O_DIRECT` writes to blocks that a file already has.
+//! `O_DIRECT` writes of whole blocks below EOF.
 //!
-//! Such a write changes no metadata but the times. The node holds the glock exclusively and its overwrites share it, so
-//! the device gets them concurrently, and the data bypasses the block cache. A demotion waits for them as for any holder.
+//! The node holds the glock exclusively and such writes share it, so the device gets them concurrently, and the data
+//! bypasses the block cache. A demotion waits for them as for any holder.
+//!
+//! A write into a hole reserves its blocks, writes them, and only then adds them to the file. Other holders therefore
+//! see only null pointers become valid ones, in a tree of constant height.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -14,19 +17,20 @@ use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
-use crate::inode::{content, map};
+use crate::inode::content;
+use crate::inode::map::{self, Extent};
 use crate::interrupt;
 use crate::ops::attrs::CAPABILITY;
-use crate::ranges::Access;
+use crate::ranges::{Access, RangeGuard};
 use crate::stage::Stage;
-use crate::types::{BlockAddr, FileKind, InodeNo};
+use crate::types::{Caller, FileKind, InodeNo};
 use crate::volume::{Volume, touch};
 use crate::xattr;
 
-/// The range lock that orders changes of the dinode's times. No file has this block.
+/// The range lock that orders changes of the dinode and its tree. No file has this block.
 pub(super) const DINODE: Range<u64> = u64::MAX - 1..u64::MAX;
 
-/// Writes all of `data` in place and returns the dinode. `None`: nothing was written, and the write needs a transaction.
+/// Writes all of `data` in place and returns the dinode. `None`: the write needs the glock for itself.
 ///
 /// # Errors
 /// Errors of reading, of the device and of the journal.
@@ -35,6 +39,7 @@ pub(super) async fn overwrite(
     ino: InodeNo,
     offset: u64,
     data: &[u8],
+    caller: Caller,
 ) -> Result<Option<Dinode>, FsError> {
     let (name, block_bytes, len) = (Name::inode(ino), volume.block_size().bytes_u64(), data.len() as u64);
     let (first, count) = (offset / block_bytes, len / block_bytes);
@@ -45,35 +50,95 @@ pub(super) async fn overwrite(
     }
     let guard = volume.glocks.lock_for_node(name).await?;
     let dinode = volume.dinode(ino).await?;
-    if !changes_only_times(&dinode, offset.saturating_add(len))
-        || xattr::find(&volume.blocks(ino), &dinode, volume.superblock.fs_format, CAPABILITY).await?.is_some()
+    let blocks = volume.blocks(ino);
+    if !can_share_glock(&dinode, offset.saturating_add(len))
+        || first + count > map::capacity_blocks(volume.block_size(), dinode.height)
+        || xattr::find(&blocks, &dinode, volume.superblock.fs_format, CAPABILITY).await?.is_some()
     {
         return Ok(None);
     }
-    let mut runs: Vec<(BlockAddr, Range<usize>)> = Vec::new();
-    for extent in map::extents(&volume.blocks(ino), &dinode, first, count).await? {
+    let extents = map::extents(&blocks, &dinode, first, count).await?;
+    for extent in &extents {
+        let Some(addr) = extent.addr else { continue };
         // Only an exclusive holder makes a block dirty.
-        let is_clean = |addr: &BlockAddr| !volume.journal.has_unwritten(ino, *addr, extent.count);
-        let Some(addr) = extent.addr.filter(is_clean) else { return Ok(None) };
+        if volume.journal.has_unwritten(ino, addr, extent.count) {
+            return Ok(None);
+        }
         volume.rgrps.check_data(addr, extent.count)?;
-        let position = |block: u64| usize::try_from((block - first) * block_bytes).unwrap_or(usize::MAX);
-        runs.push((addr, position(extent.first)..position(extent.first + extent.count)));
     }
-    interrupt::bind();
-    let _blocks = volume.disk.ranges.lock(ino, first..first + count, Access::Write).await;
-    let write = |(addr, bytes): (BlockAddr, Range<usize>)| {
-        volume.journal.overwrite_data(addr, IoBuf::copied_from(data.get(bytes).unwrap_or_default()))
+    let write = Write { volume, ino, blocks: first..first + count, data };
+    let written = if extents.iter().all(|extent| extent.addr.is_some()) {
+        let _blocks = write.transfer(&extents).await?;
+        // After the data: a reader that has seen the new mtime must not read the old content.
+        Some(update_times(volume, ino).await?)
+    } else if extents.len() > 1 {
+        // If the allocation failed, the existing blocks would have changed already.
+        return Ok(None);
+    } else {
+        let steps = interrupt::Steps::begin();
+        match Box::pin(write.allocate(&dinode, caller)).await {
+            Ok(None) | Err(FsError::NoSpace | FsError::QuotaExceeded { .. } | FsError::Contended { .. }) => {
+                steps.done();
+                None
+            }
+            written => written?,
+        }
     };
-    // No write may be in flight on return, so an error does not cancel the others.
-    join_all(runs.into_iter().map(write)).await.into_iter().collect::<Result<(), _>>()?;
-    // After the data: a reader that has seen the new mtime must not read the old content.
-    let dinode = update_times(volume, ino).await?;
     guard.count_change();
-    Ok(Some(dinode))
+    Ok(written)
 }
 
-/// Whether a write that ends at byte `end` is permitted and leaves the size, the mode and the log alone.
-fn changes_only_times(dinode: &Dinode, end: u64) -> bool {
+struct Write<'a> {
+    volume: &'a Volume,
+    ino: InodeNo,
+    blocks: Range<u64>,
+    data: &'a [u8],
+}
+
+impl Write<'_> {
+    /// Locks the range and writes the data to `extents`, which have no holes.
+    async fn transfer(&self, extents: &[Extent]) -> Result<RangeGuard<'_>, FsError> {
+        let Self { volume, ino, blocks, data } = self;
+        interrupt::bind();
+        let range = volume.disk.ranges.lock(*ino, blocks.clone(), Access::Write).await;
+        let position =
+            |block: u64| usize::try_from((block - blocks.start) << volume.block_size().shift()).unwrap_or(usize::MAX);
+        let write = |extent: &Extent| {
+            let part = data.get(position(extent.first)..position(extent.first + extent.count))?;
+            Some(volume.journal.overwrite_data(extent.addr?, IoBuf::copied_from(part)))
+        };
+        // No write may be in flight on return, so an error does not cancel the others.
+        join_all(extents.iter().filter_map(write)).await.into_iter().collect::<Result<(), _>>()?;
+        Ok(range)
+    }
+
+    /// Writes into a hole. `None`: a concurrent write has filled a part of it first.
+    async fn allocate(&self, dinode: &Dinode, caller: Caller) -> Result<Option<Dinode>, FsError> {
+        let &Self { volume, ino, .. } = self;
+        let (mut stage, mut extents) = (Stage::new(volume, ino).on_behalf_of(caller), Vec::new());
+        // Before the range locks, whose holders must not wait for a peer. Later, the stage only try-locks.
+        let Range { start: mut first, end } = self.blocks;
+        while first < end {
+            let goal = extents.last().and_then(Extent::end_addr).unwrap_or(dinode.goal);
+            let (addr, len) = stage.allocate_data(ino, goal, u32::try_from(end - first).unwrap_or(1)).await?;
+            extents.push(Extent { first, count: len.into(), addr: Some(addr), fresh: true });
+            first += u64::from(len);
+        }
+        let _blocks = self.transfer(&extents).await?;
+        volume.disk.note_staged_write();
+        let _dinode = volume.disk.ranges.lock(ino, DINODE, Access::Write).await;
+        let mut dinode = volume.dinode(ino).await?;
+        for extent in &extents {
+            if !map::fill_hole(&mut stage, &mut dinode, extent).await? {
+                return Ok(None);
+            }
+        }
+        commit(stage, dinode).await.map(Some)
+    }
+}
+
+/// Whether a write that ends at byte `end` is permitted and keeps the size and the mode, and logs no data.
+fn can_share_glock(dinode: &Dinode, end: u64) -> bool {
     dinode.kind == FileKind::Regular
         && end <= dinode.size
         && !dinode.is_stuffed()
@@ -90,10 +155,13 @@ async fn update_times(volume: &Volume, ino: InodeNo) -> Result<Dinode, FsError> 
         return Ok(dinode);
     }
     let _dinode = volume.disk.ranges.lock(ino, DINODE, Access::Write).await;
-    let mut dinode = volume.dinode(ino).await?;
-    let mut stage = Stage::new(volume, ino);
-    touch(&mut dinode, stage.time());
-    dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
+    Box::pin(commit(Stage::new(volume, ino), volume.dinode(ino).await?)).await
+}
+
+/// Commits `dinode` with new times. The caller has read it under the [`DINODE`] lock.
+async fn commit(mut stage: Stage<'_>, mut dinode: Dinode) -> Result<Dinode, FsError> {
+    touch(&mut dinode, stage.volume().env.now());
+    dinode.write_to(stage.edit(dinode.ino.addr(), BlockKind::DINODE).await?);
     stage.commit().await?;
     Ok(dinode)
 }

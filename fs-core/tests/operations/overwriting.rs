@@ -94,6 +94,40 @@ fn disjoint_overwrites_reach_the_device_together_and_others_wait() {
     });
 }
 
+/// Makes the file `blocks` long, and all but its last block a hole. The freed blocks are not zeroes.
+async fn make_sparse(fs: &Fs, ino: InodeNo, blocks: usize) {
+    write_all(fs, ino, 0, &vec![0xee; BLOCKS * BLOCK]).await.unwrap();
+    fs.sync().await.unwrap();
+    fs.setattr(ino, &SetAttr { size_bytes: Some(0), ..SetAttr::default() }, ROOT).await.unwrap();
+    direct(fs, ino, blocks - 1, vec![0; BLOCK]).await.unwrap();
+    fs.sync().await.unwrap();
+}
+
+#[test]
+fn writes_into_holes_reach_the_device_together_and_appear_only_when_written() {
+    run(async {
+        let (disk, fs, ino) = with_file(&new_volume(Maker::Lunfs, BlockSize::MAX).await).await;
+        make_sparse(&fs, ino, 1100).await;
+        disk.is_held.send_replace(true);
+        // The third needs two new indirect blocks, and the last overlaps the first.
+        let places = [(0, 1), (8, 2), (507, 3), (1050, 4), (2, 5)];
+        let mut writes = pin!(join_all(places.map(|(block, byte)| direct(&fs, ino, block, vec![byte; 4 * BLOCK]))));
+        assert!(poll!(&mut writes).is_pending());
+        assert_eq!(disk.held(), 4);
+
+        disk.is_held.send_replace(false);
+        fs.mkdir(fs.root(), b"other", 0o755, ROOT).await.unwrap();
+        fs.sync().await.unwrap();
+        let mut expected = vec![0; 1100 * BLOCK];
+        assert!(after_replay(disk.disk.after_power_cut()).await == expected);
+
+        assert!(writes.await.into_iter().all(|len| len.unwrap() as usize == 4 * BLOCK));
+        fs.fdatasync(ino).await.unwrap();
+        places.into_iter().for_each(|(block, byte)| expected[block * BLOCK..][..4 * BLOCK].fill(byte));
+        assert!(after_replay(disk.disk.after_power_cut()).await == expected);
+    });
+}
+
 #[test]
 fn an_overwrite_changes_the_times_and_drops_privileges() {
     run(async {
@@ -146,8 +180,11 @@ async fn after_replay(disk: ForkDisk) -> Vec<u8> {
 fn a_power_cut_leaves_each_block_as_synced_or_as_written_since() {
     run(async {
         let volume = new_volume(Maker::Lunfs, BlockSize::MAX).await;
-        for seed in 0..12 {
+        for seed in 0..20 {
             let (mut rng, (disk, fs, ino)) = (Rng::new(seed), with_file(&volume).await);
+            if seed >= 12 {
+ make_sparse(&fs, ino, BLOCKS).await;
+}
             // The contents that each block has had since the last sync, the current one last.
             let mut versions = vec![vec![vec![0; BLOCK]]; BLOCKS];
             for step in 0..80 {
