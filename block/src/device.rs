@@ -5,10 +5,10 @@ use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::sync::Arc;
 
-use aligned_vec::{AVec, ConstAlign};
+use crate::memory::{self, Memory};
 
 /// Alignment of every buffer, in bytes: enough for O_DIRECT on all sector sizes in use.
-pub const BUFFER_ALIGN_BYTES: usize = 4096;
+pub const BUFFER_ALIGN_BYTES: usize = memory::ALIGN_BYTES;
 
 /// The largest buffer of zeroes, in bytes.
 pub(crate) const ZEROES_BYTES: usize = 1 << 20;
@@ -21,53 +21,62 @@ pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, DeviceError>> +
 /// A request owns its buffer until it is complete, so a caller that goes away cannot free memory that the kernel
 /// still writes to. Clones share the memory until one of them is changed.
 #[derive(Debug, Clone)]
-pub struct IoBuf(Arc<AVec<u8, ConstAlign<BUFFER_ALIGN_BYTES>>>);
+pub struct IoBuf(Arc<Memory>);
 
 impl IoBuf {
     /// A buffer of `len_bytes` zeroes.
     pub fn zeroed(len_bytes: usize) -> Self {
-        // Below opt-level 2, only the `extend_from_slice` of `AVec` avoids a loop over each byte.
-        let mut bytes = AVec::with_capacity(BUFFER_ALIGN_BYTES, len_bytes);
-        while bytes.len() < len_bytes {
-            bytes.extend_from_slice(&[0; BUFFER_ALIGN_BYTES][..BUFFER_ALIGN_BYTES.min(len_bytes - bytes.len())]);
-        }
-        Self(Arc::new(bytes))
+        let mut buf = Self::with_capacity(len_bytes);
+        Arc::make_mut(&mut buf.0).resize(len_bytes);
+        buf
+    }
+
+    /// A buffer of `len_bytes` for [`BlockDevice::read`]. Until then it may contain the data of an earlier buffer.
+    #[doc(hidden)]
+    pub fn for_read(len_bytes: usize) -> Self {
+        let mut memory = Memory::reuse(len_bytes);
+        memory.resize(len_bytes);
+        Self(Arc::new(memory))
     }
 
     /// A buffer with a copy of `bytes`.
     pub fn copied_from(bytes: &[u8]) -> Self {
-        Self(Arc::new(AVec::from_slice(BUFFER_ALIGN_BYTES, bytes)))
+        let mut buf = Self::with_capacity(bytes.len());
+        buf.extend_from_slice(bytes);
+        buf
     }
 
     /// An empty buffer with room for `len_bytes`.
     pub fn with_capacity(len_bytes: usize) -> Self {
-        Self(Arc::new(AVec::with_capacity(BUFFER_ALIGN_BYTES, len_bytes)))
+        let mut memory = Memory::reuse(len_bytes);
+        memory.0.clear();
+        Self(Arc::new(memory))
     }
 
     /// Empties the buffer and keeps its memory.
     pub fn clear(&mut self) {
         match Arc::get_mut(&mut self.0) {
-            Some(bytes) => bytes.clear(),
-            None => *self = Self::with_capacity(self.0.capacity()),
+            Some(memory) => memory.0.clear(),
+            None => *self = Self::with_capacity(self.0.0.capacity()),
         }
     }
 
     /// Appends a copy of `bytes`.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
-        Arc::make_mut(&mut self.0).extend_from_slice(bytes);
+        Arc::make_mut(&mut self.0).0.extend_from_slice(bytes);
     }
 }
 
 impl Deref for IoBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        &self.0
+        &self.0.0
     }
 }
 
 impl DerefMut for IoBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        Arc::make_mut(&mut self.0).as_mut_slice()
+        Arc::make_mut(&mut self.0).0.as_mut_slice()
     }
 }
 

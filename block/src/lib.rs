@@ -13,6 +13,7 @@ pub mod completion;
 pub mod device;
 pub mod faulty;
 pub mod mem;
+mod memory;
 pub mod ofd;
 mod open;
 pub mod plug;

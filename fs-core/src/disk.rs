@@ -184,7 +184,7 @@ impl Disk {
         count: usize,
         is_needed: impl Fn(usize) -> bool,
     ) -> Result<IoBuf, FsError> {
-        let mut blocks = IoBuf::with_capacity(0);
+        let mut blocks = Vec::new();
         // The device does not say which block has failed, so a failed request is repeated block by block.
         let (mut done, mut step) = (0, count);
         loop {
@@ -208,14 +208,14 @@ impl Disk {
             }
             done += len;
             if done >= count {
-                return Ok(blocks);
+                return Ok(IoBuf::copied_from(&blocks));
             }
         }
     }
 
     async fn read_once(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
         self.health.check()?;
-        let buf = IoBuf::zeroed(count * self.block_size.bytes());
+        let buf = IoBuf::for_read(count * self.block_size.bytes());
         let read = self.meter.measure(&self.meter.reads, buf.len(), self.device.read(self.offset(addr), buf));
         let read = read.await.map_err(FsError::from);
         match &read {

@@ -1,0 +1,100 @@
+//! Reuses the memory of I/O buffers. The C library's allocator is slow for page-aligned blocks, and their leftovers
+//! fragment its heap. A reused buffer also needs no zeroing before a read.
+
+use std::collections::BTreeMap;
+
+use aligned_vec::{AVec, ConstAlign};
+use parking_lot::Mutex;
+
+pub(crate) const ALIGN_BYTES: usize = 4096;
+const BUFFER_MAX_BYTES: usize = 2 << 20;
+/// A node releases this much at once when it has flushed the device.
+const UNUSED_MAX_BYTES: usize = 16 << 20;
+
+type Bytes = AVec<u8, ConstAlign<ALIGN_BYTES>>;
+
+static UNUSED: Mutex<Unused> = Mutex::new(Unused { by_capacity: BTreeMap::new(), bytes: 0 });
+
+struct Unused {
+    by_capacity: BTreeMap<usize, Vec<Bytes>>,
+    bytes: usize,
+}
+
+impl Unused {
+    fn take(&mut self, capacity: usize) -> Option<Bytes> {
+        self.by_capacity.get_mut(&capacity)?.pop().inspect(|_| self.bytes -= capacity)
+    }
+
+    /// At the limit, other sizes give way.
+    fn put(&mut self, buffer: Bytes) {
+        let capacity = buffer.capacity();
+        while self.bytes + capacity > UNUSED_MAX_BYTES {
+            let other = self.by_capacity.iter().find(|(other, all)| **other != capacity && !all.is_empty());
+            let Some((&other, _)) = other else { return };
+            self.take(other);
+        }
+        self.bytes += capacity;
+        self.by_capacity.entry(capacity).or_default().push(buffer);
+    }
+}
+
+/// The capacity for `len_bytes`, if such buffers are reused. It wastes less than a quarter.
+fn size_class(len_bytes: usize) -> Option<usize> {
+    (ALIGN_BYTES..=BUFFER_MAX_BYTES).contains(&len_bytes).then(|| len_bytes.next_multiple_of(1 << (len_bytes.ilog2() - 2)))
+}
+
+/// Aligned bytes.
+#[derive(Debug, Clone)]
+pub(crate) struct Memory(pub(crate) Bytes);
+
+impl Memory {
+    /// Has room for `len_bytes`, and the length and content that its previous user has left.
+    pub(crate) fn reuse(len_bytes: usize) -> Self {
+        let class = size_class(len_bytes);
+        let unused = class.and_then(|capacity| UNUSED.lock().take(capacity));
+        Self(unused.unwrap_or_else(|| AVec::with_capacity(ALIGN_BYTES, class.unwrap_or(len_bytes))))
+    }
+
+    /// Cuts it, or extends it with zeroes.
+    pub(crate) fn resize(&mut self, len_bytes: usize) {
+        self.0.truncate(len_bytes);
+        // Below opt-level 2, only the `extend_from_slice` of `AVec` avoids a loop over each byte.
+        while self.0.len() < len_bytes {
+            self.0.extend_from_slice(&[0; ALIGN_BYTES][..ALIGN_BYTES.min(len_bytes - self.0.len())]);
+        }
+    }
+}
+
+impl Drop for Memory {
+    fn drop(&mut self) {
+        if size_class(self.0.capacity()) == Some(self.0.capacity()) {
+            UNUSED.lock().put(std::mem::replace(&mut self.0, AVec::new(ALIGN_BYTES)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::IoBuf;
+
+    #[test]
+    fn a_full_pool_makes_room_for_another_size() {
+        let mut unused = Unused { by_capacity: BTreeMap::new(), bytes: 0 };
+        (0..20).for_each(|_| unused.put(AVec::with_capacity(ALIGN_BYTES, 1 << 20)));
+        assert_eq!(unused.bytes, UNUSED_MAX_BYTES);
+        unused.put(AVec::with_capacity(ALIGN_BYTES, 4096));
+        assert!(unused.bytes <= UNUSED_MAX_BYTES && unused.take(4096).is_some() && unused.take(4096).is_none());
+    }
+
+    #[test]
+    fn reused_memory_does_not_show_in_a_new_buffer() {
+        let soil = || drop(IoBuf::copied_from(&[7; 9000]));
+        soil();
+        assert_eq!(*IoBuf::zeroed(8500), [0; 8500]);
+        soil();
+        assert!(IoBuf::with_capacity(9000).is_empty());
+        soil();
+        assert_eq!([8500, 9500].map(|len| IoBuf::for_read(len).len()), [8500, 9500]);
+    }
+}
