@@ -20,6 +20,8 @@ use crate::volume::Volume;
 
 /// Blocks that one transaction writes at most.
 pub const WRITE_BLOCKS_MAX: u64 = 256;
+/// The most foreign blocks that a read passes over.
+const GAP_BLOCKS_MAX: u64 = 2;
 
 /// Up to `len` bytes from `offset` on; fewer at the end of the file. The inode's lock is held.
 ///
@@ -43,6 +45,11 @@ pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Re
     let _memory = volume.disk.admit_read(u32::try_from((last - first + 1) * block_bytes).unwrap_or(u32::MAX)).await;
     let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, Access::Read).await;
     let extents = map::extents(&volume.blocks(dinode.ino), dinode, first, last - first + 1).await?;
+    if let [head, tail] = extents.as_slice()
+        && let Some((buf, skipped)) = read_across_gap(volume, dinode.ino, head, tail).await?
+    {
+        return Ok(ReadData::new(buf, skipped + start, len_bytes));
+    }
     let buf = match extents.as_slice() {
         [single] => read_extent(volume, dinode.ino, single).await?,
         several => {
@@ -59,8 +66,37 @@ pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Re
     Ok(ReadData::new(buf, start, len_bytes))
 }
 
+/// Reads two extents with one request if only a few blocks separate them, as indirect blocks do in a file that was
+/// written sequentially. Returns the buffer, and the byte at which their joined content starts.
+async fn read_across_gap(
+    volume: &Volume,
+    ino: InodeNo,
+    head: &Extent,
+    tail: &Extent,
+) -> Result<Option<(IoBuf, usize)>, FsError> {
+    let Some((from, resumed)) = head.addr.zip(tail.addr) else { return Ok(None) };
+    let gap = resumed.0.checked_sub(from.0.saturating_add(head.count)).filter(|gap| *gap <= GAP_BLOCKS_MAX);
+    let Some(gap) = gap else { return Ok(None) };
+    let whole = Extent { count: head.count + gap + tail.count, ..*head };
+    if volume.rgrps.check_data(from, whole.count).is_err() {
+        return Ok(None);
+    }
+    let mut buf = read_except(volume, ino, &whole, head.count..head.count + gap).await?;
+    let [head, gap, tail] =
+        [head.count, gap, tail.count].map(|count| usize::try_from(count).unwrap_or(0) * volume.block_size().bytes());
+    let (moved, to, start) = if head < tail { (0..head, gap, gap) } else { (head + gap..head + gap + tail, head, 0) };
+    buf.copy_within(moved, to);
+    Ok(Some((buf, start)))
+}
+
 /// The content of one extent of `ino`, which is locked: zeroes for a hole, else what memory or the disk has.
 pub(super) async fn read_extent(volume: &Volume, ino: InodeNo, extent: &Extent) -> Result<IoBuf, FsError> {
+    read_except(volume, ino, extent, 0..0).await
+}
+
+/// As [`read_extent`]. The blocks with the indices `unused` may be unreadable, and get any content.
+async fn read_except(volume: &Volume, ino: InodeNo, extent: &Extent, unused: Range<u64>) -> Result<IoBuf, FsError> {
+    let is_used = |index: &usize| !unused.contains(&(*index as u64));
     let block_bytes = volume.disk.block_size().bytes();
     let count = usize::try_from(extent.count).unwrap_or(usize::MAX);
     let Some(addr) = extent.addr else { return Ok(IoBuf::zeroed(count * block_bytes)) };
@@ -68,15 +104,15 @@ pub(super) async fn read_extent(volume: &Volume, ino: InodeNo, extent: &Extent) 
     // Images in memory are taken before the disk is read: what is newer than the disk stays in memory until it is
     // written, so it cannot slip away between the two.
     let (known, mut cached) = (volume.blocks(ino), Vec::<(usize, BlockImage)>::new());
-    for index in 0..count {
+    for index in (0..count).filter(is_used) {
         if let Some(image) = known.get(BlockAddr(addr.0 + index as u64)) {
             cached.push((index, image));
         }
     }
-    let mut buf = if cached.len() == count {
+    let mut buf = if cached.len() + unused.clone().count() == count {
         IoBuf::zeroed(count * block_bytes)
     } else {
-        let is_needed = |index| cached.binary_search_by_key(&index, |(index, _)| *index).is_err();
+        let is_needed = |index| is_used(&index) && cached.binary_search_by_key(&index, |(index, _)| *index).is_err();
         volume.disk.read_for(Some(ino), addr, count, is_needed).await?
     };
     for (index, image) in cached {
