@@ -396,7 +396,7 @@ impl Blocks for Since<'_> {
             return Ok(image);
         }
         let begun = self.cache.ages.now();
-        let image = disk.read_meta_for(self.inode, addr, kind).await?;
+        let image = Box::pin(disk.read_meta_for(self.inode, addr, kind)).await?;
         Ok(self.keep(addr, image, begun))
     }
 
@@ -408,7 +408,7 @@ impl Blocks for Since<'_> {
         }
         disk.check_pointer(addr)?;
         let begun = self.cache.ages.now();
-        let block = disk.read_for(self.inode, addr, 1, |_| true).await?;
+        let block = Box::pin(disk.read_for(self.inode, addr, 1, |_| true)).await?;
         Ok(self.keep(addr, Arc::from(&block[..]), begun))
     }
 }

@@ -10,6 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
+use crate::types::fast::boxed;
 use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::service::{LocalLocks, LockService};
@@ -68,7 +69,7 @@ impl Fs {
         options: MountOptions,
         env: Arc<dyn Env>,
     ) -> OpFuture<'static, Arc<Self>> {
-        Box::pin(async move { Self::mount_with(device, options, env, Arc::new(LocalLocks)).await })
+        boxed(move || async move { Self::mount_with(device, options, env, Arc::new(LocalLocks)).await })
     }
 
     /// The same, with locks from `locks`.
@@ -81,7 +82,7 @@ impl Fs {
         env: Arc<dyn Env>,
         locks: Arc<dyn LockService>,
     ) -> OpFuture<'static, Arc<Self>> {
-        Box::pin(async move {
+        boxed(move || async move {
             Ok(Arc::new(Self {
                 volume: mount::mount(device, options, env, locks).await?,
                 stopped: watch::Sender::new(false),
@@ -174,7 +175,7 @@ impl Fs {
     /// Gives back the locks that other nodes want, until the volume is unmounted. The host spawns it once, if the volume is
     /// shared.
     pub fn share(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(async move {
+        boxed(move || async move {
             let share = async {
                 let serve = pin!(demote::serve(&self.volume, self.left.notified()));
                 let resume = pin!(asked::resume(&self.volume));
@@ -194,7 +195,7 @@ impl Fs {
     /// # Errors
     /// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then, for the next mount to replay.
     pub fn unmount(&self) -> OpFuture<'_, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             if self.seal_if_frozen_elsewhere().await {
                 // The freeze has written everything and closed the journal. Orphans are left to the other nodes.
                 self.checked(Ok(())).await?;
@@ -286,7 +287,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::lookup::lookup`].
     pub fn lookup<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, Attr> {
-        Box::pin(async move {
+        boxed(move || async move {
             let found = ops::lookup::lookup(&self.volume, parent, name).await;
             let counted = found.as_ref().ok().map(|attr| attr.ino);
             let found = self.checked(found).await;
@@ -313,13 +314,13 @@ impl Fs {
     /// # Errors
     /// As [`ops::attrs::getattr`].
     pub fn getattr(&self, ino: InodeNo) -> OpFuture<'_, Attr> {
-        Box::pin(async move { self.checked(ops::attrs::getattr(&self.volume, ino).await).await })
+        boxed(move || async move { self.checked(ops::attrs::getattr(&self.volume, ino).await).await })
     }
 
     /// # Errors
     /// As [`ops::attrs::setattr`].
     pub fn setattr<'a>(&'a self, ino: InodeNo, change: &'a SetAttr, caller: Caller) -> OpFuture<'a, Attr> {
-        Box::pin(async move {
+        boxed(move || async move {
             let result = self.with_room(|| ops::attrs::setattr(&self.volume, ino, change, caller)).await;
             self.checked(result).await
         })
@@ -328,7 +329,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::lookup::readlink`].
     pub fn readlink(&self, ino: InodeNo) -> OpFuture<'_, Vec<u8>> {
-        Box::pin(async move { self.checked(ops::lookup::readlink(&self.volume, ino).await).await })
+        boxed(move || async move { self.checked(ops::lookup::readlink(&self.volume, ino).await).await })
     }
 
     async fn create(
@@ -355,7 +356,7 @@ impl Fs {
         rdev: (u32, u32),
         caller: Caller,
     ) -> OpFuture<'a, Attr> {
-        Box::pin(async move {
+        boxed(move || async move {
             let kind = match FileKind::from_mode(mode) {
                 Some(FileKind::Directory | FileKind::Symlink) | None => {
                     return Err(FsError::Invalid("mknod cannot create this file type"));
@@ -369,7 +370,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::create::create`].
     pub fn mkdir<'a>(&'a self, parent: InodeNo, name: &'a [u8], mode: u32, caller: Caller) -> OpFuture<'a, Attr> {
-        Box::pin(async move { self.create(parent, name, mode & 0o7777, caller, New::Directory).await })
+        boxed(move || async move { self.create(parent, name, mode & 0o7777, caller, New::Directory).await })
     }
 
     /// # Errors
@@ -381,7 +382,7 @@ impl Fs {
         target: &'a [u8],
         caller: Caller,
     ) -> OpFuture<'a, Attr> {
-        Box::pin(async move { self.create(parent, name, 0o777, caller, New::Symlink(target)).await })
+        boxed(move || async move { self.create(parent, name, 0o777, caller, New::Symlink(target)).await })
     }
 
     /// A regular file without a name (`O_TMPFILE`).
@@ -389,7 +390,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::create::tmpfile`].
     pub fn tmpfile(&self, parent: InodeNo, mode: u32, caller: Caller) -> OpFuture<'_, Attr> {
-        Box::pin(async move {
+        boxed(move || async move {
             let result = self.with_room(|| ops::create::tmpfile(&self.volume, parent, mode & 0o7777, caller)).await;
             self.checked(result).await
         })
@@ -398,7 +399,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::create::link`].
     pub fn link<'a>(&'a self, ino: InodeNo, parent: InodeNo, name: &'a [u8], caller: Caller) -> OpFuture<'a, Attr> {
-        Box::pin(async move {
+        boxed(move || async move {
             let result = self.with_room(|| ops::create::link(&self.volume, ino, parent, name, caller)).await;
             self.checked(result).await
         })
@@ -407,13 +408,13 @@ impl Fs {
     /// # Errors
     /// As [`ops::unlink::unlink`].
     pub fn unlink<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        Box::pin(async move { self.changing(|| ops::unlink::unlink(&self.volume, parent, name)).await })
+        boxed(move || async move { self.changing(|| ops::unlink::unlink(&self.volume, parent, name)).await })
     }
 
     /// # Errors
     /// As [`ops::unlink::rmdir`].
     pub fn rmdir<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        Box::pin(async move { self.changing(|| ops::unlink::rmdir(&self.volume, parent, name)).await })
+        boxed(move || async move { self.changing(|| ops::unlink::rmdir(&self.volume, parent, name)).await })
     }
 
     /// # Errors
@@ -427,7 +428,7 @@ impl Fs {
         mode: RenameMode,
         caller: Caller,
     ) -> OpFuture<'a, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             let (from, to) = (Place { dir: parent, name }, Place { dir: new_parent, name: new_name });
             let result = self.with_room(|| ops::rename::rename(&self.volume, from, to, mode, caller)).await;
             self.checked(result).await
@@ -445,7 +446,7 @@ impl Fs {
         mode: RenameMode,
         caller: Caller,
     ) -> OpFuture<'a, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             let rename = || ops::rename::rename_with_whiteout(&self.volume, from, to, mode, caller);
             self.checked(self.with_room(rename).await).await
         })
@@ -456,7 +457,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::attrs::open`].
     pub fn open(&self, ino: InodeNo, flags: OpenFlags, caller: Caller) -> OpFuture<'_, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             let open = || ops::attrs::open(&self.volume, ino, flags, caller);
             if flags.truncate { self.changing(open).await } else { self.checked(open().await).await }
         })
@@ -465,7 +466,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::read`].
     pub fn read(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32) -> OpFuture<'_, ReadData> {
-        Box::pin(async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await })
+        boxed(move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await })
     }
 
     /// The same for a page cache, which keeps what it gets until it is recalled. `changes`: there it may be changed, and comes back later.
@@ -473,7 +474,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::read`].
     pub fn read_pages(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32, changes: bool) -> OpFuture<'_, ReadData> {
-        Box::pin(async move {
+        boxed(move || async move {
             self.checked(ops::data::read_pages(&self.volume, ino, offset_bytes, len_bytes, changes).await).await
         })
     }
@@ -490,7 +491,7 @@ impl Fs {
         flags: WriteFlags,
         caller: Caller,
     ) -> OpFuture<'_, u32> {
-        Box::pin(async move {
+        boxed(move || async move {
             if flags.from_cache {
                 return Ok(self.write_back(ino, offset_bytes, data, flags).await?.len);
             }
@@ -510,7 +511,7 @@ impl Fs {
         data: Vec<u8>,
         flags: WriteFlags,
     ) -> OpFuture<'_, Written> {
-        Box::pin(async move {
+        boxed(move || async move {
             let flags = WriteFlags { from_cache: true, ..flags };
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
             // Nobody learns anything from the answer, and without a lease the kernel has to get rid of what it has.
@@ -524,13 +525,13 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::seek`].
     pub fn seek(&self, ino: InodeNo, offset_bytes: u64, target: SeekTarget) -> OpFuture<'_, u64> {
-        Box::pin(async move { self.checked(ops::data::seek(&self.volume, ino, offset_bytes, target).await).await })
+        boxed(move || async move { self.checked(ops::data::seek(&self.volume, ino, offset_bytes, target).await).await })
     }
 
     /// # Errors
     /// As [`ops::data::place`].
     pub fn place(&self, ino: InodeNo, offset_bytes: u64) -> OpFuture<'_, Option<u64>> {
-        Box::pin(async move { self.checked(ops::data::place(&self.volume, ino, offset_bytes).await).await })
+        boxed(move || async move { self.checked(ops::data::place(&self.volume, ino, offset_bytes).await).await })
     }
 
     /// Files and directories. Returns when everything done to the inode before the call, on whatever node, survives a power cut.
@@ -538,7 +539,7 @@ impl Fs {
     /// # Errors
     /// Device errors, `Interrupted`, `Withdrawn`.
     pub fn fsync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode(ino).await).await
         })
@@ -549,7 +550,7 @@ impl Fs {
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub fn sync(&self) -> OpFuture<'_, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             // A failure to update the free space must not prevent the commit.
             self.goes_on(self.publish_free_space().await);
             self.checked(self.volume.journal.sync().await).await
@@ -567,7 +568,7 @@ impl Fs {
         after: u64,
         emit: &'a mut (dyn FnMut(&DirEntry) -> bool + Send),
     ) -> OpFuture<'a, ()> {
-        Box::pin(async move { self.checked(ops::list::readdir(&self.volume, ino, after, emit).await).await })
+        boxed(move || async move { self.checked(ops::list::readdir(&self.volume, ino, after, emit).await).await })
     }
 
     /// The same with attributes. Each entry that `emit` accepts counts one reference, except `.` and `..`.
@@ -581,7 +582,7 @@ impl Fs {
         after: u64,
         emit: &'a mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
     ) -> OpFuture<'a, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             let mut has_some = false;
             let mut emit = |entry: &DirEntry, attr: &Attr| {
                 let is_taken = emit(entry, attr);
@@ -602,7 +603,7 @@ impl Fs {
     /// # Errors
     /// `Withdrawn`.
     pub fn statfs(&self) -> OpFuture<'_, Statfs> {
-        Box::pin(async move {
+        boxed(move || async move {
             self.volume.disk.health.check()?;
             self.goes_on(self.free_queued_orphans().await);
             self.checked(mount::counts::glance(&self.volume).await).await?;

@@ -30,10 +30,16 @@ impl Interrupt for After {
     }
 }
 
-struct Running {
-    interrupt: Box<dyn Interrupt>,
+impl Interrupt for Box<dyn Interrupt> {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        (**self).came()
+    }
+}
+
+struct Running<I: ?Sized = dyn Interrupt> {
     /// Something has been changed.
     is_bound: AtomicBool,
+    interrupt: I,
 }
 
 thread_local! {
@@ -52,13 +58,20 @@ impl Drop for Before {
 
 /// Runs `operation`, which `interrupt` can end.
 pub async fn interruptible<T>(interrupt: Box<dyn Interrupt>, operation: impl Future<Output = T>) -> T {
-    let running = Arc::new(Running { interrupt, is_bound: AtomicBool::new(false) });
-    let mut operation = pin!(operation);
-    std::future::poll_fn(|context| {
+    interruptible_by(interrupt, pin!(operation)).await
+}
+
+/// As [`interruptible`], for an operation that is pinned already.
+#[doc(hidden)]
+pub fn interruptible_by<F: Future + Unpin>(
+    interrupt: impl Interrupt + 'static,
+    mut operation: F,
+) -> impl Future<Output = F::Output> {
+    let running: Arc<Running> = Arc::new(Running { interrupt, is_bound: AtomicBool::new(false) });
+    std::future::poll_fn(move |context| {
         let _before = Before(NOW.replace(Some(Arc::clone(&running))));
-        operation.as_mut().poll(context)
+        Pin::new(&mut operation).poll(context)
     })
-    .await
 }
 
 /// Runs `operation`, which waits for each lock no longer than `patience`. `None`: it was given up for that.

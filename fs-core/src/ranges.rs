@@ -4,12 +4,13 @@
 //! of an overwrite, and two writes of one block from being in flight together. Conflicting requests are granted in order
 //! of arrival. A holder waits only for the device and the journal.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::types::fast::HashMap;
 use crate::types::InodeNo;
 
 /// What a holder does with its range.

@@ -133,7 +133,9 @@ impl<'v> Stage<'v> {
     /// What is changed from here on is covered by the lock of `owner`.
     pub fn set_owner(&mut self, owner: InodeNo) {
         self.owner = owner;
-        self.inodes.push(owner);
+        if self.inodes.first() != Some(&owner) {
+ self.inodes.push(owner);
+}
     }
 
     /// The volume.
@@ -164,7 +166,7 @@ impl<'v> Stage<'v> {
 
     /// Adds a change of the bitmaps. Each run is one use of its group.
     fn add_bits(&mut self, run: BitRun) {
-        if self.bits.add(run, self.volume.rgrps.blocks_of(&[run])) {
+        if self.bits.add(run, self.volume.rgrps.blocks_of_run(&run)) {
             self.volume.rgrps.leave(&run);
         }
     }
@@ -405,7 +407,7 @@ impl<'v> Stage<'v> {
     pub async fn commit(mut self) -> Result<u64, FsError> {
         let postings = self.postings();
         let charge =
-            if postings.is_empty() { None } else { Some(Charge::promise(self.volume, postings, self.limited).await?) };
+            if postings.is_empty() { None } else { Some(Box::pin(Charge::promise(self.volume, postings, self.limited)).await?) };
         crate::interrupt::bind();
         let change = Change {
             blocks: std::mem::take(&mut self.blocks),

@@ -426,15 +426,17 @@ impl Rgrps {
     /// The header blocks that `runs` change.
     #[must_use]
     pub fn blocks_of(&self, runs: &[BitRun]) -> BTreeSet<BlockAddr> {
-        let mut blocks = BTreeSet::new();
-        for run in runs {
-            let Some(group) = self.groups.get(run.group) else { continue };
-            let first = group.place.bit_position(run.index, self.block_size()).header_block;
-            let last = group.place.bit_position(run.index + run.len.max(1) - 1, self.block_size()).header_block;
-            blocks.insert(group.place.addr);
-            blocks.extend((first..=last).map(|block| BlockAddr(group.place.addr.0 + u64::from(block))));
-        }
-        blocks
+        runs.iter().flat_map(|run| self.blocks_of_run(run)).collect()
+    }
+
+    /// The same for one run, without an allocation.
+    pub(crate) fn blocks_of_run(&self, run: &BitRun) -> impl Iterator<Item = BlockAddr> + use<> {
+        let place = self.place(run.group);
+        let bitmaps = place.map_or(0..0, |place| {
+            let block = |index| u64::from(place.bit_position(index, self.block_size()).header_block);
+            place.addr.0 + block(run.index).max(1)..place.addr.0 + block(run.index + run.len.max(1) - 1) + 1
+        });
+        place.map(|place| place.addr).into_iter().chain(bitmaps.map(BlockAddr))
     }
 
     /// Writes `runs` into the bitmaps and headers in the cache. Each run gives up its use of the group, except those

@@ -1,6 +1,7 @@
 //! Operations for a host that caches names and pages under this node's glocks.
 
 use super::{Fs, OpFuture};
+use crate::types::fast::boxed;
 use crate::atime::AtimePolicy;
 use crate::ops;
 use crate::types::{Caller, InodeNo, WriteFlags};
@@ -11,7 +12,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::lookup::resolve`].
     pub fn resolve<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<InodeNo>>> {
-        Box::pin(async move { self.checked(ops::lookup::resolve(&self.volume, dir, names).await).await })
+        boxed(move || async move { self.checked(ops::lookup::resolve(&self.volume, dir, names).await).await })
     }
 
     /// As [`Fs::resolve`], with the type and the formal number of each inode.
@@ -38,7 +39,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::access`].
     pub fn access(&self, ino: InodeNo) -> OpFuture<'_, bool> {
-        Box::pin(async move { self.checked(ops::data::access(&self.volume, ino).await).await })
+        boxed(move || async move { self.checked(ops::data::access(&self.volume, ino).await).await })
     }
 
     /// As [`Fs::write`], for data that the page cache has already and keeps until it is recalled.
@@ -53,7 +54,7 @@ impl Fs {
         flags: WriteFlags,
         caller: Caller,
     ) -> OpFuture<'_, u32> {
-        Box::pin(async move {
+        boxed(move || async move {
             let write = || ops::data::write_as(&self.volume, ino, (offset_bytes, &data), (flags, true), caller);
             Ok(self.changing(write).await?.len)
         })

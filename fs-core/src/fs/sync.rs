@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::{Fs, OpFuture};
+use crate::types::fast::boxed;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::mount;
@@ -20,7 +21,7 @@ impl Fs {
     /// # Errors
     /// Device errors, `Interrupted`, `Withdrawn`.
     pub fn fdatasync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode_data(ino).await).await
         })

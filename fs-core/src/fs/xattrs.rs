@@ -1,6 +1,7 @@
 //! Operations on extended attributes.
 
 use super::{Fs, OpFuture};
+use crate::types::fast::boxed;
 use crate::ops;
 use crate::types::{Caller, InodeNo, SetXattr};
 
@@ -10,7 +11,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::xattrs::getxattr`].
     pub fn getxattr<'a>(&'a self, ino: InodeNo, name: &'a [u8]) -> OpFuture<'a, Vec<u8>> {
-        Box::pin(async move { self.checked(ops::xattrs::getxattr(&self.volume, ino, name).await).await })
+        boxed(move || async move { self.checked(ops::xattrs::getxattr(&self.volume, ino, name).await).await })
     }
 
     /// All names that the caller may see, each ended by a zero.
@@ -18,7 +19,7 @@ impl Fs {
     /// # Errors
     /// As [`ops::xattrs::listxattr`].
     pub fn listxattr(&self, ino: InodeNo, caller: Caller) -> OpFuture<'_, Vec<u8>> {
-        Box::pin(async move { self.checked(ops::xattrs::listxattr(&self.volume, ino, caller).await).await })
+        boxed(move || async move { self.checked(ops::xattrs::listxattr(&self.volume, ino, caller).await).await })
     }
 
     /// Sets an attribute, atomically also where it replaces another value.
@@ -33,7 +34,7 @@ impl Fs {
         how: &'a SetXattr,
         caller: Caller,
     ) -> OpFuture<'a, ()> {
-        Box::pin(async move {
+        boxed(move || async move {
             let result = self.with_room(|| ops::xattrs::setxattr(&self.volume, ino, name, value, how, caller)).await;
             self.checked(result).await
         })
@@ -44,6 +45,6 @@ impl Fs {
     /// # Errors
     /// As [`ops::xattrs::removexattr`].
     pub fn removexattr<'a>(&'a self, ino: InodeNo, name: &'a [u8]) -> OpFuture<'a, ()> {
-        Box::pin(async move { self.changing(|| ops::xattrs::removexattr(&self.volume, ino, name)).await })
+        boxed(move || async move { self.changing(|| ops::xattrs::removexattr(&self.volume, ino, name)).await })
     }
 }

@@ -33,13 +33,14 @@ pub(crate) mod payload;
 mod queue;
 pub mod service;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::types::fast::HashMap;
 use crate::age::{Age, Ages};
 use crate::bounded::BoundedMap;
 use crate::error::FsError;

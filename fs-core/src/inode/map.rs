@@ -3,6 +3,8 @@
 //! The digits of a logical block number in base "pointers per indirect block" are the indices on the way down; the
 //! top digit indexes the dinode's own array.
 
+use std::sync::Arc;
+
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
@@ -58,6 +60,11 @@ impl Array {
 
     pub(crate) fn len(&self) -> usize {
         indirect::count(&self.image, self.first)
+    }
+
+    /// The index of the last pointer that is not null.
+    pub(super) fn last(&self) -> Option<usize> {
+        self.image.get(self.first..)?.as_chunks::<8>().0.iter().rposition(|pointer| *pointer != [0; 8])
     }
 
     pub(crate) fn get(&self, index: usize) -> Option<BlockAddr> {
@@ -205,7 +212,8 @@ pub async fn unstuff(stage: &mut Stage<'_>, dinode: &mut Dinode) -> Result<(), F
         let (addr, _) = stage.allocate_data(dinode.ino, dinode.goal, 1).await?;
         let old = stage.meta(dinode.ino.addr(), BlockKind::DINODE).await?;
         let content = old.get(dinode::HEADER_BYTES..dinode::HEADER_BYTES + size).unwrap_or_default();
-        let image: BlockImage = content.iter().copied().chain(std::iter::repeat(0)).take(block_size.bytes()).collect();
+        let mut image: BlockImage = std::iter::repeat_n(0, block_size.bytes()).collect();
+        Arc::make_mut(&mut image)[..content.len()].copy_from_slice(content);
         if dinode.is_journaled() {
             stage.create_jdata(addr, image);
         } else {

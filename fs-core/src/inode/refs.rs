@@ -3,11 +3,12 @@
 //! Whoever takes the last name away frees the inode. Where other nodes use it they are told, and say when they have let go of it. What a node
 //! that has gone has left is searched for by the others: see `mount::survey`.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::types::fast::HashMap;
 use crate::types::InodeNo;
 
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
@@ -158,18 +159,16 @@ impl Refs {
             if ino == root {
                 return Some(b"/".to_vec());
             }
-            let (inner, mut names) = (inner.lock(), Vec::<&[u8]>::new());
+            let (inner, mut names, mut first) = (inner.lock(), [&[][..]; PATH_DEPTH_MAX + 1], PATH_DEPTH_MAX);
             while ino != root
-                && names.len() < PATH_DEPTH_MAX
+                && first > 0
                 && let Some((parent, name)) = inner.held.get(&ino).and_then(|held| held.entry.as_ref())
             {
-                names.push(name);
-                ino = *parent;
+                (names[first], ino) = (name, *parent);
+                first -= 1;
             }
-            names.first()?;
-            names.push(if ino == root { b"" } else { b"..." });
-            names.reverse();
-            Some(names.join(&b'/'))
+            names[first] = if ino == root { b"" } else { b"..." };
+            (first < PATH_DEPTH_MAX).then(|| names[first..].join(&b'/'))
         }
     }
 

@@ -55,8 +55,7 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
     let mut start = 0_u64;
     for levels_below in (0..dinode.height).rev() {
         let span = map::span(block_size, levels_below);
-        let last = (0..array.len()).rev().find(|index| array.get(*index).is_some());
-        let Some(index) = last else {
+        let Some(index) = array.last() else {
             // An empty array: of use to nobody if all of it is beyond `from`, and the root always is.
             let is_root = path.is_empty();
             path.push(Step { array, index: 0, start });
@@ -144,13 +143,10 @@ pub(super) async fn remove_array(
 }
 
 async fn clear_from(stage: &mut Stage<'_>, array: &Array, index: usize) -> Result<(), FsError> {
-    let (first, len) = (array.first, array.len());
-    if (index..len).all(|at| array.get(at).is_none()) {
-        return Ok(());
-    }
+    let Some(last) = array.last().filter(|last| *last >= index) else { return Ok(()) };
     let block = stage.edit(array.addr, array.kind()).await?;
-    for at in index..len {
-        indirect::set_pointer(block, first, at, None);
+    for at in index..=last {
+        indirect::set_pointer(block, array.first, at, None);
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ impl Journal {
     /// the node.
     pub async fn commit(&self, mut change: Change) -> Result<u64, FsError> {
         if self.is_loaded() {
-            self.relieve().await?;
+            Box::pin(self.relieve()).await?;
         }
         if let Some(number) = self.try_apply(&mut change, false)? {
             return Ok(number);
@@ -31,7 +31,7 @@ impl Journal {
         // As it is, after emptying the running transaction, and after emptying the log, which nobody fills meanwhile.
         for attempt in 0..3 {
             if attempt > 0 {
-                self.make_room(attempt > 1).await?;
+                Box::pin(self.make_room(attempt > 1)).await?;
             }
             if let Some(number) = self.try_apply(&mut change, true)? {
                 return Ok(number);
@@ -64,9 +64,18 @@ impl Journal {
 
     /// The running transaction and `change` together fit into the log, and into a sensible flush.
     fn has_room(&self, state: &State, change: &Change) -> bool {
-        let needed = self.blocks_needed(state, change);
-        let size = self.map.blocks() as usize;
-        needed + SLACK_BLOCKS <= self.free_blocks(state) && (state.running.is_empty() || needed <= size / 5 * 2)
+        let (size, free) = (self.map.blocks() as usize, self.free_blocks(state));
+        let fits = |needed| needed + SLACK_BLOCKS <= free && (state.running.is_empty() || needed <= size / 5 * 2);
+        fits(self.blocks_needed_at_most(state, change)) || fits(self.blocks_needed(state, change))
+    }
+
+    /// An upper bound of [`Journal::blocks_needed`] that looks nothing up.
+    fn blocks_needed_at_most(&self, State { running, .. }: &State, change: &Change) -> usize {
+        let bitmaps: usize = change.bits.iter().map(|run| self.rgrps.blocks_of_run(run).count()).sum();
+        let new = change.blocks.len() + bitmaps + change.quota.len() + change.trimmed.len() + 1;
+        let metadata = running.blocks.len() - running.jdata_count + new;
+        let (jdata, revokes) = (running.jdata_count + change.blocks.len(), running.revokes.len() + change.revokes.len());
+        encode::blocks_needed(self.block_size(), metadata, jdata, revokes)
     }
 
     /// The running transaction fits into the log behind a record of `blocks`.
@@ -107,7 +116,7 @@ impl Journal {
             }
         };
         // Before they are changed: after that the group may be unloaded.
-        self.rgrps.blocks_of(&change.bits).into_iter().for_each(&mut add);
+        change.bits.iter().flat_map(|run| self.rgrps.blocks_of_run(run)).for_each(&mut add);
         self.rgrps.apply(&change.bits)?;
         let trimmed: Vec<BlockAddr> =
             change.trimmed.iter().filter_map(|number| self.rgrps.mark_trimmed(*number)).collect();

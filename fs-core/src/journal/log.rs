@@ -16,7 +16,7 @@
 //! Nobody has to call anything in the background for correctness: whoever needs room or durability makes it. Who needs
 //! room queues up, and who comes later does not overtake: so the first in the queue gets the whole log if need be.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -31,6 +31,7 @@ use super::owner::Owner;
 use super::pending::{Entry, Pending};
 use super::replayable::Replayable;
 use super::writeback::DataTurns;
+use crate::types::fast::HashMap;
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::blocks::BlockImage;
 use crate::cache::Cache;
@@ -182,7 +183,7 @@ impl Journal {
             sealed: None,
             due: BTreeMap::new(),
             flushed: VecDeque::new(),
-            dirty: HashMap::new(),
+            dirty: HashMap::default(),
             dirty_count: 0,
             local: start.local,
             local_sealed: start.local,

@@ -1,8 +1,6 @@
 //! What an uncommitted transaction has changed under each glock. fsync, fdatasync and demotion use it to decide
 //! whether they need a commit.
 
-use std::collections::BTreeMap;
-
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::change::Change;
@@ -11,6 +9,7 @@ use crate::cache::Cache;
 use crate::format::dinode::RawDinode;
 use crate::format::log::StatfsDelta;
 use crate::types::InodeNo;
+use crate::types::fast::HashMap;
 
 /// The extent of the changes under one glock, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +37,7 @@ impl Entry {
 
 /// The changes of one transaction.
 #[derive(Debug, Default)]
-pub(super) struct Pending(BTreeMap<Owner, Entry>);
+pub(super) struct Pending(HashMap<Owner, Entry>);
 
 pub(super) const fn owner_of(ino: InodeNo) -> Owner {
     Owner::new(OwnerKind::INODE, ino.addr())
@@ -55,7 +54,8 @@ impl Pending {
 
     /// Records `change` before it is applied to `cache`. `groups` are the resource groups that it changes.
     pub(super) fn record(&mut self, change: &Change, groups: impl Iterator<Item = Owner>, cache: &Cache) {
-        if let Some((owner, new)) = header_only(change, cache) {
+        let known = change.inodes.first().and_then(|ino| self.get(owner_of(*ino)));
+        if known.is_none_or(|entry| entry.scope < Scope::Other) && let Some((owner, new)) = header_only(change, cache) {
             let scope = new.scope;
             let entry = self.0.entry(owner).or_insert(new);
             entry.scope = entry.scope.max(scope);

@@ -3,6 +3,8 @@
 pub mod addr;
 pub mod attr;
 pub mod block;
+#[doc(hidden)]
+pub mod fast;
 pub mod lock;
 pub(crate) mod options;
 pub mod quota;

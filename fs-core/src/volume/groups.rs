@@ -25,13 +25,12 @@ const RGRP_BLOCKS_MIN: u64 = 5;
 /// `Withdrawn` where the volume has become larger than this machine's device; `Corrupt`; errors of reading.
 pub(crate) async fn look(volume: &Volume) -> Result<(), FsError> {
     let lock = Name::inode(volume.rindex);
-    let is_known =
-        || volume.glocks.has(lock, Mode::Shared) && *volume.groups_known.lock() == Some(volume.glocks.since(lock));
-    if !volume.glocks.is_shared() || is_known() {
+    let known = *volume.groups_known.lock();
+    if !volume.glocks.is_shared() || known.is_some_and(|since| volume.glocks.has_kept(lock, since)) {
         return Ok(());
     }
     let _guard = volume.glocks.lock(lock, Mode::Shared).await?;
-    look_locked(volume).await.map(drop)
+    Box::pin(look_locked(volume)).await.map(drop)
 }
 
 /// The same, with the lock of the index in hand. Returns the index.

@@ -1,7 +1,9 @@
 //! One record for each inode of which the kernel may have cached something. A state machine without I/O.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
+
+use fs_core::types::fast::HashMap;
 
 use super::attributes::Held;
 use super::locations::Locations;
@@ -63,7 +65,7 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn new() -> Self {
         // The kernel holds a reference to the root from the start.
-        Self { inodes: [(NodeId::ROOT, Inode { lookups: 1, ..Inode::default() })].into(), ..Self::default() }
+        Self { inodes: [(NodeId::ROOT, Inode { lookups: 1, ..Inode::default() })].into_iter().collect(), ..Self::default() }
     }
 
     pub(super) fn track(&mut self, node: NodeId) -> &mut Inode {

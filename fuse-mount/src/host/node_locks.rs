@@ -1,7 +1,7 @@
 //! Locks and glimpses through which daemons talk to each other. Any master can carry them, whatever its release.
 
-use std::collections::HashMap;
 
+use fs_core::types::fast::HashMap;
 use dlm::{Class, GlimpseId, Input, LockId, Manner, Mode, Output, ResourceName};
 use node::runtime::member::Member;
 use parking_lot::Mutex;
@@ -78,7 +78,7 @@ impl Drop for Held<'_> {
 
 impl NodeLocks {
     pub(super) fn new(member: Member) -> Self {
-        Self { member, locks: Mutex::new(Some(HashMap::new())), glimpses: Mutex::default() }
+        Self { member, locks: Mutex::new(Some(HashMap::default())), glimpses: Mutex::default() }
     }
 
     /// This incarnation.

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,18 +88,17 @@ impl Driver {
 
     /// Starts `operation`, which sends its answer itself.
     pub(super) fn drive(&self, operation: impl Future<Output = ()> + Send + 'static) {
-        let turn = Turn::take(&self.underway);
-        self.start(Box::pin(async move {
-            let _turn = turn;
-            operation.await;
-        }));
+        self.start(operation.boxed());
     }
 
-    /// One type for all operations: a task of each would be most of what the compiler has to do for this crate.
-    fn start(&self, mut operation: Pin<Box<dyn Future<Output = ()> + Send>>) {
+    /// The same without a box. The compiler generates a whole task for each type of `operation`.
+    pub(super) fn start(&self, operation: impl Future<Output = ()> + Send + 'static) {
+        let turn = Turn::take(&self.underway);
+        let operation = operation.map(move |()| drop(turn));
         let first = match &self.executor {
             Executor::Runtime(runtime) => runtime,
             Executor::Simulation(clock) => {
+                let mut operation = operation.boxed();
                 return (&mut operation).now_or_never().unwrap_or_else(|| clock.spawn_boxed(operation));
             }
         };

@@ -1,11 +1,12 @@
 //! Requests under way: how long each has waited, and whether its process has given up.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
 
 use super::NodeId;
@@ -16,8 +17,8 @@ use super::patience::is_dying;
 #[derive(Debug, Default)]
 pub struct UnderWay {
     requests: Mutex<HashMap<u64, State>>,
-    counts: Mutex<BTreeMap<&'static str, u64>>,
-    latencies: Mutex<BTreeMap<&'static str, Latency>>,
+    counts: Mutex<HashMap<&'static str, u64>>,
+    latencies: Mutex<HashMap<&'static str, Latency>>,
 }
 
 /// A request, as people know it.
@@ -52,7 +53,7 @@ impl UnderWay {
 
     /// How many requests have arrived, by opcode name.
     pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
-        self.counts.lock().clone()
+        self.counts.lock().clone().into_iter().collect()
     }
 
     /// What has waited for longer than `least`, longest first.
@@ -75,7 +76,7 @@ impl UnderWay {
 
     /// The latencies of the answered requests, by opcode name.
     pub(crate) fn latencies(&self) -> BTreeMap<&'static str, Latency> {
-        self.latencies.lock().clone()
+        self.latencies.lock().clone().into_iter().collect()
     }
 
     /// The process that waits for the request has been interrupted. False if no such request is known.

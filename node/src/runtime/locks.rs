@@ -1,11 +1,12 @@
 //! The locks of the filesystem, from the lock manager of all nodes.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use fs_core::types::fast::HashMap;
 use cluster::epoch::Epoch;
 use cluster::id::Tick;
 use dlm::wire::Payload;

@@ -14,10 +14,11 @@ mod ranges;
 mod requests;
 mod transfer;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fs_core::types::fast::HashMap;
 use dlm::{Class, LockId, Manner, Mode, Output, RangeAnswer, Refusal, ResourceName};
 use node::runtime::Gate;
 use node::runtime::member::Member;

@@ -28,7 +28,8 @@ pub(super) struct Reply {
     requests: Arc<UnderWay>,
     unique: u64,
     answered: bool,
-    tracked: Option<Tracked>,
+    /// Boxed, because a reply is moved about ten times.
+    tracked: Option<Box<Tracked>>,
 }
 
 impl Reply {
@@ -39,7 +40,7 @@ impl Reply {
 
     /// The same for a request that is in a ledger.
     pub(super) fn tracking(mut self, tracked: Option<Tracked>) -> Self {
-        self.tracked = tracked;
+        self.tracked = tracked.map(Box::new);
         self
     }
 

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use fs_core::attr::{Caller, Capabilities, SetXattr, Setgid};
-use fs_core::interrupt::interruptible;
+use fs_core::interrupt::interruptible_by;
+use fs_core::types::fast::boxed;
+use futures_util::future::{BoxFuture, Either};
 
 use super::super::drive::Driver;
 use super::super::interruption::{Interruption, UnderWay, Wish};
@@ -235,7 +237,7 @@ impl<S: Service> Shared<S> {
             ..Intent::default()
         };
         let data = running.hold(data);
-        self.drive(header, intent, async move {
+        let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             let written = match running.admit(data).await {
                 Ok(data) => service.write(node, request.offset_bytes, data, flags, process).await,
@@ -245,6 +247,7 @@ impl<S: Service> Shared<S> {
             reply.result(written, Reply::written);
             drop(late);
         });
+        self.drive(header, intent, operation);
     }
 
     fn answer(&self, header: Header, request: Request, reply: Reply) {
@@ -258,7 +261,7 @@ impl<S: Service> Shared<S> {
             Request::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
-        self.drive(&header.clone(), intent, async move {
+        let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             match request {
                 Request::Readdir(_) | Request::Readdirplus(_) => {
@@ -268,18 +271,18 @@ impl<S: Service> Shared<S> {
                 request => answer(&*service, &header, request, interruption, reply).await,
             }
         });
+        self.drive(&header, intent, operation);
     }
 
     /// Starts an operation. If it waits for long, its process can be killed.
-    fn drive(&self, header: &Header, intent: Intent, operation: impl Future<Output = ()> + Send + 'static) {
-        // Each wrapper would otherwise hold the operation twice, and copy it.
-        let operation = requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, Box::pin(operation));
-        if self.service.may_wait() {
+    fn drive(&self, header: &Header, intent: Intent, operation: BoxFuture<'static, ()>) {
+        let operation = if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
-            self.driver.drive(interruptible(Box::new(waiting), operation));
+            Either::Left(interruptible_by(waiting, operation))
         } else {
-            self.driver.drive(operation);
-        }
+            Either::Right(operation)
+        };
+        self.driver.start(requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, operation));
     }
 }
 

@@ -1,9 +1,10 @@
 //! What the kernel does not do for asynchronous direct writes: order the parts of an append, and limit their memory.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fs_core::types::fast::HashMap;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 

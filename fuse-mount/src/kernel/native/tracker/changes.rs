@@ -1,9 +1,9 @@
 //! The changes that have been acknowledged to programs and are not on the disk, with their paths and authors.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use fs_core::types::fast::HashMap;
 use rustix::process::{Pid, test_kill_process};
 
 use super::super::super::NodeId;
@@ -36,7 +36,7 @@ pub(super) struct Changes {
 impl Changes {
     /// Loads what the previous daemon has left. [`Changes::pending`] is then what it has lost.
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
-        let mut of = HashMap::<_, Recorded>::new();
+        let mut of = HashMap::<_, Recorded>::default();
         for subject in Subject::all(&ledger).filter(|subject| !subject.has(LOST_CHANGES | LOST_LOCKS)) {
             let recorded = of.entry(subject.node()).or_default();
             if subject.has(ENTRY) {

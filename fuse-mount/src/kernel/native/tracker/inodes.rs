@@ -4,8 +4,10 @@
 //! another file by now. That file then gets an *alias*, a node ID with a tag above the inode number, so that a request
 //! for the old one can never reach it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
+
+use fs_core::types::fast::HashMap;
 
 use super::super::super::takeover::{Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
@@ -139,7 +141,7 @@ pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
 impl Ledger {
     /// The listed inodes that the kernel has evicted, according to the deferred requests.
     pub(crate) fn forgotten(&self) -> HashSet<NodeId> {
-        let mut counts = HashMap::<u64, u64>::new();
+        let mut counts = HashMap::<u64, u64>::default();
         for slot in self.requests().into_iter().filter(|slot| slot.has(state::DEFERRED)) {
             for [id, count] in self.forgets(slot) {
                 let sum = counts.entry(id).or_default();

@@ -3,10 +3,10 @@
 //!
 //! Revoking descriptors is not enough, because a program can open the rolled-back files again by name.
 
-use std::collections::HashMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use fs_core::types::fast::HashMap;
 use tokio::sync::oneshot;
 
 use super::super::super::loss::Loss;
