@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// A request waits for at most twice this long behind a thread that is still serving an earlier one.
-const WATCH: Duration = Duration::from_micros(500);
+/// A request waits for at most twice this long behind a thread that is still serving an earlier one. On a busy
+/// machine, each wakeup of the watcher preempts the reader or its caller.
+const WATCH: Duration = Duration::from_millis(2);
 
 /// The turn of a group of threads. Its holder has exclusive use of a `T`.
 #[derive(Debug)]
