@@ -204,6 +204,8 @@ pub struct Demands {
     asked: tokio::sync::Notify,
     /// The newest inode whose lock the node had to ask for. An older one is of no use any more.
     newest: Mutex<Option<InodeNo>>,
+    /// The block behind which glocks were last prefetched for new inodes.
+    prefetched_from: Mutex<Option<InodeNo>>,
     made: tokio::sync::Notify,
     pub(super) contention: Contention,
 }
@@ -246,7 +248,22 @@ impl Demands {
     /// This node has made `ino`, and goes on making inodes, perhaps: those that follow will need locks.
     pub fn foresee(&self, ino: InodeNo) {
         *self.newest.lock() = Some(ino);
+        *self.prefetched_from.lock() = Some(ino);
         self.made.notify_one();
+    }
+
+    /// The blocks that one [`Demands::foresee`] covers.
+    pub(crate) const PREFETCH_BLOCKS: u32 = 64;
+
+    /// The new inode `ino` has its glock already. If it is well into the last prefetched blocks, the next ones are
+    /// prefetched, so that no create waits for them.
+    pub(crate) fn continue_prefetch(&self, ino: InodeNo) {
+        let (Some(from), blocks) = (*self.prefetched_from.lock(), u64::from(Self::PREFETCH_BLOCKS)) else { return };
+        if (blocks / 4..=blocks).contains(&ino.get().wrapping_sub(from.get()))
+            && let Some(next) = InodeNo::new(from.get().saturating_add(blocks))
+        {
+            self.foresee(next);
+        }
     }
 
     /// Waits for the next inode behind which locks may be needed.

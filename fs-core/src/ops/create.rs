@@ -96,7 +96,9 @@ async fn find_place(volume: &Volume, parent: InodeNo, goal: BlockAddr, caller: C
         let new_guard = match awaited.take().filter(|guard| guard.name() == lock) {
             Some(guard) => Some(guard),
             None => {
-                if !volume.glocks.has(lock, Mode::Exclusive) {
+                if volume.glocks.has(lock, Mode::Exclusive) {
+                    volume.glocks.demands().continue_prefetch(ino);
+                } else {
                     volume.glocks.demands().foresee(ino);
                 }
                 volume.glocks.lock_at_once(lock, Mode::Exclusive).await?

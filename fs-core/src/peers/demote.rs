@@ -19,7 +19,7 @@ use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
 
 /// Locks that are taken in advance.
-const AHEAD: u32 = 64;
+const AHEAD: u32 = crate::glock::service::Demands::PREFETCH_BLOCKS;
 /// How long the node waits for those of them that a peer holds.
 const AHEAD_WAIT_MAX: Duration = Duration::from_millis(100);
 
