@@ -40,7 +40,9 @@ impl Unused {
 
 /// The capacity for `len_bytes`, if such buffers are reused. It wastes less than a quarter.
 fn size_class(len_bytes: usize) -> Option<usize> {
-    (ALIGN_BYTES..=BUFFER_MAX_BYTES).contains(&len_bytes).then(|| len_bytes.next_multiple_of(1 << (len_bytes.ilog2() - 2)))
+    (ALIGN_BYTES..=BUFFER_MAX_BYTES)
+        .contains(&len_bytes)
+        .then(|| len_bytes.next_multiple_of(1 << (len_bytes.ilog2() - 2)))
 }
 
 /// Aligned bytes.

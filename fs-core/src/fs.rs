@@ -10,7 +10,6 @@ use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
-use crate::types::fast::boxed;
 use crate::env::Env;
 use crate::error::FsError;
 use crate::glock::service::{LocalLocks, LockService};
@@ -21,6 +20,7 @@ use crate::ops::data::Written;
 use crate::ops::rename::Place;
 use crate::ops::shortage::Shortage;
 use crate::peers::{asked, demote};
+use crate::types::fast::boxed;
 pub use crate::types::options::{DataOrder, MountOptions, NewOwner, Replay, Synchronous};
 pub use crate::types::read_data::ReadData;
 use crate::types::{
@@ -466,7 +466,9 @@ impl Fs {
     /// # Errors
     /// As [`ops::data::read`].
     pub fn read(&self, ino: InodeNo, offset_bytes: u64, len_bytes: u32) -> OpFuture<'_, ReadData> {
-        boxed(move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await })
+        boxed(
+            move || async move { self.checked(ops::data::read(&self.volume, ino, offset_bytes, len_bytes).await).await },
+        )
     }
 
     /// The same for a page cache, which keeps what it gets until it is recalled. `changes`: there it may be changed, and comes back later.

@@ -10,8 +10,8 @@ use std::ops::Range;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::types::fast::HashMap;
 use crate::types::InodeNo;
+use crate::types::fast::HashMap;
 
 /// What a holder does with its range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -134,8 +134,8 @@ impl<'v> Stage<'v> {
     pub fn set_owner(&mut self, owner: InodeNo) {
         self.owner = owner;
         if self.inodes.first() != Some(&owner) {
- self.inodes.push(owner);
-}
+            self.inodes.push(owner);
+        }
     }
 
     /// The volume.
@@ -406,8 +406,11 @@ impl<'v> Stage<'v> {
     /// while room is made, `Withdrawn`.
     pub async fn commit(mut self) -> Result<u64, FsError> {
         let postings = self.postings();
-        let charge =
-            if postings.is_empty() { None } else { Some(Box::pin(Charge::promise(self.volume, postings, self.limited)).await?) };
+        let charge = if postings.is_empty() {
+            None
+        } else {
+            Some(Box::pin(Charge::promise(self.volume, postings, self.limited)).await?)
+        };
         crate::interrupt::bind();
         let change = Change {
             blocks: std::mem::take(&mut self.blocks),

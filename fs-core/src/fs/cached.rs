@@ -1,9 +1,9 @@
 //! Operations for a host that caches names and pages under this node's glocks.
 
 use super::{Fs, OpFuture};
-use crate::types::fast::boxed;
 use crate::atime::AtimePolicy;
 use crate::ops;
+use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, WriteFlags};
 
 impl Fs {

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::{Fs, OpFuture};
-use crate::types::fast::boxed;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::mount;
 use crate::types::InodeNo;
+use crate::types::fast::boxed;
 
 /// A node is idle after one such period without a change, so its commit starts at most two periods after the last one.
 const IDLE_PERIOD: Duration = Duration::from_millis(40);

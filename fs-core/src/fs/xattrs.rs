@@ -1,8 +1,8 @@
 //! Operations on extended attributes.
 
 use super::{Fs, OpFuture};
-use crate::types::fast::boxed;
 use crate::ops;
+use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, SetXattr};
 
 impl Fs {

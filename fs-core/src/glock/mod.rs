@@ -40,13 +40,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::types::fast::HashMap;
 use crate::age::{Age, Ages};
 use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::interrupt;
 use crate::stats::Contention;
 use crate::types::InodeNo;
+use crate::types::fast::HashMap;
 use hold::Holds;
 pub use others::Outside;
 use queue::State;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::types::fast::HashMap;
 use crate::types::InodeNo;
+use crate::types::fast::HashMap;
 
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
 const PATH_DEPTH_MAX: usize = 64;

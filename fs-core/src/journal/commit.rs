@@ -74,7 +74,8 @@ impl Journal {
         let bitmaps: usize = change.bits.iter().map(|run| self.rgrps.blocks_of_run(run).count()).sum();
         let new = change.blocks.len() + bitmaps + change.quota.len() + change.trimmed.len() + 1;
         let metadata = running.blocks.len() - running.jdata_count + new;
-        let (jdata, revokes) = (running.jdata_count + change.blocks.len(), running.revokes.len() + change.revokes.len());
+        let (jdata, revokes) =
+            (running.jdata_count + change.blocks.len(), running.revokes.len() + change.revokes.len());
         encode::blocks_needed(self.block_size(), metadata, jdata, revokes)
     }
 

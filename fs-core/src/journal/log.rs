@@ -31,7 +31,6 @@ use super::owner::Owner;
 use super::pending::{Entry, Pending};
 use super::replayable::Replayable;
 use super::writeback::DataTurns;
-use crate::types::fast::HashMap;
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::blocks::BlockImage;
 use crate::cache::Cache;
@@ -40,6 +39,7 @@ use crate::env::Env;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{StatfsDelta, Writer};
+use crate::types::fast::HashMap;
 use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks of the log that stay free for headers.

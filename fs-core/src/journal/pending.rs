@@ -55,7 +55,9 @@ impl Pending {
     /// Records `change` before it is applied to `cache`. `groups` are the resource groups that it changes.
     pub(super) fn record(&mut self, change: &Change, groups: impl Iterator<Item = Owner>, cache: &Cache) {
         let known = change.inodes.first().and_then(|ino| self.get(owner_of(*ino)));
-        if known.is_none_or(|entry| entry.scope < Scope::Other) && let Some((owner, new)) = header_only(change, cache) {
+        if known.is_none_or(|entry| entry.scope < Scope::Other)
+            && let Some((owner, new)) = header_only(change, cache)
+        {
             let scope = new.scope;
             let entry = self.0.entry(owner).or_insert(new);
             entry.scope = entry.scope.max(scope);

@@ -1,9 +1,14 @@
 //! sync, fsync and fdatasync: the data and the commit that each needs.
 
+use std::sync::atomic::Ordering;
+
 use super::log::Journal;
 use super::pending::{Scope, owner_of};
 use crate::error::FsError;
 use crate::types::InodeNo;
+
+/// More data would hold up the other users of the log.
+const ORDERED_BLOCKS_MAX: usize = 64;
 
 impl Journal {
     /// Makes durable everything that was applied before the call, file data included.
@@ -31,8 +36,27 @@ impl Journal {
         self.sync_from(ino, Scope::Size).await
     }
 
+    /// If the sync needs the running transaction and the inode has little dirty data, the commit writes that data beside
+    /// its log blocks. Returns the transaction's number.
+    fn order_data(&self, ino: InodeNo, scope: Scope) -> Option<u64> {
+        let state = &mut *self.state.lock();
+        state.running.pending.get(owner_of(ino)).filter(|entry| entry.scope >= scope)?;
+        let dirty = state.dirty.get(&ino).filter(|dirty| dirty.len() <= ORDERED_BLOCKS_MAX)?;
+        state.running.ordered.extend(dirty.iter().map(|addr| (ino, *addr)));
+        Some(state.running.number)
+    }
+
     /// Commits only for changes of at least `scope`.
     async fn sync_from(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
+        if !mistake!(FsyncBeforeCommit)
+            && let Some(number) = self.order_data(ino, scope)
+        {
+            self.flush(number).await?;
+            // Unless a demotion has emptied the transaction. Going on would also commit the changes made meanwhile.
+            if self.durable.load(Ordering::Acquire) >= number {
+                return self.flush_data().await;
+            }
+        }
         self.write_data(Some(ino)).await?;
         let number = self.state.lock().uncommitted(owner_of(ino), |entry| entry.scope >= scope);
         self.flush(if mistake!(FsyncBeforeCommit) { 0 } else { number }).await?;

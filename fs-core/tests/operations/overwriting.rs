@@ -149,6 +149,21 @@ fn an_overwrite_changes_the_times_and_drops_privileges() {
     });
 }
 
+#[test]
+fn fsync_writes_a_little_data_together_with_the_log() {
+    run(async {
+        let (disk, fs, ino) = with_file(&new_volume(Maker::Lunfs, BlockSize::MAX).await).await;
+        write_all(&fs, ino, 0, &[1; BLOCK]).await.unwrap();
+        disk.is_held.send_replace(true);
+        let mut fsync = fs.fsync(ino);
+        assert!(poll!(&mut fsync).is_pending());
+        assert_eq!(disk.held(), 2);
+        disk.is_held.send_replace(false);
+        fsync.await.unwrap();
+        assert!(after_replay(disk.disk.after_power_cut()).await[..BLOCK] == [1; BLOCK]);
+    });
+}
+
 /// The next fsync must flush an overwrite even if a commit has run while it was in flight.
 #[test]
 fn fsync_flushes_an_overwrite_that_a_commit_has_overtaken() {
@@ -183,8 +198,8 @@ fn a_power_cut_leaves_each_block_as_synced_or_as_written_since() {
         for seed in 0..20 {
             let (mut rng, (disk, fs, ino)) = (Rng::new(seed), with_file(&volume).await);
             if seed >= 12 {
- make_sparse(&fs, ino, BLOCKS).await;
-}
+                make_sparse(&fs, ino, BLOCKS).await;
+            }
             // The contents that each block has had since the last sync, the current one last.
             let mut versions = vec![vec![vec![0; BLOCK]]; BLOCKS];
             for step in 0..80 {

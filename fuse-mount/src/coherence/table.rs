@@ -65,7 +65,10 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn new() -> Self {
         // The kernel holds a reference to the root from the start.
-        Self { inodes: [(NodeId::ROOT, Inode { lookups: 1, ..Inode::default() })].into_iter().collect(), ..Self::default() }
+        Self {
+            inodes: [(NodeId::ROOT, Inode { lookups: 1, ..Inode::default() })].into_iter().collect(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn track(&mut self, node: NodeId) -> &mut Inode {

@@ -1,8 +1,7 @@
 //! Locks and glimpses through which daemons talk to each other. Any master can carry them, whatever its release.
 
-
-use fs_core::types::fast::HashMap;
 use dlm::{Class, GlimpseId, Input, LockId, Manner, Mode, Output, ResourceName};
+use fs_core::types::fast::HashMap;
 use node::runtime::member::Member;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};

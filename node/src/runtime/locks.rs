@@ -6,7 +6,6 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use fs_core::types::fast::HashMap;
 use cluster::epoch::Epoch;
 use cluster::id::Tick;
 use dlm::wire::Payload;
@@ -17,6 +16,7 @@ use fs_core::glock::service::{
     Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
 };
 use fs_core::interrupt;
+use fs_core::types::fast::HashMap;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

@@ -61,8 +61,8 @@ impl Unflushed {
     /// The earlier content of `range` must not be restored.
     pub(super) fn remove(&mut self, range: &Range<u64>) {
         if self.pieces.range(..range.end).next_back().is_none_or(|(_, piece)| piece.range.end <= range.start) {
- return;
-}
+            return;
+        }
         self.split_around(range);
         while let Some((&start, _)) = self.pieces.range(range.clone()).next() {
             self.pieces.remove(&start);

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs_core::types::fast::HashMap;
 use dlm::{Class, LockId, Manner, Mode, Output, RangeAnswer, Refusal, ResourceName};
+use fs_core::types::fast::HashMap;
 use node::runtime::Gate;
 use node::runtime::member::Member;
 use node::runtime::platform::Clock;

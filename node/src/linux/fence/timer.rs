@@ -113,7 +113,8 @@ impl Armed {
     /// Arms and disarms the device once. The result is not armed.
     pub(super) fn try_out(choice: WatchdogChoice, bounds: Bounds) -> Result<Self, FenceError> {
         let timeout_s = choice.timeout_s(bounds);
-        let mut armed = Self { choice, timeout_s, fires_within: Span(0), watchdog: Mutex::new(None), _veto: Veto::impose() };
+        let mut armed =
+            Self { choice, timeout_s, fires_within: Span(0), watchdog: Mutex::new(None), _veto: Veto::impose() };
         let watchdog = armed.arm()?;
         let granted_s = watchdog.timeout_s();
         armed.fires_within = Span::ms(watchdog.fires_within_ms().into());
