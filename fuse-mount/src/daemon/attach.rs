@@ -144,7 +144,8 @@ pub(super) fn attach(
         let tracker = ledger.clone().filter(|_| !options.single).map(track).transpose()?;
         let options = transport_options(&options);
         let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
-        syscall::set_readahead(mount.fs, options.write_max_bytes);
+        // With several requests in flight, the device reads while the daemon copies.
+        syscall::set_readahead(mount.fs, options.write_max_bytes.saturating_mul(4));
         Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, ledger, tracker, inheritance: None })
     });
     opened.map_err(|source| {
