@@ -45,7 +45,6 @@ pub(super) enum Outcome {
 
 /// A blocked invalidation.
 pub(super) struct Blockage {
-    since: Time,
     ended: Shared<Call<()>>,
     forced: tokio::sync::Mutex<Forced>,
 }
@@ -92,6 +91,8 @@ impl KernelCache {
             return Ok(outcome);
         }
         let blockage = earlier.or_else(|| self.blockage(node)).unwrap_or_else(|| self.begin_blockage(node, ended));
+        // For each request, so that the kernel's one retry waits again.
+        let deadline = self.now() + BLOCKED_MAX;
         loop {
             let (change, is_changing) = self.last_change(node);
             let [suspects, taken] = {
@@ -113,7 +114,7 @@ impl KernelCache {
                     return Ok(Outcome::Pass);
                 },
             }
-            if !is_changing && self.last_change(node).0 == change && self.now() >= blockage.since + BLOCKED_MAX {
+            if !is_changing && self.last_change(node).0 == change && self.now() >= deadline {
                 tracing::warn!(
                     inode = node.0,
                     "cannot drop the cached names of a locked directory; a call is repeated or fails with ESTALE. Keep \
@@ -132,7 +133,7 @@ impl KernelCache {
     }
 
     fn begin_blockage(&self, node: NodeId, ended: Shared<Call<()>>) -> Arc<Blockage> {
-        let blockage = Arc::new(Blockage { since: self.now(), ended, forced: tokio::sync::Mutex::default() });
+        let blockage = Arc::new(Blockage { ended, forced: tokio::sync::Mutex::default() });
         self.table.lock().directory_mut(node).into_iter().for_each(|it| it.blockage = Arc::downgrade(&blockage));
         let kept = Arc::clone(&blockage);
         self.clock.spawn(async move { kept.ended.clone().await });
