@@ -52,6 +52,7 @@ pub(crate) struct Restart {
     pub(super) kernel: Notifier,
     pub(super) cache: Arc<KernelCache>,
     pub(super) locks: Arc<FileLocks>,
+    pub(super) has_local_locks: bool,
     pub(super) services: Arc<Services>,
     pub(super) guardian: Arc<Guardian>,
     pub(super) turn: tokio::sync::Mutex<()>,
@@ -72,6 +73,9 @@ impl Restart {
         }
         if self.tracker.is_refusing() && !ledger_versions.contains(&Ledger::EXTENSION) {
             return Err("this program would let processes go on over lost changes or locks; see 'lunfs status'".into());
+        }
+        if self.has_local_locks && !ledger_versions.contains(&Ledger::DENTRIES) {
+            return Err("this program does not know locks=local; unmount the volume and mount it again".into());
         }
         let _turn =
             self.turn.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;
@@ -132,9 +136,10 @@ impl Restart {
             let (kernel, cache) = (self.kernel.clone(), Arc::clone(&self.cache));
             let expire = move || {
                 for dentry in dentries {
-                    // An error: the kernel no longer has it.
-                    kernel.expire_entry(dentry.parent(), &dentry.name()).ok();
-                    cache.note_expired(&dentry);
+                    let error = kernel.expire_entry(dentry.parent(), &dentry.name()).err();
+                    if error.is_none_or(|error| error.kind() == std::io::ErrorKind::NotFound) {
+                        cache.note_expired(&dentry);
+                    }
                 }
             };
             tokio::task::spawn_blocking(expire).await.ok();

@@ -70,6 +70,7 @@ impl Mount {
                 kernel: attached.session.notifier()?,
                 cache: Arc::clone(&volume.host.cache),
                 locks: volume.host.locks()?,
+                has_local_locks: plan.options.term("locks") == Some("local"),
                 services: Arc::clone(&services),
                 guardian: Arc::clone(guardian),
                 turn: tokio::sync::Mutex::default(),
