@@ -132,7 +132,9 @@ impl Coherence {
             let pays = if flags.write {
                 // A writer's pages need the exclusive glock, so a peer that only reads would take them too.
                 let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
-                !(is_wanted || is_temporary || self.fs.records_each_access(false) || self.fs.is_frozen())
+                // The daemon could not restore the data that a writeback zeroes under this thread's write.
+                let is_hidden = requester::thread() == 0 && zeroes_beyond_size(kernel.protocol());
+                !(is_wanted || is_hidden || is_temporary || self.fs.records_each_access(false) || self.fs.is_frozen())
             } else {
                 !has_writers && !cache.table.lock().is_contended(node, cache.now())
             };
@@ -387,8 +389,9 @@ impl Coherence {
             }
         };
         cache.note_writeback(node);
+        cache.note_zeroed_tail(node, range.end);
         if !cache.covers_writeback(node, &range).await {
-            if cache.precedes_write_through(node, &range).await {
+            if self.mode == Mode::Cached && cache.precedes_write_through(node, &range).await {
                 return Ok(self.fs.write_through(ino, range.start, data, flags, Caller::default()).await?);
             }
             tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");

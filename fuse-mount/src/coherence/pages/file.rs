@@ -124,7 +124,7 @@ impl File {
         self.recalls == 0 && !(is_frozen && self.mappers > 0)
     }
 
-    /// A reply may lower `i_size` to `size`.
+    /// A reply may lower `i_size` to `size`, or a writeback has ended there.
     pub(in super::super) fn note_shrinking(&mut self, size: u64) {
         let rest = size..pages_of(&(size..size)).end;
         if self.mappers > 0 && !rest.is_empty() {

@@ -55,6 +55,13 @@ impl KernelCache {
             && self.with_held(node, |held| !held.size.is_settled() || held.size.exact() != Some(end)) == Some(true)
     }
 
+    /// A writeback ends at `end`. If it has zeroed the rest of that page, zeroes in a write there are in doubt.
+    pub(in super::super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
+        if self.kernel().is_some_and(|kernel| zeroes_beyond_size(kernel.protocol())) {
+            self.with(node, |file| file.note_shrinking(end));
+        }
+    }
+
     /// The part of a write that such a writeback can reach: beyond `i_size`, in a page that has been read.
     fn exposed_to_writeback(&self, node: NodeId, write: &Range<u64>) -> Option<Range<u64>> {
         self.kernel().filter(|kernel| zeroes_beyond_size(kernel.protocol()))?;
@@ -106,7 +113,7 @@ impl KernelCache {
             } else if is_truncated && part.iter().all(|byte| *byte == 0) {
                 tracing::warn!(
                     inode = node.0,
-                    "another node's truncation may have zeroed a write; it fails with EINTR"
+                    "a truncation or a writeback may have zeroed a write; it fails with EINTR"
                 );
                 self.with(node, |file| file.cuts.remove(&range));
                 return Err(Errno::INTR);
