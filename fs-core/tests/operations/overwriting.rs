@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Caller, SetAttr, SetXattr, WriteFlags};
+use fs_core::attr::{Caller, SeekTarget, SetAttr, SetXattr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::{Fs, OpFuture};
-use futures_util::future::{join_all, join4};
+use futures_util::future::{join_all, join4, maybe_done};
 use futures_util::{FutureExt, poll};
 use test_kit::disk::VolatileDisk;
 use tokio::sync::watch;
@@ -36,7 +36,11 @@ impl BlockDevice for HeldDisk {
         self.disk.geometry()
     }
     fn read(&self, offset_bytes: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
-        self.disk.read(offset_bytes, buf)
+        Box::pin(async move {
+            // An operation that is not polled again stays in this read.
+            tokio::task::yield_now().await;
+            self.disk.read(offset_bytes, buf).await
+        })
     }
     fn write(&self, offset_bytes: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
         Box::pin(async move {
@@ -125,6 +129,28 @@ fn writes_into_holes_reach_the_device_together_and_appear_only_when_written() {
         fs.fdatasync(ino).await.unwrap();
         places.into_iter().for_each(|(block, byte)| expected[block * BLOCK..][..4 * BLOCK].fill(byte));
         assert!(after_replay(disk.disk.after_power_cut()).await == expected);
+    });
+}
+
+#[test]
+fn a_seek_beside_writes_into_holes_finds_no_corruption() {
+    run(async {
+        let (disk, fs, ino) = with_file(&new_volume(Maker::Lunfs, BlockSize::MAX).await).await;
+        make_sparse(&fs, ino, 1100).await;
+        direct(&fs, ino, 0, vec![1; BLOCK]).await.unwrap();
+        fs.unmount().await.unwrap();
+        let fs = mount(disk, 16 << 20, false).await.unwrap();
+        direct(&fs, ino, 1098, vec![1; BLOCK]).await.unwrap();
+        let mut seek = fs.seek(ino, 0, SeekTarget::Hole);
+        assert!(poll!(&mut seek).is_pending());
+        // In reverse, so that each block is an extent.
+        let mut writes = pin!(maybe_done(join_all((1..25).rev().map(|block| direct(&fs, ino, block, vec![1; BLOCK])))));
+        for _ in 0..100 {
+            _ = poll!(&mut writes);
+        }
+        assert_eq!(seek.await.unwrap(), BLOCK as u64);
+        writes.await;
+        assert_eq!(fs.seek(ino, 0, SeekTarget::Hole).await.unwrap(), 25 * BLOCK as u64);
     });
 }
 
