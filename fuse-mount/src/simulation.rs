@@ -72,7 +72,9 @@ impl Host {
         go: Option<BoxFuture<'_, io::Result<()>>>,
     ) -> io::Result<(Session, BoxFuture<'static, ()>)> {
         let (host, ledger, is_superseded) = (&self.0, &state.0, is_superseded(Arc::clone(&fs), Some(node.lost())));
-        let handlers = Arc::new(Handlers::of_mount(Arc::clone(&fs), Mode::Cached, Some((node, host)), false));
+        let mut handlers = Handlers::of_mount(Arc::clone(&fs), Mode::Cached, Some((node, host)), false);
+        handlers.coherence.caches_read_write = is_enabled("CacheReadWrite");
+        let handlers = Arc::new(handlers);
         let (tracker, inheritance) = if let Some(go) = go {
             let (tracker, inheritance) = inherit(ledger, &fs, host, &handlers, is_superseded, go).await?;
             (tracker, Some(inheritance))

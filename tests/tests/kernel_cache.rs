@@ -165,7 +165,7 @@ fn warm_pread_makes_no_request() {
 #[test]
 fn warm_pread_through_a_read_write_descriptor_makes_no_request() {
     let _watchdog = Watchdog::minutes("requests of a database's reads", 5);
-    let Some(nodes) = web_site("rw") else { return };
+    let Some(nodes) = web_site(cached_read_write()) else { return };
     for name in ["index.html", "new"] {
         let [local, remote] = [0, 1].map(|node| nodes.dir(node).join(DEEP).join(name));
         let file = open_database(&local);
@@ -176,6 +176,11 @@ fn warm_pread_through_a_read_write_descriptor_makes_no_request() {
         assert_eq!(&read_at(&file, 0), b"new");
     }
     nodes.end();
+}
+
+/// The mount options with which `O_RDWR` descriptors use the page cache.
+fn cached_read_write() -> &'static str {
+    if need::linux() < (6, 12) { "rw" } else { "rdwr=cached" }
 }
 
 fn open_database(path: &Path) -> File {
@@ -191,7 +196,7 @@ fn read_at(file: &File, offset: u64) -> [u8; 3] {
 #[test]
 fn writes_through_a_read_write_descriptor_keep_its_pages_and_show_their_mtime() {
     let _watchdog = Watchdog::minutes("requests of a database's writes", 5);
-    let Some(nodes) = Mounts::new("kernel-cache-database", 1) else { return };
+    let Some(nodes) = web_site(cached_read_write()) else { return };
     let (path, counter) = (nodes.dir(0).join("database"), Counter::of(&nodes.dir(0)));
     fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
     let file = open_database(&path);
@@ -212,7 +217,7 @@ fn writes_through_a_read_write_descriptor_keep_its_pages_and_show_their_mtime() 
 #[test]
 fn a_failed_write_through_a_read_write_descriptor_is_not_read_back() {
     let _watchdog = Watchdog::minutes("a failed write", 5);
-    let Some(nodes) = web_site("rw") else { return };
+    let Some(nodes) = web_site(cached_read_write()) else { return };
     let [local, remote] = [0, 1].map(|node| open_database(&nodes.dir(node).join(DEEP).join("index.html")));
     rustix::fs::ioctl_setflags(&remote, rustix::fs::IFlags::IMMUTABLE).unwrap();
     for _ in 0..CALLS {

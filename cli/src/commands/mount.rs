@@ -113,6 +113,8 @@ Filesystem:
   locks=cluster|local
                      file locks exclude processes on all nodes (default), or
                      only those of this mount, which makes reading faster
+  rdwr=auto|cached   O_RDWR descriptors use the page cache only before Linux
+                     6.12 (default), or always; cached calls are not atomic
   on_loss=refuse|continue
                      after a daemon has lost changes or locks, refuse changes
                      until the affected programs have exited (default), or let

@@ -134,7 +134,12 @@ impl Coherence {
                 let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
                 // The daemon could not restore the data that a writeback zeroes under this thread's write.
                 let is_hidden = requester::thread() == 0 && zeroes_beyond_size(kernel.protocol());
-                !(is_wanted || is_hidden || is_temporary || self.fs.records_each_access(false) || self.fs.is_frozen())
+                self.caches_read_write
+                    && !(is_wanted
+                        || is_hidden
+                        || is_temporary
+                        || self.fs.records_each_access(false)
+                        || self.fs.is_frozen())
             } else {
                 !has_writers && !cache.table.lock().is_contended(node, cache.now())
             };
@@ -372,6 +377,11 @@ impl Coherence {
         Ok(self.fs.write_through(ino, offset, data, flags, caller).await?)
     }
 
+    fn may_write_through(&self) -> bool {
+        let mappings = self.kernel.get().map(|kernel| Mappings::of(kernel.protocol()));
+        self.caches_read_write && self.mode == Mode::Cached || mappings == Some(Mappings::WriteThrough)
+    }
+
     /// Writeback of a mapping.
     async fn write_back(
         &self,
@@ -389,9 +399,11 @@ impl Coherence {
             }
         };
         cache.note_writeback(node);
-        cache.note_zeroed_tail(node, range.end);
+        if self.may_write_through() {
+            cache.note_zeroed_tail(node, range.end);
+        }
         if !cache.covers_writeback(node, &range).await {
-            if self.mode == Mode::Cached && cache.precedes_write_through(node, &range).await {
+            if self.may_write_through() && cache.precedes_write_through(node, &range).await {
                 return Ok(self.fs.write_through(ino, range.start, data, flags, Caller::default()).await?);
             }
             tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");
@@ -401,7 +413,7 @@ impl Coherence {
         // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
         // peer has appended or a write-through is about to.
         if !range.end.is_multiple_of(rustix::param::page_size() as u64)
-            && (range.end < written.size_bytes || cache.may_zero_write(node, range.end))
+            && (range.end < written.size_bytes || self.may_write_through() && cache.may_zero_write(node, range.end))
             && !Mutant::KeepStaleTail.is_enabled()
         {
             cache.invalidate_tail(node, range.end - 1);

@@ -93,6 +93,8 @@ pub(crate) struct Coherence {
     opens: AtomicU64,
     has_warned_of_mappings: AtomicBool,
     pub(crate) omits_opens: bool,
+    /// `rdwr=cached`.
+    pub(crate) caches_read_write: bool,
 }
 
 impl Coherence {
@@ -101,7 +103,17 @@ impl Coherence {
         let unshared = || Policy::Unshared(Unshared::new(mode));
         let policy = cache.filter(|_| mode.is_shared()).map_or_else(unshared, Policy::Shared);
         let (kernel, failed_writes, opens, has_warned_of_mappings) = Default::default();
-        Self { mode, fs, policy, kernel, failed_writes, opens, has_warned_of_mappings, omits_opens: false }
+        Self {
+            mode,
+            fs,
+            policy,
+            kernel,
+            failed_writes,
+            opens,
+            has_warned_of_mappings,
+            omits_opens: false,
+            caches_read_write: false,
+        }
     }
 
     /// The cache, if peers can change the volume.

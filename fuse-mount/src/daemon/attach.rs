@@ -77,6 +77,7 @@ pub(super) fn take_over(
 fn handlers(plan: &Plan<'_>, volume: &Volume, fs: FsId) -> Arc<Handlers> {
     let sharing = volume.sharing.as_ref().map(|sharing| (sharing, &*volume.host));
     let mut handlers = Handlers::of_mount(Arc::clone(&volume.fs), volume.mode, sharing, plan.options.allows_idmap());
+    handlers.coherence.caches_read_write = plan.options.term("rdwr") == Some("cached");
     if plan.options.term("locks") == Some("local") {
         handlers.use_local_locks(plan.options.fs.read_only);
     }

@@ -52,7 +52,8 @@ pub(crate) struct Restart {
     pub(super) kernel: Notifier,
     pub(super) cache: Arc<KernelCache>,
     pub(super) locks: Arc<FileLocks>,
-    pub(super) has_local_locks: bool,
+    /// A mount option that programs without [`Ledger::DENTRIES`] do not know.
+    pub(super) recent_option: Option<&'static str>,
     pub(super) services: Arc<Services>,
     pub(super) guardian: Arc<Guardian>,
     pub(super) turn: tokio::sync::Mutex<()>,
@@ -74,8 +75,10 @@ impl Restart {
         if self.tracker.is_refusing() && !ledger_versions.contains(&Ledger::EXTENSION) {
             return Err("this program would let processes go on over lost changes or locks; see 'lunfs status'".into());
         }
-        if self.has_local_locks && !ledger_versions.contains(&Ledger::DENTRIES) {
-            return Err("this program does not know locks=local; unmount the volume and mount it again".into());
+        if let Some(option) = self.recent_option
+            && !ledger_versions.contains(&Ledger::DENTRIES)
+        {
+            return Err(format!("this program does not know {option}=; unmount the volume and mount it again"));
         }
         let _turn =
             self.turn.try_lock().ok().filter(|_| !self.tracker.is_closed()).ok_or("a restart is in progress")?;

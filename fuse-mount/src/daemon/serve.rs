@@ -70,7 +70,7 @@ impl Mount {
                 kernel: attached.session.notifier()?,
                 cache: Arc::clone(&volume.host.cache),
                 locks: volume.host.locks()?,
-                has_local_locks: plan.options.term("locks") == Some("local"),
+                recent_option: ["locks", "rdwr"].into_iter().find(|name| plan.options.term(name).is_some()),
                 services: Arc::clone(&services),
                 guardian: Arc::clone(guardian),
                 turn: tokio::sync::Mutex::default(),

@@ -199,6 +199,7 @@ impl Options {
                 | "watchdog"
                 | "coherence"
                 | "locks"
+                | "rdwr"
                 | "on_loss"
                 | "metrics"
                 | "metrics_token"
@@ -247,6 +248,10 @@ impl Options {
             ("locks", Some("cluster" | "local")) => {}
             ("locks", _) => {
                 return Err(MountError::BadValue { option: option.to_owned(), expected: "expected cluster or local" });
+            }
+            ("rdwr", Some("auto" | "cached")) => {}
+            ("rdwr", _) => {
+                return Err(MountError::BadValue { option: option.to_owned(), expected: "expected auto or cached" });
             }
             ("on_loss", Some("refuse" | "continue")) => {}
             ("on_loss", _) => {
@@ -409,7 +414,7 @@ fn respelled(name: &str, value: &str) -> Option<String> {
         },
         "fence" if value == "silence" => Some("lease".to_owned()),
         "fence" if value == "reservation" => Some("auto".to_owned()),
-        "quota" | "data" | "locks" | "coherence" | "on_loss" => Some(value.to_ascii_lowercase()),
+        "quota" | "data" | "locks" | "rdwr" | "coherence" | "on_loss" => Some(value.to_ascii_lowercase()),
         _ => None,
     }
 }

@@ -39,6 +39,7 @@ const OPTIONS: &[(&str, &[&str])] = &[
     ("port", &["port"]),
     ("quota", &["quota", "noquota"]),
     ("quota_quantum", &["quota_quantum"]),
+    ("rdwr", &["rdwr"]),
     ("replay", &["norecovery", "spectator"]),
     ("rootcontext", &["rootcontext"]),
     ("services", &["services"]),
@@ -71,6 +72,7 @@ pub fn of(options: &Options) -> Settings {
         ("on_loss", "on_loss=refuse".to_owned()),
         ("quota", format!("quota={}", quota_name(fs.quota))),
         ("quota_quantum", format!("quota_quantum={}", fs.quota_quantum.as_secs())),
+        ("rdwr", "rdwr=auto".to_owned()),
         ("suiddir", or_no(fs.new_owner == NewOwner::SetuidDirectory, "suiddir")),
         ("transport", format!("transport={}", transport_name(options.transport))),
     ]

@@ -67,8 +67,7 @@ fn each_script_passes_and_detects_its_mutant() {
         (Script::Move, "MoveOutdatedDentry", None),
         (Script::Kill, "GuardianKeepsAttributes", None),
         (Script::Chmod, "SkipAccessBarrier", None),
-        (Script::Truncation, "TrustZeroedWrite", None),
-        (Script::Extension, "TrustZeroedWrite", NEW),
+        (Script::Truncation, "TrustZeroedWrite", OLD),
         (Script::Append, "KeepStaleTail", NEW),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {
@@ -78,6 +77,23 @@ fn each_script_passes_and_detects_its_mutant() {
                 assert_eq!(check_script(script, generation, mutant), Err("the rule is broken".into()), "{mutant}");
             }
         }
+    }
+}
+
+/// `CacheReadWrite` is `-o rdwr=cached`.
+#[test]
+fn cached_read_write_descriptors_lose_no_data_on_current_kernels() {
+    for script in [Script::Truncation, Script::Extension] {
+        assert_eq!(check_script(script, Generation::Current, "CacheReadWrite"), Ok(()));
+        let broken = check_script(script, Generation::Current, "CacheReadWrite,TrustZeroedWrite");
+        assert_eq!(broken, Err("the rule is broken".into()));
+    }
+    let is_suitable = |seed: &u64| {
+        let setup = setup(*seed);
+        matches!(setup.focus, Focus::Data | Focus::Size) && !setup.generations.contains(&Generation::WriteThrough)
+    };
+    for seed in (1..).filter(is_suitable).take(6) {
+        assert_eq!(run(seed, "CacheReadWrite").violation, None, "seed {seed}");
     }
 }
 
