@@ -1,0 +1,3 @@
+//! The Kubernetes CSI driver.
+
+mod messages;
