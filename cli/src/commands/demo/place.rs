@@ -10,9 +10,11 @@ use std::sync::Mutex;
 
 use anyhow::{Context, bail};
 use cluster::fence::process::Process;
+use fuse_mount::daemon::guardian::GUARD;
 use fuse_mount::daemon::registry::Registered;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Space that has to be free below the temporary folder, in bytes.
 const SPACE_MIN_BYTES: u64 = 700 << 20;
@@ -133,7 +135,7 @@ impl Place {
         Registered::all().into_iter().find(is_it).with_context(|| format!("no daemon found for {}", name_of(node)))
     }
 
-    /// Kills a node's daemon with SIGKILL, waits until it is gone, and returns which process it was.
+    /// Kills a node's daemon and guardian with SIGKILL, waits until the daemon is gone, and returns its PID.
     pub(super) fn kill(&self, node: usize) -> anyhow::Result<u32> {
         let daemon = self.daemon(node)?;
         let number = daemon.record.pid;
@@ -144,7 +146,9 @@ impl Place {
         if file(&format!("/proc/{number}/exe")) != file("/proc/self/exe") {
             bail!("process {number} is not the daemon of the volume");
         }
+        let guardian = kill_guardian(number);
         process.kill().context("cannot kill the daemon")?;
+        guardian.context("cannot kill the guardian")?;
         daemon.wait().context("cannot wait for the daemon to exit")?;
         Ok(number)
     }
@@ -205,6 +209,22 @@ impl Place {
             _ => String::new(),
         }
     }
+}
+
+/// Stops a daemon and kills its guardian, which would otherwise bring the node back at once.
+fn kill_guardian(daemon: u32) -> anyhow::Result<()> {
+    kill_process(Pid::from_raw(daemon.try_into()?).context("invalid PID")?, Signal::STOP)?;
+    for pid in fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
+        let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+        // The stopped daemon reaps no child, so the PID cannot be reused.
+        if read("status").contains(&format!("\nPPid:\t{daemon}\n"))
+            && read("cmdline").split('\0').any(|argument| argument == GUARD)
+            && let Some(guardian) = Process::open(pid)?
+        {
+            guardian.kill()?;
+        }
+    }
+    Ok(())
 }
 
 /// What a node is called.
