@@ -19,6 +19,8 @@ LINE_START = r"^(?:test \S+ \.\.\. )?"
 NOT_RUN = re.compile(LINE_START + r"(?:not run: (.+)|(.+), nothing tested.*|(only lunfs .+))$", re.MULTILINE)
 # A test that ran, but left out one of its checks.
 NOT_CHECKED = re.compile(LINE_START + r"not checked: (.+)$", re.MULTILINE)
+# The first line of a panic, or of the report of a test's watchdog.
+FAILURE = re.compile(" panicked at |: hangs: ")
 
 
 @dataclass
@@ -41,7 +43,7 @@ def suite_and_test(binary_id, name):
 
 def excerpt(output):
     lines = output.splitlines()
-    start = next((n for n, line in enumerate(lines) if " panicked at " in line), max(len(lines) - 12, 0))
+    start = next((n for n, line in enumerate(lines) if FAILURE.search(line)), max(len(lines) - 12, 0))
     return "\n".join(line[:300] for line in lines[start : start + 12])
 
 
@@ -99,7 +101,8 @@ def print_totals(paths):
     """Repeats the failures of all stages, which are far apart in the output, and prints the sum."""
     results = [result for path in paths for result in read_totals(path)]
     print_details(results, FAILED, "FAILED")
-    print(f"\n{counts_line(results)}")
+    print("", *(f"FAILED: {it.suite}: {it.test}" for it in results if it.outcome == FAILED), sep="\n")
+    print(counts_line(results))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,10 @@ class Results(unittest.TestCase):
     def test_success_is_passed(self):
         self.assertEqual(classify("<system-out>12 kills</system-out>"), Result("kill", "survives", PASSED, 1.5))
 
+    def test_a_hang_is_reported_from_its_first_line(self):
+        result = classify("<failure/><system-err>kills: hangs: not finished" + "\n  stack" * 20 + "</system-err>")
+        self.assertTrue(result.detail.startswith("kills: hangs"))
+
     def test_each_form_of_skip_has_its_reason(self):
         for stream, line, reason in (
             ("out", "not run: needs root", "needs root"),
@@ -45,7 +49,7 @@ class Results(unittest.TestCase):
                     print_summary([Result("suite", "test", outcome, detail="why")], Path(folder, "totals"))
             with contextlib.redirect_stdout(io.StringIO()) as output:
                 print_totals([Path(folder, "totals")])
-        self.assertEqual(output.getvalue(), "\nFAILED: suite: test\nwhy\n\n1 passed, 1 failed, 0 skipped\n")
+        self.assertEqual(output.getvalue(), "\nFAILED: suite: test\nwhy\n\nFAILED: suite: test\n1 passed, 1 failed, 0 skipped\n")
 
 
 if __name__ == "__main__":
