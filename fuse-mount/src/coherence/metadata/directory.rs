@@ -7,6 +7,7 @@ use std::time::Duration;
 use fs_core::attr::FileKind;
 use fs_core::dir::Link;
 
+use super::retention::TRACKED;
 use super::{Dentries, TIMEOUT_LONG, TIMEOUT_MAX, Ticket};
 use crate::coherence::blockage::Blockage;
 use crate::coherence::table::Time;
@@ -51,7 +52,7 @@ impl Record {
 
     /// Whether it is a negative dentry that a short timeout would have ended.
     pub(in super::super) fn is_old_negative(&self, now: Time) -> bool {
-        self.target.is_none() && self.stored.is_some() && now + TIMEOUT_LONG >= self.expiry + TIMEOUT_MAX + GRACE
+        self.target.is_none() && self.stored.is_some() && now + TRACKED >= self.expiry + TIMEOUT_MAX + GRACE
     }
 
     pub(super) fn is_live(&self, now: Time) -> bool {

@@ -15,7 +15,9 @@ use super::directory::Records;
 use super::{Check, Mutant, RECORDS_MAX, Record, TIMEOUT_MAX, Table, Time, Unapplied};
 use crate::kernel::{DentryStore, Ledger, NodeId, StoredDentry};
 
-pub(in super::super) const TIMEOUT_LONG: Duration = Duration::from_secs(300);
+pub(in super::super) const TIMEOUT_LONG: Duration = Duration::from_secs(60);
+/// How long such a dentry is tracked. The kernel starts the timeout when the requester runs, which can be much later.
+pub(super) const TRACKED: Duration = Duration::from_secs(300);
 /// Bounds the work of each barrier while those timeouts last.
 const PER_DIRECTORY_MAX: usize = 4096;
 /// A file that was opened after this many refreshes in a row gets short timeouts, which its next OPEN need not end.
@@ -41,7 +43,7 @@ impl Table {
             if records.contains_key(&name) {
                 dentry.doubt();
             }
-            let (target, expiry) = (dentry.target().map(|(node, _)| node), now + TIMEOUT_LONG + TIMEOUT_MAX);
+            let (target, expiry) = (dentry.target().map(|(node, _)| node), now + TRACKED + TIMEOUT_MAX);
             let stored = Some(Arc::new(dentry));
             records.insert(
                 name,
@@ -102,7 +104,7 @@ impl Table {
             record.stored = store.insert((parent, name), record.target.zip(target.map(|attr| attr.generation)));
         }
         record.stored.as_ref()?;
-        record.expiry = now + TIMEOUT_LONG;
+        record.expiry = now + TRACKED;
         Some(TIMEOUT_LONG)
     }
 

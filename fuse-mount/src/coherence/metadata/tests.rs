@@ -95,6 +95,17 @@ fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
 }
 
 #[test]
+fn a_long_timeout_that_a_stalled_thread_starts_late_is_still_checked() {
+    let mut mount = Mount::new();
+    mount.metadata.open_store(&std::sync::Arc::new(crate::kernel::Ledger::create().unwrap()), mount.now);
+    assert!(mount.look_up("absent", None));
+    let timeout = mount.metadata.retain_dentry((DIR, b"absent"), None, THREAD, mount.now).unwrap();
+    mount.now += Duration::from_secs(200) + timeout;
+    mount.demote(DIR);
+    assert_eq!(mount.suspects(DIR), ["absent"]);
+}
+
+#[test]
 fn a_demotion_counts_for_an_inode_that_the_kernel_does_not_know_yet() {
     let (mut mount, new) = (Mount::new(), NodeId(99));
     let ticket = mount.metadata.clock;
