@@ -13,6 +13,7 @@ use zerocopy::FromBytes;
 use super::beat::{Beat, State};
 use super::claim::Claim;
 use super::header::{FIELDS_END, Header};
+use super::keys::KEYS_END;
 use super::layout::{Layout, REGISTER_BYTES, SECTOR_BYTES};
 use super::person::Host;
 use super::pointer::POINTER_BYTES;
@@ -66,7 +67,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
     // The key is the first field of a header.
     if let (Kind::Header, Some(key)) = (kind, record.get_mut(SEAL_BYTES..SEAL_BYTES + seal.key.len())) {
         key.copy_from_slice(&seal.key);
-        record.iter_mut().skip(FIELDS_END).for_each(|byte| *byte = 0);
+        record.iter_mut().take(KEYS_END).skip(FIELDS_END).for_each(|byte| *byte = 0);
     }
     seal.close(kind, offset, record);
     let version = Some(Version::of_sector(record));

@@ -18,7 +18,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::header::{FIELDS_END, Header};
 use super::layout::SECTOR_BYTES;
-use super::seal::{Flaw, Kind, Seal};
+use super::seal::{FEATURE_AT, Flaw, Kind, Seal};
 use super::{Area, AreaError};
 
 const STEPS: u64 = 3;
@@ -34,8 +34,9 @@ pub struct Keys {
     old_salt: [u8; 32],
 }
 
+pub(super) const KEYS_END: usize = FIELDS_END + size_of::<Keys>();
 // An update changes a single sector, even on a disk with the smallest ones.
-const _: () = assert!(FIELDS_END + size_of::<Keys>() <= 512);
+const _: () = assert!(KEYS_END <= 512);
 
 impl std::fmt::Debug for Keys {
     /// Without the salts.
@@ -100,7 +101,14 @@ impl Keys {
     /// The sector of `header` for `place`, with this state.
     #[must_use]
     pub fn encode(&self, header: &Header, place: u64) -> Vec<u8> {
+        self.encode_as(header, place, false)
+    }
+
+    /// As [`Self::encode`], in version 3 for a volume with directory quotas.
+    #[must_use]
+    pub fn encode_as(&self, header: &Header, place: u64, has_directory_quotas: bool) -> Vec<u8> {
         let mut record = header.encode(place);
+        record.get_mut(FEATURE_AT).into_iter().for_each(|byte| *byte = has_directory_quotas.into());
         record.iter_mut().skip(FIELDS_END).zip(self.as_bytes()).for_each(|(to, from)| *to = *from);
         header.seal.close(Kind::Header, place, &mut record);
         record
@@ -136,11 +144,15 @@ impl Area {
     /// # Errors
     /// A write failed. The old or the new state is valid then.
     pub async fn set_keys(&self, keys: Keys) -> Result<(), DeviceError> {
+        self.write_headers(keys, self.requires_directory_quotas().await.contains(&Some(true))).await
+    }
+
+    pub(super) async fn write_headers(&self, keys: Keys, has_directory_quotas: bool) -> Result<(), DeviceError> {
         let step_at = async |place| self.keys_at(place).await.ok().map(|keys| keys.step());
         let second = self.header().layout.header_b;
         let order = if step_at(0).await < step_at(second).await { [0, second] } else { [second, 0] };
         for place in order {
-            self.write(place, &keys.encode(self.header(), place)).await?;
+            self.write(place, &keys.encode_as(self.header(), place, has_directory_quotas)).await?;
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ pub mod roster;
 pub mod seal;
 pub mod survey;
 pub mod tolerance;
+mod version;
 
 pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};

@@ -7,6 +7,12 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 pub const MAGIC: u32 = 0x4c55_4e43;
 /// Version of the area's format.
 pub const VERSION: u16 = 2;
+/// A header with 1 in this byte has [version 3](super::version). An update changes only the first 512 bytes.
+pub(super) const FEATURE_AT: usize = 511;
+
+fn version_of(kind: u16, record: &[u8]) -> u16 {
+    VERSION + u16::from(kind == Kind::Header as u16 && record.get(FEATURE_AT) == Some(&1))
+}
 
 /// Kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +132,7 @@ impl Seal {
         let head = RawSeal {
             magic: MAGIC.into(),
             kind: U16::new(kind),
-            version: VERSION.into(),
+            version: version_of(kind, record).into(),
             cluster: self.cluster,
             place: place.into(),
             crc32c: 0.into(),
@@ -189,7 +195,7 @@ fn check_form_as(kind: u16, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
     if head.magic.get() != MAGIC {
         return Err(if record.iter().all(|byte| *byte == 0) { Flaw::Empty } else { Flaw::Foreign });
     }
-    if head.version.get() != VERSION {
+    if ![VERSION, version_of(kind, record)].contains(&head.version.get()) {
         return Err(Flaw::Version(head.version.get()));
     }
     if head.kind.get() != kind {

@@ -1,0 +1,31 @@
+//! Version 3 of the area's header, which keeps commits f1ef123 and 678aa35 from a volume with directory quotas.
+//!
+//! It differs from version 2 in one byte. All other records keep version 2.
+
+use super::keys::KEYS_END;
+use super::layout::SECTOR_BYTES;
+use super::seal::{FEATURE_AT, Kind};
+use super::{Area, AreaError};
+
+const _: () = assert!(KEYS_END <= FEATURE_AT);
+
+#[doc(hidden)]
+impl Area {
+    /// Whether each valid copy of the header has version 3.
+    pub async fn requires_directory_quotas(&self) -> [Option<bool>; 2] {
+        let at = async |place| {
+            let record = self.read_range(place, SECTOR_BYTES).await.ok()?;
+            self.header().seal.open(Kind::Header, place, &record).ok()?;
+            Some(record.get(FEATURE_AT) == Some(&1))
+        };
+        [at(0).await, at(self.header().layout.header_b).await]
+    }
+
+    /// Rewrites both copies of the header. The caller excludes a rotation of the key.
+    ///
+    /// # Errors
+    /// Both copies are corrupt, or a write fails.
+    pub async fn require_directory_quotas(&self, is_required: bool) -> Result<(), AreaError> {
+        Ok(self.write_headers(self.keys().await?, is_required).await?)
+    }
+}
