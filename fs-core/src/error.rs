@@ -129,7 +129,18 @@ impl From<DeviceError> for FsError {
     }
 }
 
+const CROSSES_QUOTA: &str = "a link or rename across the boundary of a directory quota";
+
 impl FsError {
+    pub(crate) const CROSSES_QUOTA: Self = Self::Unsupported(CROSSES_QUOTA);
+
+    /// Whether a host should return EXDEV, for which this released type has no variant.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn crosses_quota(&self) -> bool {
+        matches!(self, Self::Unsupported(CROSSES_QUOTA))
+    }
+
     /// Whether the device has failed a read. That fails one operation and does not make the node withdraw.
     #[must_use]
     #[doc(hidden)]

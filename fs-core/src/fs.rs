@@ -17,6 +17,8 @@ use crate::mount;
 use crate::ops;
 use crate::ops::create::New;
 use crate::ops::data::Written;
+#[doc(hidden)]
+pub use crate::ops::directory_quota::query::DirectoryQuota;
 use crate::ops::rename::Place;
 use crate::ops::shortage::Shortage;
 use crate::peers::{asked, demote};
@@ -30,6 +32,7 @@ use crate::volume::Volume;
 
 mod background;
 mod cached;
+mod directory_quotas;
 mod flags;
 mod freeze;
 pub mod journals;

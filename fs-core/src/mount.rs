@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use crate::alloc::rgrps::Rgrps;
 use crate::alloc::trim::Quiet;
 use crate::atime::{self, AccessTimes};
-use crate::blocks::read_dinode;
 use crate::cache::Cache;
 use crate::dir::CookieKey;
 use crate::disk::Disk;
@@ -31,11 +30,12 @@ use crate::inode::refs::Refs;
 use crate::interrupt::patiently;
 use crate::journal::extents::JournalMap;
 use crate::journal::log::{Journal, NodeFiles, Start};
+use crate::ops::directory_quota::maintenance;
 use crate::peers::demote;
 use crate::quota::{self, Quotas};
 use crate::stage::Stage;
+use crate::types::FileKind;
 use crate::types::options::{MountOptions, Replay};
-use crate::types::{FileKind, InodeNo};
 use crate::volume::patience::Patience;
 use crate::volume::searched::LogEnd;
 pub use crate::volume::searched::Searched;
@@ -46,6 +46,7 @@ mod ask;
 pub mod counts;
 pub mod dead;
 mod journals;
+mod quotas;
 pub(crate) mod survey;
 pub(crate) mod system;
 
@@ -176,12 +177,7 @@ pub async fn mount(
         NodeFiles { statfs_change: files.statfs_change, quota_change: files.quota_change },
         start,
     );
-    let quota_blocks = if options.quota.accounts() {
-        quota::leftover::blocks(&*cache, &read_dinode(&*cache, files.quota_change).await?).await?
-    } else {
-        Vec::new()
-    };
-    let quotas = Quotas::new(options.quota, files.quota, files.quota_change, quota_blocks, superblock.block_size);
+    let quotas = Quotas::new(options.quota, files.quota, files.quota_change);
     journal.set_discards(options.discard && disk.device().geometry().discards);
     let volume = Volume {
         disk,
@@ -222,7 +218,7 @@ pub async fn mount(
     let recount = is_first.then_some(recovered.recount || is_foreign || is_hidden);
     let (done, ended) = tokio::sync::oneshot::channel::<()>();
     let completed = async {
-        let mut completed = complete(&volume, &files, local, own, recount).await;
+        let mut completed = complete(&volume, &files, local, own, recount, recovered.follows_kernel).await;
         if completed.is_ok() && own_head.leaves_orphans && glocks.is_shared() && !volume.options.read_only {
             // This node will scan. While the flag names the journal's last writer, each join makes its peers scan too.
             completed = volume.journal.tell_of_orphans().await;
@@ -285,6 +281,7 @@ async fn complete(
     local: StatfsDelta,
     own: usize,
     recount: Option<bool>,
+    follows_kernel: bool,
 ) -> Result<(), FsError> {
     if !volume.options.read_only {
         match recount {
@@ -295,12 +292,7 @@ async fn complete(
             }
         }
     }
-    if volume.options.quota.accounts() {
-        // The files of others are theirs.
-        let others = files.quota_changes.iter().filter(|ino| recount.is_some() && **ino != files.quota_change);
-        let changes: Vec<InodeNo> = std::iter::once(&files.quota_change).chain(others).copied().collect();
-        quota::leftover::settle(volume, &changes).await?;
-    }
+    Box::pin(quotas::prepare(volume, files, recount.is_some(), follows_kernel)).await?;
     if volume.glocks.is_shared() && recount.is_some() && !volume.options.read_only {
         // Who mounts next reads from the disk what others have left, and must not find it again.
         volume.journal.empty().await?;
@@ -357,6 +349,9 @@ pub async fn settle(volume: &Volume) -> Result<(), FsError> {
     // What has been made read-only meanwhile is settled already. The node's own files keep what is not added to those of all.
     if !volume.is_read_only() {
         unless_unreadable(patiently(&volume.env, SETTLE_MAX, quota::sync(volume)).await)?;
+        if let Err(error) = patiently(&volume.env, SETTLE_MAX, maintenance::correct_format(volume)).await {
+            tracing::warn!("cannot update the format version; the next mount will do it: {}", one_line(&error));
+        }
     }
     let local = volume.journal.local();
     if volume.glocks.is_shared() {

@@ -21,7 +21,7 @@ use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
 use crate::quota::charge::{self, Charged, Postings};
-use crate::quota::{Charge, QuotaId, Record};
+use crate::quota::{Charge, QuotaId, Record, directory};
 use crate::types::{BlockAddr, Caller, InodeNo, Timestamp};
 use crate::volume::Volume;
 
@@ -50,6 +50,8 @@ pub struct Stage<'v> {
     postings: Postings,
     /// Limits of quotas count.
     limited: bool,
+    /// The limits of directory quotas apply, also to root.
+    limits_directories: bool,
     /// Resource groups whose bitmaps change.
     rgrp_locks: Vec<GlockGuard<'v>>,
     /// See [`Stage::take_first`].
@@ -78,6 +80,7 @@ impl<'v> Stage<'v> {
             charged: BTreeMap::new(),
             postings: Postings::new(),
             limited: true,
+            limits_directories: true,
             rgrp_locks: Vec::new(),
             new_blocks: 0..0,
             new_taken: 0,
@@ -94,6 +97,7 @@ impl<'v> Stage<'v> {
     /// Nobody asked: what is done has to be done.
     pub(crate) const fn ignore_limits(&mut self) {
         self.limited = false;
+        self.limits_directories = false;
     }
 
     /// Limits of quotas count, whoever asked.
@@ -115,17 +119,24 @@ impl<'v> Stage<'v> {
 
     /// Remembers whom a dinode is charged to, before it is changed.
     fn note_charged(&mut self, addr: BlockAddr, charged: impl FnOnce() -> Option<Charged>) {
-        if self.volume.quotas.mode().accounts() {
-            self.charged.entry(addr).or_insert_with(charged);
+        let (quotas, charged) = (&self.volume.quotas, charged());
+        // An inode gets a tag only once the node knows the serial number.
+        if quotas.mode().accounts() || quotas.directories.known_serial().is_some() || has_tag(charged) {
+            self.charged.entry(addr).or_insert(charged);
         }
     }
 
     /// What happens to quotas.
     fn postings(&mut self) -> Postings {
-        let mut postings = std::mem::take(&mut self.postings);
+        let (mut postings, quotas) = (std::mem::take(&mut self.postings), &self.volume.quotas);
         for (addr, before) in std::mem::take(&mut self.charged) {
             let after = self.blocks.get(&addr).and_then(|block| Charged::of(&block.image));
-            charge::post(&mut postings, before, after);
+            if quotas.mode().accounts() {
+                charge::post(&mut postings, before, after);
+            }
+            if let Some(serial) = quotas.directories.known_serial().filter(|_| before != after) {
+                charge::post_directories(&mut postings, (before, after), serial, self.limits_directories);
+            }
         }
         postings
     }
@@ -405,6 +416,12 @@ impl<'v> Stage<'v> {
     /// Before anything has changed: `QuotaExceeded`, `NoSpace` where no more quotas can be kept account of, device errors
     /// while room is made, `Withdrawn`.
     pub async fn commit(mut self) -> Result<u64, FsError> {
+        let changes_tagged = |(addr, before): (&BlockAddr, &Option<Charged>)| {
+            has_tag(*before) && *before != self.blocks.get(addr).and_then(|block| Charged::of(&block.image))
+        };
+        if self.volume.quotas.directories.known_serial().is_none() && self.charged.iter().any(changes_tagged) {
+            directory::serial(self.volume, false).await?;
+        }
         let postings = self.postings();
         let charge = if postings.is_empty() {
             None
@@ -432,6 +449,10 @@ impl<'v> Stage<'v> {
         self.bits.clear();
         Ok(number)
     }
+}
+
+fn has_tag(charged: Option<Charged>) -> bool {
+    charged.is_some_and(|charged| charged.directory.is_some())
 }
 
 #[cfg(mistakes)]

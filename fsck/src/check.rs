@@ -24,6 +24,7 @@ pub(crate) struct Suspects {
     pub(crate) directories: BTreeSet<u64>,
     pub(crate) journals: BTreeSet<u32>,
     pub(crate) unreadable: BTreeSet<BlockAddr>,
+    pub(crate) directory_quotas: bool,
     pub(crate) unlisted_group: Option<u64>,
 }
 
@@ -112,6 +113,7 @@ impl Watch for Collector<'_> {
             Rule::Unreadable if suspects.unreadable.len() as u64 <= LISTED_MAX => {
                 suspects.unreadable.insert(block);
             }
+            Rule::QuotaUsage { id, .. } => suspects.directory_quotas |= id.is_directory(),
             Rule::RgrpUnlisted => suspects.unlisted_group = Some(block.0),
             _ => {}
         }

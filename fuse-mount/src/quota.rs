@@ -6,6 +6,9 @@
 // An ioctl cannot be said in safe Rust.
 #![allow(unsafe_code)]
 
+#[doc(hidden)]
+pub mod directory;
+
 use std::fs::File;
 use std::io;
 use std::path::Path;

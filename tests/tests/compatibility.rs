@@ -11,6 +11,7 @@ use lunfs_tests::detached::{Detached, daemon_at};
 use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::ops::every_operation;
+use lunfs_tests::quota::quota;
 use lunfs_tests::released::{self, fixture, unpack};
 use lunfs_tests::rng::seed;
 use lunfs_tests::scratch::Scratch;
@@ -182,6 +183,40 @@ fn baseline_and_current_code_form_one_cluster() {
 fn previous_release_and_current_code_form_one_cluster() {
     needs();
     assert_one_cluster(&released::program(PREVIOUS, "LUNFS_678AA35_BIN"), 200, |_, _| ());
+}
+
+#[test]
+fn the_previous_release_is_kept_out_only_while_a_directory_quota_exists() {
+    needs();
+    let old = released::program(PREVIOUS, "LUNFS_678AA35_BIN");
+    let _watchdog = Watchdog::minutes("directory quotas and the previous release", 5);
+    let scratch = Scratch::new("mixed-quotas");
+    let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "2", "-J", "8M"]);
+    let mount_old = || Mount::foreground_of(&old, &volume, &scratch.path("old"), "node=old");
+    let mount_new = || Mount::foreground(&volume, &scratch.path("new"), "node=new");
+    let assert_refused = |command: &str| {
+        let said = bash(&format!("\"$1\" {command}"), [&old, volume.image(), &scratch.path("old")]);
+        assert!(said.status != 0 && said.text().contains("format version 3; upgrade lunfs"), "{}", said.text());
+    };
+    let (old_node, new) = (mount_old(), mount_new());
+    std::fs::create_dir(new.path("top")).unwrap();
+    let set = |limit: &str| quota(&scratch.path("new"), &format!("set --dir top --limit {limit}"));
+    assert!(set("1M").status_is(&[1]).stderr.contains("lunfs 0.1.0 on old does not support directory quotas"));
+    old_node.umount();
+    set("1M").ok();
+    bash("\"$1\" key rotate \"$2\"; \"$1\" key reset \"$2\"", [&called("lunfs"), new.dir()]).ok();
+    assert_refused(r#"mount "$2" "$3""#);
+    set("none").ok();
+    mount_old().umount();
+
+    set("1M").ok();
+    new.umount();
+    [r#"mount -o single "$2" "$3""#, r#"fsck -fy "$2""#, r#"adopt "$2""#].into_iter().for_each(assert_refused);
+    let new = mount_new();
+    std::fs::remove_dir(new.path("top")).unwrap();
+    new.umount();
+    mount_old().umount();
+    volume.assert_sound();
 }
 
 /// Each version is killed twice, after so many `operations`.

@@ -99,8 +99,7 @@ struct Checker<'a> {
     igenerations: Vec<u64>,
     directories: Mutex<Vec<Directory>>,
     shared: Shared,
-    /// Blocks of everybody, if that is asked for.
-    usage: Option<Usage>,
+    usage: Usage,
     threads: usize,
 }
 
@@ -136,7 +135,7 @@ impl<'a> Checker<'a> {
             igenerations: Vec::new(),
             directories: Mutex::default(),
             shared: Shared::default(),
-            usage: options.quotas.then(|| Usage::new(options.quota_ids_max)),
+            usage: Usage::new(options.quota_ids_max, options.quotas),
             threads: options.threads,
         }
     }
@@ -278,9 +277,7 @@ impl<'a> Checker<'a> {
             Ok(dinode) => dinode,
             Err(error) => return report(kind_of(error).into()),
         };
-        if let Some(usage) = &self.usage {
-            usage.add_inode(&image);
-        }
+        self.usage.add_inode(&image);
         let is_named = state == BlockState::Dinode;
         if let Some((number, index)) = self.map.find(addr).filter(|_| is_named) {
             if let Some(group) = self.map.groups.get(number) {

@@ -279,9 +279,7 @@ fn quota_change_block(
         return report(kind.into());
     }
     for slot in leftover::records(&image) {
-        if let Some(usage) = &checker.usage {
-            usage.add_pending(slot.id, slot.change);
-        }
+        checker.usage.add_pending(slot.id, slot.change);
         if !seen.insert(slot.id) {
             report(Rule::QuotaChangeTwice { id: slot.id });
         }

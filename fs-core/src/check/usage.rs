@@ -1,7 +1,7 @@
 //! What every user and group has, counted, and what the quota file and the change files say of it.
 //!
 //! Nobody but lunfs has to be right here: the kernel's driver does not charge root for what it allocates, and a mount
-//! without quotas counts nothing. So this is looked at only when it is asked for.
+//! without quotas counts nothing. So this is looked at only when it is asked for. Directory quotas are always checked.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,10 @@ use super::Checker;
 use super::rule::{Finding, Rule};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
+use crate::format::directory_quota::{HEADER_ID, Header};
 use crate::quota::QuotaId;
 use crate::quota::charge::{self, Charged, Postings};
-use crate::quota::file::Scan;
+use crate::quota::file::{self, Scan};
 
 /// Blocks of one user or group.
 #[derive(Debug, Clone, Copy, Default)]
@@ -25,11 +26,16 @@ struct Blocks {
 }
 
 /// Blocks of everybody.
-pub(super) struct Usage(Mutex<State>);
+pub(super) struct Usage {
+    state: Mutex<State>,
+    counts_owners: bool,
+}
 
 #[derive(Default)]
 struct State {
     ids: BTreeMap<QuotaId, Blocks>,
+    /// The blocks of tagged inodes, by serial number and ID.
+    tagged: BTreeMap<(u32, u32), i64>,
     ids_max: usize,
     /// There were more than can be counted.
     overflow: bool,
@@ -47,15 +53,26 @@ impl State {
 
 impl Usage {
     /// Counts for `ids_max` users and groups at most.
-    pub(super) fn new(ids_max: usize) -> Self {
-        Self(Mutex::new(State { ids_max, ..State::default() }))
+    pub(super) fn new(ids_max: usize, counts_owners: bool) -> Self {
+        Self { state: Mutex::new(State { ids_max, ..State::default() }), counts_owners }
     }
 
     /// An inode, with the block it stands in.
     pub(super) fn add_inode(&self, image: &[u8]) {
+        let Some(charged) = Charged::of(image).filter(|it| self.counts_owners || it.directory.is_some()) else {
+            return;
+        };
         let mut postings = Postings::new();
-        charge::post(&mut postings, None, Charged::of(image));
-        let mut state = self.0.lock();
+        charge::post(&mut postings, None, Some(charged).filter(|_| self.counts_owners));
+        let mut state = self.state.lock();
+        match charged.directory {
+            Some(_) if state.tagged.len() > state.ids_max => state.overflow = true,
+            Some(account) => {
+                let blocks = state.tagged.entry(account).or_default();
+                *blocks = blocks.saturating_add(charged.blocks);
+            }
+            None => {}
+        }
         for (id, posting) in postings {
             if let Some(blocks) = state.of(id) {
                 blocks.found = blocks.found.saturating_add(posting.change);
@@ -65,8 +82,17 @@ impl Usage {
 
     /// A slot of a change file.
     pub(super) fn add_pending(&self, id: QuotaId, change: i64) {
-        if let Some(blocks) = self.0.lock().of(id) {
+        if (self.counts_owners || id.is_directory())
+            && let Some(blocks) = self.state.lock().of(id)
+        {
             blocks.said = blocks.said.saturating_add(change);
+        }
+    }
+
+    fn add_tagged(&self, serial: u32) {
+        let mut state = self.state.lock();
+        for ((_, id), found) in std::mem::take(&mut state.tagged).into_iter().filter(|((it, _), _)| *it == serial) {
+            state.of(QuotaId::group(id)).into_iter().for_each(|blocks| blocks.found = found);
         }
     }
 
@@ -81,7 +107,14 @@ impl Usage {
 
 /// Compares what was counted with the quota file `dinode`, when all else has been added.
 pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
-    let Some(usage) = &checker.usage else { return };
+    let usage = &checker.usage;
+    // The walk over the inodes has reported a quota file that cannot be read.
+    let record = file::read_raw(&checker.reader, dinode, QuotaId::group(HEADER_ID)).await;
+    match record.ok().and_then(|record| Header::of(&record)) {
+        Some(header) => usage.add_tagged(header.serial()),
+        None if usage.counts_owners => {}
+        None => return,
+    }
     let addr = dinode.ino.addr();
     let report = |rule| checker.tally.report(&Finding::new(rule, addr).of(dinode.ino));
     match usage.add_file(checker, dinode).await {
@@ -89,7 +122,7 @@ pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
         Err(FsError::Corrupt { kind, .. }) => return report(kind.into()),
         Err(_) => return report(Rule::Unreadable),
     }
-    let state = std::mem::take(&mut *usage.0.lock());
+    let state = std::mem::take(&mut *usage.state.lock());
     if state.overflow {
         return report(Rule::QuotaIds { counted: state.ids_max as u64 });
     }

@@ -17,6 +17,8 @@
 
 pub mod block_size;
 pub mod dinode;
+#[doc(hidden)]
+pub mod directory_quota;
 pub mod dirent;
 pub mod indirect;
 pub mod log;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, join3, select};
+use futures_util::future::{Either, join4, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
 use crate::glock::service::Neighbours;
 use crate::interrupt::patiently;
 use crate::mount;
+use crate::ops::directory_quota::maintenance;
 use crate::quota;
 
 /// How long what can be done later waits for each lock. The next interval tries again.
@@ -30,7 +31,8 @@ impl Fs {
             }
             let _works = self.works.lock().await;
             // What is committed in time must not wait for what needs other nodes.
-            let work = join3(self.commit_in_time(), self.commit_when_idle(), self.tidy_up());
+            let work =
+                join4(self.commit_in_time(), self.commit_when_idle(), self.tidy_up(), self.maintain_directory_quotas());
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 // Nobody commits any more, so nothing may look as if it had been.
                 self.volume.disk.health.withdraw(&FsError::Bug("the background task panicked"));
@@ -116,10 +118,12 @@ impl Fs {
     async fn look_at_others(&self, known: &mut Option<Neighbours>) -> Result<(), FsError> {
         // If another node was in the way at first, or one has gone.
         self.if_open(mount::survey::survey(&self.volume)).await?;
+        self.if_open(maintenance::correct_format(&self.volume)).await?;
         if !self.is_shared() {
             return Ok(());
         }
         self.if_open(mount::counts::fold(&self.volume)).await?;
+        self.publish_directory_usage().await?;
         let neighbours = self.volume.glocks.neighbours();
         self.volume.patience.recover();
         if *known == neighbours {
@@ -132,6 +136,7 @@ impl Fs {
         }
         let take_over = async {
             mount::counts::take_over(&self.volume).await?;
+            self.volume.quotas.directories.request_maintenance();
             *known = neighbours;
             Ok(())
         };
@@ -165,7 +170,7 @@ impl Fs {
                 select(quantum, pin!(due)).await;
             })
         } else {
-            Box::pin(std::future::pending())
+            Box::pin(self.volume.quotas.due.notified())
         }
     }
 

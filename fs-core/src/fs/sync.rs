@@ -69,6 +69,7 @@ impl Fs {
         self.free_queued_orphans().await?;
         if self.is_shared() && self.has_background_work() {
             self.if_open(mount::counts::fold(&self.volume)).await?;
+            self.publish_directory_usage().await?;
         }
         Ok(())
     }

@@ -244,6 +244,11 @@ impl Glocks {
         Ok(Some(guard).filter(|guard| guard.granted().covers(mode)))
     }
 
+    /// See [`LockService::require_directory_quotas`].
+    pub(crate) async fn require_directory_quotas(&self, is_required: bool) -> Result<(), FsError> {
+        self.service.require_directory_quotas(is_required).await
+    }
+
     /// Returns when who was refused `name`, and did not wait, may have it: an inode is tried for one operation alone, a resource group for
     /// the node, the quota file to read it. Whoever waits for less than that tries again for ever, and lets nobody else run.
     ///

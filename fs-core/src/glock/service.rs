@@ -145,6 +145,18 @@ pub trait LockService: Send + Sync + 'static {
     /// The node keeps only `keep` of the lock. What it covers is in its place.
     fn release(&self, name: Name, keep: Mode);
 
+    /// Keeps releases without directory quotas from using the volume, or admits them again.
+    ///
+    /// # Errors
+    /// `NotMountable` names the members that run such a release.
+    #[doc(hidden)]
+    fn require_directory_quotas(
+        &self,
+        _is_required: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Whether every node can receive a payload.
     #[doc(hidden)]
     fn carries_payloads(&self) -> bool {

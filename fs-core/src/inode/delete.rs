@@ -12,6 +12,7 @@ use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::inode::truncate;
 use crate::interrupt::{Steps, patiently, unless_interrupted};
+use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
@@ -142,6 +143,13 @@ async fn is_left(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
 async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     let steps = Steps::begin();
     let dinode = volume.dinode(ino).await?;
+    if dinode.kind == FileKind::Directory
+        && let tag = directory::tag_of(volume, ino).await?
+        && tag.is_top()
+    {
+        Box::pin(directory::end(volume, tag.id.get(), ino)).await?;
+        steps.done();
+    }
     if dinode.kind == FileKind::Directory && dinode.is_hashed() {
         free_directory(volume, ino, &steps).await?;
     }

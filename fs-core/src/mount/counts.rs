@@ -16,7 +16,7 @@ use crate::glock::service::{Mode, Name};
 use crate::interrupt::{self, Steps, patiently};
 use crate::mount::survey;
 use crate::ops::journals;
-use crate::quota::leftover;
+use crate::quota::{directory, leftover};
 use crate::stage::Stage;
 use crate::types::InodeNo;
 use crate::volume::Volume;
@@ -108,7 +108,7 @@ pub async fn take_over(volume: &Volume) -> Result<(), FsError> {
     // Nobody looks for a free journal meanwhile.
     let _mounting = volume.glocks.lock(Name::MOUNT, Mode::Exclusive).await?;
     let files = journals::node_files(volume, "statfs_change").await?;
-    let has_quotas = volume.options.quota.accounts();
+    let has_quotas = directory::is_used(volume).await? || volume.options.quota.accounts();
     let quota_files = if has_quotas { journals::node_files(volume, "quota_change").await? } else { Vec::new() };
     // Before any counters are read: who has done half of this, and died, had this lock.
     let _guard = volume.glocks.lock(Name::inode(volume.statfs_file), Mode::Exclusive).await?;

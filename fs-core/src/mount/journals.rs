@@ -16,7 +16,7 @@ use crate::disk::Disk;
 use crate::env::Env;
 use crate::error::{CorruptKind, FsError, one_line};
 use crate::format::block_size::BlockSize;
-use crate::format::log::Writer;
+use crate::format::log::{self, Writer};
 use crate::format::marker::{self, RawMarker};
 use crate::format::superblock::Superblock;
 use crate::glock::Glocks;
@@ -122,6 +122,8 @@ pub(super) struct Recovered {
     pub(super) recount: bool,
     /// Another implementation has closed a journal.
     pub(super) foreign: bool,
+    /// Kernel GFS2 wrote the head of a journal.
+    pub(super) follows_kernel: bool,
 }
 
 /// What remains to be said after a search if nodes that have gone may have left inodes without names: recovery has closed their journals, or
@@ -178,8 +180,15 @@ async fn recover_journals(
             remove_marker(device).await?;
         }
     }
-    let mut recovered =
-        Recovered { heads: Vec::new(), checksums, orphans_likely: false, recount: false, foreign: false };
+    let follows_kernel = heads.iter().any(|head| head.header.flags & log::flags::OF_KERNEL != 0);
+    let mut recovered = Recovered {
+        heads: Vec::new(),
+        checksums,
+        orphans_likely: false,
+        recount: false,
+        foreign: false,
+        follows_kernel,
+    };
     for (journal, head) in journals.iter().zip(heads) {
         if !head.header.is_clean() && others.contains(&head.header.writer) {
             recovered.heads.push(LogEnd { in_use: true, ..LogEnd::of(&head.header) });
@@ -274,7 +283,7 @@ async fn look_at_journals(
             left.join(", ")
         );
     }
-    Ok(Recovered { heads, checksums, orphans_likely: false, recount: false, foreign: false })
+    Ok(Recovered { heads, checksums, orphans_likely: false, recount: false, foreign: false, follows_kernel: false })
 }
 
 pub(super) async fn read_marker(

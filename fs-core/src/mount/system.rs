@@ -44,8 +44,6 @@ pub(super) struct SystemFiles {
     pub(super) statfs_changes: Vec<InodeNo>,
     /// `None` where it is missing, which only those miss who count.
     pub(super) quota: Option<InodeNo>,
-    /// Of every journal, where quotas are counted.
-    pub(super) quota_changes: Vec<InodeNo>,
     /// Of the node's own journal.
     pub(super) statfs_change: InodeNo,
     pub(super) quota_change: InodeNo,
@@ -66,11 +64,6 @@ impl SystemFiles {
             let name = format!("statfs_change{jid}");
             statfs_changes.push(named_system_file(cache, &per_node, name.as_bytes(), "statfs_change").await?.ino);
         }
-        let mut quota_changes = Vec::new();
-        for jid in 0..if quota.accounts() { journals } else { 0 } {
-            let name = format!("quota_change{jid}");
-            quota_changes.push(named_system_file(cache, &per_node, name.as_bytes(), "quota_change").await?.ino);
-        }
         let own_quota = format!("quota_change{own}");
         let quota_change = named_system_file(cache, &per_node, own_quota.as_bytes(), "quota_change").await?.ino;
         let statfs_change =
@@ -90,7 +83,6 @@ impl SystemFiles {
             statfs: system_file(cache, &master, "statfs").await?.ino,
             statfs_changes,
             quota,
-            quota_changes,
             statfs_change,
             quota_change,
         })

@@ -7,9 +7,11 @@
 use crate::dir::{self, Link};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
+use crate::format::directory_quota::Tag;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::ops::lookup::{check_directory, check_target};
+use crate::quota::directory;
 use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 
@@ -21,7 +23,12 @@ const DEPTH_MAX: usize = 1 << 16;
 /// # Errors
 /// `NotFound` if one of them was removed, `PointerCircle`; errors of reading.
 pub async fn ancestors(volume: &Volume, ino: InodeNo) -> Result<Vec<InodeNo>, FsError> {
-    let mut found = vec![ino];
+    Ok(lineage(volume, ino).await?.0)
+}
+
+/// As [`ancestors`], with the tag of the nearest one that has a directory quota.
+pub(crate) async fn lineage(volume: &Volume, ino: InodeNo) -> Result<(Vec<InodeNo>, Option<Tag>), FsError> {
+    let (mut found, mut top) = (vec![ino], None);
     let mut at = ino;
     let mut held = None;
     while at != volume.superblock.root {
@@ -36,13 +43,16 @@ pub async fn ancestors(volume: &Volume, ino: InodeNo) -> Result<Vec<InodeNo>, Fs
         if parent.ino == at || found.len() > DEPTH_MAX {
             return Err(CorruptKind::PointerCircle.at(at.addr()));
         }
+        if top.is_none() {
+            top = Some(directory::tag_of(volume, at).await?).filter(|tag| tag.is_top());
+        }
         // The parent of a directory that has a name is there; it stays there also when that name goes.
         held = Some(volume.refs.hold(parent.ino));
         at = parent.ino;
         found.push(at);
     }
     drop(held);
-    Ok(found)
+    Ok((found, top))
 }
 
 /// Directories and what they name, where that is known to be below them.

@@ -14,6 +14,7 @@ use crate::interrupt::patiently;
 use crate::ops::acls;
 use crate::ops::attrs::{check_changeable, check_not_immutable};
 use crate::ops::lookup::check_directory;
+use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::options::NewOwner;
 use crate::types::{Attr, BlockAddr, Caller, FileKind, InodeNo};
@@ -181,6 +182,7 @@ pub(super) async fn stage_inode<'v>(
 ) -> Result<Staged<'v>, FsError> {
     let (uid, permissions) = owner(volume, dir, new.kind(), permissions, caller);
     let inherited = acls::inherit(volume, dir, new.kind(), permissions, caller.umask).await?;
+    let tag = directory::tag_of(volume, dir.ino).await?.inherited();
     let Place { mut stage, ino, generation, new_guard } =
         find_place(volume, dir.ino, goal(volume, dir, name.unwrap_or_default(), new.kind()), caller).await?;
     let mut inode = new_dinode(&stage, dir, ino, generation, inherited.permissions, Caller { uid, ..caller }, new);
@@ -191,6 +193,7 @@ pub(super) async fn stage_inode<'v>(
 
     stage.set_owner(ino);
     let block = stage.create(ino.addr(), BlockKind::DINODE);
+    tag.write_to_dinode(block);
     match new {
         New::Directory => dir::new_directory(block, ino, generation, dir.ino, dir.formal),
         New::Symlink(target) => {
@@ -349,12 +352,21 @@ pub async fn link(
     check_changeable(&inode)?;
     one_more_link(&mut inode)?;
 
+    let tag = directory::tag_of(volume, parent).await?.inherited();
+    let enters_quota = tag.account().is_some() && directory::tag_of(volume, ino).await? != tag;
+    if enters_quota && !is_first_name {
+        return Err(FsError::CROSSES_QUOTA);
+    }
+
     let mut stage = Stage::new(volume, parent).on_behalf_of(caller);
     let link = Link { ino, formal: inode.formal, kind: inode.kind };
     add_name(&mut stage, &mut dir, name, link).await?;
     stage.set_owner(ino);
     if is_first_name {
         stage.set_inode_state(ino, BlockState::Unlinked, BlockState::Dinode).await?;
+    }
+    if enters_quota {
+        directory::stage_tag(&mut stage, ino, tag).await?;
     }
     inode.ctime = stage.time();
     inode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);

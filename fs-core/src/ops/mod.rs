@@ -9,6 +9,7 @@ pub mod copy;
 pub mod create;
 pub mod data;
 pub(crate) mod device_size;
+pub(crate) mod directory_quota;
 pub mod flags;
 pub mod glimpse;
 pub mod grow;

@@ -10,8 +10,9 @@ use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::ops::attrs::{check_changeable, check_not_immutable, check_sticky};
-use crate::ops::child::{Below, ancestors};
+use crate::ops::child::{Below, lineage};
 use crate::ops::create::{New, Staged, stage_inode};
+use crate::ops::directory_quota;
 use crate::ops::lookup::{check_directory, check_target};
 use crate::ops::unlink::drop_link;
 use crate::stage::Stage;
@@ -141,11 +142,14 @@ async fn attempt<'a>(
     (below, excludes_others): (&Below, bool),
 ) -> Result<Attempt<'a>, FsError> {
     let _rename = if excludes_others { Some(volume.glocks.lock(Name::RENAME, Mode::Exclusive).await?) } else { None };
-    let (above_from, above_to) = if from.dir != to.dir {
-        (ancestors(volume, from.dir).await?, ancestors(volume, to.dir).await?)
+    let ((above_from, quota), (above_to, quota_to)) = if from.dir != to.dir {
+        (lineage(volume, from.dir).await?, lineage(volume, to.dir).await?)
     } else {
-        (vec![from.dir], vec![to.dir])
+        ((vec![from.dir], None), (vec![to.dir], None))
     };
+    if quota != quota_to {
+        return Err(FsError::CROSSES_QUOTA);
+    }
 
     let mut locked = Locked { volume, caller, guards: Vec::new(), dinodes: BTreeMap::new() };
     for dir in parents_in_order(from.dir, to.dir, &above_from, &above_to) {
@@ -200,6 +204,9 @@ async fn attempt<'a>(
         let is_moved = link.ino == source.ino || mode == RenameMode::Exchange;
         if is_moved && volume.disk.credentials.get().is_some_and(|it| !it.may_move(place.dir, place.name, link.ino)) {
             return Err(FsError::Stale);
+        }
+        if let Some(top) = quota.filter(|_| is_moved) {
+            Box::pin(directory_quota::prepare_move(volume, &link, top)).await?;
         }
     }
     check_changeable(locked.get(from.dir)?)?;

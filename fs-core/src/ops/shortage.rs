@@ -30,6 +30,11 @@ const WAIT: Duration = Duration::from_millis(20);
 /// Who finds other nodes in his way so often asks for less, which one resource group may have.
 const CONTENDED_MAX: u32 = 4;
 
+/// Whether the volume or a directory quota is full.
+const fn is_shared_space(error: &FsError) -> bool {
+    matches!(error, FsError::NoSpace) || matches!(error, FsError::QuotaExceeded { id } if id.is_directory())
+}
+
 impl<'v> Shortage<'v> {
     /// Nothing yet.
     pub fn new(volume: &'v Volume) -> Self {
@@ -52,7 +57,7 @@ impl<'v> Shortage<'v> {
                 self.for_a_while(self.volume.delete_orphans()).await?;
                 self.quota_relieved = true;
             }
-            FsError::NoSpace if self.may_come_from_others() => {
+            _ if is_shared_space(&error) && self.may_come_from_others() => {
                 let patience = Duration::from_millis(self.volume.patience.0.load(Ordering::Relaxed));
                 self.volume.env.sleep(WAIT.min(patience)).await;
             }

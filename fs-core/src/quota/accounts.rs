@@ -7,6 +7,7 @@ use super::{Quota, QuotaId, Quotas, Record, file};
 use crate::age::Age;
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
+use crate::glock::GlockGuard;
 use crate::glock::service::{Mode as LockMode, Name};
 use crate::types::BlockAddr;
 use crate::volume::Volume;
@@ -82,6 +83,12 @@ impl Accounts {
         let mut free_slots = Avail::none(slots);
         (0..slots).for_each(|slot| free_slots.insert(slot));
         Self { table: BTreeMap::new(), free_slots, pinned: BTreeSet::new(), sweep_at: IDLE_MAX }
+    }
+
+    /// The change file has `slots`, of which `occupied` are in use.
+    pub(super) fn open_slots(&mut self, slots: u32, occupied: &[u32]) {
+        self.free_slots = Self::new(slots).free_slots;
+        occupied.iter().for_each(|slot| self.free_slots.remove(*slot));
     }
 
     /// One more user of the account, if it is in memory.
@@ -171,7 +178,7 @@ impl Accounts {
         let mut slots_needed = 0;
         for (id, posting) in postings {
             let account = self.table.get(id).ok_or(FsError::Bug("quota account is not held"))?;
-            if enforce && posting.record.is_none() && !account.allows(posting.change) {
+            if (enforce || posting.limits_root) && posting.record.is_none() && !account.allows(posting.change) {
                 return Err(FsError::QuotaExceeded { id: *id });
             }
             slots_needed += u32::from(posting.change != 0 && account.slot.is_none());
@@ -289,12 +296,7 @@ pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -
             }
         }
         // What the file says, and what is known of it, agree while its lock is held.
-        let _lock = if waits || !volume.glocks.is_shared() {
-            volume.glocks.lock(Name::QUOTAS, LockMode::Shared).await?
-        } else {
-            let lock = Name::QUOTAS;
-            volume.glocks.lock_at_once(lock, LockMode::Shared).await?.ok_or(FsError::Contended { lock })?
-        };
+        let _lock = lock_shared(volume, waits).await?;
         if is_known {
             renew(volume, *id).await?;
         } else {
@@ -304,6 +306,16 @@ pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -
         }
     }
     Ok(held)
+}
+
+/// Locks the quota file. Without `waits`, returns `Contended` instead of waiting for another node.
+pub(super) async fn lock_shared(volume: &Volume, waits: bool) -> Result<GlockGuard<'_>, FsError> {
+    let lock = Name::QUOTAS;
+    if waits || !volume.glocks.is_shared() {
+        volume.glocks.lock(lock, LockMode::Shared).await
+    } else {
+        volume.glocks.lock_at_once(lock, LockMode::Shared).await?.ok_or(FsError::Contended { lock })
+    }
 }
 
 /// No other node can have changed the quota file since the account was read.
@@ -346,7 +358,7 @@ mod tests {
     }
 
     fn postings(id: QuotaId, change: i64) -> Postings {
-        Postings::from([(id, Posting { change, record: None })])
+        Postings::from([(id, Posting { change, record: None, limits_root: false })])
     }
 
     #[test]
@@ -416,7 +428,7 @@ mod tests {
         let mut all = Postings::new();
         for id in 0..3 {
             accounts.insert(QuotaId::user(id), Record::default(), Age::START);
-            all.insert(QuotaId::user(id), Posting { change: 1, record: None });
+            all.insert(QuotaId::user(id), Posting { change: 1, record: None, limits_root: false });
         }
         assert_eq!(accounts.promise(&all, true).unwrap(), None);
         assert_eq!(accounts.free_slots.count(), 2);

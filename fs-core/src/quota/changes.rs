@@ -3,14 +3,13 @@
 use crate::format::block_size::BlockSize;
 use crate::format::meta;
 use crate::format::system_files::RawQuotaChange;
-use crate::types::{BlockAddr, InodeNo};
+use crate::types::BlockAddr;
 
 /// Size of a slot, in bytes.
 pub(super) const SLOT_BYTES: usize = size_of::<RawQuotaChange>();
 
 /// The change file of a node: fixed in size, all of its blocks there.
 pub(super) struct ChangeFile {
-    pub(super) ino: InodeNo,
     blocks: Vec<BlockAddr>,
     slots_per_block: u32,
 }
@@ -34,8 +33,8 @@ pub(super) const fn offset_in_block(index: usize) -> usize {
 }
 
 impl ChangeFile {
-    pub(super) fn new(ino: InodeNo, blocks: Vec<BlockAddr>, block_size: BlockSize) -> Self {
-        Self { ino, blocks, slots_per_block: slots_per_block(block_size).max(1) }
+    pub(super) fn new(blocks: Vec<BlockAddr>, block_size: BlockSize) -> Self {
+        Self { blocks, slots_per_block: slots_per_block(block_size).max(1) }
     }
 
     /// How many slots there are.
@@ -57,8 +56,7 @@ mod tests {
 
     #[test]
     fn slots_fill_one_block_after_the_other() {
-        let ino = InodeNo::FIRST;
-        let file = ChangeFile::new(ino, vec![BlockAddr(70), BlockAddr(90)], BlockSize::MAX);
+        let file = ChangeFile::new(vec![BlockAddr(70), BlockAddr(90)], BlockSize::MAX);
         assert_eq!(file.slots(), 2 * 254);
         assert_eq!(file.place(0), Some(Place { block: BlockAddr(70), offset: 24 }));
         assert_eq!(file.place(253), Some(Place { block: BlockAddr(70), offset: 24 + 253 * 16 }));

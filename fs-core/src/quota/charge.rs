@@ -8,6 +8,7 @@ use super::accounts::{self, Held};
 use super::{QuotaId, Quotas, Record, fold};
 use crate::error::FsError;
 use crate::format::dinode::{RawDinode, flags};
+use crate::format::directory_quota::Tag;
 use crate::format::meta::BlockKind;
 use crate::journal::change::SlotChange;
 use crate::volume::Volume;
@@ -18,6 +19,8 @@ pub(crate) struct Charged {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
     pub(crate) blocks: i64,
+    /// The serial number and ID of its directory quota.
+    pub(crate) directory: Option<(u32, u32)>,
 }
 
 impl Charged {
@@ -26,11 +29,16 @@ impl Charged {
         let (raw, _) = RawDinode::ref_from_prefix(block).ok()?;
         let blocks = i64::try_from(raw.blocks.get()).unwrap_or(i64::MAX);
         let is_system = raw.flags.get() & flags::SYSTEM != 0;
-        (!is_system).then_some(Self { uid: raw.uid.get(), gid: raw.gid.get(), blocks })
+        (!is_system).then_some(Self {
+            uid: raw.uid.get(),
+            gid: raw.gid.get(),
+            blocks,
+            directory: Tag::of(block).account(),
+        })
     }
 
-    fn ids(self) -> [QuotaId; 2] {
-        [QuotaId::user(self.uid), QuotaId::group(self.gid)]
+    fn ids(self) -> impl Iterator<Item = QuotaId> {
+        [QuotaId::user(self.uid), QuotaId::group(self.gid)].into_iter().filter(|id| !id.is_directory())
     }
 }
 
@@ -41,6 +49,8 @@ pub(crate) struct Posting {
     pub(crate) change: i64,
     /// What the quota file says of it from this transaction on.
     pub(crate) record: Option<Record>,
+    /// The limit applies to every caller, in every quota mode.
+    pub(crate) limits_root: bool,
 }
 
 /// What happens to all accounts.
@@ -62,6 +72,25 @@ pub(crate) fn post(postings: &mut Postings, before: Option<Charged>, after: Opti
     }
     if let Some(after) = after {
         add(after, after.blocks);
+    }
+    postings.retain(|_, posting| posting.change != 0 || posting.record.is_some());
+}
+
+/// As [`post`], for the directory quotas with `serial`.
+pub(crate) fn post_directories(
+    postings: &mut Postings,
+    (before, after): (Option<Charged>, Option<Charged>),
+    serial: u32,
+    is_limited: bool,
+) {
+    for (charged, sign) in [(before, -1), (after, 1)] {
+        if let Some(Charged { directory: Some((found, id)), blocks, .. }) = charged
+            && found == serial
+        {
+            let posting = postings.entry(QuotaId::group(id)).or_default();
+            posting.change = posting.change.saturating_add(blocks.saturating_mul(sign));
+            posting.limits_root = is_limited;
+        }
     }
     postings.retain(|_, posting| posting.change != 0 || posting.record.is_some());
 }
@@ -102,8 +131,8 @@ impl<'v> Charge<'v> {
         let (is_shared, room) = (volume.glocks.is_shared(), Vec::with_capacity(slots.len()));
         let mut charge = Self { quotas, postings, slots: room, open: true, is_shared, _held: held };
         for (id, slot) in slots {
-            let place =
-                quotas.changes.place(slot).ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
+            let place = quotas.changes.get().and_then(|changes| changes.place(slot));
+            let place = place.ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
             if !quotas.accounts.lock().is_pinned(place.block) {
                 volume.cache.meta_pinned(place.block, BlockKind::QUOTA_CHANGE).await?;
                 if !quotas.accounts.lock().pinned(place.block) {
@@ -112,7 +141,7 @@ impl<'v> Charge<'v> {
                 }
             }
             let change = charge.postings.get(&id).map_or(0, |posting| posting.change);
-            let file = quotas.changes.ino;
+            let file = quotas.change_file;
             charge.slots.push(SlotChange { file, addr: place.block, offset: place.offset, id, change });
         }
         Ok(charge)
@@ -150,7 +179,7 @@ mod tests {
     use super::*;
 
     const fn of(uid: u32, gid: u32, blocks: i64) -> Option<Charged> {
-        Some(Charged { uid, gid, blocks })
+        Some(Charged { uid, gid, blocks, directory: None })
     }
 
     fn changes(before: Option<Charged>, after: Option<Charged>) -> Vec<(QuotaId, i64)> {

@@ -19,7 +19,7 @@ use crate::types::{BlockAddr, InodeNo};
 pub(crate) const RECORD_BYTES: u64 = size_of::<RawQuota>() as u64;
 
 /// Number of the record.
-const fn index_of(id: QuotaId) -> u64 {
+pub(crate) const fn index_of(id: QuotaId) -> u64 {
     let odd = match id.kind {
         Kind::User => 0,
         Kind::Group => 1,
@@ -70,7 +70,7 @@ async fn read_bytes(blocks: &impl Blocks, dinode: &Dinode, offset: u64, to: &mut
     Ok(())
 }
 
-async fn read_raw(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId) -> Result<RawQuota, FsError> {
+pub(crate) async fn read_raw(blocks: &impl Blocks, dinode: &Dinode, id: QuotaId) -> Result<RawQuota, FsError> {
     let mut raw = RawQuota::new_zeroed();
     read_bytes(blocks, dinode, index_of(id) * RECORD_BYTES, raw.as_mut_bytes()).await?;
     Ok(raw)
@@ -218,7 +218,19 @@ pub(crate) async fn write_one(
     id: QuotaId,
     record: &Record,
 ) -> Result<(), FsError> {
+    write_extended(stage, dinode, id, record, &[]).await
+}
+
+/// As [`write_one`]; the record's reserved bytes then start with `extension`.
+pub(super) async fn write_extended(
+    stage: &mut Stage<'_>,
+    dinode: &mut Dinode,
+    id: QuotaId,
+    record: &Record,
+    extension: &[u8],
+) -> Result<(), FsError> {
     let mut raw = read_raw(&*stage, dinode, id).await?;
+    raw.reserved.iter_mut().zip(extension).for_each(|(to, from)| *to = *from);
     raw.limit = record.limit_blocks.into();
     raw.warn = record.warn_blocks.into();
     raw.value = record.value_blocks.into();

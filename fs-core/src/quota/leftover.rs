@@ -2,9 +2,9 @@
 
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-use super::changes::{SLOT_BYTES, offset_in_block, slots_per_block};
+use super::changes::{ChangeFile, SLOT_BYTES, offset_in_block, slots_per_block};
 use super::{Kind, QuotaId, accounts, fold};
-use crate::blocks::{Blocks, Edit};
+use crate::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
 use crate::format::meta::{self, BlockKind};
@@ -58,11 +58,37 @@ pub(crate) async fn blocks(cache: &impl Blocks, dinode: &Dinode) -> Result<Vec<B
     Ok(blocks)
 }
 
+/// Makes the free slots of this node's change file available, once.
+pub(super) async fn open(volume: &Volume) -> Result<(), FsError> {
+    let (quotas, cache) = (&volume.quotas, &*volume.cache);
+    if quotas.changes.get().is_some() {
+        return Ok(());
+    }
+    let blocks = blocks(cache, &read_dinode(cache, quotas.change_file).await?).await?;
+    let (mut occupied, mut first) = (Vec::new(), 0);
+    for chunk in blocks.chunks(READ_BLOCKS) {
+        cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
+        for addr in chunk {
+            volume.rgrps.check_data(*addr, 1)?;
+            let image = cache.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
+            occupied.extend(records(&image).filter_map(|left| Some(first + u32::try_from(left.index).ok()?)));
+            first += slots_per_block(volume.block_size());
+        }
+    }
+    quotas.changes.get_or_init(|| {
+        let changes = ChangeFile::new(blocks, volume.block_size());
+        quotas.accounts.lock().open_slots(changes.slots(), &occupied);
+        changes
+    });
+    Ok(())
+}
+
 /// Gathers what stands in the change files, this node's first, and brings it into the quota file. No other node uses any of them.
 ///
 /// # Errors
 /// `Corrupt`; device errors.
 pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsError> {
+    open(volume).await?;
     for (number, ino) in files.iter().enumerate() {
         let dinode = volume.dinode(*ino).await?;
         let blocks = blocks(&*volume.cache, &dinode).await?;
@@ -71,7 +97,7 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
             for (at, addr) in (at..).zip(chunk) {
                 volume.rgrps.check_data(*addr, 1)?;
                 let image = volume.cache.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
-                let found: Vec<Leftover> = records(&image).collect();
+                let found: Vec<Leftover> = records(&image).filter(|left| volume.quotas.keeps(left.id)).collect();
                 let strange = adopt(volume, number == 0, at, found).await?;
                 if !strange.is_empty() && !take_over_in_time(volume, *ino, *addr, &strange).await? {
                     tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
@@ -97,7 +123,8 @@ pub(crate) async fn merge(volume: &Volume, file: InodeNo, is_changed: &mut bool)
         volume.cache.prefetch(chunk, BlockKind::QUOTA_CHANGE).await;
         for addr in chunk {
             volume.rgrps.check_data(*addr, 1)?;
-            let found: Vec<Leftover> = records(&now.meta(*addr, BlockKind::QUOTA_CHANGE).await?).collect();
+            let image = now.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
+            let found: Vec<Leftover> = records(&image).filter(|left| volume.quotas.keeps(left.id)).collect();
             if found.is_empty() {
                 continue;
             }

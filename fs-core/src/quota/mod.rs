@@ -27,11 +27,16 @@
 mod accounts;
 mod changes;
 pub(crate) mod charge;
+pub(crate) mod directory;
 pub(crate) mod file;
 mod fold;
 pub(crate) mod leftover;
 
 pub(crate) use charge::Charge;
+#[doc(hidden)]
+pub use directory::request_recount;
+
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
@@ -84,7 +89,10 @@ pub struct Quotas {
     mode: Mode,
     /// The quota file; `None` on a damaged volume, which can be mounted without quotas.
     file: Option<InodeNo>,
-    changes: ChangeFile,
+    change_file: InodeNo,
+    /// A mount without user and group quotas opens it when it meets a directory quota.
+    changes: OnceLock<ChangeFile>,
+    pub(crate) directories: directory::Directories,
     accounts: Mutex<Accounts>,
     /// Held by whoever folds.
     folding: tokio::sync::Mutex<()>,
@@ -93,17 +101,22 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// With the blocks of the node's own change file, in order; none of them is needed where nothing is counted.
-    pub(crate) fn new(
-        mode: Mode,
-        file: Option<InodeNo>,
-        changes: InodeNo,
-        blocks: Vec<crate::types::BlockAddr>,
-        block_size: crate::format::block_size::BlockSize,
-    ) -> Self {
-        let changes = ChangeFile::new(changes, blocks, block_size);
-        let accounts = Mutex::new(Accounts::new(changes.slots()));
-        Self { mode, file, changes, accounts, folding: tokio::sync::Mutex::default(), due: tokio::sync::Notify::new() }
+    pub(crate) fn new(mode: Mode, file: Option<InodeNo>, change_file: InodeNo) -> Self {
+        Self {
+            mode,
+            file,
+            change_file,
+            changes: OnceLock::new(),
+            directories: directory::Directories::default(),
+            accounts: Mutex::new(Accounts::new(0)),
+            folding: tokio::sync::Mutex::default(),
+            due: tokio::sync::Notify::new(),
+        }
+    }
+
+    /// Whether this mount keeps the account of `id`.
+    const fn keeps(&self, id: QuotaId) -> bool {
+        self.mode.accounts() || id.is_directory()
     }
 
     /// What the mount does.
@@ -133,7 +146,7 @@ impl Quotas {
     }
 
     fn warn(&self, quota: &Quota) {
-        if self.mode == Mode::On {
+        if self.mode == Mode::On || (self.mode != Mode::Quiet && quota.id.is_directory()) {
             tracing::warn!("quota warning: {}", line(quota));
         }
     }
@@ -176,6 +189,10 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
                 None => return Ok(None),
             },
         };
+        if first.is_directory() {
+            from = QuotaId::group(crate::types::quota::DIRECTORY_IDS.end);
+            continue;
+        }
         let quota = get(volume, first).await?;
         // What is pending may be just what takes the rest away.
         if (quota.limit_blocks, quota.warn_blocks, quota.used_blocks) != (0, 0, 0) {
@@ -193,6 +210,9 @@ pub async fn next(volume: &Volume, from: QuotaId) -> Result<Option<Quota>, FsErr
 /// `ReadOnly`; errors of reading and of the journal.
 pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quota, FsError> {
     volume.check_writable()?;
+    if id.is_directory() {
+        return Err(FsError::OutOfRange("this group ID is reserved for directory quotas"));
+    }
     let signed = |blocks: Option<u64>| {
         blocks
             .map(i64::try_from)

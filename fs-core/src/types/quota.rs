@@ -1,5 +1,12 @@
 //! The quota mode of a mount, and the subject of a quota.
 
+/// The group whose record holds the header of directory quotas.
+#[doc(hidden)]
+pub const DIRECTORY_HEADER_ID: u32 = 0xfd1a_0000;
+/// The groups whose records serve as the accounts of directory quotas.
+#[doc(hidden)]
+pub const DIRECTORY_IDS: std::ops::Range<u32> = DIRECTORY_HEADER_ID + 1..DIRECTORY_HEADER_ID + 0x1_0000;
+
 /// What a mount does about quotas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mode {
@@ -58,12 +65,20 @@ impl QuotaId {
     pub const fn group(id: u32) -> Self {
         Self { kind: Kind::Group, id }
     }
+
+    /// Whether this ID is reserved for directory quotas.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_directory(self) -> bool {
+        matches!(self.kind, Kind::Group) && DIRECTORY_HEADER_ID <= self.id && self.id < DIRECTORY_IDS.end
+    }
 }
 
 impl std::fmt::Display for QuotaId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = match self.kind {
             Kind::User => "user",
+            Kind::Group if self.is_directory() => "directory",
             Kind::Group => "group",
         };
         write!(f, "{kind} {}", self.id)

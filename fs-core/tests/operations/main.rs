@@ -12,6 +12,7 @@ mod behind_the_end;
 mod check_clean;
 mod copying;
 mod demotion;
+mod directory_quota;
 mod flags;
 mod freeze;
 mod growing;

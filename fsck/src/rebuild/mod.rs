@@ -52,6 +52,8 @@ struct Pass<'a> {
     generations: Generations,
     /// Blocks per quota record.
     usage: BTreeMap<u64, i64>,
+    /// Blocks per serial number and ID of a directory quota.
+    tagged: BTreeMap<(u32, u32), i64>,
     actions: &'a mut Actions,
     /// For progress reports.
     inodes_done: u64,
@@ -92,6 +94,7 @@ pub(crate) fn run(disk: &mut Disk<'_>, input: &Input<'_>, actions: &mut Actions)
         inodes_total: bitmaps.dinodes.len(),
         space: Space::new(groups, bitmaps),
         usage: BTreeMap::new(),
+        tagged: BTreeMap::new(),
         actions,
     };
     pass.space.reserve(input.off_limits.iter().copied());
@@ -180,6 +183,10 @@ impl Pass<'_> {
         self.inodes_done += 1;
         inode.dinode.blocks = blocks + 1;
         inode.store(self.disk);
+        if let Some(account) = inode.tag().account() {
+            let usage = self.tagged.entry(account).or_default();
+            *usage = usage.saturating_add_unsigned(inode.dinode.blocks);
+        }
         if !inode.has_flag(flags::SYSTEM) {
             for record in [u64::from(inode.dinode.uid) * 2, u64::from(inode.dinode.gid) * 2 + 1] {
                 let usage = self.usage.entry(record).or_default();

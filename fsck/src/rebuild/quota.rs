@@ -1,12 +1,16 @@
 //! Repairs the quota file and the quota change files. Limits are kept; usage is recomputed if quotas are in use.
 
 use fs_core::format::dinode::flags;
+use fs_core::format::directory_quota::{CERTIFICATE_OFFSET_BYTES, HEADER_ID, Header};
 use fs_core::format::meta::BlockKind;
 use fs_core::format::system_files::{QUOTA_CHANGE_BYTES, QUOTA_CHANGE_BYTES_MAX, RawQuota, RawQuotaChange};
+use fs_core::quota::QuotaId;
+use zerocopy::FromBytes;
 
 use super::{Pass, tree};
 use crate::disk::{Condition, Disk, payload};
 use crate::error::Result;
+use crate::report::Risk;
 use crate::salvage::content::Content;
 use crate::salvage::inode::Inode;
 use crate::salvage::tree::{Extents, Tree};
@@ -23,14 +27,22 @@ pub(crate) fn is_in_use(disk: &Disk<'_>, quota: &Inode) -> bool {
     Content::read(disk, quota, &tree).is_ok_and(|content| has_accounts(&content.records()))
 }
 
+fn group_record(id: u32) -> u64 {
+    u64::from(id) * 2 + 1
+}
+
+fn is_directory(index: u64) -> bool {
+    index % 2 == 1 && u32::try_from(index / 2).is_ok_and(|id| QuotaId::group(id).is_directory())
+}
+
 fn has_accounts(records: &[(u64, RawQuota)]) -> bool {
     records.iter().any(|(index, raw)| {
         let fields = (raw.limit.get(), raw.warn.get(), raw.value.get());
-        fields != (0, 0, 0) && (fields != (0, 0, 1) || !INITIAL_RECORDS.contains(index))
+        !is_directory(*index) && fields != (0, 0, 0) && (fields != (0, 0, 1) || !INITIAL_RECORDS.contains(index))
     })
 }
 
-/// Empties a change file. Returns the size of its tree, and whether it held changes.
+/// Empties a change file. Returns the size of its tree, and whether it held changes of users or groups.
 pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) -> Result<(u64, bool)> {
     let (disk, size) = (pass.disk, inode.dinode.size);
     let is_valid = (1..=QUOTA_CHANGE_BYTES_MAX).contains(&size) && size.is_multiple_of(QUOTA_CHANGE_BYTES);
@@ -46,9 +58,10 @@ pub(super) fn clear_changes(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree) 
         let block = image.as_deref().unwrap_or_default();
         let is_valid = disk.condition(*addr, block, BlockKind::QUOTA_CHANGE) == Condition::Valid;
         // A record with a change of zero is free, whatever ID it still holds.
-        let is_empty =
-            payload(block).chunks_exact(size_of::<RawQuotaChange>()).all(|record| record.starts_with(&[0; 8]));
-        had_changes |= is_valid && !is_empty;
+        let slots = payload(block).chunks_exact(size_of::<RawQuotaChange>());
+        let mut used = slots.flat_map(RawQuotaChange::ref_from_bytes).filter(|slot| slot.change != 0).peekable();
+        let is_empty = used.peek().is_none();
+        had_changes |= is_valid && used.any(|slot| slot.flags != 0 || !is_directory(group_record(slot.id.get())));
         if !is_valid || !is_empty {
             disk.write_meta(*addr, BlockKind::QUOTA_CHANGE, &mut disk.zeroes());
         }
@@ -61,11 +74,21 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree, had_cha
     let mut content = Content::read(pass.disk, inode, old)?;
     content.blocks.retain(|logical, _| *logical < (RECORDS_MAX * RECORD_BYTES) >> pass.disk.size.shift());
     let records = content.records::<RawQuota>();
-    let usage: Vec<(u64, i64)> = if had_changes || has_accounts(&records) {
+    let mut usage: Vec<(u64, i64)> = if had_changes || has_accounts(&records) {
         records.iter().map(|(index, _)| (*index, 0)).chain(std::mem::take(&mut pass.usage)).collect()
     } else {
         INITIAL_RECORDS.map(|index| (index, 1)).to_vec()
     };
+    usage.retain(|(index, _)| !is_directory(*index));
+    usage.extend(records.iter().filter(|(index, _)| is_directory(*index)).map(|(index, _)| (*index, 0)));
+    if let Some(header) = Header::of(&content.record(group_record(HEADER_ID))) {
+        let valid = pass.tagged.iter().filter(|((serial, _), _)| *serial == header.serial());
+        usage.extend(valid.map(|((_, id), blocks)| (group_record(*id), *blocks)));
+        // Files may have moved to lost+found or lost their tags. The next mount then walks each tree.
+        if pass.suspects.directory_quotas || pass.actions.count(Risk::Review) > 0 || !old.is_intact() {
+            pass.disk.update(CERTIFICATE_OFFSET_BYTES >> pass.disk.size.shift(), &pass.disk.zeroes());
+        }
+    }
     let mut size =
         Some(inode.dinode.size).filter(|size| size % RECORD_BYTES == 0 && *size <= RECORDS_MAX * RECORD_BYTES);
     for (index, value) in usage {

@@ -4,6 +4,7 @@ use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::FileKind;
 use fs_core::dir::DOT;
 use fs_core::format::dinode::{self, DIR_DEPTH_MAX, Dinode, RawDinode, flags};
+use fs_core::format::directory_quota::Tag;
 use fs_core::format::dirent;
 use fs_core::format::meta::{self, BlockKind};
 use zerocopy::FromBytes;
@@ -92,6 +93,10 @@ impl Inode {
     /// Whether the block on disk has a valid header, checksum and file type.
     pub(crate) const fn is_intact(&self) -> bool {
         self.stored.is_some()
+    }
+
+    pub(crate) fn tag(&self) -> Tag {
+        Tag::of(&self.image)
     }
 
     /// The part of the block after the header: content, entries or pointers.

@@ -24,6 +24,9 @@ impl Handlers {
                 self.coherence.invalidate_attributes(node);
                 set.map(|()| IoctlAnswer::Done)
             }
+            Ioctl::Quota { command: crate::quota::directory::COMMAND, record } => {
+                return Box::pin(self.directory_quota_ioctl(ino, &record, asker)).await.map(IoctlAnswer::Quota);
+            }
             Ioctl::Quota { command, record } => {
                 return self.quota_ioctl(command, &record, asker).await.map(IoctlAnswer::Quota);
             }

@@ -19,6 +19,7 @@ use crate::system::mountinfo::FsId;
 
 mod attrs;
 mod data;
+mod directory_quotas;
 mod dirs;
 mod entries;
 mod ioctl;

@@ -199,6 +199,10 @@ impl Service for Handlers {
         Self::statfs(self).await
     }
 
+    async fn statfs_of(&self, node: NodeId) -> Result<StatfsAnswer, Errno> {
+        self.space_for(self.inode(node)?).await
+    }
+
     async fn setxattr(
         &self,
         node: NodeId,

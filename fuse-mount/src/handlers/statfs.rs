@@ -1,7 +1,10 @@
 //! Space on the volume.
 
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 
+use fs_core::addr::InodeNo;
+use fs_core::fs::Fs;
 use fs_core::interrupt::{self, Interrupt, interruptible};
 use node::runtime::platform::Clock;
 use tokio::sync::watch;
@@ -46,13 +49,22 @@ impl Handlers {
     /// # Errors
     /// What the operation's error says.
     pub async fn statfs(&self) -> Result<StatfsAnswer, Errno> {
-        let statfs = bounded::run(&self.fs, |fs| async move { fs.statfs().await }).await;
-        let statfs = statfs.map_err(refused)?.unwrap_or_else(|| self.fs.known_statfs());
+        self.space_for(self.fs.root()).await
+    }
+
+    /// As [`Self::statfs`], with the limit and usage of the directory quota that covers `ino`.
+    pub(super) async fn space_for(&self, ino: InodeNo) -> Result<StatfsAnswer, Errno> {
+        let query = |fs: Arc<Fs>| async move { Ok((fs.statfs().await?, fs.directory_account(ino).await?)) };
+        let found = bounded::run(&self.fs, query).await.map_err(refused)?;
+        let (statfs, quota) = found.unwrap_or_else(|| (self.fs.known_statfs(), None));
+        let (blocks_total, blocks_free) = quota.map_or((statfs.blocks_total, statfs.blocks_free), |quota| {
+            (quota.limit_blocks, quota.limit_blocks.saturating_sub(quota.used_blocks))
+        });
         Ok(StatfsAnswer {
             block_size_bytes: statfs.block_size_bytes,
-            blocks_total: statfs.blocks_total,
-            blocks_free: statfs.blocks_free,
-            blocks_available: statfs.blocks_free,
+            blocks_total,
+            blocks_free,
+            blocks_available: blocks_free.min(statfs.blocks_free),
             inodes_total: statfs.inodes_used.saturating_add(statfs.blocks_free),
             inodes_free: statfs.blocks_free,
             name_max_bytes: statfs.name_max_bytes,

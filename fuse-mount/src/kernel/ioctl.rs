@@ -124,9 +124,11 @@ impl Ioctl {
                 len_bytes: number64(data, 8)?,
                 min_bytes: number64(data, 16)?,
             }),
-            quota::command::GET | quota::command::NEXT | quota::command::SET | quota::command::SYNC => {
-                Self::Quota { command, record: data.to_vec() }
-            }
+            quota::command::GET
+            | quota::command::NEXT
+            | quota::command::SET
+            | quota::command::SYNC
+            | quota::directory::COMMAND => Self::Quota { command, record: data.to_vec() },
             _ => return Err(Errno::NOTTY),
         })
     }

@@ -200,6 +200,12 @@ pub trait Service: Send + Sync + 'static {
     /// STATFS.
     fn statfs(&self) -> impl Future<Output = Result<StatfsAnswer, Errno>> + Send;
 
+    /// STATFS, for a service whose reply depends on the inode.
+    #[doc(hidden)]
+    fn statfs_of(&self, _node: NodeId) -> impl Future<Output = Result<StatfsAnswer, Errno>> + Send {
+        self.statfs()
+    }
+
     /// SETXATTR. [`Errno::NOSYS`]: the kernel does not ask again.
     fn setxattr(
         &self,

@@ -70,6 +70,11 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
     } else {
         None
     };
+    let recount = async |fs: &Fs| {
+        fs.count_directory_quotas().await?;
+        Ok(fs.next_directory_quota(0).await?.is_some())
+    };
+    let has_directory_quotas = volume.run(recount).map_err(|error| not_mounted(path, error))?;
     volume.close()?;
     let (_claim, device) = claim(path, Access::Change)?;
     runtime()?.block_on(async {
@@ -82,7 +87,12 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
             let key = [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes);
             let mut seal = Seal { cluster: superblock.uuid, key: [0; 32] };
             seal.key.copy_from_slice(key.as_flattened());
-            Area::create_in(Arc::clone(&device), place, seal, Lease::DEFAULT, &[]).await.map_err(MountError::Area)?;
+            let area = Area::create_in(Arc::clone(&device), place, seal, Lease::DEFAULT, &[])
+                .await
+                .map_err(MountError::Area)?;
+            if has_directory_quotas {
+                area.require_directory_quotas(true).await.map_err(MountError::Area)?;
+            }
         }
         Ok(true)
     })
@@ -116,6 +126,7 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
     volume.run(remove_file).map_err(|error| not_mounted(path, error))?;
     volume.close()?;
     let (_claim, device) = claim(path, Access::Change)?;
+    runtime()?.block_on(quota::request_recount(&*device)).map_err(|error| not_mounted(path, error))?;
     set(&*device, protocol, table)
 }
 

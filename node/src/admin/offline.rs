@@ -53,7 +53,11 @@ impl Offline {
         let mut options = MountOptions { read_only: access == Access::Look, quota, ..Default::default() };
         let others = runtime.block_on(keep_out(&device, &Identity::at(path), &mut options, None))?;
         let device = others.as_ref().map_or(device, share::Sharing::device);
-        match runtime.block_on(Fs::mount(device, options, Arc::new(Clock))) {
+        let mounting = match &others {
+            Some(member) => Fs::mount_with(device, options, Arc::new(Clock), Arc::new(member.has_alone())),
+            None => Fs::mount(device, options, Arc::new(Clock)),
+        };
+        match runtime.block_on(mounting) {
             Ok(fs) => {
                 Ok(Self { runtime, fs, device: path.to_owned(), size_bytes, is_open: true, others, _claim: claim })
             }

@@ -49,7 +49,7 @@ pub async fn others_come(device: Arc<dyn BlockDevice>) -> (Alone, watch::Receive
     let (come, are_there) = watch::channel(false);
     let gate = Arc::new(Gate::new(super::clock::current()));
     gate.open_until(Tick(u64::MAX));
-    let result = (Alone(Arc::clone(&gate)), are_there);
+    let result = (Alone::outside(Arc::clone(&gate)), are_there);
     // Without an area nobody could be seen.
     let Ok(area) = area_of(&device).await else { return result };
     let Ok(before) = area.beats().await else { return result };

@@ -8,13 +8,19 @@ use std::sync::Arc;
 use fs_core::error::FsError;
 use fs_core::glock::service::{Answer, Demands, LocalLocks, LockService, Mode, Name, Neighbours};
 
+use super::format::{self, Format};
 use super::gate::Gate;
 
 /// That this node has the volume for itself.
 #[derive(Debug, Clone)]
-pub struct Alone(pub(crate) Arc<Gate>);
+pub struct Alone(pub(crate) Arc<Gate>, pub(super) Option<Arc<Format>>);
 
 impl Alone {
+    /// For a read-only mount that is not a member.
+    pub(crate) const fn outside(gate: Arc<Gate>) -> Self {
+        Self(gate, None)
+    }
+
     /// Returns when others may have the volume, for now or for good. [`LockService::in_force`] tells which.
     pub async fn lapsed(&self) {
         self.0.closed().await;
@@ -40,6 +46,13 @@ impl LockService for Alone {
 
     fn in_force(&self) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
         Box::pin(async move { self.0.in_force().await.map_err(|_| FsError::Withdrawn) })
+    }
+
+    fn require_directory_quotas(
+        &self,
+        is_required: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        format::require_directory_quotas(self.1.as_deref(), is_required)
     }
 
     fn release(&self, name: Name, keep: Mode) {

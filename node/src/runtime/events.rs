@@ -11,6 +11,7 @@ use fs_core::fs::Fs;
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
+use super::format::Format;
 use super::lifecycle::{Action, Cause, Event, Obstacle, Signal};
 use super::locks::writer;
 use super::member::{Client, Member};
@@ -144,6 +145,7 @@ impl Core {
                 let members = member.look(|node| node.membership().epoch().members.len());
                 tracing::info!(%node, members, "joined the cluster");
                 self.locks.are_of(member);
+                self.locks.format.set(Format { member: member.downgrade(), core: self.this.clone() }).ok();
                 self.host.on_joined(member, &self.gate);
             }
             Action::SetWriter(_) if mistake!(ResumeKeepsWriter) => {}

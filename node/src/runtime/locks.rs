@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::format::{self, Format};
 use super::gate::Gate;
 use super::host::Host;
 use super::platform::Clock;
@@ -41,6 +42,7 @@ pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
 /// The locks of this node.
 pub(crate) struct Locks {
     member: OnceLock<WeakMember>,
+    pub(super) format: OnceLock<Format>,
     demands: OnceLock<Arc<Demands>>,
     table: Mutex<Table>,
     questions: Questions,
@@ -78,7 +80,16 @@ impl Locks {
     /// Nobody asks for a lock before [`Locks::are_of`].
     pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>, clock: Arc<dyn Clock>) -> Self {
         let (member, demands) = (OnceLock::new(), OnceLock::new());
-        Self { member, demands, table: Mutex::default(), questions: Questions::default(), gate, host, clock }
+        Self {
+            member,
+            format: OnceLock::new(),
+            demands,
+            table: Mutex::default(),
+            questions: Questions::default(),
+            gate,
+            host,
+            clock,
+        }
     }
 
     /// Whose locks they are.
@@ -394,6 +405,13 @@ impl LockService for Locks {
     fn take_payload(&self, name: Name) -> Option<Arc<[u8]>> {
         let lock = self.table.lock().held.get(&name)?.lock;
         self.member().ok()?.take_payload(lock).map(Payload::into_bytes)
+    }
+
+    fn require_directory_quotas(
+        &self,
+        is_required: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<(), FsError>> + Send + '_>> {
+        format::require_directory_quotas(self.format.get(), is_required)
     }
 
     fn release(&self, name: Name, keep: Mode) {

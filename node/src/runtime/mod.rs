@@ -15,6 +15,7 @@
 mod admission;
 mod alone;
 mod events;
+mod format;
 mod gate;
 mod host;
 pub(crate) mod lifecycle;
@@ -163,7 +164,8 @@ impl Sharing {
     /// The lock service in single-node mode.
     #[must_use]
     pub fn has_alone(&self) -> Alone {
-        Alone(Arc::clone(&self.core.gate))
+        let format = format::Format { member: self.member.downgrade(), core: Arc::downgrade(&self.core) };
+        Alone(Arc::clone(&self.core.gate), Some(Arc::new(format)))
     }
 
     /// A probe for the guardian's heartbeat, built by `word` from the end of the lease, its length and `dead_after`.

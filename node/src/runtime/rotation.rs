@@ -1,7 +1,7 @@
 //! Leads all members through a [rotation of the cluster key](cluster::area::keys).
 //!
 //! Invariants
-//! * Only the holder of [`LOCK`] writes the keys, and only through the lease gate.
+//! * Only the holder of [`LOCK`] writes the header, and only through the lease gate.
 //! * A step is written only when every member has reported the previous one, and used only when it is on the disk.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use super::Neighbourhood;
 use crate::status::Refusal;
 
-const LOCK: ResourceName = ResourceName { class: Class(48), number: 0, generation: 0 };
+pub(super) const LOCK: ResourceName = ResourceName { class: Class(48), number: 0, generation: 0 };
 /// How long the lock, or the members' reports of one step, may take.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 const PROMPT_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,7 +49,7 @@ impl Neighbourhood {
             if lagging.is_empty() {
                 return Ok(());
             }
-            let older = self.members_without_rotation();
+            let older = self.known_older_members();
             if !older.is_empty() {
                 let cause = format!("lunfs 0.1.0 on {} does not support that; upgrade it first", older.join(", "));
                 return Err(refusal(Errno::OPNOTSUPP, &cause));
@@ -67,7 +67,7 @@ impl Neighbourhood {
     }
 
     /// Omits a member whose version has not been read yet.
-    fn members_without_rotation(&self) -> Vec<String> {
+    pub(super) fn known_older_members(&self) -> Vec<String> {
         let (mut older, present) =
             self.member.look(|node| (node.membership().older_members(), node.membership().present()));
         older.retain(|name| present.iter().any(|peer| peer.name == *name && peer.version.is_some()));

@@ -6,11 +6,14 @@ use std::time::Duration;
 use block::device::BlockDevice;
 use cluster::area::{Area, Seal};
 use cluster::times::Lease;
+use fs_core::addr::InodeNo;
 use fs_core::attr::{Caller, Timestamp, WriteFlags};
 use fs_core::check::report::Watch;
-use fs_core::check::rule::{Finding, Severity};
+use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::env::Env;
+use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::quota::SetQuota;
 use futures_util::future::BoxFuture;
 // Not the same type where `fs-core` has mutants.
 use mkfs::options::Timestamp as Created;
@@ -71,15 +74,29 @@ pub(super) async fn format(has_small_blocks: bool, populate: impl AsyncFnOnce(&F
     disk.fork()
 }
 
+/// The directory of the workload.
+pub(super) async fn top(fs: &Fs) -> Result<InodeNo, FsError> {
+    Ok(if has_quota(fs) { fs.lookup(fs.root(), b"quota").await?.ino } else { fs.root() })
+}
+
+fn has_quota(fs: &Fs) -> bool {
+    fs.block_size_bytes() < 4096
+}
+
 async fn populate(fs: &Fs) {
     let root = Caller::default();
+    if has_quota(fs) {
+        let dir = fs.mkdir(fs.root(), b"quota", 0o777, root).await.unwrap().ino;
+        fs.set_directory_quota(dir, &SetQuota { limit_blocks: Some(1 << 20), ..SetQuota::default() }).await.unwrap();
+    }
+    let top = top(fs).await.unwrap();
     for name in DIRECTORIES {
-        fs.mkdir(fs.root(), name, 0o777, root).await.unwrap();
+        fs.mkdir(top, name, 0o777, root).await.unwrap();
     }
     for name in FILES {
-        fs.mknod(fs.root(), name, 0o100_666, (0, 0), root).await.unwrap();
+        fs.mknod(top, name, 0o100_666, (0, 0), root).await.unwrap();
     }
-    let mapped = fs.mknod(fs.root(), MAPPED, 0o100_666, (0, 0), root).await.unwrap().ino;
+    let mapped = fs.mknod(top, MAPPED, 0o100_666, (0, 0), root).await.unwrap().ino;
     fs.write(mapped, 0, vec![0; MAPPED_BYTES], WriteFlags::default(), root).await.unwrap();
 }
 
@@ -89,7 +106,7 @@ struct FirstFinding(Mutex<Option<String>>);
 impl Watch for FirstFinding {
     fn finding(&self, finding: &Finding) {
         // Notes are states that a crash may leave, such as orphans for the next mount to free.
-        if finding.rule.severity() == Severity::Error {
+        if finding.rule.severity() == Severity::Error || matches!(finding.rule, Rule::QuotaUsage { .. }) {
             self.0.lock().get_or_insert_with(|| format!("the volume is not clean: {finding:?}"));
         }
     }

@@ -151,9 +151,9 @@ impl Mount {
     }
 
     async fn open(process: Arc<Process>, fs: Arc<Fs>, cache: Arc<Cache>) -> Result<Self, FsError> {
-        let mut inodes = Vec::new();
+        let (top, mut inodes) = (super::volume::top(&fs).await?, Vec::new());
         for name in DIRECTORIES.iter().chain(&FILES).chain([&MAPPED]) {
-            inodes.push(fs.lookup(fs.root(), name).await?.ino);
+            inodes.push(fs.lookup(top, name).await?.ino);
         }
         let (mapped, files) = (inodes.pop().unwrap(), inodes.split_off(DIRECTORIES.len()));
         if process.world.plan.is_calm() {

@@ -39,6 +39,8 @@ mod device_faults;
 mod device_protection;
 #[path = "../diagnosis.rs"]
 mod diagnosis;
+#[path = "../directory_quotas.rs"]
+mod directory_quotas;
 #[path = "../durable_sync.rs"]
 mod durable_sync;
 #[path = "../end_of_file.rs"]

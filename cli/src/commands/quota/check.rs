@@ -8,13 +8,13 @@ use std::sync::{Mutex, PoisonError};
 use fs_core::check::report::Watch;
 use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::check::{self, Options};
-use fs_core::quota::{QuotaId, SetQuota};
+use fs_core::quota::{QuotaId, SetQuota, request_recount};
 use fuse_mount::offline::{self, Access};
 use inspect::volume::processors;
 
-use super::kind_name;
 use super::names::Names;
-use super::source::{place, with_device};
+use super::source::{Source, place, with_device};
+use super::{directories, kind_name};
 use crate::output::Printer;
 
 /// A user or group for which the two differ.
@@ -57,6 +57,7 @@ impl Watch for Gather {
 pub(super) fn run<W: Write>(
     spec: &Path,
     repair: bool,
+    only_directories: bool,
     names: &Names,
     out: &mut Printer<W>,
 ) -> anyhow::Result<ExitCode> {
@@ -68,20 +69,35 @@ pub(super) fn run<W: Write>(
         // Replays journals, frees what has no name any more, and empties the change files.
         with_device(&path, |_| Ok(()))?;
     }
-    let found = count(&path, if repair { Access::Change } else { Access::Look })?;
+    let mut found = count(&path, if repair { Access::Change } else { Access::Look })?;
+    found.differences.retain(|it| it.id.is_directory() || !only_directories);
+    let source = Source::open(&path, Access::Look)?;
+    let directories = directories::list(&source)?;
+    source.close()?;
     out.table("differences", &[("kind", 5), ("id", 10), ("name", 16), ("counted_blocks", 16), ("found_blocks", 0)])?;
     for Difference { id, counted, found } in &found.differences {
-        let name = names.name(*id).unwrap_or_default();
-        out.row(&[&kind_name(id.kind), &id.id, &name, counted, found])?;
+        let (kind, name) = if id.is_directory() {
+            ("dir", directories.iter().find(|(quota, _)| quota.id == id.id).map(|(_, path)| path.clone()))
+        } else {
+            (kind_name(id.kind), names.name(*id).map(Into::into))
+        };
+        let name = name.unwrap_or_default();
+        out.row(&[&kind, &id.id, &name, counted, found])?;
     }
     out.end()?;
     let count = found.differences.len();
     out.field("differing", count)?;
+    let uncounted = directories.iter().filter(|(quota, _)| !quota.is_counted).count();
+    out.field_if("uncounted_directories", Some(uncounted).filter(|count| *count > 0))?;
     if repair {
+        if !directories.is_empty() || found.differences.iter().any(|it| it.id.is_directory()) {
+            recount_directories(&path)?;
+        }
+        found.differences.retain(|it| !it.id.is_directory());
         set(&path, &found.differences)?;
         out.field("repaired", count)?;
     }
-    Ok(if count == 0 || repair { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if count + uncounted == 0 || repair { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Counts, on a volume that is sound.
@@ -108,6 +124,14 @@ fn count(path: &Path, access: Access) -> anyhow::Result<Found> {
         anyhow::bail!("cannot check quotas: part of the volume could not be read; run lunfs debug DEVICE check");
     }
     Ok(found)
+}
+
+/// Walks each tree again, which also corrects the quota that each file is charged to.
+fn recount_directories(path: &Path) -> anyhow::Result<()> {
+    let (claim, device) = offline::open_raw(path, Access::Change)?;
+    tokio::runtime::Builder::new_current_thread().enable_time().build()?.block_on(request_recount(&*device))?;
+    drop(claim);
+    with_device(path, |_| Ok(()))
 }
 
 /// Writes what was counted.

@@ -1,6 +1,7 @@
 //! `lunfs quota`: what users and groups have, and may have, on a mounted volume or on a device.
 
 mod check;
+mod directories;
 mod names;
 mod source;
 
@@ -22,10 +23,10 @@ use crate::output::{Explained, Format, Printer, human_bytes};
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<QuotaCommand>("quota");
 
-/// Show and set user and group quotas
+/// Show and set user, group and directory quotas
 ///
-/// Limits are enforced on mounts with -o quota=on; -o quota=account only tracks usage. Root can set limits and see all
-/// quotas; other users can see their own.
+/// User and group limits are enforced on mounts with -o quota=on; -o quota=account only tracks usage. Directory limits
+/// are enforced on every mount, also for root. Root can set limits and see all quotas; other users can see their own.
 #[derive(Debug, Args)]
 pub(crate) struct QuotaCommand {
     /// A directory on the mounted volume, or the block device, image file or .vhdx file
@@ -40,7 +41,7 @@ pub(crate) struct QuotaCommand {
 /// What to do.
 #[derive(Debug, Subcommand)]
 enum What {
-    /// List all users and groups that have usage or a limit
+    /// List all users, groups and directories that have usage or a limit
     Report {
         /// Users only
         #[arg(long, conflicts_with = "group")]
@@ -48,13 +49,16 @@ enum What {
         /// Groups only
         #[arg(long)]
         group: bool,
+        /// Directories only
+        #[arg(long, conflicts_with_all = ["user", "group"])]
+        dir: bool,
     },
-    /// Show the usage and limits of one user or group
+    /// Show the usage and limits of one user, group or directory
     Get {
         #[command(flatten)]
         whose: Whose,
     },
-    /// Set the limits of one user or group
+    /// Set the limits of one user, group or directory
     Set {
         #[command(flatten)]
         whose: Whose,
@@ -73,6 +77,9 @@ enum What {
         /// Write the actual usage to the quota file
         #[arg(long)]
         repair: bool,
+        /// Directories only
+        #[arg(long)]
+        dir: bool,
     },
     /// Write pending usage changes to the quota file now (mounts do this every minute; see -o quota_quantum)
     #[command(visible_alias = "refresh")]
@@ -89,14 +96,20 @@ struct Whose {
     /// Group name or ID
     #[arg(long, value_name = "NAME|ID")]
     group: Option<String>,
+    /// Directory, with everything below it: a path below SPEC, or an absolute path on the mount
+    #[arg(long, value_name = "PATH")]
+    dir: Option<PathBuf>,
 }
 
 impl Whose {
     fn id(&self, names: &Names) -> anyhow::Result<QuotaId> {
         match (&self.user, &self.group) {
             (Some(user), _) => names.id(Kind::User, user),
-            (None, Some(group)) => names.id(Kind::Group, group),
-            (None, None) => anyhow::bail!("specify --user or --group"),
+            (None, Some(group)) => match names.id(Kind::Group, group)? {
+                id if id.is_directory() => anyhow::bail!("group ID {} is reserved for directory quotas", id.id),
+                id => Ok(id),
+            },
+            (None, None) => anyhow::bail!("specify --user, --group or --dir"),
         }
     }
 }
@@ -114,12 +127,31 @@ impl QuotaCommand {
         let names = Names::read();
         let open = |access| Source::open(&self.spec, access);
         match &self.what {
-            What::Check { repair } => return check::run(&self.spec, *repair, &names, out),
-            What::Report { user, group } => {
+            What::Check { repair, dir } => return check::run(&self.spec, *repair, *dir, &names, out),
+            What::Report { dir: true, .. } => {
+                let source = open(Access::Look)?;
+                heading(&source, None, out)?;
+                directories::report(&source, true, out)?;
+                source.close()?;
+            }
+            What::Report { user, group, .. } => {
                 let source = open(Access::Look)?;
                 // Neither asked for is both.
                 let kinds = [(Kind::User, !group), (Kind::Group, !user)];
                 report(&source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
+                if !user && !group {
+                    directories::report(&source, false, out)?;
+                }
+                source.close()?;
+            }
+            What::Get { whose: Whose { dir: Some(path), .. } } => {
+                let source = open(Access::Look)?;
+                directories::get(&source, path, out)?;
+                source.close()?;
+            }
+            What::Set { whose: Whose { dir: Some(path), .. }, limit, warn } => {
+                let source = open(Access::Change)?;
+                directories::set(&source, path, &in_blocks(&source, *limit, *warn), out)?;
                 source.close()?;
             }
             What::Get { whose } => {
@@ -131,13 +163,7 @@ impl QuotaCommand {
             What::Set { whose, limit, warn } => {
                 let id = whose.id(&names)?;
                 let source = open(Access::Change)?;
-                let blocks = |bytes: &u64| bytes.div_ceil(source.block_bytes());
-                let change = SetQuota {
-                    limit_blocks: limit.as_ref().map(blocks),
-                    warn_blocks: warn.as_ref().map(blocks),
-                    used_blocks: None,
-                };
-                let set = source.set(id, &change)?;
+                let set = source.set(id, &in_blocks(&source, *limit, *warn))?;
                 warn_about(&set, source.mode());
                 one(&source, &set, &names, out)?;
                 source.close()?;
@@ -150,6 +176,11 @@ impl QuotaCommand {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+fn in_blocks(source: &Source, limit_bytes: Option<u64>, warn_bytes: Option<u64>) -> SetQuota {
+    let blocks = |bytes: u64| bytes.div_ceil(source.block_bytes());
+    SetQuota { limit_blocks: limit_bytes.map(blocks), warn_blocks: warn_bytes.map(blocks), used_blocks: None }
 }
 
 /// These are not errors: limits may be set before quotas are turned on, and one level before the other.

@@ -12,7 +12,7 @@ use fuse_mount::quota::{Mounted, Record, kind, mode, set};
 /// A volume.
 pub(super) enum Source {
     /// Mounted, by us.
-    Mount { mounted: Mounted, block_bytes: u64, mode: Mode },
+    Mount { mounted: Mounted, directory: std::path::PathBuf, block_bytes: u64, mode: Mode },
     /// Not mounted: ours until it is closed.
     Device { volume: Box<Offline>, block_bytes: u64 },
 }
@@ -40,12 +40,15 @@ impl Source {
         // Everybody may ask for his own; the answer says what the mount does.
         let own = mounted.get(kind::USER, rustix::process::geteuid().as_raw()).map_err(explain)?;
         let block_bytes = rustix::fs::statvfs(directory)?.f_frsize;
-        Ok(Self::Mount { mounted, block_bytes, mode: mode_of(own.mode) })
+        Ok(Self::Mount { mounted, directory: directory.to_owned(), block_bytes, mode: mode_of(own.mode) })
     }
 
     fn device(path: &Path, access: Access) -> anyhow::Result<Self> {
         // What is freed on the way counts.
         let volume = Offline::open(path, access, Mode::Account)?;
+        if access == Access::Change {
+            volume.run(async |fs| fs.count_directory_quotas().await)?;
+        }
         let block_bytes = volume.run(async |fs| fs.statfs().await)?.block_size_bytes.into();
         Ok(Self::Device { volume: Box::new(volume), block_bytes })
     }
@@ -152,7 +155,7 @@ fn own(kind: Kind) -> anyhow::Result<Vec<QuotaId>> {
 }
 
 /// What the error of an ioctl means here.
-fn explain(error: io::Error) -> anyhow::Error {
+pub(super) fn explain(error: io::Error) -> anyhow::Error {
     let meaning = match error.kind() {
         io::ErrorKind::PermissionDenied => {
             "permission denied: only root can change quotas or see those of other users and groups"

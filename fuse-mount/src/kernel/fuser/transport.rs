@@ -354,9 +354,9 @@ impl<S: Service> Filesystem for FuserTransport<S> {
         self.drive(|service| async move { send_nothing(reply, service.fsync(ino.into()).await) });
     }
 
-    fn statfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, _request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.drive(|service| async move {
-            match service.statfs().await {
+            match service.statfs_of(ino.into()).await {
                 Ok(statfs) => reply.statfs(
                     statfs.blocks_total,
                     statfs.blocks_free,

@@ -359,7 +359,7 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
             let data = service.read(node, offset_bytes, len_bytes, reader).await;
             reply.result(data, |reply, data| reply.bytes(&data));
         }
-        Request::Statfs => reply.result(service.statfs().await, |reply, statfs| reply.statfs(&statfs)),
+        Request::Statfs => reply.result(service.statfs_of(node).await, |reply, statfs| reply.statfs(&statfs)),
         Request::Release { handle, flock_unlock, .. } => {
             service.released(node, handle, flock_unlock).await;
             reply.ok();

@@ -1,0 +1,169 @@
+//! `--dir`: directory quotas, on a mounted volume or on a device.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use anyhow::{Context, bail};
+use fs_core::addr::InodeNo;
+use fs_core::attr::FileKind;
+use fs_core::error::FsError;
+use fs_core::fs::Fs;
+use fs_core::quota::SetQuota;
+use fuse_mount::quota::directory::{self, DirectoryQuota};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use super::amount;
+use super::source::{self, Source};
+use crate::output::{Explained, Printer, escape, human_bytes};
+
+/// Opens `path`, which is either an absolute path on the same mount as `spec` or a path below `spec`.
+fn open(spec: &Path, path: &Path) -> anyhow::Result<File> {
+    let device = spec.metadata()?.dev();
+    let is_on_mount = |path: &Path| path.metadata().is_ok_and(|found| found.dev() == device);
+    let is_complete = path.is_absolute() && path.ancestors().any(is_on_mount);
+    let path = if is_complete { path.to_owned() } else { spec.join(path.strip_prefix("/").unwrap_or(path)) };
+    let opened = rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let dir = File::from(opened.with_context(|| format!("cannot open directory {}", shown(&path)))?);
+    if dir.metadata()?.dev() != device {
+        bail!("{} is not on this volume", shown(&path));
+    }
+    Ok(dir)
+}
+
+/// Follows no symbolic link.
+async fn look_up(fs: &Fs, path: &Path) -> Result<InodeNo, FsError> {
+    let mut ino = fs.root();
+    for name in path.components().filter(|name| *name != Component::RootDir) {
+        let found = fs.lookup(ino, name.as_os_str().as_bytes()).await?;
+        if found.kind != FileKind::Directory {
+            return Err(FsError::NotDirectory);
+        }
+        ino = found.ino;
+    }
+    Ok(ino)
+}
+
+fn shown(path: &Path) -> String {
+    escape(path.as_os_str().as_bytes())
+}
+
+fn explain(error: io::Error) -> anyhow::Error {
+    match Errno::from_io_error(&error) {
+        None => error.into(),
+        Some(Errno::NOTTY) => anyhow::anyhow!("the mount's daemon is too old for directory quotas; run lunfs restart"),
+        Some(_) => source::explain(error),
+    }
+}
+
+fn find(source: &Source, path: &Path) -> anyhow::Result<Option<DirectoryQuota>> {
+    match source {
+        Source::Mount { directory: spec, .. } => directory::get(open(spec, path)?.as_fd()).map_err(explain),
+        Source::Device { volume, block_bytes } => {
+            let found = volume.run(async |fs| {
+                let ino = look_up(fs, path).await?;
+                Ok(fs.directory_quota(ino).await?.filter(|quota| quota.top == ino))
+            });
+            Ok(found.with_context(|| shown(path))?.map(|quota| DirectoryQuota::of(&quota, *block_bytes)))
+        }
+    }
+}
+
+/// All directory quotas with their paths in the volume, by path.
+pub(super) fn list(source: &Source) -> anyhow::Result<Vec<(DirectoryQuota, String)>> {
+    let next = |from| match source {
+        Source::Mount { directory: spec, .. } => match directory::next(File::open(spec)?.as_fd(), from) {
+            // An older daemon has none, and users see only their own quotas.
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOTTY | Errno::PERM)) => Ok(None),
+            found => found.map_err(explain),
+        },
+        Source::Device { volume, block_bytes } => Ok(volume
+            .run(async |fs| fs.next_directory_quota(from).await)?
+            .map(|(quota, path)| (DirectoryQuota::of(&quota, *block_bytes), PathBuf::from(OsString::from_vec(path))))),
+    };
+    let (mut all, mut from) = (Vec::new(), 0);
+    while let Some((quota, path)) = next(from)? {
+        from = quota.id + 1;
+        all.push((quota, shown(&path)));
+    }
+    all.sort_by(|a, b| a.1.cmp(&b.1));
+    Ok(all)
+}
+
+pub(super) fn get<W: Write>(source: &Source, path: &Path, out: &mut Printer<W>) -> anyhow::Result<()> {
+    let Some(quota) = find(source, path)? else {
+        bail!("no quota is set on directory {}; df shows that of a parent directory", shown(path));
+    };
+    show(source, path, Some(quota), out)
+}
+
+pub(super) fn set<W: Write>(
+    source: &Source,
+    path: &Path,
+    change: &SetQuota,
+    out: &mut Printer<W>,
+) -> anyhow::Result<()> {
+    let done = match source {
+        Source::Mount { directory: spec, block_bytes, .. } => {
+            let bytes = |blocks: Option<u64>| blocks.map(|blocks| blocks.saturating_mul(*block_bytes));
+            let dir = open(spec, path)?;
+            directory::change(dir.as_fd(), bytes(change.limit_blocks), bytes(change.warn_blocks)).map_err(explain)
+        }
+        Source::Device { volume, .. } => {
+            volume.run(async |fs| fs.set_directory_quota(look_up(fs, path).await?, change).await).map_err(Into::into)
+        }
+    };
+    done.with_context(|| format!("cannot set the quota of {}", shown(path)))?;
+    let quota = find(source, path)?;
+    if quota.is_some_and(|quota| quota.used_bytes >= quota.limit_bytes) {
+        eprintln!("lunfs quota: warning: the directory has reached this limit, so nothing can be added to it");
+    }
+    show(source, path, quota, out)
+}
+
+fn amounts(quota: Option<DirectoryQuota>, block_bytes: u64) -> [Explained<u64>; 3] {
+    let (used, limit, warn) = quota.map_or((0, 0, 0), |it| (it.used_bytes, it.limit_bytes, it.warn_bytes));
+    [(used, "nothing"), (limit, "none"), (warn, "never")]
+        .map(|(bytes, zero)| amount(bytes / block_bytes, block_bytes, zero))
+}
+
+fn show<W: Write>(
+    source: &Source,
+    path: &Path,
+    quota: Option<DirectoryQuota>,
+    out: &mut Printer<W>,
+) -> anyhow::Result<()> {
+    let [used, limit, warn] = amounts(quota, source.block_bytes());
+    out.field("block_size", Explained(source.block_bytes(), human_bytes(source.block_bytes())))?;
+    out.field("kind", "dir")?;
+    out.field_if("id", quota.map(|quota| quota.id))?;
+    out.field("path", shown(path))?;
+    out.field_if("used_blocks", quota.map(|_| used))?;
+    out.field("limit_blocks", limit)?;
+    out.field("warn_blocks", warn)?;
+    Ok(out.field_if("counted", quota.map(|quota| quota.is_counted))?)
+}
+
+/// A table of its own, so that scripts find only users and groups in `quotas`.
+pub(super) fn report<W: Write>(source: &Source, is_requested: bool, out: &mut Printer<W>) -> anyhow::Result<()> {
+    if is_requested && source.mode().is_some() && !rustix::process::geteuid().is_root() {
+        bail!("permission denied: only root can list directory quotas; use get --dir PATH");
+    }
+    let all = list(source)?;
+    if all.is_empty() && !is_requested {
+        return Ok(());
+    }
+    let columns =
+        [("id", 10), ("used_blocks", 20), ("limit_blocks", 20), ("warn_blocks", 20), ("counted", 7), ("path", 0)];
+    out.table("directories", &columns)?;
+    for (quota, path) in all {
+        let [used, limit, warn] = amounts(Some(quota), source.block_bytes());
+        out.row(&[&quota.id, &used, &limit, &warn, &quota.is_counted, &path])?;
+    }
+    Ok(out.end()?)
+}

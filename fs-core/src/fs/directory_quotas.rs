@@ -1,0 +1,85 @@
+//! Directory quotas. The host decides who may call these operations.
+
+use std::pin::{Pin, pin};
+
+use futures_util::future::{Either, select};
+use tokio::sync::watch;
+
+use super::{Fs, OpFuture};
+use crate::error::FsError;
+use crate::glock::service::{Mode, Name};
+use crate::interrupt::{Interrupt, interruptible};
+use crate::ops::directory_quota::query::{self, DirectoryQuota};
+use crate::ops::directory_quota::{self, maintenance};
+use crate::quota::{self, Quota, SetQuota};
+use crate::types::InodeNo;
+
+struct Stopped(watch::Receiver<bool>);
+
+impl Interrupt for Stopped {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async { drop(self.0.clone().wait_for(|stopped| *stopped).await) })
+    }
+}
+
+#[doc(hidden)]
+impl Fs {
+    /// Creates or changes the quota of `dir`; a limit of zero removes it. Returns when the tree is counted, durably.
+    ///
+    /// # Errors
+    /// `Invalid` for the root directory or nested quotas; `NotMountable` names members of an older release.
+    pub fn set_directory_quota<'a>(&'a self, dir: InodeNo, change: &'a SetQuota) -> OpFuture<'a, ()> {
+        Box::pin(async move {
+            let result = directory_quota::set(&self.volume, dir, change).await;
+            self.checked(result.inspect_err(|_| self.volume.quotas.directories.request_maintenance())).await
+        })
+    }
+
+    /// The directory quota that covers `ino`.
+    pub fn directory_quota(&self, ino: InodeNo) -> OpFuture<'_, Option<DirectoryQuota>> {
+        Box::pin(async move {
+            self.goes_on(self.free_queued_orphans().await);
+            self.checked(query::get(&self.volume, ino).await).await
+        })
+    }
+
+    /// Only its limits and usage, which normally needs no I/O.
+    pub fn directory_account(&self, ino: InodeNo) -> OpFuture<'_, Option<Quota>> {
+        Box::pin(async move { self.checked(query::account_of(&self.volume, ino).await).await })
+    }
+
+    /// The first directory quota from ID `from` on, and its path in the volume.
+    pub fn next_directory_quota(&self, from: u32) -> OpFuture<'_, Option<(DirectoryQuota, Vec<u8>)>> {
+        Box::pin(async move { self.checked(query::next(&self.volume, from).await).await })
+    }
+
+    /// Completes interrupted counts and recounts, as [`Fs::background`] does.
+    pub fn count_directory_quotas(&self) -> OpFuture<'_, ()> {
+        Box::pin(async move { self.checked(maintenance::finish_walks(&self.volume).await).await })
+    }
+
+    pub(super) async fn maintain_directory_quotas(&self) {
+        let directories = &self.volume.quotas.directories;
+        while let Either::Right(_) = select(self.until_stopped(), pin!(directories.maintenance.notified())).await {
+            self.goes_on(self.if_open(maintenance::correct_format(&self.volume)).await);
+            let walks = Box::pin(maintenance::finish_walks(&self.volume));
+            let done = interruptible(Box::new(Stopped(self.stopped.subscribe())), walks).await;
+            if !matches!(done, Err(FsError::Interrupted | FsError::ReadOnly)) && !self.goes_on(done) {
+                return;
+            }
+        }
+    }
+
+    /// Lets the peers see this node's usage of directory quotas.
+    pub(super) async fn publish_directory_usage(&self) -> Result<(), FsError> {
+        if self.volume.quotas.directories.known_serial().is_none() {
+            return Ok(());
+        }
+        self.if_open(quota::sync(&self.volume)).await?;
+        // Every allocation in a quota needs this glock shared, and would wait if this node failed while holding it.
+        if self.is_shared() && self.volume.glocks.has(Name::QUOTAS, Mode::Exclusive) {
+            self.volume.glocks.demands().add(Name::QUOTAS, Mode::Shared);
+        }
+        Ok(())
+    }
+}

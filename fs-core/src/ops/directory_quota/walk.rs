@@ -1,0 +1,129 @@
+//! Tags or untags a tree that is in use.
+//!
+//! One pass misses no inode:
+//! * A directory is tagged before it is listed, so new inodes inherit the tag.
+//! * It is listed under one hold of its glock, which excludes renames within it.
+//! * A rename between directories tags a file, and refuses a directory until its subtree is finished.
+
+use std::collections::BTreeMap;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+
+use super::retry;
+use crate::dir;
+use crate::error::{CorruptKind, FsError};
+use crate::format::directory_quota::Tag;
+use crate::glock::service::{Mode, Name};
+use crate::inode::refs::Hold;
+use crate::interrupt::{self, patiently};
+use crate::ops::ahead;
+use crate::ops::lookup::check_directory;
+use crate::quota::directory::{stage_tag, tag_of};
+use crate::stage::Stage;
+use crate::types::{FileKind, InodeNo};
+use crate::volume::Volume;
+
+const BATCH: usize = 256;
+/// How long the walk waits for an inode while it holds the directory.
+const CHILD_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Gives every inode below `top`, which has `tag`, the tag that it would inherit.
+pub(super) async fn tag_tree(volume: &Volume, top: InodeNo, tag: Tag) -> Result<(), FsError> {
+    let mut stack = vec![(top, volume.refs.hold(top), false)];
+    while let Some((ino, held, is_listed)) = stack.pop() {
+        let _passage = volume.gate.pass().await?;
+        if !is_listed {
+            let pending = retry(volume, || tag_entries(volume, ino, tag)).await?;
+            stack.push((ino, held, true));
+            stack.extend(pending.into_iter().map(|(ino, held)| (ino, held, false)));
+        } else if ino != top {
+            lock_and_tag(volume, ino, tag.inherited()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the subdirectories that need a visit.
+async fn tag_entries(volume: &Volume, ino: InodeNo, top: Tag) -> Result<BTreeMap<InodeNo, Hold<'_>>, FsError> {
+    let (_guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
+    check_directory(&dir)?;
+    let (mut pending, mut after) = (BTreeMap::new(), 0);
+    loop {
+        if interrupt::came().now_or_never().is_some() {
+            return Err(FsError::Interrupted);
+        }
+        let entries = dir::read(&volume.blocks(ino), &dir, after, BATCH, &volume.cookies).await?;
+        let Some(last) = entries.last().filter(|_| dir.nlink > 0) else { return Ok(pending) };
+        after = last.cookie;
+        let children: Vec<_> = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino).collect();
+        if children.contains(&ino) {
+            return Err(CorruptKind::DirentTarget.at(ino.addr()));
+        }
+        ahead::lock_all(volume, children.clone(), Mode::Exclusive).await;
+        for child in children {
+            pending.extend(tag_child(volume, ino, child, top).await?.map(|held| (child, held)));
+        }
+        // A cached tree would otherwise keep the thread for the whole walk.
+        yield_now().await;
+    }
+}
+
+async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        context.waker().wake_by_ref();
+        if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+/// Returns a reference to `ino` if it is a directory that needs a visit.
+async fn tag_child(volume: &Volume, parent: InodeNo, ino: InodeNo, top: Tag) -> Result<Option<Hold<'_>>, FsError> {
+    let locked = patiently(&volume.env, CHILD_WAIT_MAX, volume.lock_inode(ino, Mode::Exclusive)).await?;
+    let (_guard, inode) = locked.ok_or(FsError::Contended { lock: Name::inode(ino) })?;
+    let (found, wanted, is_removal) = (tag_of(volume, ino).await?, top.inherited(), top.has(Tag::REMOVING));
+    if inode.kind != FileKind::Directory {
+        // Another quota may have taken the file through another hard link.
+        if found != wanted && (!is_removal || found.id == top.id) {
+            write_tag(volume, ino, wanted).await?;
+        }
+        return Ok(None);
+    }
+    // Kernel GFS2 can move one quota into another. After an interrupted count, an untagged directory can hold tags.
+    if found.is_top() || (found == wanted && !is_removal) {
+        return Ok(None);
+    }
+    if dir::lookup(&volume.blocks(ino), &inode, dir::DOT_DOT).await?.is_none_or(|link| link.ino != parent) {
+        return Err(CorruptKind::DirentTarget.at(ino.addr()));
+    }
+    write_tag(volume, ino, Tag { serial: top.serial, id: wanted.id, flags: Tag::PENDING.into() }).await?;
+    Ok(Some(volume.refs.hold(ino)))
+}
+
+/// Keeps a locked inode that moves between two directories of the quota `top` from evading a walk.
+pub(crate) async fn prepare_move(volume: &Volume, moved: &dir::Link, top: Tag) -> Result<(), FsError> {
+    let found = tag_of(volume, moved.ino).await?;
+    match moved.kind {
+        _ if found == top.inherited() || found.is_top() => Ok(()),
+        FileKind::Directory => Err(FsError::CROSSES_QUOTA),
+        _ => write_tag(volume, moved.ino, top.inherited()).await,
+    }
+}
+
+pub(super) async fn lock_and_tag(volume: &Volume, ino: InodeNo, tag: Tag) -> Result<(), FsError> {
+    let _locked = volume.lock_inode(ino, Mode::Exclusive).await?;
+    write_tag(volume, ino, tag).await
+}
+
+async fn write_tag(volume: &Volume, ino: InodeNo, tag: Tag) -> Result<(), FsError> {
+    volume.check_writable()?;
+    let write = || async {
+        let mut stage = Stage::new(volume, ino);
+        stage.ignore_limits();
+        stage_tag(&mut stage, ino, tag).await?;
+        stage.commit().await.map(drop)
+    };
+    Box::pin(retry(volume, write)).await
+}

@@ -1,0 +1,51 @@
+//! The daemon's side of [`crate::quota::directory`]. A process that can open a directory may see its quota.
+
+use fs_core::addr::InodeNo;
+use fs_core::error::FsError;
+use fs_core::quota::SetQuota;
+use zerocopy::{FromBytes, FromZeros, IntoBytes};
+
+use super::{Handlers, refused};
+use crate::kernel::{Asker, Errno};
+use crate::quota::directory::{DirectoryQuota, GET, Message, NEXT, SET, UNCHANGED};
+
+impl Handlers {
+    pub(super) async fn directory_quota_ioctl(
+        &self,
+        ino: InodeNo,
+        data: &[u8],
+        asker: Asker,
+    ) -> Result<Vec<u8>, Errno> {
+        let Message { operation, id, limit_bytes, warn_bytes, .. } =
+            Message::read_from_bytes(data).map_err(|_| Errno::INVAL)?;
+        let block_bytes = u64::from(self.fs.block_size_bytes());
+        let found = match operation {
+            GET => self.fs.directory_quota(ino).await.map(|found| found.map(|quota| (quota, Vec::new()))),
+            _ if !asker.capabilities.system => return Err(Errno::PERM),
+            NEXT => self.fs.next_directory_quota(id).await,
+            SET => {
+                let [limit_blocks, warn_blocks] =
+                    [limit_bytes, warn_bytes].map(|bytes| (bytes != UNCHANGED).then(|| bytes.div_ceil(block_bytes)));
+                let change = SetQuota { limit_blocks, warn_blocks, used_blocks: None };
+                self.fs.set_directory_quota(ino, &change).await.map(|()| None)
+            }
+            _ => return Err(Errno::INVAL),
+        };
+        let empty = Message::new_zeroed();
+        let (mut reply, text) = match found {
+            Ok(None) => (empty, Vec::new()),
+            Ok(Some((quota, path))) => {
+                let DirectoryQuota { id, limit_bytes, warn_bytes, used_bytes, is_counted } =
+                    DirectoryQuota::of(&quota, block_bytes);
+                let (is_top, is_counted) = ((quota.top == ino).into(), is_counted.into());
+                (Message { id, limit_bytes, warn_bytes, used_bytes, is_top, is_counted, ..empty }, path)
+            }
+            Err(
+                error @ (FsError::Invalid(_) | FsError::OutOfRange(_) | FsError::NotMountable(_) | FsError::Unanswered),
+            ) => (Message { errno: error.errno(), ..empty }, error.to_string().into_bytes()),
+            Err(error) => return Err(refused(error)),
+        };
+        reply.text.iter_mut().zip(text).for_each(|(to, from)| *to = from);
+        Ok(reply.as_bytes().to_vec())
+    }
+}
