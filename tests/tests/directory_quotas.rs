@@ -149,7 +149,7 @@ fn fsck_and_check_repair_the_counts() {
     quota(node.dir(), "set --dir top --limit 1M").ok();
     let dinode_at = node.path("top/file").metadata().unwrap().ino() * 4096;
     node.umount();
-    assert!(!site.lunfs("fsck -fn").ok().text().contains("quota usage"));
+    site.lunfs("fsck -fn").ok();
     // As another implementation would leave a new file: without a checksum and without a tag.
     let untag = || {
         let (disk, mut block) = (std::fs::File::options().read(true).write(true).open(image).unwrap(), [0; 4096]);
@@ -159,13 +159,13 @@ fn fsck_and_check_repair_the_counts() {
         disk.write_all_at(&block, dinode_at).unwrap();
     };
     let repairs: [&dyn Fn() -> Outcome; 3] =
-        [&|| quota(image, "check --dir --repair").ok(), &|| site.lunfs("fsck -fy").status_is(&[0, 1]), &|| {
+        [&|| quota(image, "check --dir --repair").ok(), &|| site.lunfs("fsck -fy").status_is(&[1]), &|| {
             site.volume.repair()
         }];
     for repair in repairs {
         untag();
         assert!(quota(image, "check --dir").status_is(&[1]).stdout.contains("/top"));
-        assert!(site.lunfs("fsck -fn").text().contains("quota usage of directory"));
+        assert!(site.lunfs("fsck -fn").status_is(&[4]).text().contains("quota usage of directory"));
         let _ = repair();
         let nodes = [site.mount("one")];
         await_usage_of_du(&nodes, "top");

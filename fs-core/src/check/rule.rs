@@ -424,6 +424,7 @@ impl Rule {
     #[must_use]
     pub const fn severity(&self) -> Severity {
         match self {
+            Self::QuotaUsage { id, .. } if id.is_directory() => Severity::Error,
             Self::MarkerInvalid
             | Self::RgrpCopy
             | Self::RgrpSkip { .. }

@@ -12,9 +12,9 @@ use super::rule::{Finding, Rule};
 use crate::error::FsError;
 use crate::format::dinode::Dinode;
 use crate::format::directory_quota::{HEADER_ID, Header};
-use crate::quota::QuotaId;
 use crate::quota::charge::{self, Charged, Postings};
 use crate::quota::file::{self, Scan};
+use crate::quota::{QuotaId, directory};
 
 /// Blocks of one user or group.
 #[derive(Debug, Clone, Copy, Default)]
@@ -110,11 +110,14 @@ pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
     let usage = &checker.usage;
     // The walk over the inodes has reported a quota file that cannot be read.
     let record = file::read_raw(&checker.reader, dinode, QuotaId::group(HEADER_ID)).await;
-    match record.ok().and_then(|record| Header::of(&record)) {
-        Some(header) => usage.add_tagged(header.serial()),
-        None if usage.counts_owners => {}
-        None => return,
+    let header = record.ok().and_then(|record| Header::of(&record)).filter(|header| header.count != 0);
+    // Without the certificate, the next mount discards the counts.
+    let checks_directories =
+        header.is_some() && directory::is_certified(checker.reader.device()).await.unwrap_or(false);
+    if !checks_directories && !usage.counts_owners {
+        return;
     }
+    header.inspect(|header| usage.add_tagged(header.serial()));
     let addr = dinode.ino.addr();
     let report = |rule| checker.tally.report(&Finding::new(rule, addr).of(dinode.ino));
     match usage.add_file(checker, dinode).await {
@@ -127,7 +130,7 @@ pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
         return report(Rule::QuotaIds { counted: state.ids_max as u64 });
     }
     for (id, Blocks { found, said }) in state.ids {
-        if found != said {
+        if found != said && (checks_directories || !id.is_directory()) {
             report(Rule::QuotaUsage { id, counted: said, found });
         }
     }

@@ -87,6 +87,8 @@ pub(super) fn repair(pass: &mut Pass<'_>, inode: &mut Inode, old: &Tree, had_cha
         // Files may have moved to lost+found or lost their tags. The next mount then walks each tree.
         if pass.suspects.directory_quotas || pass.actions.count(Risk::Review) > 0 || !old.is_intact() {
             pass.disk.update(CERTIFICATE_OFFSET_BYTES >> pass.disk.size.shift(), &pass.disk.zeroes());
+            let message = "correct the usage of directory quotas; the next mount recounts their trees";
+            pass.act(Risk::Safe, "recount-directory-quotas", inode.addr(), message);
         }
     }
     let mut size =
