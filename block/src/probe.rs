@@ -101,6 +101,15 @@ pub async fn content(path: &Path, device: &dyn BlockDevice) -> Result<Content, D
     Ok(output.ok().as_ref().and_then(parse_blkid).unwrap_or_else(fallback))
 }
 
+/// Whether the start and the end of `device`, where signatures can be, are all zeroes.
+///
+/// # Errors
+/// Read errors of the device.
+#[doc(hidden)]
+pub async fn is_blank(device: &dyn BlockDevice) -> Result<bool, DeviceError> {
+    Ok(Sample::read(device).await?.is_blank())
+}
+
 fn image_format(head: &[u8], tail: &[u8]) -> Option<&'static str> {
     let header =
         IMAGE_HEADERS.iter().find(|(_, at, magic)| head.get(*at..).is_some_and(|rest| rest.starts_with(magic)));

@@ -33,6 +33,7 @@ PACKAGES = {
 }
 # Large, and needed only by the suite of that name.
 SUITE_PACKAGES = {
+    "csi_driver": {"strace": "strace"},
     "monitoring": {"chromium": "chromium", "prometheus": "prometheus", "promtool": "prometheus", "tmux": "tmux"},
     "packages": {
         "dpkg-shlibdeps": "dpkg-dev",

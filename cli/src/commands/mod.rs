@@ -8,6 +8,7 @@
 mod adopt;
 mod clear;
 mod completion;
+mod csi;
 mod debug;
 mod demo;
 mod df;
@@ -74,6 +75,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     standby::COMMAND,
     standby::UNDO_COMMAND,
     quota::COMMAND,
+    csi::COMMAND,
     install::COMMAND,
     label::COMMAND,
     uuid::COMMAND,

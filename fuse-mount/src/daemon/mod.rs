@@ -12,6 +12,8 @@ use node::admin::runtime;
 pub use node::linux::clock;
 use node::linux::{self, progress};
 
+#[doc(hidden)]
+pub use self::session::enter_own_scope;
 use crate::error::{MountError, one_line, status};
 use crate::guardian::machine::Backoff;
 use crate::guardian::successor;

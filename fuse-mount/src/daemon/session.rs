@@ -14,7 +14,15 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Has systemd move this process to the system's services, into a group of its own that nothing ends but the end of its processes. Where that
 /// fails everything works as long as the session lasts.
 pub(super) fn leave() {
-    if !must_leave() || !Path::new(SYSTEMD).exists() {
+    if must_leave() {
+        enter_own_scope();
+    }
+}
+
+/// Moves this process into a scope unit of its own, if the host runs systemd.
+#[doc(hidden)]
+pub fn enter_own_scope() {
+    if !Path::new(SYSTEMD).exists() {
         return;
     }
     let pid = std::process::id().to_string();
@@ -27,7 +35,7 @@ pub(super) fn leave() {
     let asked = ask.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     let started = Instant::now();
     while asked.as_ref().is_ok_and(std::process::ExitStatus::success) && started.elapsed() < PATIENCE {
-        if !must_leave() {
+        if std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| groups.contains(&unit)) {
             return;
         }
         std::thread::sleep(Duration::from_millis(5));

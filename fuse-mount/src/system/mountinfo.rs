@@ -83,6 +83,25 @@ pub fn read() -> io::Result<Vec<Mount>> {
     Ok(parse(&std::fs::read("/proc/self/mountinfo")?))
 }
 
+/// As [`read`], each with the directory of its filesystem that it shows.
+///
+/// # Errors
+/// When /proc is not there.
+#[doc(hidden)]
+pub fn read_with_roots() -> io::Result<Vec<(Mount, PathBuf)>> {
+    let with_root = |line: &[u8]| parse_line(line).zip(line.split(|byte| *byte == b' ').nth(3).map(unescape));
+    Ok(std::fs::read("/proc/self/mountinfo")?.split(|byte| *byte == b'\n').filter_map(with_root).collect())
+}
+
+/// The mounts that another process sees.
+///
+/// # Errors
+/// When it has exited.
+#[doc(hidden)]
+pub fn of_process(pid: u32) -> io::Result<Vec<Mount>> {
+    Ok(parse(&std::fs::read(format!("/proc/{pid}/mountinfo"))?))
+}
+
 /// Whether a process whose mounts may be looked at sees the filesystem.
 #[must_use]
 pub fn is_in_any_namespace(fs: FsId) -> bool {

@@ -29,6 +29,8 @@ mod coherence;
 mod compatibility;
 #[path = "../control.rs"]
 mod control;
+#[path = "../csi_driver.rs"]
+mod csi_driver;
 #[path = "../dead_nodes.rs"]
 mod dead_nodes;
 #[path = "../demo.rs"]

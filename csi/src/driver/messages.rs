@@ -248,3 +248,10 @@ pub(crate) struct RegistrationStatus {
     #[prost(string, tag = "2")]
     pub(crate) error: String,
 }
+
+impl CapabilitiesResponse {
+    pub(crate) fn of(services: &[i32]) -> Self {
+        let capability = |&value| Capability { service: Some(Enumerated { value }), volume_expansion: None };
+        Self { capabilities: services.iter().map(capability).collect() }
+    }
+}

@@ -1,0 +1,151 @@
+//! `lunfs csi`: the processes of the Kubernetes driver.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use csi::{agent, driver};
+
+use super::{Command, Run};
+
+/// The table's entry.
+pub(crate) const COMMAND: Command = Command::new::<Csi>("csi");
+
+/// Provide ReadWriteMany volumes to Kubernetes
+///
+/// One lunfs volume is a pool, and each PersistentVolume is a directory in it. The Helm chart runs these commands in its
+/// pods; see kubernetes.md in the manual. They log to standard error, and stopping them affects no mount.
+#[derive(Debug, Args)]
+pub(crate) struct Csi {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Serve the CSI controller service, which creates, expands and deletes volumes
+    Controller(Plugin),
+    /// Serve the CSI node service, which mounts volumes for pods, and register it with the kubelet
+    Node {
+        #[command(flatten)]
+        plugin: Plugin,
+        /// Name of this Kubernetes node
+        #[arg(long, value_name = "NAME")]
+        node: String,
+        /// Root directory of the kubelet
+        #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet")]
+        kubelet_dir: PathBuf,
+    },
+    /// From a privileged pod, mount the pool on the host, upgrade its daemon, and handle failures
+    Agent(Agent),
+    /// Exit with status 0 if the agent has the pool mounted and upgraded, and otherwise print why not
+    Ready(StatusFile),
+    /// Execute a program of the host outside this pod
+    #[command(hide = true)]
+    Host {
+        /// Its path on the host
+        program: PathBuf,
+        /// Its arguments
+        arguments: Vec<OsString>,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Plugin {
+    /// Name of the CSIDriver object; each pool has its own
+    #[arg(long, value_name = "NAME")]
+    driver_name: String,
+    /// Mount point of the pool
+    #[arg(long, value_name = "DIR")]
+    pool: PathBuf,
+    /// Unix socket to listen on
+    #[arg(long, value_name = "PATH")]
+    socket: PathBuf,
+    /// Time after which a call on a blocked pool fails
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = fuse_mount::units::duration::parse_ms)]
+    timeout: u64,
+}
+
+#[derive(Debug, Args)]
+struct Agent {
+    /// The shared disk
+    #[arg(long, value_name = "PATH")]
+    device: PathBuf,
+    /// Directory of the host for this program's copy; the pool is mounted on DIR/mount
+    #[arg(long, value_name = "DIR")]
+    state_dir: PathBuf,
+    /// Name of this Kubernetes node
+    #[arg(long, value_name = "NAME")]
+    node: String,
+    /// ConfigMap in the pod's namespace that the agents of the pool share
+    #[arg(long, value_name = "NAME")]
+    config_map: String,
+    /// Comma-separated mount options
+    #[arg(short, long, value_name = "OPTIONS")]
+    options: Vec<String>,
+    /// Format the disk if it is blank and the pool has never been mounted
+    #[arg(long)]
+    format: bool,
+    /// Accept the taint node.kubernetes.io/out-of-service as confirmation that an evicted node is dead
+    #[arg(long)]
+    fence_on_taint: bool,
+    /// After this node has lost changes or locks, kill its containers that have a volume of the pool
+    #[arg(long)]
+    restart_on_loss: bool,
+    #[command(flatten)]
+    status: StatusFile,
+}
+
+#[derive(Debug, Args)]
+struct StatusFile {
+    /// File in which the agent reports its readiness
+    #[arg(long, value_name = "FILE", default_value = "/run/agent/status")]
+    status_file: PathBuf,
+}
+
+impl Run for Csi {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        match self.action {
+            Action::Controller(plugin) => logged(|| plugin.serve(None))?,
+            Action::Node { plugin, node, kubelet_dir } => {
+                logged(|| plugin.serve(Some(driver::NodeConfig { name: node, kubelet_dir })))?;
+            }
+            Action::Agent(options) => logged(|| options.serve())?,
+            Action::Ready(status) => agent::check_ready(&status.status_file)?,
+            Action::Host { program, arguments } => match agent::escape::exec_on_host(&program, &arguments)? {},
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn logged(serve: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    fuse_mount::log::start(true);
+    let result = serve();
+    fuse_mount::log::finish();
+    result
+}
+
+impl Plugin {
+    fn serve(self, node: Option<driver::NodeConfig>) -> anyhow::Result<()> {
+        let Self { driver_name, pool, socket, timeout } = self;
+        driver::run(driver::Config { driver_name, pool, socket, timeout: Duration::from_millis(timeout), node })
+    }
+}
+
+impl Agent {
+    fn serve(self) -> anyhow::Result<()> {
+        agent::run(agent::Config {
+            device: std::path::absolute(self.device)?,
+            state_dir: std::path::absolute(self.state_dir)?,
+            node: self.node,
+            mount_options: self.options,
+            config_map: self.config_map,
+            status_file: self.status.status_file,
+            may_format: self.format,
+            fences_on_taint: self.fence_on_taint,
+            restarts_containers: self.restart_on_loss,
+        })
+    }
+}

@@ -1,0 +1,25 @@
+//! The options of `lunfs csi agent`.
+
+use std::path::PathBuf;
+
+#[derive(Debug, Clone)]
+pub struct Config {
+    pub device: PathBuf,
+    /// Holds the mount point and the host's copies of this program.
+    pub state_dir: PathBuf,
+    /// The name of the Kubernetes node, and of the lunfs node.
+    pub node: String,
+    pub mount_options: Vec<String>,
+    /// The ConfigMap that the agents of the pool share.
+    pub config_map: String,
+    pub status_file: PathBuf,
+    pub may_format: bool,
+    pub fences_on_taint: bool,
+    pub restarts_containers: bool,
+}
+
+impl Config {
+    pub(super) fn mount_point(&self) -> PathBuf {
+        self.state_dir.join("mount")
+    }
+}

@@ -1,0 +1,51 @@
+//! Moves a process from its pod to the host, so that a daemon which it starts outlives the pod.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use fuse_mount::mount::mountinfo::{self, Mount};
+
+/// The mount namespace comes last, because it changes `/proc`.
+const NAMESPACES: [&str; 5] = ["cgroup", "ipc", "uts", "net", "mnt"];
+const HIERARCHIES: &str = "/sys/fs/cgroup";
+
+/// Executes `program` in the namespaces of PID 1 and outside the pod's control groups. The caller must have one thread.
+///
+/// # Errors
+/// The container is not privileged, or the host cannot execute `program`.
+pub fn exec_on_host(program: &Path, arguments: &[OsString]) -> anyhow::Result<Infallible> {
+    for name in NAMESPACES {
+        File::open(format!("/proc/1/ns/{name}"))
+            .and_then(|namespace| Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), None)?))
+            .with_context(|| format!("cannot enter the host's {name} namespace; the container must be privileged"))?;
+    }
+    let groups: Vec<PathBuf> = mountinfo::read()?.iter().filter_map(destination).collect();
+    ensure!(!groups.is_empty(), "cannot leave the pod: the host has no control groups in {HIERARCHIES}");
+    for group in groups {
+        fs::create_dir_all(&group)
+            .and_then(|()| fs::write(group.join("cgroup.procs"), "0"))
+            .with_context(|| format!("cannot leave the pod for the control group {}", group.display()))?;
+    }
+    fuse_mount::daemon::enter_own_scope();
+    rustix::process::setsid().ok();
+    Err(Command::new(program).args(arguments).exec()).with_context(|| {
+        format!("the host cannot execute {}; it must be static, on a filesystem without noexec", program.display())
+    })
+}
+
+/// The group to join, if `mount` is a hierarchy. systemd alone would not do: it ignores some hierarchies of version 1.
+fn destination(mount: &Mount) -> Option<PathBuf> {
+    match mount.kind.as_str() {
+        _ if !mount.point.starts_with(HIERARCHIES) => None,
+        "cgroup" => Some(mount.point.clone()),
+        // The root accepts no process if the host is itself a container.
+        "cgroup2" => Some(mount.point.join("lunfs")),
+        _ => None,
+    }
+}

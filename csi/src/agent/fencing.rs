@@ -1,0 +1,179 @@
+//! Follows the [taints](super::taint) of the pool's nodes, and confirms the dead ones as `lunfs evict` does.
+//!
+//! Each round reads the incarnations, then the record, then the Node objects. An incarnation that is recorded as
+//! untainted has therefore joined before any later taint, and an outdated observation loses the compare-and-swap.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::time::{Duration, Instant};
+
+use control::{Command, NodeState};
+use fuse_mount::daemon::registry::Registered;
+use inspect::presence::Presence;
+use uuid::Uuid;
+
+use super::api::Api;
+use super::config::Config;
+use super::disk;
+use super::host::Host;
+use super::record::{self, Record, UUID};
+use super::taint::{History, Machine, TAINT, Verdict, judge};
+use crate::status;
+
+/// Between two rounds while all nodes work. Such a round reads one Node, so the load grows linearly with the pool.
+const QUIET_INTERVAL: Duration = Duration::from_secs(3);
+
+struct Incarnation {
+    name: String,
+    /// Slot and generation.
+    id: String,
+    is_unfenced: bool,
+    /// It has written a heartbeat after this time.
+    alive_at: Option<Instant>,
+}
+
+pub(super) struct Fencer {
+    config: Config,
+    api: Api,
+    host: Host,
+    round: usize,
+    next_round: Instant,
+    /// When each incarnation was first seen with its taint.
+    tainted_at: BTreeMap<String, Instant>,
+    /// What was last logged for each incarnation.
+    advice: BTreeMap<String, &'static str>,
+}
+
+impl Fencer {
+    pub(super) fn new(config: Config, api: Api, host: Host) -> Self {
+        Self {
+            config,
+            api,
+            host,
+            round: 0,
+            next_round: Instant::now(),
+            tainted_at: BTreeMap::new(),
+            advice: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn step(&mut self) -> anyhow::Result<()> {
+        if Instant::now() < self.next_round {
+            return Ok(());
+        }
+        let (uuid, all) = self.incarnations()?;
+        if !all.iter().any(|node| node.is_unfenced) {
+            self.next_round = Instant::now() + QUIET_INTERVAL;
+        }
+        self.round = (self.round + 1) % all.len().max(1);
+        self.tainted_at.retain(|id, _| all.iter().any(|node| node.id == *id));
+        self.advice.retain(|id, _| all.iter().any(|node| node.id == *id));
+        let (api, mut dead) = (self.api.clone(), Vec::new());
+        let mut record = Record::read(&api, &self.config.config_map)?;
+        if record.get(UUID) != Some(&uuid.to_string()) {
+            return Ok(());
+        }
+        for (index, node) in all.iter().enumerate() {
+            let is_settled = !node.is_unfenced
+                && !self.tainted_at.contains_key(&node.id)
+                && record.get(&record::untainted(&node.name)) == Some(&node.id);
+            // The Node describes at most one of the machines that share a name.
+            let is_unique = all.iter().filter(|other| other.name == node.name).count() == 1;
+            if (!is_settled || index == self.round) && self.is_dead(node, is_unique, &mut record)? {
+                tracing::warn!(
+                    node = node.name,
+                    id = node.id,
+                    "the out-of-service taint confirms that the node is dead"
+                );
+                dead.push(node.id.clone());
+            }
+        }
+        if dead.is_empty() { Ok(()) } else { self.confirm(dead) }
+    }
+
+    /// Without a daemon they come from the disk, because an unfenced node keeps this one from mounting.
+    fn incarnations(&self) -> anyhow::Result<(Uuid, Vec<Incarnation>)> {
+        let (point, asked) = (self.config.mount_point(), Instant::now());
+        let uuid = status::mount(&point)?.and_then(|mount| Registered::of(mount.fs)?.record.volume);
+        let nodes = status::daemon(&point).map(|daemon| daemon.nodes()).transpose()?.flatten();
+        if let Some((uuid, nodes)) = uuid.zip(nodes) {
+            let all = nodes.nodes.into_iter().map(|node| {
+                // The daemon sees a heartbeat up to a lease late, and counts silence only since it has joined.
+                let age = Duration::from_millis(node.silent_ms.saturating_add(nodes.lease_ms.into()));
+                let alive_at = asked.checked_sub(age).filter(|_| node.is_heard || node.is_asked);
+                Incarnation { name: node.name, id: node.id, is_unfenced: node.state == NodeState::Doubtful, alive_at }
+            });
+            return Ok((Uuid::from_bytes(uuid), all.collect()));
+        }
+        // The mounter reports an unusable disk.
+        let (uuid, nodes) = disk::nodes(&self.config.device).unwrap_or_default();
+        let all = nodes.into_iter().map(|node| Incarnation {
+            id: node.id.to_string(),
+            is_unfenced: node.presence == Presence::Unfenced,
+            alive_at: node.is_live().then_some(asked),
+            name: node.person.name,
+        });
+        Ok((uuid, all.collect()))
+    }
+
+    fn is_dead(&mut self, node: &Incarnation, is_unique: bool, record: &mut Record<'_>) -> anyhow::Result<bool> {
+        let is_named = is_unique && is_object_name(&node.name);
+        let object = if is_named { self.api.get(&format!("nodes/{}", node.name))? } else { None };
+        let Some(machine) = object.as_ref().map(Machine::parse) else {
+            self.advise(
+                node,
+                "it has no Node object of its own. If it is powered off, run 'lunfs evict --confirm-dead'",
+            );
+            return Ok(false);
+        };
+        let (key, tainted_at) =
+            (record::untainted(&node.name), *self.tainted_at.entry(node.id.clone()).or_insert_with(Instant::now));
+        let history = History {
+            is_unfenced: node.is_unfenced,
+            was_untainted: record.get(&key) == Some(&node.id),
+            has_outlived_taint: node.alive_at > Some(tainted_at),
+        };
+        // The next round repeats a write that has lost the compare-and-swap.
+        match judge(machine, history) {
+            Verdict::Untainted => {
+                self.tainted_at.remove(&node.id);
+                if record.set(&key, Some(&node.id))? {
+                    self.advise(node, "restart it, or power it off and add the taint");
+                }
+            }
+            Verdict::Stale => {
+                record.set(&key, None)?;
+                self.advise(node, "its taint may be older than the failure. If it is powered off, remove the taint and add it again 10 s later");
+            }
+            Verdict::Pending => self.advise(node, "its taint counts once Kubernetes has lost contact with its kubelet"),
+            Verdict::Dead => return Ok(true),
+        }
+        Ok(false)
+    }
+
+    fn advise(&mut self, node: &Incarnation, advice: &'static str) {
+        if node.is_unfenced
+            && node.name != self.config.node
+            && self.advice.insert(node.id.clone(), advice) != Some(advice)
+        {
+            tracing::warn!(node = node.name, id = node.id, taint = TAINT, "a failed node is not fenced; {advice}");
+        }
+    }
+
+    /// By ID, which a later incarnation of the same node does not share.
+    fn confirm(&self, ids: Vec<String>) -> anyhow::Result<()> {
+        if let Some(daemon) = status::daemon(&self.config.mount_point()) {
+            // A node's recovery can wait for the confirmation of the next, so none is skipped after an error.
+            let results: Vec<_> = ids.into_iter().map(|node| daemon.call(Command::Bury { node }).map(drop)).collect();
+            return Ok(results.into_iter().collect::<Result<(), _>>()?);
+        }
+        let arguments = [OsStr::new("--confirm-dead"), self.config.device.as_ref()];
+        self.host.session()?.run("evict", &Vec::from_iter(arguments.into_iter().chain(ids.iter().map(OsStr::new))))
+    }
+}
+
+/// Names come from the disk, and become part of a URL.
+fn is_object_name(name: &str) -> bool {
+    name.split('.')
+        .all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))
+}

@@ -1,0 +1,118 @@
+//! Copies this program to the host, and runs its commands there.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+
+const THIS_PROGRAM: &str = "/proc/self/exe";
+/// For systemd's busctl and for fence agents.
+const HOST_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const POLL: Duration = Duration::from_millis(50);
+
+#[derive(Clone)]
+pub(super) struct Host {
+    state_dir: PathBuf,
+    /// `bin/HASH/lunfs`. The guardian recognises the program by its file name.
+    program: PathBuf,
+}
+
+/// The right to run commands. A command inherits it, so the next agent waits for one that has outlived its pod.
+pub(super) struct Session<'a> {
+    host: &'a Host,
+    lock: File,
+}
+
+impl Host {
+    pub(super) fn install(state_dir: &Path) -> anyhow::Result<Self> {
+        ensure!(
+            !is_same_file("/proc/1/ns/mnt", "/proc/self/ns/mnt").context("the container must be privileged")?,
+            "the agent needs a container with hostPID"
+        );
+        let content = fs::read(THIS_PROGRAM)?;
+        let folder = state_dir.join(format!("bin/{:.16}", blake3::hash(&content).to_hex().as_str()));
+        let (program, new) = (folder.join("lunfs"), folder.join("new"));
+        let copy = || {
+            fs::create_dir_all(&folder)?;
+            let mut file = File::options().write(true).create(true).truncate(true).mode(0o755).open(&new)?;
+            file.write_all(&content)?;
+            file.sync_all()?;
+            fs::rename(&new, &program)
+        };
+        if !program.exists() {
+            copy().with_context(|| format!("cannot install {}", program.display()))?;
+        }
+        Ok(Self { state_dir: state_dir.to_owned(), program })
+    }
+
+    /// Whether a process runs this release.
+    pub(super) fn is_program_of(&self, pid: u32) -> io::Result<bool> {
+        is_same_file(format!("/proc/{pid}/exe"), &self.program)
+    }
+
+    pub(super) fn session(&self) -> anyhow::Result<Session<'_>> {
+        let path = self.state_dir.join("command.lock");
+        let lock = File::options().append(true).create(true).mode(0o600).open(&path);
+        let lock = lock.with_context(|| path.display().to_string())?;
+        if lock.try_lock().is_err() {
+            tracing::info!(output = %self.output().display(), "waiting for another command on the host");
+            lock.lock()?;
+        }
+        Ok(Session { host: self, lock })
+    }
+
+    fn output(&self) -> PathBuf {
+        self.state_dir.join("command.log")
+    }
+}
+
+impl Session<'_> {
+    /// Runs a lunfs command and logs its output. That goes through a file, since a pipe would break with the pod.
+    pub(super) fn run(&self, command: &str, arguments: &[&OsStr]) -> anyhow::Result<()> {
+        let (output, mut reader) = (File::create(self.host.output())?, File::open(self.host.output())?);
+        let mut child = Command::new(THIS_PROGRAM);
+        child.arg0("lunfs").args(["csi", "host", "--"]).arg(&self.host.program).arg(command).args(arguments);
+        child
+            .env_clear()
+            .env("PATH", HOST_PATH)
+            .stdin(self.lock.try_clone()?)
+            .stdout(output.try_clone()?)
+            .stderr(output);
+        let (mut child, mut last, mut unread) = (child.spawn()?, String::new(), Vec::new());
+        loop {
+            let status = child.try_wait()?;
+            reader.read_to_end(&mut unread)?;
+            let complete = unread.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+            for line in String::from_utf8_lossy(unread.drain(..complete).as_slice()).lines() {
+                tracing::info!(command, "{line}");
+                line.clone_into(&mut last);
+            }
+            if let Some(status) = status {
+                ensure!(status.success(), "lunfs {command} failed ({status}): {last}");
+                return Ok(());
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+
+    pub(super) fn remove_other_releases(&self) -> io::Result<()> {
+        for entry in self.host.state_dir.join("bin").read_dir()? {
+            let folder = entry?.path();
+            if !self.host.program.starts_with(&folder) {
+                fs::remove_dir_all(folder)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_same_file(one: impl AsRef<Path>, other: impl AsRef<Path>) -> io::Result<bool> {
+    let (one, other) = (fs::metadata(one)?, fs::metadata(other)?);
+    Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
+}

@@ -1,0 +1,104 @@
+//! The agent: the privileged process that looks after the pool's mount on one node.
+//!
+//! It needs the host's PID namespace, and the host's `/dev`, `/run/lunfs` and state directory under their own paths.
+//! Each of its three duties has a thread, so a mount that waits for fencing does not delay the fencing.
+
+mod api;
+mod config;
+mod containers;
+mod disk;
+pub mod escape;
+mod fencing;
+mod host;
+mod mounter;
+mod record;
+mod taint;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::api::Api;
+pub use self::config::Config;
+use self::containers::Restarter;
+use self::fencing::Fencer;
+use self::host::Host;
+use self::mounter::Mounter;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// The content of the status file while the pool is mounted by a daemon of this release.
+const READY: &str = "ready";
+
+/// Runs until SIGTERM or SIGINT, and leaves the pool mounted.
+///
+/// # Errors
+/// The pod lacks something that the agent needs.
+pub fn run(config: Config) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let result = runtime.block_on(supervise(config));
+    runtime.shutdown_background();
+    result
+}
+
+async fn supervise(config: Config) -> anyhow::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let (api, status_file) = (Api::of_pod()?, config.status_file.clone());
+    write_status(&status_file, "the agent is mounting the pool or upgrading its daemon; see its log")?;
+    let host = Host::install(&config.state_dir)?;
+    let mut duties = tokio::task::JoinSet::new();
+    if config.fences_on_taint {
+        let mut fencer = Fencer::new(config.clone(), api.clone(), host.clone());
+        duties.spawn_blocking(|| repeat("fencing by taint", move || fencer.step()));
+    }
+    if config.restarts_containers {
+        let mut restarter = Restarter::new(config.mount_point());
+        duties.spawn_blocking(|| repeat("restarting containers", move || restarter.step()));
+    }
+    let mut mounter = Mounter::new(config, api, host);
+    let mount = move || {
+        let result = mounter.step();
+        write_status(&status_file, &result.as_ref().map_or_else(|error| format!("{error:#}"), |()| READY.to_owned()))?;
+        result
+    };
+    duties.spawn_blocking(|| repeat("mounting", mount));
+    tokio::select! {
+        Some(ended) = duties.join_next() => Ok(ended?),
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    }
+}
+
+/// Never returns. Logs each change of the outcome.
+fn repeat(duty: &str, mut step: impl FnMut() -> anyhow::Result<()>) {
+    let mut last = None;
+    loop {
+        let problem = step().err().map(|error| format!("{error:#}"));
+        match &problem {
+            _ if problem == last => {}
+            Some(problem) => tracing::warn!(duty, "{problem}"),
+            None => tracing::info!(duty, "the problem has ended"),
+        }
+        std::thread::sleep(if problem.is_some() { RETRY_INTERVAL } else { INTERVAL });
+        last = problem;
+    }
+}
+
+fn write_status(file: &Path, status: &str) -> anyhow::Result<()> {
+    let new = file.with_added_extension("new");
+    let written = std::fs::write(&new, status).and_then(|()| std::fs::rename(&new, file));
+    written.with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// The readiness probe.
+///
+/// # Errors
+/// Why the pool is not ready on this node.
+pub fn check_ready(status_file: &Path) -> anyhow::Result<()> {
+    let status = std::fs::read_to_string(status_file);
+    let status = status.with_context(|| format!("the agent has not started: {}", status_file.display()))?;
+    ensure!(status == READY, status);
+    Ok(())
+}

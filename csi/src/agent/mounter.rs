@@ -1,0 +1,136 @@
+//! Formats the disk once, keeps the pool mounted, and upgrades its daemon.
+
+use anyhow::{Context, bail, ensure};
+use fuse_mount::daemon::registry::{self, Registered, State, awaits_daemon};
+use fuse_mount::mount::leftover;
+use fuse_mount::mount::mountinfo::Mount;
+use uuid::Uuid;
+
+use super::api::Api;
+use super::config::Config;
+use super::disk;
+use super::host::{Host, Session};
+use super::record::{FORMATTER, Record, UUID};
+use crate::status;
+
+const CONFLICT: &str = "another agent has changed the ConfigMap; will retry";
+
+pub(super) struct Mounter {
+    config: Config,
+    api: Api,
+    host: Host,
+    /// The daemon that is known to serve the right volume with this release.
+    verified_pid: Option<u32>,
+    /// The daemon that this agent has asked to restart.
+    restarted_pid: Option<u32>,
+}
+
+impl Mounter {
+    pub(super) const fn new(config: Config, api: Api, host: Host) -> Self {
+        Self { config, api, host, verified_pid: None, restarted_pid: None }
+    }
+
+    /// Succeeds if a daemon of this release serves the pool.
+    pub(super) fn step(&mut self) -> anyhow::Result<()> {
+        if self.daemon().is_ok_and(|daemon| Some(daemon.pid) == self.verified_pid) {
+            return Ok(());
+        }
+        let (host, point) = (self.host.clone(), self.config.mount_point());
+        let session = host.session()?;
+        let uuid = self.identify(&session)?;
+        if status::mount(&point)?.is_none_or(|mount| is_abandoned(&mount)) {
+            self.mount(&session)?;
+        }
+        let daemon = self.daemon()?;
+        ensure!(
+            daemon.volume == Some(uuid.into_bytes()),
+            "another volume than {uuid} is mounted on {}; drain the node and unmount it",
+            point.display()
+        );
+        if !host.is_program_of(daemon.pid)? {
+            self.upgrade(&session, daemon.pid)?;
+        }
+        session.remove_other_releases().context("cannot remove an earlier release")?;
+        self.verified_pid = Some(self.daemon()?.pid);
+        tracing::info!(%uuid, daemon = self.verified_pid, "the pool is mounted");
+        Ok(())
+    }
+
+    fn daemon(&self) -> anyhow::Result<registry::Record> {
+        let mount = status::mount(&self.config.mount_point())?;
+        let mount = mount.context("the pool's mount is not visible; the state directory must be on a shared mount")?;
+        let daemon = Registered::of(mount.fs).map(|found| found.record).filter(|it| it.state == State::Serving);
+        daemon.context("the mount waits for a new daemon; see 'journalctl -t lunfs' on the node")
+    }
+
+    /// Verifies that the disk has the same volume as on the other nodes. The first agent decides which that is.
+    fn identify(&self, session: &Session<'_>) -> anyhow::Result<Uuid> {
+        let Config { device, node, config_map, .. } = &self.config;
+        let mut record = Record::read(&self.api, config_map)?;
+        if let Some(other) = record.get(FORMATTER).filter(|name| name != node && record.get(UUID).is_none()) {
+            bail!(
+                "waiting for node {other} to format the disk; if it is powered off for good, remove '{FORMATTER}' from ConfigMap {config_map}"
+            );
+        }
+        let (found, name) = (disk::identify(device)?, device.display());
+        if let Some(pool) = record.get(UUID) {
+            return found.filter(|uuid| uuid.to_string() == pool).with_context(|| {
+                let content = found.map_or_else(|| "is blank".to_owned(), |uuid| format!("has volume {uuid}"));
+                format!(
+                    "{name} {content}, but the pool is volume {pool}; the device must be the same disk on all nodes"
+                )
+            });
+        }
+        let uuid = found.map_or_else(|| self.format(session, &mut record), Ok)?;
+        ensure!(record.set(UUID, Some(&uuid.to_string()))?, CONFLICT);
+        Ok(uuid)
+    }
+
+    /// `record` was read before the disk was found blank.
+    fn format(&self, session: &Session<'_>, record: &mut Record<'_>) -> anyhow::Result<Uuid> {
+        let Config { device, node, may_format, .. } = &self.config;
+        ensure!(*may_format, "{} is blank; to format it, set the chart's value format=true", device.display());
+        ensure!(record.set(FORMATTER, Some(node))?, CONFLICT);
+        session.run("mkfs", &[device.as_ref()])?;
+        disk::identify(device)?.context("the disk is still blank after formatting")
+    }
+
+    fn mount(&self, session: &Session<'_>) -> anyhow::Result<()> {
+        let (Config { device, node, mount_options, .. }, point) = (&self.config, self.config.mount_point());
+        if status::mount(&point)?.is_none() {
+            std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
+        }
+        // The name comes last, because fencing by taint depends on it.
+        let options = [&mount_options[..], &[format!("_netdev,node={node}")]].concat().join(",");
+        session.run("mount", &["-o".as_ref(), options.as_ref(), device.as_ref(), point.as_ref()])
+    }
+
+    /// The daemons take turns, even if all pods are replaced at once.
+    fn upgrade(&mut self, session: &Session<'_>, pid: u32) -> anyhow::Result<()> {
+        // A refused restart is harmless and is repeated. Each failed takeover can cost programs their locks.
+        ensure!(
+            self.restarted_pid.is_none_or(|restarted| restarted == pid),
+            "this release has failed to take over the mount, and the previous one serves; see 'journalctl -t lunfs' on \
+             the node, and delete this pod to try again"
+        );
+        self.restarted_pid = Some(pid);
+        session.run("restart", &[self.config.mount_point().as_ref()])
+    }
+}
+
+/// Whether a mount is dead, and no process of lunfs is about to replace its daemon or to mount it again.
+fn is_abandoned(mount: &Mount) -> bool {
+    // Guardians and daemons have the mount point among their arguments.
+    let is_for_mount = |process: std::fs::DirEntry| {
+        let is_lunfs =
+            process.path().join("exe").read_link().is_ok_and(|path| path.to_string_lossy().contains("/lunfs"));
+        // Reading the arguments of another program could wait for a page of the pool.
+        let line =
+            if is_lunfs { std::fs::read(process.path().join("cmdline")).unwrap_or_default() } else { Vec::new() };
+        let has = |word: &[u8]| line.split(|byte| *byte == 0).any(|argument| argument == word);
+        has(b"--detached") && has(mount.point.as_os_str().as_encoded_bytes())
+    };
+    !awaits_daemon(mount.fs)
+        && std::fs::read_dir("/proc").is_ok_and(|processes| !processes.flatten().any(is_for_mount))
+        && leftover::dead_at(&mount.point).is_some()
+}

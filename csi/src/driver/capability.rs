@@ -1,0 +1,52 @@
+//! Checks how a request wants to access a volume.
+
+use rustix::fs::Gid;
+use rustix::mount::MountAttrFlags;
+use tonic::Status;
+
+use super::bind;
+use super::messages::VolumeCapability;
+
+/// All access modes of the specification are supported.
+const MODES: std::ops::RangeInclusive<i32> = 1..=7;
+const SINGLE_NODE_READER_ONLY: i32 = 2;
+const MULTI_NODE_READER_ONLY: i32 = 3;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Access {
+    pub(super) flags: MountAttrFlags,
+    /// The pod's fsGroup.
+    pub(super) group: Option<Gid>,
+}
+
+impl Access {
+    pub(super) fn parse(capability: &VolumeCapability) -> tonic::Result<Self> {
+        let invalid = |message: &str| Status::invalid_argument(message);
+        let mount = capability.mount.as_ref().filter(|_| capability.block.is_none());
+        let mount = mount.ok_or_else(|| invalid("a volume is a directory; use volumeMode: Filesystem"))?;
+        if !["", "lunfs"].contains(&mount.fs_type.as_str()) {
+            return Err(invalid("the fsType must be 'lunfs' or empty"));
+        }
+        let mode = capability.access_mode.as_ref().map(|mode| mode.value).filter(|mode| MODES.contains(mode));
+        let mut flags = match mode.ok_or_else(|| invalid("the access mode is missing or unknown"))? {
+            SINGLE_NODE_READER_ONLY | MULTI_NODE_READER_ONLY => MountAttrFlags::MOUNT_ATTR_RDONLY,
+            _ => MountAttrFlags::empty(),
+        };
+        let options = mount.mount_flags.iter().flat_map(|list| list.split(',')).map(str::trim);
+        for option in options.filter(|option| !["", "rw", "defaults"].contains(option)) {
+            flags |= bind::flag(option).ok_or_else(|| {
+                // The value may be a secret.
+                let name = option.split('=').next().unwrap_or_default();
+                invalid(&format!(
+                    "unsupported mount option '{name:.64}': a volume takes ro, nosuid, nodev and noexec; set others for the whole pool"
+                ))
+            })?;
+        }
+        let group = match mount.volume_mount_group.parse() {
+            _ if mount.volume_mount_group.is_empty() => None,
+            Ok(u32::MAX) | Err(_) => return Err(invalid("the volume mount group must be a numeric group ID")),
+            Ok(group) => Some(Gid::from_raw(group)),
+        };
+        Ok(Self { flags, group })
+    }
+}

@@ -1,0 +1,194 @@
+//! The node service.
+//!
+//! Only the server's one thread changes the mount table, and it never waits for the pool. A call that has timed out
+//! therefore mounts nothing later, and a volume of a blocked pool can be unpublished.
+
+use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use fuse_mount::daemon::registry::{Registered, awaits_daemon};
+use fuse_mount::mount::mountinfo::Mount;
+use rustix::fs::{Gid, Mode, StatVfs};
+use rustix::io::Errno;
+use rustix::mount::MountAttrFlags;
+use tonic::{Code, Status};
+
+use super::bind::{self, Detached};
+use super::capability::Access;
+use super::capacity::signed;
+use super::messages::{
+    CapabilitiesResponse, NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
+    NodePublishVolumeRequest, NodeUnpublishVolumeRequest, Topology, VolumeCondition, VolumeUsage,
+};
+use super::pool::{OrStatus, Pool, ignore};
+use super::volume_id::VolumeId;
+use super::workers::Workers;
+
+const GET_VOLUME_STATS: i32 = 2;
+const VOLUME_CONDITION: i32 = 4;
+const SINGLE_NODE_MULTI_WRITER: i32 = 5;
+const VOLUME_MOUNT_GROUP: i32 = 6;
+
+const BYTES: i32 = 1;
+const INODES: i32 = 2;
+
+pub(super) struct Node {
+    pool: Arc<Pool>,
+    info: NodeGetInfoResponse,
+    /// All target paths are below it.
+    pods: PathBuf,
+    publishers: Workers,
+    /// Separate, so that periodic calls on blocked volumes do not keep other pods from starting.
+    observers: Workers,
+}
+
+impl Node {
+    pub(super) fn new(pool: Arc<Pool>, name: String, topology: Topology, pods: PathBuf, timeout: Duration) -> Self {
+        let [publishers, observers] = [(); 2].map(|()| Workers::new(Arc::clone(&pool), timeout));
+        let info = NodeGetInfoResponse { node_id: name, accessible_topology: Some(topology) };
+        Self { pool, info, pods, publishers, observers }
+    }
+
+    pub(super) fn capabilities() -> CapabilitiesResponse {
+        CapabilitiesResponse::of(&[GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER, VOLUME_MOUNT_GROUP])
+    }
+
+    pub(super) fn info(&self) -> NodeGetInfoResponse {
+        self.info.clone()
+    }
+
+    /// The kubelet repeats this call for running pods, which covers the mounts of an aborted FUSE connection.
+    pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> tonic::Result<()> {
+        let capability =
+            request.volume_capability.ok_or_else(|| Status::invalid_argument("the volume capability is missing"))?;
+        let mut access = Access::parse(&capability)?;
+        let target = self.target(&request.target_path)?;
+        let target =
+            target.ok_or_else(|| Status::failed_precondition("the parent of the target path does not exist"))?;
+        let (id, pool) = (VolumeId::parse(&request.volume_id)?, self.pool.mount()?);
+        access.flags |= bind::flags_of(&pool);
+        if request.readonly {
+            access.flags |= MountAttrFlags::MOUNT_ATTR_RDONLY;
+        }
+        let old = mount_at(&target)?;
+        match &old {
+            Some((mount, root)) if mount.fs == pool.fs && shows(root, &id) && bind::flags_of(mount) == access.flags => {
+                if *root != id.path() {
+                    // A container runtime cannot bind a dropped dentry. A lookup restores it.
+                    self.publishers.run(request.target_path, move |pool| pool.open_volume(&id).map(drop)).await?;
+                }
+                return Ok(());
+            }
+            Some((mount, root)) if mount.fs == pool.fs || !shows(root, &id) || !is_dead(mount) => {
+                return Err(Status::already_exists(
+                    "the target path has another mount, or this volume with other flags",
+                ));
+            }
+            _ => {}
+        }
+        let new =
+            self.publishers.run(request.target_path, move |pool| prepare(&pool.open_volume(&id)?, access)).await?;
+        if mount_at(&target)? != old {
+            return Err(Status::aborted("another call has changed the target path meanwhile"));
+        }
+        // A dead mount stays below, or a container that starts just now would get the bare directory.
+        new.attach(&target).or_status("mount on the target path")?;
+        tracing::info!(volume = request.volume_id, target = %target.display(), "published");
+        Ok(())
+    }
+
+    /// Succeeds also if the volume has been renamed or deleted, because its pod could not end otherwise.
+    pub(super) fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> tonic::Result<()> {
+        if request.volume_id.is_empty() {
+            return Err(Status::invalid_argument("the volume ID is missing"));
+        }
+        let Some(target) = self.target(&request.target_path)? else { return Ok(()) };
+        while let Some((mount, _)) = mount_at(&target)? {
+            if !mount.is_ours() {
+                return Err(Status::failed_precondition(format!("the target path has a mount of type {}", mount.kind)));
+            }
+            bind::unmount(&target).or_status("unmount the target path")?;
+            tracing::info!(volume = request.volume_id, target = %target.display(), "unpublished");
+        }
+        ignore(Errno::NOENT, rustix::fs::rmdir(&target)).or_status("remove the target path")
+    }
+
+    pub(super) async fn stats(&self, request: NodeGetVolumeStatsRequest) -> tonic::Result<NodeGetVolumeStatsResponse> {
+        if request.volume_path.is_empty() {
+            return Err(Status::invalid_argument("the volume path is missing"));
+        }
+        let id = VolumeId::parse(&request.volume_id)?;
+        let absent = || Status::not_found(format!("volume {id} is not published at this path"));
+        let target = self.target(&request.volume_path).ok().flatten().ok_or_else(absent)?;
+        mount_at(&target)?.filter(|(mount, root)| mount.is_ours() && shows(root, &id)).ok_or_else(absent)?;
+        let measure = move |pool: &Pool| {
+            pool.open_volume(&id)?;
+            rustix::fs::statvfs(&target).or_status("read the usage of the volume")
+        };
+        let (space, pool) = (self.observers.run(request.volume_path, measure).await, self.pool.condition());
+        let (usage, abnormal, message) = match space {
+            Ok(space) => (usage(&space), pool.is_abnormal, pool.message),
+            Err(status) if status.code() == Code::Aborted && !pool.is_abnormal => return Err(status),
+            // The kubelet discards a reply without any usage.
+            Err(status) => {
+                (vec![VolumeUsage { unit: BYTES, ..VolumeUsage::default() }], true, status.message().to_owned())
+            }
+        };
+        Ok(NodeGetVolumeStatsResponse { usage, volume_condition: Some(VolumeCondition { abnormal, message }) })
+    }
+
+    /// Resolves a path of a request. `None`: its parent does not exist.
+    fn target(&self, path: &str) -> tonic::Result<Option<PathBuf>> {
+        match path.starts_with('/').then(|| bind::resolve(Path::new(path))) {
+            Some(Ok(target)) if target.starts_with(&self.pods) && target != self.pods => Ok(Some(target)),
+            Some(Err(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
+            _ => Err(Status::invalid_argument(format!("the target path must be below {}", self.pods.display()))),
+        }
+    }
+}
+
+fn mount_at(target: &Path) -> tonic::Result<Option<(Mount, PathBuf)>> {
+    bind::at(target).or_status("read the mount table")
+}
+
+/// Whether `root`, from the mount table, is the volume. The kernel marks a dentry that it has dropped as deleted.
+fn shows(root: &Path, id: &VolumeId) -> bool {
+    root.to_str().is_some_and(|root| Path::new(root.trim_end_matches("//deleted")) == id.path())
+}
+
+fn is_dead(mount: &Mount) -> bool {
+    mount.is_ours() && Registered::of(mount.fs).is_none() && !awaits_daemon(mount.fs)
+}
+
+fn prepare(volume: &OwnedFd, access: Access) -> tonic::Result<Detached> {
+    if let Some(group) = access.group.filter(|_| !access.flags.contains(MountAttrFlags::MOUNT_ATTR_RDONLY)) {
+        give_to_group(volume, group).or_status("apply the fsGroup")?;
+    }
+    Detached::new(volume, access.flags).or_status("create a bind mount (needs Linux 5.12)")
+}
+
+/// Changes only the top directory. New files inherit its group.
+fn give_to_group(volume: &OwnedFd, group: Gid) -> Result<(), Errno> {
+    let stat = rustix::fs::fstat(volume)?;
+    let (mode, needed) = (Mode::from_raw_mode(stat.st_mode), Mode::RWXG | Mode::SGID);
+    if stat.st_gid != group.as_raw() || !mode.contains(needed) {
+        rustix::fs::fchown(volume, None, Some(group))?;
+        rustix::fs::fchmod(volume, mode | needed)?;
+    }
+    rustix::fs::fsync(volume)
+}
+
+fn usage(space: &StatVfs) -> Vec<VolumeUsage> {
+    let of = |unit, size: u64, total: u64, free: u64, available: u64| {
+        let [total, used, available] =
+            [total, total.saturating_sub(free), available].map(|count| signed(count.saturating_mul(size)));
+        VolumeUsage { available, total, used, unit }
+    };
+    vec![
+        of(BYTES, space.f_frsize, space.f_blocks, space.f_bfree, space.f_bavail),
+        of(INODES, 1, space.f_files, space.f_ffree, space.f_ffree),
+    ]
+}

@@ -1,0 +1,111 @@
+//! Opens directories of the pool. No path leaves the pool, and a bare mount point never passes for it.
+
+use std::io;
+use std::io::ErrorKind::{QuotaExceeded, StorageFull, TooManyLinks};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use fuse_mount::mount::mountinfo::Mount;
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+use tonic::{Code, Status};
+
+use super::volume_id::VolumeId;
+use crate::status::{self, Condition};
+
+const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
+/// Holds no descriptor between calls, which would keep the mount busy.
+pub(super) struct Pool {
+    point: PathBuf,
+    condition: Mutex<Condition>,
+}
+
+impl Pool {
+    pub(super) fn new(point: PathBuf) -> Self {
+        let message = "the pool has not reported its health yet".to_owned();
+        Self { point, condition: Mutex::new(Condition { message, ..Condition::default() }) }
+    }
+
+    /// The last known health.
+    pub(super) fn condition(&self) -> Condition {
+        self.condition.lock().clone()
+    }
+
+    /// Blocks for a few seconds at most.
+    pub(super) fn refresh_condition(&self) -> Condition {
+        let condition = Condition::read(&self.point);
+        self.condition.lock().clone_from(&condition);
+        condition
+    }
+
+    /// Does not access the pool.
+    pub(super) fn mount(&self) -> tonic::Result<Mount> {
+        status::mount(&self.point).or_status("read the mount table")?.ok_or_else(|| self.not_mounted())
+    }
+
+    pub(super) fn open_root(&self) -> tonic::Result<OwnedFd> {
+        let fs = self.mount()?.fs;
+        let root = rustix::fs::open(&self.point, DIRECTORY, Mode::empty()).or_status("open the pool")?;
+        let device = rustix::fs::fstat(&root).or_status("open the pool")?.st_dev;
+        // It may have been unmounted meanwhile.
+        if device == rustix::fs::makedev(fs.major, fs.minor) { Ok(root) } else { Err(self.not_mounted()) }
+    }
+
+    pub(super) fn open_volume(&self, id: &VolumeId) -> tonic::Result<OwnedFd> {
+        let missing = |why| Err(Status::not_found(format!("volume {id}: {} {why}", id.path().display())));
+        match open_beneath(self.open_root()?, format!(".{}", id.path().display())) {
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG) => missing("is not a directory of the pool"),
+            Err(Errno::LOOP | Errno::XDEV) => missing("leads through a symbolic link or another mount"),
+            result => result.or_status("open the volume"),
+        }
+    }
+
+    fn not_mounted(&self) -> Status {
+        Status::unavailable(status::not_mounted(&self.point))
+    }
+}
+
+/// Opens a directory. It follows no symbolic link, because a pod could point one at another volume.
+pub(super) fn open_beneath(parent: impl AsFd, path: impl rustix::path::Arg) -> Result<OwnedFd, Errno> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    rustix::fs::openat2(parent, path, DIRECTORY, Mode::empty(), resolve)
+}
+
+/// Opens a directory, and first creates the missing parts of its path, for root only.
+pub(super) fn create_beneath(root: &OwnedFd, path: &str) -> Result<OwnedFd, Errno> {
+    Path::new(path).iter().try_fold(open_beneath(root, ".")?, |parent, name| match open_beneath(&parent, name) {
+        Err(Errno::NOENT) => {
+            ignore(Errno::EXIST, rustix::fs::mkdirat(&parent, name, Mode::RWXU))?;
+            rustix::fs::fsync(&parent)?;
+            open_beneath(&parent, name)
+        }
+        result => result,
+    })
+}
+
+/// `done` is the error which means that an earlier call has made the change.
+pub(super) fn ignore(done: Errno, result: Result<(), Errno>) -> Result<(), Errno> {
+    if result == Err(done) { Ok(()) } else { result }
+}
+
+pub(super) trait OrStatus<T> {
+    /// Converts the error of a system call. `action` follows "cannot".
+    fn or_status(self, action: &str) -> tonic::Result<T>;
+}
+
+impl<T, E: Into<io::Error>> OrStatus<T> for Result<T, E> {
+    fn or_status(self, action: &str) -> tonic::Result<T> {
+        self.map_err(|error| {
+            let error = error.into();
+            let code = match Errno::from_io_error(&error) {
+                _ if matches!(error.kind(), StorageFull | QuotaExceeded | TooManyLinks) => Code::ResourceExhausted,
+                // The change may have taken effect. This code makes Kubernetes retry until it knows.
+                Some(Errno::IO | Errno::NOTCONN | Errno::CONNABORTED | Errno::STALE | Errno::INTR) => Code::Unavailable,
+                _ => Code::Internal,
+            };
+            Status::new(code, format!("cannot {action}: {error}"))
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! The gRPC server on a unix socket, and its table of methods.
+
+use std::convert::Infallible;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::task::Poll;
+
+use anyhow::Context;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use tokio::net::{UnixListener, UnixStream};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::server::Grpc;
+use tonic_prost::ProstCodec;
+
+use super::controller::Controller;
+use super::identity::Identity;
+use super::messages::ProbeResponse;
+use super::node::Node;
+
+/// The specification limits each map to 4 KiB.
+const REQUEST_MAX_BYTES: usize = 256 << 10;
+
+/// The service beside the identity service.
+pub(super) enum Service {
+    Controller(Controller),
+    Node(Node),
+}
+
+/// A listening socket that is removed when it is dropped.
+pub(super) struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+    inode: u64,
+}
+
+impl Socket {
+    /// Replaces the socket of an earlier process.
+    pub(super) fn bind(path: &Path) -> anyhow::Result<Self> {
+        let bind = || {
+            if path.symlink_metadata().is_ok_and(|old| old.file_type().is_socket()) {
+                fs::remove_file(path)?;
+            }
+            let listener = UnixListener::bind(path)?;
+            fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+            anyhow::Ok(Self { listener, path: path.to_owned(), inode: path.metadata()?.ino() })
+        };
+        bind().with_context(|| format!("cannot listen on {}", path.display()))
+    }
+
+    pub(super) async fn accept(&self) -> anyhow::Result<UnixStream> {
+        Ok(self.listener.accept().await.with_context(|| format!("cannot accept on {}", self.path.display()))?.0)
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // After a forced deletion of the pod, the name may belong to its successor.
+        if self.path.metadata().is_ok_and(|found| found.ino() == self.inode) {
+            fs::remove_file(&self.path).ok();
+        }
+    }
+}
+
+pub(super) async fn serve(socket: &Socket, identity: Identity, service: Service) -> anyhow::Result<Infallible> {
+    let services = Arc::new((identity, service));
+    loop {
+        let (stream, services) = (socket.accept().await?, Arc::clone(&services));
+        let handler = hyper::service::service_fn(move |request| {
+            let services = Arc::clone(&services);
+            async move { Ok::<_, Infallible>(route(&services.0, &services.1, request).await) }
+        });
+        tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), handler));
+    }
+}
+
+async fn route(identity: &Identity, service: &Service, call: Request<Incoming>) -> Response<Body> {
+    use Service::{Controller as C, Node as N};
+    let path = call.uri().path().to_owned();
+    let response = match (path.strip_prefix("/csi.v1.").unwrap_or_default(), service) {
+        ("Identity/GetPluginInfo", _) => constant(call, identity.info()).await,
+        ("Identity/GetPluginCapabilities", _) => constant(call, Identity::capabilities()).await,
+        // A restart of the plugin repairs no pool, and each call reports the pool's problem to its own caller.
+        ("Identity/Probe", _) => constant(call, ProbeResponse { ready: Some(true) }).await,
+        ("Controller/ControllerGetCapabilities", C(_)) => constant(call, Controller::capabilities()).await,
+        ("Controller/CreateVolume", C(it)) => unary(call, |request| it.create(request)).await,
+        ("Controller/DeleteVolume", C(it)) => unary(call, |request| it.delete(request)).await,
+        ("Controller/ControllerExpandVolume", C(it)) => unary(call, |request| it.expand(request)).await,
+        ("Controller/ValidateVolumeCapabilities", C(it)) => unary(call, |request| it.validate(request)).await,
+        ("Node/NodeGetCapabilities", N(_)) => constant(call, Node::capabilities()).await,
+        ("Node/NodeGetInfo", N(it)) => constant(call, it.info()).await,
+        ("Node/NodePublishVolume", N(it)) => unary(call, |request| it.publish(request)).await,
+        ("Node/NodeUnpublishVolume", N(it)) => unary(call, |request| std::future::ready(it.unpublish(&request))).await,
+        ("Node/NodeGetVolumeStats", N(it)) => unary(call, |request| it.stats(request)).await,
+        _ => Status::unimplemented(format!("this plugin does not serve {path}")).into_http(),
+    };
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        tracing::warn!(method = path, code = i32::from(status.code()), error = status.message(), "call failed");
+    }
+    response
+}
+
+async fn constant(call: Request<Incoming>, reply: impl Message + Clone + 'static) -> Response<Body> {
+    unary(call, |()| std::future::ready(Ok(reply.clone()))).await
+}
+
+async fn unary<In, Out, F>(call: Request<Incoming>, handle: impl Fn(In) -> F) -> Response<Body>
+where
+    In: Message + Default + 'static,
+    Out: Message + 'static,
+    F: Future<Output = tonic::Result<Out>>,
+{
+    let method = Method(|request| {
+        let reply = handle(request);
+        async { reply.await.map(tonic::Response::new) }
+    });
+    Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_MAX_BYTES).unary(method, call).await
+}
+
+struct Method<H>(H);
+
+impl<In, Out, F, H> tower_service::Service<tonic::Request<In>> for Method<H>
+where
+    H: Fn(In) -> F,
+    F: Future<Output = tonic::Result<tonic::Response<Out>>>,
+{
+    type Response = tonic::Response<Out>;
+    type Error = Status;
+    type Future = F;
+
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> Poll<tonic::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: tonic::Request<In>) -> F {
+        self.0(request.into_inner())
+    }
+}

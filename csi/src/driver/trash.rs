@@ -1,0 +1,84 @@
+//! Removes the files of deleted volumes in the background. Several controllers may do so at once.
+
+use std::ffi::CStr;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use rustix::fs::{AtFlags, Dir};
+use rustix::io::Errno;
+use uuid::Uuid;
+
+use super::pool::{OrStatus, Pool, ignore, open_beneath};
+
+/// The directory of the deleted volumes, from the root of the pool.
+pub(super) const TRASH: &str = ".lunfs-csi/trash";
+/// Limits the stack and the open descriptors, however deep a pod has nested its directories.
+const DEPTH_MAX: usize = 32;
+/// For retries, and for the leftovers of another controller.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) struct Trash(mpsc::SyncSender<()>);
+
+impl Trash {
+    pub(super) fn start(pool: Arc<Pool>) -> io::Result<Self> {
+        let (sender, wakeups) = mpsc::sync_channel(1);
+        std::thread::Builder::new().name("lunfs-trash".to_owned()).spawn(move || {
+            loop {
+                if let Err(status) = pool.open_root().and_then(|root| empty(&root).or_status("remove a file")) {
+                    tracing::warn!(directory = TRASH, error = status.message(), "cannot empty the trash; will retry");
+                }
+                if wakeups.recv_timeout(INTERVAL) == Err(mpsc::RecvTimeoutError::Disconnected) {
+                    return;
+                }
+            }
+        })?;
+        Ok(Self(sender))
+    }
+
+    pub(super) fn wake(&self) {
+        self.0.try_send(()).ok();
+    }
+}
+
+fn empty(root: &OwnedFd) -> Result<(), Errno> {
+    let emptied = open_beneath(root, TRASH).and_then(|trash| for_each(&trash, |name| remove_volume(&trash, name)));
+    ignore(Errno::NOENT, emptied)
+}
+
+fn remove_volume(trash: &OwnedFd, name: &CStr) -> Result<(), Errno> {
+    let (top, mut has_moved) = (open_beneath(trash, name)?, true);
+    while std::mem::take(&mut has_moved) {
+        for_each(&top, |name| remove(&top, &top, name, 0, &mut has_moved))?;
+    }
+    rustix::fs::unlinkat(trash, name, AtFlags::REMOVEDIR)
+}
+
+/// Directories below [`DEPTH_MAX`] are moved to `top` for another pass.
+fn remove(top: &OwnedFd, parent: &OwnedFd, name: &CStr, depth: usize, has_moved: &mut bool) -> Result<(), Errno> {
+    match rustix::fs::unlinkat(parent, name, AtFlags::empty()) {
+        Err(Errno::ISDIR) if depth == DEPTH_MAX => {
+            *has_moved = true;
+            rustix::fs::renameat(parent, name, top, Uuid::new_v4().to_string())
+        }
+        Err(Errno::ISDIR) => {
+            let directory = open_beneath(parent, name)?;
+            for_each(&directory, |name| remove(top, &directory, name, depth + 1, has_moved))?;
+            rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)
+        }
+        result => result,
+    }
+}
+
+/// Visits all entries, also after a failure, and returns the first error.
+fn for_each(directory: &OwnedFd, mut visit: impl FnMut(&CStr) -> Result<(), Errno>) -> Result<(), Errno> {
+    let mut result = Ok(());
+    for entry in Dir::read_from(directory)? {
+        let entry = entry?;
+        if ![c".", c".."].contains(&entry.file_name()) {
+            result = result.and(ignore(Errno::NOENT, visit(entry.file_name())));
+        }
+    }
+    result
+}

@@ -1,0 +1,66 @@
+//! The state of the pool's mount, from the mount table and the control socket. Nothing here accesses the mount.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use control::faults::Faults;
+use control::loss::Loss;
+use fuse_mount::control::client::Daemon;
+use fuse_mount::mount::mountinfo::{self, Mount};
+use inspect::health::mount::{ask, assess, failure, no_daemon};
+use inspect::health::summarize;
+use monitor::Health;
+
+/// A daemon gives up on its peers and on the disk before this.
+const REPLY_MAX: Duration = Duration::from_secs(9);
+
+pub(crate) fn mount(point: &Path) -> io::Result<Option<Mount>> {
+    Ok(mountinfo::at(&mountinfo::read()?, point).filter(|mount| mount.is_ours()).cloned())
+}
+
+/// A client for one round of questions.
+pub(crate) fn daemon(point: &Path) -> Option<Daemon> {
+    Daemon::at(point).map(|daemon| daemon.with_time_limit(REPLY_MAX))
+}
+
+/// The changes and locks that this node has lost.
+pub(crate) fn own_loss(faults: Faults) -> Option<Loss> {
+    faults.reports.into_iter().find(|report| report.is_local)?.loss
+}
+
+pub(crate) fn not_mounted(point: &Path) -> String {
+    format!("the pool is not mounted on {}; see the log of the agent container on this node", point.display())
+}
+
+/// The health of the pool on this node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Condition {
+    /// Programs block or fail. A pool that is only degraded works.
+    pub(crate) is_abnormal: bool,
+    /// The first line of `lunfs status`. It names no files, because the users of every volume can see it.
+    pub(crate) message: String,
+    /// When the node began to refuse changes, in seconds since 1970.
+    pub(crate) refuses_since_s: Option<u64>,
+}
+
+impl Condition {
+    pub(crate) fn read(point: &Path) -> Self {
+        let Ok(Some(mount)) = mount(point) else {
+            return Self { is_abnormal: true, message: not_mounted(point), refuses_since_s: None };
+        };
+        let place = point.to_string_lossy();
+        let ((problems, healthy), faults) = match daemon(point).map(|daemon| ask(&daemon)) {
+            None => ((vec![no_daemon(&place, &mount)], String::new()), None),
+            Some(Err(cause)) => ((vec![failure(&place, &cause)], String::new()), None),
+            Some(Ok(replies)) => (assess(&place, &mount.source, &replies), replies.faults),
+        };
+        let refuses_since_s = faults.and_then(own_loss).filter(|loss| loss.is_refusing).map(|loss| loss.time_s);
+        let (health, summary) = summarize(&problems, &healthy);
+        Self {
+            is_abnormal: refuses_since_s.is_some() || !matches!(health, Health::Healthy | Health::Degraded),
+            message: format!("the pool is {}: {summary}", health.word().to_uppercase()),
+            refuses_since_s,
+        }
+    }
+}
