@@ -1,0 +1,66 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-controller
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "lunfs.labels" . | nindent 4 }}
+spec:
+  replicas: 1
+  selector:
+    matchLabels: {{- include "lunfs.labels" . | nindent 6 }}
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels: {{- include "lunfs.labels" . | nindent 8 }}
+        app.kubernetes.io/component: controller
+      annotations:
+        kubectl.kubernetes.io/default-container: plugin
+    spec:
+      {{- include "lunfs.pod" . | nindent 6 }}
+      serviceAccountName: {{ .Release.Name }}-controller
+      priorityClassName: system-cluster-critical
+      securityContext:
+        # The plugin uses directories of the host, and its socket admits only root.
+        runAsUser: 0
+        seLinuxOptions: {type: spc_t}
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: plugin
+          {{- include "lunfs.container" . | nindent 10 }}
+          command: [lunfs, csi, controller]
+          args:
+            - --driver-name={{ include "lunfs.driver" . }}
+            - --pool={{ include "lunfs.stateDir" . }}/mount
+            - --socket=/csi/csi.sock
+          securityContext:
+            readOnlyRootFilesystem: true
+            # To set quotas, and to remove the files of any user.
+            capabilities: {drop: [ALL], add: [SYS_ADMIN, DAC_OVERRIDE, FOWNER]}
+          volumeMounts:
+            {{- include "lunfs.poolMounts" . | nindent 12 }}
+            - {name: socket, mountPath: /csi}
+        {{- range $name, $image := .Values.sidecars }}
+        - name: {{ $name }}
+          image: {{ quote $image }}
+          imagePullPolicy: {{ $.Values.imagePullPolicy }}
+          resources: {{ toJson $.Values.resources }}
+          args:
+            - --csi-address=/csi/csi.sock
+            - --leader-election
+            # Longer than the plugin's own, whose error says why the pool is blocked.
+            - --timeout=30s
+            {{- if eq $name "resizer" }}
+            # Expansion is online, so the resizer need not watch all pods.
+            - --handle-volume-inuse-error=false
+            {{- end }}
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+        {{- end }}
+      volumes:
+        {{- include "lunfs.poolVolumes" . | nindent 8 }}
+        - name: socket
+          emptyDir: {}
