@@ -56,6 +56,14 @@ impl Drop for Before {
     }
 }
 
+/// Comes when the value is true.
+#[doc(hidden)]
+impl Interrupt for tokio::sync::watch::Receiver<bool> {
+    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async { drop(self.clone().wait_for(|has_come| *has_come).await) })
+    }
+}
+
 /// Runs `operation`, which `interrupt` can end.
 pub async fn interruptible<T>(interrupt: Box<dyn Interrupt>, operation: impl Future<Output = T>) -> T {
     interruptible_by(interrupt, pin!(operation)).await

@@ -31,7 +31,7 @@ use crate::glock::{GlockGuard, Glocks};
 use crate::inode::refs::Refs;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
-use crate::quota::Quotas;
+use crate::quota::{self, Quotas};
 use crate::stats::Stats;
 use crate::types::options::{MountOptions, Synchronous};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
@@ -244,7 +244,11 @@ impl Volume {
     /// `error`, if it is another one; what the lock service says.
     pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
-        self.glocks.until_free(lock).await
+        if lock == quota::BRIEFLY {
+            Box::pin(quota::wait_briefly(self)).await
+        } else {
+            self.glocks.until_free(lock).await
+        }
     }
 
     /// Whether `error` may come from looking at an inode that another node has just freed: then whoever found its name has to look

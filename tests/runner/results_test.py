@@ -49,7 +49,8 @@ class Results(unittest.TestCase):
                     print_summary([Result("suite", "test", outcome, detail="why")], Path(folder, "totals"))
             with contextlib.redirect_stdout(io.StringIO()) as output:
                 print_totals([Path(folder, "totals")])
-        self.assertEqual(output.getvalue(), "\nFAILED: suite: test\nwhy\n\nFAILED: suite: test\n1 passed, 1 failed, 0 skipped\n")
+        failure = "\nFAILED: suite: test\n"
+        self.assertEqual(output.getvalue(), f"{failure}why\n{failure}1 passed, 1 failed, 0 skipped\n")
 
 
 if __name__ == "__main__":

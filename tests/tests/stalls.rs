@@ -10,6 +10,7 @@ use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::{Cut, Io};
+use lunfs_tests::quota::quota;
 use lunfs_tests::watchdog::Watchdog;
 use serde_json::Value;
 
@@ -184,6 +185,35 @@ fn only_the_locks_of_an_unfenced_node_wait_and_it_resumes_with_them() {
     run(need::lunfs(), ["evict".as_ref(), nodes.dir(1).as_os_str(), "node0".as_ref(), "--confirm-dead".as_ref()]).ok();
     assert_eq!(std::fs::read_to_string(&log).unwrap(), "opened\nresumed\nsynced\n");
     drop(nodes.mounts.remove(0));
+    nodes.end();
+}
+
+#[test]
+fn writers_in_other_directory_quotas_go_on_beside_an_unfenced_node() {
+    let _watchdog = Watchdog::minutes("directory quotas beside an unfenced node", 5);
+    let Some(nodes) = Mounts::apart("unfenced-quotas", 2) else { return };
+    let work = |node: usize, name: &str| {
+        let script = format!("for n in $(seq 20); do head -c 50K /dev/zero >{name}$n; done; sync {name}1");
+        bash(&format!("cd \"$1\"; timeout 30 bash -ec '{script}'"), [nodes.dir(node).join(format!("own{node}"))])
+    };
+    // Node 0 is the last to change the quota file.
+    for node in [1, 0] {
+        std::fs::create_dir(nodes.dir(node).join(format!("own{node}"))).unwrap();
+        quota(&nodes.dir(node), &format!("set --dir own{node} --limit 3M")).ok();
+        work(node, "old").ok();
+    }
+    quota(&nodes.dir(0), "set --dir own0 --limit 4M").ok();
+    nodes.all(|_, dir| assert!(!dir.join("absent").exists()));
+    work(1, "old").ok();
+    quota(&nodes.dir(0), "set --dir own0 --limit 5M").ok();
+    let processes = Processes::of(&nodes, 0);
+    processes.signal("STOP");
+    wait_until_unfenced(&nodes);
+
+    assert_eq!(work(1, "new").status, 0, "node1 waits for {}", json("locks", &nodes.dir(1)));
+    assert!(work(1, "more").text().contains("Disk quota exceeded"));
+    processes.signal("CONT");
+    until("node0 has resumed", PATIENCE, || first_node(&nodes)["state"] != "in doubt");
     nodes.end();
 }
 

@@ -14,7 +14,7 @@ use crate::format::dinode::Dinode;
 use crate::format::directory_quota::{HEADER_ID, Header};
 use crate::quota::charge::{self, Charged, Postings};
 use crate::quota::file::{self, Scan};
-use crate::quota::{QuotaId, directory};
+use crate::quota::{QuotaId, certificate};
 
 /// Blocks of one user or group.
 #[derive(Debug, Clone, Copy, Default)]
@@ -113,7 +113,7 @@ pub(super) async fn check(checker: &Checker<'_>, dinode: &Dinode) {
     let header = record.ok().and_then(|record| Header::of(&record)).filter(|header| header.count != 0);
     // Without the certificate, the next mount discards the counts.
     let checks_directories =
-        header.is_some() && directory::is_certified(checker.reader.device()).await.unwrap_or(false);
+        header.is_some() && certificate::is_certified(checker.reader.device()).await.unwrap_or(false);
     if !checks_directories && !usage.counts_owners {
         return;
     }

@@ -118,12 +118,12 @@ impl Fs {
     async fn look_at_others(&self, known: &mut Option<Neighbours>) -> Result<(), FsError> {
         // If another node was in the way at first, or one has gone.
         self.if_open(mount::survey::survey(&self.volume)).await?;
-        self.if_open(maintenance::correct_format(&self.volume)).await?;
+        self.goes_on(self.if_open(maintenance::correct_format(&self.volume)).await);
         if !self.is_shared() {
             return Ok(());
         }
         self.if_open(mount::counts::fold(&self.volume)).await?;
-        self.publish_directory_usage().await?;
+        self.goes_on(self.publish_directory_usage().await);
         let neighbours = self.volume.glocks.neighbours();
         self.volume.patience.recover();
         if *known == neighbours {

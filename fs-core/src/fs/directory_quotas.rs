@@ -1,26 +1,18 @@
 //! Directory quotas. The host decides who may call these operations.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::{Either, select};
-use tokio::sync::watch;
 
 use super::{Fs, OpFuture};
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
-use crate::interrupt::{Interrupt, interruptible};
+use crate::interrupt::interruptible;
 use crate::ops::directory_quota::query::{self, DirectoryQuota};
 use crate::ops::directory_quota::{self, maintenance};
 use crate::quota::{self, Quota, SetQuota};
 use crate::types::InodeNo;
-
-struct Stopped(watch::Receiver<bool>);
-
-impl Interrupt for Stopped {
-    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(async { drop(self.0.clone().wait_for(|stopped| *stopped).await) })
-    }
-}
 
 #[doc(hidden)]
 impl Fs {
@@ -63,7 +55,7 @@ impl Fs {
         while let Either::Right(_) = select(self.until_stopped(), pin!(directories.maintenance.notified())).await {
             self.goes_on(self.if_open(maintenance::correct_format(&self.volume)).await);
             let walks = Box::pin(maintenance::finish_walks(&self.volume));
-            let done = interruptible(Box::new(Stopped(self.stopped.subscribe())), walks).await;
+            let done = interruptible(Box::new(self.stopped.subscribe()), walks).await;
             if !matches!(done, Err(FsError::Interrupted | FsError::ReadOnly)) && !self.goes_on(done) {
                 return;
             }
@@ -75,8 +67,11 @@ impl Fs {
         if self.volume.quotas.directories.known_serial().is_none() {
             return Ok(());
         }
+        if self.volume.quotas.is_blocked.load(Ordering::Relaxed) {
+            return quota::wait_briefly(&self.volume).await;
+        }
         self.if_open(quota::sync(&self.volume)).await?;
-        // Every allocation in a quota needs this glock shared, and would wait if this node failed while holding it.
+        // A peer's first allocation in a quota needs this glock, and would wait if this node failed while holding it.
         if self.is_shared() && self.volume.glocks.has(Name::QUOTAS, Mode::Exclusive) {
             self.volume.glocks.demands().add(Name::QUOTAS, Mode::Shared);
         }

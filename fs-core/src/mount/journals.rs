@@ -27,6 +27,7 @@ use crate::journal::extents::{Extent, JournalMap};
 use crate::journal::head::{self, Head};
 use crate::journal::recover::{Recovery, Replayed};
 use crate::ops::journals::JOURNALS_MAX;
+use crate::quota::certificate;
 use crate::types::options::{MountOptions, Replay};
 use crate::types::{BlockAddr, InodeNo};
 use crate::volume::Volume;
@@ -181,6 +182,10 @@ async fn recover_journals(
         }
     }
     let follows_kernel = heads.iter().any(|head| head.header.flags & log::flags::OF_KERNEL != 0);
+    if follows_kernel && writable && others.is_empty() {
+        // Before a replay or a commit replaces that head.
+        certificate::request_recount(device).await?;
+    }
     let mut recovered = Recovered {
         heads: Vec::new(),
         checksums,

@@ -5,7 +5,7 @@ use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::ops::directory_quota::maintenance;
 use crate::ops::journals;
-use crate::quota::{directory, leftover};
+use crate::quota::{certificate, directory, leftover};
 use crate::types::options::Replay;
 use crate::volume::Volume;
 
@@ -21,11 +21,11 @@ pub(super) async fn prepare(
         return Ok(());
     }
     let device = &**volume.disk.device();
-    let is_certified = !has_directories || directory::is_certified(device).await?;
+    let is_certified = !has_directories || certificate::is_certified(device).await?;
     // The kernel's heads remain for a while after the first mount has seen them.
     let recounts = has_directories && (follows_kernel || !is_certified) && is_only_mount(volume).await?;
     if recounts && !device.geometry().read_only {
-        directory::request_recount(device).await?;
+        certificate::request_recount(device).await?;
     } else if !is_certified {
         tracing::warn!("the usage of directory quotas is unreliable; unmount the volume on all nodes to recount it");
     }

@@ -353,8 +353,8 @@ pub async fn link(
     one_more_link(&mut inode)?;
 
     let tag = directory::tag_of(volume, parent).await?.inherited();
-    let enters_quota = tag.account().is_some() && directory::tag_of(volume, ino).await? != tag;
-    if enters_quota && !is_first_name {
+    let changes_quota = directory::tag_of(volume, ino).await? != tag;
+    if changes_quota && tag.account().is_some() && !is_first_name {
         return Err(FsError::CROSSES_QUOTA);
     }
 
@@ -365,7 +365,7 @@ pub async fn link(
     if is_first_name {
         stage.set_inode_state(ino, BlockState::Unlinked, BlockState::Dinode).await?;
     }
-    if enters_quota {
+    if changes_quota && is_first_name {
         directory::stage_tag(&mut stage, ino, tag).await?;
     }
     inode.ctime = stage.time();

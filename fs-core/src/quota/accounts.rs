@@ -1,9 +1,10 @@
 //! What is known of users and groups while the volume is mounted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 
 use super::charge::Postings;
-use super::{Quota, QuotaId, Quotas, Record, file};
+use super::{BRIEFLY, Quota, QuotaId, Quotas, Record, file};
 use crate::age::Age;
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
@@ -289,14 +290,18 @@ pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -
     let mut held = Held { quotas, ids: Vec::with_capacity(ids.len()) };
     for id in ids {
         let is_known = quotas.accounts.lock().take(*id);
+        let may_be_old = is_known && !waits && id.is_directory();
         if is_known {
             held.ids.push(*id);
-            if is_up_to_date(volume, *id) {
+            if is_up_to_date(volume, *id) || (may_be_old && quotas.is_blocked.load(Ordering::Relaxed)) {
                 continue;
             }
         }
         // What the file says, and what is known of it, agree while its lock is held.
-        let _lock = lock_shared(volume, waits).await?;
+        let _lock = match lock_shared(volume, waits).await {
+            Err(FsError::Contended { .. }) if may_be_old => return Err(FsError::Contended { lock: BRIEFLY }),
+            locked => locked?,
+        };
         if is_known {
             renew(volume, *id).await?;
         } else {
@@ -311,11 +316,13 @@ pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -
 /// Locks the quota file. Without `waits`, returns `Contended` instead of waiting for another node.
 pub(super) async fn lock_shared(volume: &Volume, waits: bool) -> Result<GlockGuard<'_>, FsError> {
     let lock = Name::QUOTAS;
-    if waits || !volume.glocks.is_shared() {
-        volume.glocks.lock(lock, LockMode::Shared).await
+    let guard = if waits || !volume.glocks.is_shared() {
+        volume.glocks.lock(lock, LockMode::Shared).await?
     } else {
-        volume.glocks.lock_at_once(lock, LockMode::Shared).await?.ok_or(FsError::Contended { lock })
-    }
+        volume.glocks.lock_at_once(lock, LockMode::Shared).await?.ok_or(FsError::Contended { lock })?
+    };
+    volume.quotas.is_blocked.store(false, Ordering::Relaxed);
+    Ok(guard)
 }
 
 /// No other node can have changed the quota file since the account was read.

@@ -25,6 +25,7 @@
 //! nodes take at the same moment.
 
 mod accounts;
+pub(crate) mod certificate;
 mod changes;
 pub(crate) mod charge;
 pub(crate) mod directory;
@@ -32,11 +33,13 @@ pub(crate) mod file;
 mod fold;
 pub(crate) mod leftover;
 
-pub(crate) use charge::Charge;
 #[doc(hidden)]
-pub use directory::request_recount;
+pub use certificate::request_recount;
+pub(crate) use charge::Charge;
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -44,10 +47,16 @@ use self::accounts::Accounts;
 use self::changes::ChangeFile;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
+use crate::interrupt::patiently;
 use crate::stage::Stage;
 use crate::types::InodeNo;
 pub use crate::types::quota::{Kind, Mode, QuotaId};
 use crate::volume::Volume;
+
+/// In `Contended`, stands for [`Name::QUOTAS`] where the last known record of a directory quota will do. Otherwise one
+/// failed node could stop the writers in all of them.
+pub(crate) const BRIEFLY: Name = Name { number: 1, ..Name::QUOTAS };
+const BRIEF_WAIT: Duration = Duration::from_secs(2);
 
 /// A record of the quota file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -94,6 +103,8 @@ pub struct Quotas {
     changes: OnceLock<ChangeFile>,
     pub(crate) directories: directory::Directories,
     accounts: Mutex<Accounts>,
+    /// The last wait for the glock of the quota file has timed out.
+    pub(crate) is_blocked: AtomicBool,
     /// Held by whoever folds.
     folding: tokio::sync::Mutex<()>,
     /// Rung when other nodes should soon know what is pending.
@@ -109,6 +120,7 @@ impl Quotas {
             changes: OnceLock::new(),
             directories: directory::Directories::default(),
             accounts: Mutex::new(Accounts::new(0)),
+            is_blocked: AtomicBool::new(false),
             folding: tokio::sync::Mutex::default(),
             due: tokio::sync::Notify::new(),
         }
@@ -162,7 +174,20 @@ fn line(quota: &Quota) -> String {
 /// # Errors
 /// `Unsupported` without a quota file; errors of reading.
 pub async fn get(volume: &Volume, id: QuotaId) -> Result<Quota, FsError> {
-    let held = accounts::hold(volume, &[id], true).await?;
+    account(volume, id, true).await
+}
+
+/// See [`BRIEFLY`].
+pub(crate) async fn wait_briefly(volume: &Volume) -> Result<(), FsError> {
+    if patiently(&volume.env, BRIEF_WAIT, accounts::lock_shared(volume, true)).await?.is_none() {
+        volume.quotas.is_blocked.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// As [`get`]. Without `waits`, returns `Contended` instead of waiting for another node.
+pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result<Quota, FsError> {
+    let held = accounts::hold(volume, &[id], waits).await?;
     let quota = volume.quotas.accounts.lock().quota(id);
     drop(held);
     quota.ok_or(FsError::Bug("held quota account is missing"))

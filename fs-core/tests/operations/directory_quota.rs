@@ -109,6 +109,7 @@ fn nothing_enters_or_leaves_a_quota_uncharged() {
         assert!(rename(top, "sub", other).await.unwrap_err().crosses_quota());
         assert!(fs.link(outside, sub, b"link", ROOT).await.unwrap_err().crosses_quota());
         fs.link(unnamed.ino, sub, b"named", ROOT).await.unwrap();
+        fs.link(fs.tmpfile(sub, 0o600, ROOT).await.unwrap().ino, other, b"leaves", ROOT).await.unwrap();
         rename(sub, "named", top).await.unwrap();
         rename(root, "top", other).await.unwrap();
         assert_eq!(used(&fs, top).await, 3);

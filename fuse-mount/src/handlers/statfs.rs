@@ -1,25 +1,17 @@
 //! Space on the volume.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
-use fs_core::interrupt::{self, Interrupt, interruptible};
+use fs_core::interrupt::{self, interruptible};
 use node::runtime::platform::Clock;
 use tokio::sync::watch;
 
 use super::{Handlers, refused};
 use crate::bounded;
 use crate::kernel::{Errno, StatfsAnswer, requester};
-
-struct GivenUp(watch::Receiver<bool>);
-
-impl Interrupt for GivenUp {
-    fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        Box::pin(async { drop(self.0.clone().wait_for(|is_given_up| *is_given_up).await) })
-    }
-}
 
 /// Runs a request for the attributes of the root directory, whose glock a failed node may hold. df(1) calls stat(2)
 /// before statfs(2), and gets ETIMEDOUT after a while. Every other program waits, as each of its paths needs the reply.
@@ -28,7 +20,7 @@ pub(super) async fn unless_df_waits<T>(
     request: impl Future<Output = Result<T, Errno>>,
 ) -> Result<T, Errno> {
     let (give_up, given_up) = watch::channel(false);
-    let mut request = pin!(interruptible(Box::new(GivenUp(given_up)), request));
+    let mut request = pin!(interruptible(Box::new(given_up), request));
     let is_late_df = async {
         clock.sleep(bounded::WAIT_MAX).await;
         std::fs::read(format!("/proc/{}/comm", requester::thread())).is_ok_and(|name| name == b"df\n")

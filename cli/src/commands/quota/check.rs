@@ -79,7 +79,7 @@ pub(super) fn run<W: Write>(
         let (kind, name) = if id.is_directory() {
             ("dir", directories.iter().find(|(quota, _)| quota.id == id.id).map(|(_, path)| path.clone()))
         } else {
-            (kind_name(id.kind), names.name(*id).map(Into::into))
+            (kind_name(id.kind), names.name(*id))
         };
         let name = name.unwrap_or_default();
         out.row(&[&kind, &id.id, &name, counted, found])?;

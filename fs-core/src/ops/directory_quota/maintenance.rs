@@ -6,7 +6,7 @@ use super::{FORMAT, UNLIMITED, current_tag, finish, open_top, retry, tag_top, up
 use crate::error::FsError;
 use crate::format::directory_quota::{Entry, Tag};
 use crate::glock::service::Mode;
-use crate::quota::{Record, directory};
+use crate::quota::{Record, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
@@ -32,7 +32,7 @@ pub(crate) async fn begin_recount(volume: &Volume) -> Result<(), FsError> {
     // The next node to mount reads the emptied change files from the disk.
     volume.journal.empty().await?;
     tracing::info!(count, "recounting the directory quotas; see 'lunfs quota PATH report'");
-    directory::certify(&**volume.disk.device()).await
+    certificate::certify(&**volume.disk.device()).await
 }
 
 /// Completes every count and removal that has begun.
@@ -40,20 +40,28 @@ pub(crate) async fn finish_walks(volume: &Volume) -> Result<(), FsError> {
     if !directory::is_used(volume).await? {
         return Ok(());
     }
+    let mut result = Ok(());
     for (id, entry) in directory::entries(volume, 0, usize::MAX).await? {
-        let Some(top) = InodeNo::new(entry.top.get()).filter(|_| entry.is_settled == 0) else { continue };
-        let _walk = volume.glocks.lock(walk_lock(top), Mode::Exclusive).await?;
-        let held = open_top(volume, &entry).await?;
-        let tag = if held.is_some() { current_tag(volume, top).await? } else { Tag::default() };
-        if tag.is_top() && tag.id == id {
-            finish(volume, top).await?;
-        } else {
-            let _passage = volume.gate.pass().await?;
-            volume.check_writable()?;
-            retry(volume, || directory::end(volume, id, top)).await?;
+        match finish_walk(volume, id, &entry).await {
+            // A bad sector in one tree must not leave the others uncounted.
+            Err(error) if error.is_unreadable() => result = Err(error),
+            done => done?,
         }
     }
-    Ok(())
+    result
+}
+
+async fn finish_walk(volume: &Volume, id: u32, entry: &Entry) -> Result<(), FsError> {
+    let Some(top) = InodeNo::new(entry.top.get()).filter(|_| entry.is_settled == 0) else { return Ok(()) };
+    let _walk = volume.glocks.lock(walk_lock(top), Mode::Exclusive).await?;
+    let held = open_top(volume, entry).await?;
+    let tag = if held.is_some() { current_tag(volume, top).await? } else { Tag::default() };
+    if tag.is_top() && tag.id == id {
+        return finish(volume, top).await;
+    }
+    let _passage = volume.gate.pass().await?;
+    volume.check_writable()?;
+    retry(volume, || directory::end(volume, id, top)).await
 }
 
 /// Keeps older releases out exactly while a quota exists.
@@ -72,7 +80,7 @@ pub(crate) async fn correct_format(volume: &Volume) -> Result<(), FsError> {
         match volume.glocks.require_directory_quotas(exist).await {
             Err(FsError::NotMountable(cause)) => {
                 tracing::error!("{cause}. Their usage is unreliable until all nodes have unmounted the volume");
-                directory::request_recount(&**volume.disk.device()).await
+                certificate::request_recount(&**volume.disk.device()).await
             }
             result => result,
         }

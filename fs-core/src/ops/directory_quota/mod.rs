@@ -16,7 +16,7 @@ use crate::inode::refs::Hold;
 use crate::interrupt::Steps;
 use crate::ops::child::{ancestors, lineage};
 use crate::ops::handle::{self, Orphan};
-use crate::quota::{Record, SetQuota, directory};
+use crate::quota::{Record, SetQuota, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
@@ -119,7 +119,7 @@ async fn create(volume: &Volume, top: InodeNo, change: &SetQuota) -> Result<(), 
     if header.count == 0 {
         // After a crash, only the header makes a mount restore the format version.
         volume.journal.sync().await?;
-        directory::certify(&**volume.disk.device()).await?;
+        certificate::certify(&**volume.disk.device()).await?;
     }
     volume.glocks.require_directory_quotas(true).await?;
 

@@ -1,11 +1,11 @@
 //! Reports the limits and the usage of directory quotas.
 
-use super::{UNLIMITED, current_tag, open_top};
+use super::{UNLIMITED, current_tag, open_top, retry};
 use crate::dir;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::ops::child::ancestors;
-use crate::quota::{self, Quota, QuotaId, directory};
+use crate::quota::{self, Quota, QuotaId, certificate, directory};
 use crate::types::InodeNo;
 use crate::volume::Volume;
 
@@ -25,12 +25,17 @@ pub struct DirectoryQuota {
 
 /// The account that limits the referenced inode `ino`.
 pub(crate) async fn account_of(volume: &Volume, ino: InodeNo) -> Result<Option<Quota>, FsError> {
-    // On other volumes, statfs(2) must not take a file's glock from its writer.
     if ino == volume.superblock.root || !directory::is_used(volume).await? {
         return Ok(None);
     }
+    // Without a quota, statfs(2) must not take a file's glock from its writer.
+    if !volume.glocks.has(Name::inode(ino), Mode::Shared)
+        && matches!(directory::header(volume, false).await, Ok(Some(header)) if header.count == 0)
+    {
+        return Ok(None);
+    }
     let Some((_, id)) = current_tag(volume, ino).await?.account() else { return Ok(None) };
-    Ok(Some(quota::get(volume, QuotaId::group(id)).await?).filter(has_limit))
+    Ok(Some(retry(volume, || quota::account(volume, QuotaId::group(id), false)).await?).filter(has_limit))
 }
 
 fn has_limit(account: &Quota) -> bool {
@@ -41,7 +46,7 @@ fn has_limit(account: &Quota) -> bool {
 pub(crate) async fn get(volume: &Volume, ino: InodeNo) -> Result<Option<DirectoryQuota>, FsError> {
     let Some(account) = account_of(volume, ino).await? else { return Ok(None) };
     let entry = directory::entry(volume, account.id.id).await?;
-    let is_counted = entry.is_settled != 0 && directory::is_certified(&**volume.disk.device()).await?;
+    let is_counted = entry.is_settled != 0 && certificate::is_certified(&**volume.disk.device()).await?;
     Ok(InodeNo::new(entry.top.get()).map(|top| DirectoryQuota { account, top, is_counted }))
 }
 

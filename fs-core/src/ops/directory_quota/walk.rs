@@ -14,15 +14,16 @@ use futures_util::FutureExt;
 use super::retry;
 use crate::dir;
 use crate::error::{CorruptKind, FsError};
+use crate::format::dinode::Dinode;
 use crate::format::directory_quota::Tag;
 use crate::glock::service::{Mode, Name};
 use crate::inode::refs::Hold;
 use crate::interrupt::{self, patiently};
 use crate::ops::ahead;
-use crate::ops::lookup::check_directory;
+use crate::ops::lookup::{check_directory, check_target, find};
 use crate::quota::directory::{stage_tag, tag_of};
 use crate::stage::Stage;
-use crate::types::{FileKind, InodeNo};
+use crate::types::{DirEntry, FileKind, InodeNo};
 use crate::volume::Volume;
 
 const BATCH: usize = 256;
@@ -58,12 +59,9 @@ async fn tag_entries(volume: &Volume, ino: InodeNo, top: Tag) -> Result<BTreeMap
         let Some(last) = entries.last().filter(|_| dir.nlink > 0) else { return Ok(pending) };
         after = last.cookie;
         let children: Vec<_> = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino).collect();
-        if children.contains(&ino) {
-            return Err(CorruptKind::DirentTarget.at(ino.addr()));
-        }
-        ahead::lock_all(volume, children.clone(), Mode::Exclusive).await;
-        for child in children {
-            pending.extend(tag_child(volume, ino, child, top).await?.map(|held| (child, held)));
+        ahead::lock_all(volume, children, Mode::Exclusive).await;
+        for child in entries.iter().filter(|entry| !entry.is_special()) {
+            pending.extend(tag_child(volume, &dir, child, top).await?.map(|held| (child.ino, held)));
         }
         // A cached tree would otherwise keep the thread for the whole walk.
         yield_now().await;
@@ -79,10 +77,17 @@ async fn yield_now() {
     .await;
 }
 
-/// Returns a reference to `ino` if it is a directory that needs a visit.
-async fn tag_child(volume: &Volume, parent: InodeNo, ino: InodeNo, top: Tag) -> Result<Option<Hold<'_>>, FsError> {
+/// Returns a reference to the inode if it is a directory that needs a visit.
+async fn tag_child<'v>(
+    volume: &'v Volume,
+    parent: &Dinode,
+    entry: &DirEntry,
+    top: Tag,
+) -> Result<Option<Hold<'v>>, FsError> {
+    let link @ dir::Link { ino, .. } = find(volume, parent, &entry.name).await?;
     let locked = patiently(&volume.env, CHILD_WAIT_MAX, volume.lock_inode(ino, Mode::Exclusive)).await?;
     let (_guard, inode) = locked.ok_or(FsError::Contended { lock: Name::inode(ino) })?;
+    check_target(&link, &inode)?;
     let (found, wanted, is_removal) = (tag_of(volume, ino).await?, top.inherited(), top.has(Tag::REMOVING));
     if inode.kind != FileKind::Directory {
         // Another quota may have taken the file through another hard link.
@@ -95,7 +100,7 @@ async fn tag_child(volume: &Volume, parent: InodeNo, ino: InodeNo, top: Tag) -> 
     if found.is_top() || (found == wanted && !is_removal) {
         return Ok(None);
     }
-    if dir::lookup(&volume.blocks(ino), &inode, dir::DOT_DOT).await?.is_none_or(|link| link.ino != parent) {
+    if dir::lookup(&volume.blocks(ino), &inode, dir::DOT_DOT).await?.is_none_or(|link| link.ino != parent.ino) {
         return Err(CorruptKind::DirentTarget.at(ino.addr()));
     }
     write_tag(volume, ino, Tag { serial: top.serial, id: wanted.id, flags: Tag::PENDING.into() }).await?;
