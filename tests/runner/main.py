@@ -43,7 +43,7 @@ SUITES_PACKAGE = "lunfs-tests"
 MUTANT_SUFFIX = "-with-mistakes"
 SIMULATIONS = """check_fsck cluster_models cluster_sim crash damaged fuse_simulation lock_simulation node_simulation
     reference_model""".split()
-# These can run in the background: they have no time limits of their own, and do not call sync(2).
+# These can run in the background: they have no time limits of their own.
 SEEDED = "cluster_models cluster_sim crash lock_simulation reference_model".split()
 # Left to the group `extended`, to keep a run without names short: all test files of these packages, and these suites.
 EXTENDED_PACKAGES = ["cluster", "dlm", "fs-core", "lunfs-sim", "node"]
@@ -201,7 +201,9 @@ class Run:
         env["LUNFS_REPORTS_SKIPS"] = "1"
         if shutil.which("unshare") and subprocess.call(["unshare", "--mount", "true"], stderr=subprocess.DEVNULL) == 0:
             host = re.search(r"^host: (.+)", subprocess.check_output(["rustc", "-vV"], text=True), re.MULTILINE)[1]
-            env[f"CARGO_TARGET_{host.upper().replace('-', '_')}_RUNNER"] = str(Path("tests/runner/isolate").resolve())
+            folder = Path("tests/runner").resolve()
+            without_sync = "" if kernel else f" {sys.executable} -IS {folder}/without_sync.py"
+            env[f"CARGO_TARGET_{host.upper().replace('-', '_')}_RUNNER"] = f"{folder}/isolate{without_sync}"
         profile = "full" if self.full else "guest" if kernel else "background" if self.background else "default"
         junit = Path("target/nextest", profile, "junit.xml")
         junit.unlink(missing_ok=True)
