@@ -22,7 +22,12 @@ impl Fs {
     /// `Invalid` for the root directory or nested quotas; `NotMountable` names members of an older release.
     pub fn set_directory_quota<'a>(&'a self, dir: InodeNo, change: &'a SetQuota) -> OpFuture<'a, ()> {
         Box::pin(async move {
-            let result = directory_quota::set(&self.volume, dir, change).await;
+            let set = || Box::pin(directory_quota::set(&self.volume, dir, change));
+            let mut result = set().await;
+            if matches!(result, Err(FsError::NoSpace)) {
+                self.goes_on(self.if_open(async { self.volume.reclaim().await.map(drop) }).await);
+                result = set().await;
+            }
             self.checked(result.inspect_err(|_| self.volume.quotas.directories.request_maintenance())).await
         })
     }

@@ -14,6 +14,7 @@ use crate::mount::counts;
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::data::check_regular;
 use crate::ops::shortage::Shortage;
+use crate::quota::{self, Quota, QuotaId, directory};
 use crate::stage::Stage;
 use crate::types::{Allocation, Caller, InodeNo};
 use crate::volume::{Volume, touch};
@@ -43,11 +44,11 @@ pub async fn fallocate(
         return Err(FsError::TooLarge);
     }
     let mut shortage = Shortage::new(volume);
-    while !has_room(volume, ino, &range, how).await? {
+    while let Some(lack) = lack_of_room(volume, ino, &range, how).await? {
         let _passage = volume.gate.pass().await?;
         volume.check_writable()?;
         // Something may just have been removed, here or on another node.
-        shortage.relieve(FsError::NoSpace, &mut 1).await?;
+        shortage.relieve(lack, &mut 1).await?;
         counts::glance(volume).await?;
     }
     drop(shortage);
@@ -74,9 +75,14 @@ pub async fn fallocate(
 }
 
 /// Nobody shall wait until a volume is full to be told that it cannot take so much.
-async fn has_room(volume: &Volume, ino: InodeNo, range: &Range<u64>, how: Allocation) -> Result<bool, FsError> {
+async fn lack_of_room(
+    volume: &Volume,
+    ino: InodeNo,
+    range: &Range<u64>,
+    how: Allocation,
+) -> Result<Option<FsError>, FsError> {
     if how == Allocation::Punch {
-        return Ok(true);
+        return Ok(None);
     }
     let (_guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
     check(&dinode, how)?;
@@ -86,10 +92,16 @@ async fn has_room(volume: &Volume, ino: InodeNo, range: &Range<u64>, how: Alloca
     let steps_max = dinode.blocks.min(volume.rgrps.blocks_total()).saturating_mul(2).saturating_add(2);
     let (first, end) = (range.start / block_bytes, range.end.div_ceil(block_bytes));
     if fits_dinode(volume, &dinode, range) {
-        return Ok(true);
+        return Ok(None);
     }
     let missing = map::missing_blocks(&volume.blocks(dinode.ino), &dinode, first, end, free, steps_max).await?;
-    Ok(missing <= free)
+    if let Some((_, id)) = directory::tag_of(volume, ino).await?.account() {
+        let Quota { id, limit_blocks, used_blocks, .. } = quota::account(volume, QuotaId::group(id), false).await?;
+        if limit_blocks != 0 && missing > limit_blocks.saturating_sub(used_blocks) {
+            return Ok(Some(FsError::QuotaExceeded { id }));
+        }
+    }
+    Ok((missing > free).then_some(FsError::NoSpace))
 }
 
 fn check(dinode: &Dinode, how: Allocation) -> Result<(), FsError> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, FileKind, RenameMode, SetAttr, WriteFlags};
+use fs_core::attr::{Allocation, Attr, FileKind, RenameMode, SetAttr, WriteFlags};
 use fs_core::check::rule::Rule;
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
@@ -74,6 +74,10 @@ fn the_limit_is_exact_and_applies_to_root_in_every_mode() {
             let (disk, fs, top) = new(block_bytes, mode).await;
             limit(&fs, top, 30).await.unwrap();
             let file = create(&fs, mkdir(&fs, top, "sub").await, "file").await.unwrap();
+            let refused =
+                fs.fallocate(file, 0, 1 << 20, Allocation::Allocate { keep_size: false }, ROOT, &|| true).await;
+            assert!(matches!(refused, Err(FsError::QuotaExceeded { .. })));
+            assert_eq!(used(&fs, top).await, 3);
             let write = || fs.write(file, 0, vec![1; 32 * block_bytes as usize], WriteFlags::default(), ROOT);
             assert_eq!(write().await.unwrap(), 27 * block_bytes);
             assert!(matches!(create(&fs, top, "more").await, Err(FsError::QuotaExceeded { .. })));
@@ -123,6 +127,21 @@ fn nothing_enters_or_leaves_a_quota_uncharged() {
         assert!(fs.next_directory_quota(0).await.unwrap().is_none());
         fs.link(outside, sub, b"link", ROOT).await.unwrap();
         assert_consistent(&fs, &disk).await;
+    });
+}
+
+#[test]
+fn the_first_quota_finds_space_that_was_just_freed() {
+    run(async {
+        let (_disk, fs, top) = new(4096, Mode::Off).await;
+        let file = create(&fs, fs.root(), "fill").await.unwrap();
+        let mut size = 0;
+        while let Ok(len) = fs.write(file, size, vec![1; 1 << 20], WriteFlags::default(), ROOT).await {
+            size += u64::from(len);
+        }
+        fs.sync().await.unwrap();
+        fs.setattr(file, &SetAttr { size_bytes: Some(size - (1 << 20)), ..SetAttr::default() }, ROOT).await.unwrap();
+        limit(&fs, top, 100).await.unwrap();
     });
 }
 

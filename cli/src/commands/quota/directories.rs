@@ -97,7 +97,7 @@ pub(super) fn list(source: &Source) -> anyhow::Result<Vec<(DirectoryQuota, Strin
 
 pub(super) fn get<W: Write>(source: &Source, path: &Path, out: &mut Printer<W>) -> anyhow::Result<()> {
     let Some(quota) = find(source, path)? else {
-        bail!("no quota is set on directory {}; df shows that of a parent directory", shown(path));
+        bail!("no quota is set on directory {}; 'report --dir' lists those that have one", shown(path));
     };
     show(source, path, Some(quota), out)
 }

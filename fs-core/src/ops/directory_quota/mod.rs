@@ -96,6 +96,8 @@ pub(crate) async fn set(volume: &Volume, top: InodeNo, change: &SetQuota) -> Res
         _ => update(volume, tag.id.get(), &|record, _| set_limits(record, change)).await?,
     }
     drop(passage);
+    // The walk can take long, and goes on after a crash only if the record is durable.
+    volume.journal.sync().await?;
     finish(volume, top).await?;
     let _passage = volume.gate.pass().await?;
     maintenance::correct_format(volume).await?;
