@@ -22,7 +22,7 @@ import volumes
 SCENARIOS: dict[str, Callable[[], str]] = {
     scenario.__name__: scenario
     for scenario in (
-        *(volumes.protocol, volumes.manual, volumes.share, volumes.static, volumes.size),
+        *(volumes.identity, volumes.protocol, volumes.manual, volumes.share, volumes.static, volumes.size),
         *(volumes.scale, volumes.kills, volumes.upgrade),
         *(failures.loss, failures.remount, failures.failover, failures.stale, failures.outage),
     )

@@ -128,7 +128,9 @@ def expand(claim: str, size: int) -> None:
     assert reply == {"capacity_bytes": str(size)}, reply
     capacity = {"capacity": {"storage": size}}
     kubectl(ACCOUNT, "patch", "pv", claim, "-p", json.dumps({"spec": capacity}))
-    kubectl(ACCOUNT, "patch", "pvc", claim, "--subresource=status", "-p", json.dumps({"status": capacity}))
+    # Unlike the resizer, kubectl reads the status before it patches it.
+    kubectl(ACCOUNT, "auth", "can-i", "patch", "pvc", "--subresource=status")
+    kubectl("patch", "pvc", claim, "--subresource=status", "-p", json.dumps({"status": capacity}))
 
 
 def delete_all() -> None:

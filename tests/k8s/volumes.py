@@ -45,6 +45,19 @@ def install() -> str:
     return f"both nodes ready {time.monotonic() - began:.0f} s after helm"
 
 
+def identity() -> str:
+    """A node whose device has another volume than the pool's does not become ready."""
+    state = ("-n", "lunfs", "configmap", "lunfs-state")
+    uuid = kube.get(*state)["data"]["uuid"]
+    kubectl("patch", *state, "-p", json.dumps({"data": {"uuid": uuid[::-1]}}))
+    kubectl("-n", "lunfs", "delete", "pod", kube.driver_pod("node", "node2")["metadata"]["name"])
+    kube.await_agent("node2", "must be the same disk on all nodes")
+    assert not kube.is_ready(kube.driver_pod("node", "node2"))
+    kubectl("patch", *state, "-p", json.dumps({"data": {"uuid": uuid}}))
+    kube.await_driver()
+    return "refused"
+
+
 def protocol() -> str:
     """The sidecars' opening calls, and the limits of the service accounts."""
     plugin = sidecars.controller()

@@ -292,3 +292,19 @@ fn calls_on_a_blocked_pool_time_out_with_the_cause_and_few_threads() {
     site.ok(&delete("a"));
     site.end();
 }
+
+#[test]
+fn a_command_leaves_its_pod_for_a_host_with_only_cgroup_v2() {
+    need::root();
+    let hierarchies = run("findmnt", ["-n", "-t", "cgroup2", "-O", "rw", "-o", "TARGET"]).text();
+    let Some(hierarchy) = hierarchies.lines().next() else { need::skip("needs a writable cgroup v2 hierarchy") };
+    // The host is PID 1 of new namespaces, below a control group of this test.
+    let host = r#"mount -t tmpfs run /run; umount --lazy /sys/fs/cgroup
+        mount -t cgroup2 none /sys/fs/cgroup; mkdir /sys/fs/cgroup/pod
+        show='grep ^0: /proc/self/cgroup; readlink /proc/self/ns/mnt /proc/self/ns/cgroup /proc/self/ns/ipc'
+        found=$(echo 0 >/sys/fs/cgroup/pod/cgroup.procs; unshare -m -C -i "$0" csi host -- /bin/sh -c "$show")
+        diff <(echo "$found") <(echo 0::/lunfs; readlink /proc/1/ns/{mnt,cgroup,ipc}); exit"#;
+    let script = r#"group=$1/lunfstest-csi-$$; mkdir "$group"; trap 'find "$group" -depth -type d -delete' EXIT
+        (echo 0 >"$group/cgroup.procs"; exec unshare -m -p -f -C --mount-proc bash -ec "$2" "$3")"#;
+    bash(script, [hierarchy, host, need::lunfs().to_str().unwrap()]).ok();
+}
