@@ -19,7 +19,7 @@ tolerations: []
 
 # Accept the taint node.kubernetes.io/out-of-service as confirmation that a failed node is powered off.
 fenceOnTaint: true
-# After a node has lost unsynced changes or file locks, kill its containers that have a volume of the pool.
+# After a node has lost unsynced changes or file locks, kill its pods that have a volume of the pool.
 restartOnLoss: true
 
 storageClass:

@@ -113,6 +113,8 @@ def await_agent(node: str, text: str) -> None:
 class Pod:
     """Has the claim on /data and SHARE on /share. `script` ends at its first error, and is then restarted."""
 
+    init_containers: tuple[Any, ...] = ()
+
     def __init__(self, name: str, node: str, claim: str, script: str = "", read_only: bool = False, **security: int):
         self.name = name
         mounts = [{"name": volume, "mountPath": f"/{volume}"} for volume in ("data", "share")]
@@ -122,6 +124,7 @@ class Pod:
             "terminationGracePeriodSeconds": 1,
             "securityContext": security,
             "containers": [{"name": "main", "image": BUSYBOX, "command": command, "volumeMounts": mounts}],
+            "initContainers": self.init_containers,
             "volumes": [
                 {"name": "data", "persistentVolumeClaim": {"claimName": claim, "readOnly": read_only}},
                 {"name": "share", "hostPath": {"path": str(SHARE)}},

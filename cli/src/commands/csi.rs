@@ -91,7 +91,7 @@ struct Agent {
     /// Accept the taint node.kubernetes.io/out-of-service as confirmation that an evicted node is dead
     #[arg(long)]
     fence_on_taint: bool,
-    /// After this node has lost changes or locks, kill its containers that have a volume of the pool
+    /// After this node has lost changes or locks, kill its pods that have a volume of the pool
     #[arg(long)]
     restart_on_loss: bool,
     #[command(flatten)]

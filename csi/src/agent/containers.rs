@@ -1,7 +1,8 @@
-//! After a loss of state, kills this node's containers that have a volume of the pool, so that the kubelet restarts them.
+//! After a loss of state, kills this node's pods that have a volume of the pool, so that the kubelet restarts them.
 //!
 //! The node refuses changes until every process that used the pool has exited, and a program that only logs its errors
-//! never does. Whole containers are killed, because a script must not go on over the lost writes of its commands.
+//! never does. Whole pods are killed, with their sandbox, because none may go on over the lost writes of a command or
+//! an init container that has exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -40,21 +41,21 @@ impl Restarter {
         if self.handled == Some((pool.fs, lost_s)) {
             return Ok(());
         }
-        let lost = lost_s.map(|time_s| ticks_at(time_s.saturating_add(1)));
+        let lost = lost_s.map(|time_s| loss_ticks(pool.fs, time_s));
         let mut containers = containers(&pool)?;
         containers.retain(|_, processes| processes.iter().any(|process| process.is_affected(&pool, lost)));
         // Parents first, so that none sees its child fail.
         containers.values().flatten().try_for_each(|process| process.kill())?;
-        for (pod, _) in containers.keys() {
-            tracing::warn!(pod, "this node has lost changes or locks; killed a container that used the pool");
+        for pod in containers.keys() {
+            tracing::warn!(pod, "this node has lost changes or locks; killed a pod that used the pool");
         }
         self.handled = Some((pool.fs, lost_s));
         Ok(())
     }
 }
 
-/// The processes of the pods that have a volume of the pool, by pod UID and control groups.
-fn containers(pool: &Mount) -> anyhow::Result<BTreeMap<(String, String), BTreeSet<Process>>> {
+/// The processes of the pods that have a volume of the pool, by pod UID.
+fn containers(pool: &Mount) -> anyhow::Result<BTreeMap<String, BTreeSet<Process>>> {
     let mounts = mountinfo::of_process(1)?;
     let pods: BTreeSet<&str> =
         mounts.iter().filter(|mount| is_of(pool, mount)).filter_map(|mount| pod_of(&mount.point)).collect();
@@ -62,7 +63,7 @@ fn containers(pool: &Mount) -> anyhow::Result<BTreeMap<(String, String), BTreeSe
     for pid in fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         if let Some(pod) = pods.iter().find(|pod| is_in_pod(&groups, pod)) {
-            containers.entry(((*pod).to_owned(), groups)).or_default().extend(Process::read(pid));
+            containers.entry((*pod).to_owned()).or_default().extend(Process::read(pid));
         }
     }
     Ok(containers)
@@ -86,11 +87,22 @@ fn is_in_pod(groups: &str, uid: &str) -> bool {
     groups.replace('_', "-").contains(&format!("pod{uid}")) && !groups.contains("conmon")
 }
 
-/// Converts seconds since 1970. A time before the boot gives 0.
+/// The time of a loss in clock ticks. It is converted once for all agents, because the wall clock can step.
+fn loss_ticks(pool: FsId, time_s: u64) -> u64 {
+    let (note, key) = (format!("/run/lunfs/{pool}.loss"), format!("{time_s} "));
+    fs::read_to_string(&note).ok().and_then(|text| text.strip_prefix(&key)?.parse().ok()).unwrap_or_else(|| {
+        let ticks = ticks_at(time_s.saturating_add(1));
+        fs::write(&note, format!("{key}{ticks}")).ok();
+        ticks
+    })
+}
+
+/// Converts seconds since 1970 to a time between the boot and now.
 fn ticks_at(time_s: u64) -> u64 {
     let uptime = clock_gettime(ClockId::Boottime).try_into().unwrap_or_default();
     let boot = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(uptime);
     let millis = time_s.saturating_mul(1000).saturating_sub(boot.as_millis().try_into().unwrap_or(u64::MAX));
+    let millis = millis.min(uptime.as_millis().try_into().unwrap_or(u64::MAX));
     millis.saturating_mul(rustix::param::clock_ticks_per_second()) / 1000
 }
 
@@ -102,14 +114,14 @@ impl Process {
         Some(Self { started, pid })
     }
 
-    /// Whether it has had the pool since before the loss, or has a dead mount of it.
+    /// Whether it has run since before the loss, or has a dead mount of it.
     fn is_affected(self, pool: &Mount, lost: Option<u64>) -> bool {
         let mut mounts = mountinfo::of_process(self.pid).unwrap_or_default();
         mounts.retain(|mount| is_of(pool, mount));
         // A container that sees the kubelet's directory also sees the dead mounts of other pods.
         let is_own =
             |mount: &Mount| !mount.point.iter().any(|part| part == "kubernetes.io~csi" || part == "volume-subpaths");
-        mounts.iter().any(|mount| Some(self.started) < lost || mount.fs != pool.fs && is_own(mount))
+        Some(self.started) < lost || mounts.iter().any(|mount| mount.fs != pool.fs && is_own(mount))
     }
 
     fn kill(self) -> anyhow::Result<()> {
