@@ -53,7 +53,14 @@ def identity() -> str:
     kubectl("-n", "lunfs", "delete", "pod", kube.driver_pod("node", "node2")["metadata"]["name"])
     kube.await_agent("node2", "must be the same disk on all nodes")
     assert not kube.is_ready(kube.driver_pod("node", "node2"))
-    kubectl("patch", *state, "-p", json.dumps({"data": {"uuid": uuid}}))
+    # As after a reinstallation with a wrong, blank device.
+    on("node2", "truncate -s 256M /dev/blank")
+    kube.helm_upgrade("device=/dev/blank")
+    kube.await_agent("node2", "/dev/blank is blank")
+    kubectl("patch", *state, "-p", json.dumps({"data": {"uuid": None, "formatter": None}}))
+    kube.await_agent("node2", "not the disk of the mounted pool")
+    on("node2", "cmp -n 1M /dev/blank /dev/zero; rm /dev/blank")
+    kube.helm_upgrade("device=/dev/shared")
     kube.await_driver()
     return "refused"
 

@@ -1,7 +1,8 @@
 //! The agent: the privileged process that looks after the pool's mount on one node.
 //!
 //! It needs the host's PID namespace, and the host's `/dev`, `/run/lunfs` and state directory under their own paths.
-//! Each of its three duties has a thread, so a mount that waits for fencing does not delay the fencing.
+//! Each of its three duties has a thread. Without a daemon, fencing runs between two attempts to mount, each of which
+//! fails while a node is unfenced.
 
 mod api;
 mod config;

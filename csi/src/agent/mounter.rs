@@ -81,6 +81,13 @@ impl Mounter {
                 )
             });
         }
+        // The mount of an uninstalled release outlives its record.
+        if status::mount(&self.config.mount_point())?.is_some_and(|mount| found.is_none() || !is_abandoned(&mount)) {
+            ensure!(
+                found.is_some() && self.daemon()?.volume == found.map(Uuid::into_bytes),
+                "{name} is not the disk of the mounted pool; correct the device, or drain the node and unmount the pool"
+            );
+        }
         let uuid = found.map_or_else(|| self.format(session, &mut record), Ok)?;
         ensure!(record.set(UUID, Some(&uuid.to_string()))?, CONFLICT);
         Ok(uuid)
