@@ -178,6 +178,8 @@ fn no_name_or_path_leaves_the_pool() {
     site.fails(INTERNAL, &publish("/real", &target, writable()));
     fs::remove_file(&target).unwrap();
     site.ok(&publish("/real/", &target, writable()));
+    bash("rmdir $1; mkdir $1", [site.scratch.path("node/real")]).ok();
+    site.fails(ALREADY_EXISTS, &publish("/real/", &target, writable()));
     site.ok(&unpublish("/real/", &target));
     site.await_empty_trash();
     assert_eq!((site.count("outside"), outside.metadata().unwrap().gid(), mounts_below(&outside)), (1, 0, 0));

@@ -4,13 +4,14 @@
 //! therefore mounts nothing later, and a volume of a blocked pool can be unpublished.
 
 use std::io::ErrorKind;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fuse_mount::daemon::registry::{Registered, awaits_daemon};
 use fuse_mount::mount::mountinfo::Mount;
+use fuse_mount::quota::directory as quota;
 use rustix::fs::{Gid, Mode, StatVfs};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
@@ -78,7 +79,11 @@ impl Node {
             Some((mount, root)) if mount.fs == pool.fs && shows(root, &id) && bind::flags_of(mount) == access.flags => {
                 if *root != id.path() {
                     // A container runtime cannot bind a dropped dentry. A lookup restores it.
+                    let path = id.path();
                     self.publishers.run(request.target_path, move |pool| pool.open_volume(&id).map(drop)).await?;
+                    if mount_at(&target)?.is_none_or(|(_, root)| root != path) {
+                        return Err(Status::already_exists("the mounted directory was replaced; delete the pod"));
+                    }
                 }
                 return Ok(());
             }
@@ -125,8 +130,13 @@ impl Node {
         let target = self.target(&request.volume_path).ok().flatten().ok_or_else(absent)?;
         mount_at(&target)?.filter(|(mount, root)| mount.is_ours() && shows(root, &id)).ok_or_else(absent)?;
         let measure = move |pool: &Pool| {
-            pool.open_volume(&id)?;
-            rustix::fs::statvfs(&target).or_status("read the usage of the volume")
+            let mut space = rustix::fs::statvfs(&target).or_status("read the usage of the volume")?;
+            // A blocked statfs(2) falls back to the figures of the pool.
+            if let Some(quota) = quota::get(pool.open_volume(&id)?.as_fd()).or_status("read the directory quota")? {
+                let free = quota.limit_bytes.saturating_sub(quota.used_bytes);
+                (space.f_frsize, space.f_blocks, space.f_bfree, space.f_bavail) = (1, quota.limit_bytes, free, free);
+            }
+            Ok(space)
         };
         let (space, pool) = (self.observers.run(request.volume_path, measure).await, self.pool.condition());
         let (usage, abnormal, message) = match space {
