@@ -160,6 +160,10 @@ const OF_KILLS: &[Mutant] = &[
     ("ContinueOnLoss", Focus::Locks, None),
 ];
 
+/// Where the search begins for the mutants that few runs detect. An outdated number only costs time.
+const FIRST_RUNS: &[(&str, u64)] =
+    &[("KeepListing", 88), ("RefuseEarlyWriteback", 86), ("SkipLockBarrier", 16), ("KeepStaleTail", 15)];
+
 #[test]
 fn every_mutant_is_found() {
     let (limit, only) = (setting("LUNFS_FUSE_MUTANT_SEEDS", 300), std::env::var("LUNFS_FUSE_MUTANT").ok());
@@ -177,8 +181,9 @@ fn every_mutant_is_found() {
         let seeds: Vec<u64> = (1..).filter(is_suitable).take(limit as usize).collect();
         // A seed that fails anyway says nothing about the mutant.
         let detects = |seed| run(seed, name).violation.filter(|_| run(seed, "").violation.is_none());
-        match first_failure(0..limit, |index| detects(seeds[index as usize])) {
-            Some((index, violation)) => show(&format!("{name:22} run {:>3}: {violation:.110}", index + 1)),
+        let first = FIRST_RUNS.iter().find(|it| it.0 == *name).map_or(0, |it| it.1 - 1);
+        match first_failure(first..first + limit, |index| detects(seeds[(index % limit) as usize])) {
+            Some((index, violation)) => show(&format!("{name:22} run {:>3}: {violation:.110}", index % limit + 1)),
             None => missed.push(name),
         }
     }
