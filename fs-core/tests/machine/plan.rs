@@ -33,6 +33,8 @@ pub(crate) struct Focus {
     pub(crate) chores_permille: u64,
     /// Always those of [`Plan::returns`].
     pub(crate) returns: bool,
+    /// The first operations of each worker, given the block size in bytes.
+    pub(crate) opening: fn(u64) -> Vec<Op>,
 }
 
 /// Which volumes and workloads there are.
@@ -114,7 +116,15 @@ impl Plan {
         };
         let worker = |rng: &mut Rng| {
             let mut tree = Tree::new(Surface::Filesystem, WORKER_MODE);
-            Generator::new(profile.clone(), rng.fork()).steps(&mut tree, steps)
+            // A write of several blocks could be cut short where space is limited, which the model does not allow.
+            let focus = within.focus.filter(|_| !profile.single_blocks);
+            let opening = focus.into_iter().flat_map(|focus| (focus.opening)(profile.block_bytes));
+            let mut all: Vec<Step> = opening.map(|op| Step { user: 0, op }).collect();
+            for step in &all {
+                tree.apply(step).unwrap();
+            }
+            all.extend(Generator::new(profile.clone(), rng.fork()).steps(&mut tree, steps));
+            all
         };
         Self {
             seed,

@@ -25,6 +25,7 @@ use fs_core::mistakes::{self, Mistake};
 use parking_lot::Mutex;
 use posix_model::flags::Flags;
 use posix_model::generate::Favourite;
+use posix_model::op::{Allocation, Kind, Op, Path, Target};
 
 use machine::judge::Judges;
 use machine::plan::{Focus, Limits};
@@ -55,14 +56,52 @@ fn plan(images: u64, each: u64) -> Search {
     }
 }
 
+fn path(name: &str) -> Path {
+    Path(vec![name.to_owned()])
+}
+
+fn create(name: &str) -> Op {
+    Op::Create { path: path(name), kind: Kind::File, mode: 0o644, rdev: (0, 0) }
+}
+
+fn write(name: &str, len: u64, tag: u64) -> Op {
+    Op::Write { target: Target::Named(path(name)), at: Some(0), len: len as usize, tag, sync: false }
+}
+
+fn fsync(name: &str) -> Op {
+    Op::Fsync { target: Target::Named(path(name)) }
+}
+
+/// Frees blocks that are in the log, and allocates blocks for ordered data next.
+fn punch_journaled_data(block_bytes: u64) -> Vec<Op> {
+    let len = 4 * block_bytes;
+    vec![
+        create("ordered"),
+        create("journaled"),
+        Op::SetFlags { path: path("journaled"), flags: Flags::JOURNALED },
+        write("journaled", len, 1),
+        fsync("journaled"),
+        Op::Allocate { target: Target::Named(path("journaled")), how: Allocation::Hole, at: 0, len },
+        fsync("journaled"),
+        write("ordered", len, 2),
+        fsync("ordered"),
+    ]
+}
+
+/// Overwrites a file and syncs it after another file's fsync has committed its dinode, so that only its data is left.
+fn fsync_without_commit(block_bytes: u64) -> Vec<Op> {
+    let round = |tag| [write("data", 2 * block_bytes, tag), write("other", 1, tag), fsync("other"), fsync("data")];
+    [create("data"), create("other")].into_iter().chain((1..8).flat_map(round)).collect()
+}
+
 /// What workloads do often that are to meet a mistake which matters rarely.
 fn focus(mistake: Mistake) -> Option<Focus> {
-    use Favourite::{Allocate, SetFlags};
-    let usual = Focus { favourites: &[], flags: Flags::ALL, chores_permille: 0, returns: false };
+    use Favourite::SetFlags;
+    let usual =
+        Focus { favourites: &[], flags: Flags::ALL, chores_permille: 0, returns: false, opening: |_| Vec::new() };
     match mistake {
-        Mistake::PunchNotRevoked => {
-            Some(Focus { favourites: &[Allocate, Allocate, SetFlags], flags: Flags::JOURNALED, ..usual })
-        }
+        Mistake::PunchNotRevoked => Some(Focus { opening: punch_journaled_data, ..usual }),
+        Mistake::DataNotFlushed => Some(Focus { opening: fsync_without_commit, ..usual }),
         Mistake::JournaledTooEarly | Mistake::UnjournaledTooEarly => {
             Some(Focus { favourites: &[SetFlags], flags: Flags::JOURNALED, ..usual })
         }
@@ -70,6 +109,14 @@ fn focus(mistake: Mistake) -> Option<Focus> {
         Mistake::TrimWithinReach => Some(Focus { chores_permille: 300, ..usual }),
         _ => None,
     }
+}
+
+fn plan_for(mistake: Mistake, images: u64) -> Search {
+    let mut plan = plan(images, 20);
+    plan.limits.focus = focus(mistake);
+    // A workload with two mounts needs a whole journal.
+    plan.limits.short_journals = !plan.limits.focus.is_some_and(|focus| focus.returns);
+    plan
 }
 
 /// Makes the mistake with this number on the thread that calls.
@@ -95,6 +142,16 @@ fn no_mistake_is_found_where_none_is_made() {
 }
 
 #[test]
+fn focused_workloads_pass_without_their_mutant() {
+    let _turn = TURN.lock();
+    for mistake in Mistake::ALL.iter().filter(|mistake| focus(**mistake).is_some()) {
+        if let (_, Some(failure)) = search(plan_for(*mistake, 700)) {
+            panic!("the workload for {mistake:?}: {}", explain(&failure, JUDGES));
+        }
+    }
+}
+
+#[test]
 fn every_mistake_is_found() {
     let _turn = TURN.lock();
     let images = setting("LUNFS_MISTAKE_IMAGES", 16_000);
@@ -108,11 +165,7 @@ fn every_mistake_is_found() {
         if only.as_ref().is_some_and(|only| *only != name) {
             continue;
         }
-        let mut plan = plan(images, 20);
-        plan.limits.focus = focus(*mistake);
-        // Who has two lives has a whole journal.
-        plan.limits.short_journals = !plan.limits.focus.is_some_and(|focus| focus.returns);
-        let (tally, failure) = search(Search { prepare: make, argument: number, ..plan });
+        let (tally, failure) = search(Search { prepare: make, argument: number, ..plan_for(*mistake, images) });
         let line = match &failure {
             Some(failure) => {
                 let reason: String = failure.reason.lines().next().unwrap_or_default().chars().take(110).collect();
