@@ -11,8 +11,9 @@ TAINT = "node.kubernetes.io/out-of-service"
 OBSERVE_SECONDS = 8
 
 
-class PodWithInit(Pod):
+class IdlePod(Pod):
     init_containers = ({"name": "init", "image": kube.BUSYBOX, "command": ["true"]},)
+    sub_paths = ("part",)
 
 
 def is_watched(node: str) -> bool:
@@ -58,7 +59,7 @@ def lose_state(claim: str, node: str, kill: str) -> float:
         echo >>/share/{claim}; run=$(wc -l </share/{claim}); exec 3</data; n=1
         while :; do echo $n >>/data/run$run && n=$((n + 1)); sleep 0.01; done"""
     (SHARE / claim).write_text("")
-    pod, idle = Pod(claim, node, claim, script), PodWithInit(f"{claim}-idle", node, claim, "cd /data")
+    pod, idle = Pod(claim, node, claim, script), IdlePod(f"{claim}-idle", node, claim, "cd /data")
     began = time.monotonic()
     # This change is certain to be lost, whereas the pod's may have been committed just now.
     on(node, f"pids={kill}; sync {POOL}; echo lost >{POOL}/{claim}; kill -KILL $pids")
@@ -66,7 +67,8 @@ def lose_state(claim: str, node: str, kill: str) -> float:
     seconds = time.monotonic() - began
     old = peer.run("cat /data/run1 || :").split()
     assert old == [str(number + 1) for number in range(len(old))], "the old process went on over lost writes"
-    until("the idle pod writes", lambda: idle.restarts() and idle.run("touch /data/idle; echo ok"))
+    until("the idle pod writes", lambda: idle.restarts() and idle.run("touch /data/idle /part/idle; echo ok"))
+    assert peer.run("ls /data/part") == "idle"
     assert kube.get("pod", idle.name)["status"]["initContainerStatuses"][0]["restartCount"]
     until("the node accepts changes", lambda: on(node, f"rm -f {POOL}/{claim}; touch {POOL}; echo ok"))
     peer.await_progress()

@@ -114,10 +114,12 @@ class Pod:
     """Has the claim on /data and SHARE on /share. `script` ends at its first error, and is then restarted."""
 
     init_containers: tuple[Any, ...] = ()
+    sub_paths: tuple[str, ...] = ()
 
     def __init__(self, name: str, node: str, claim: str, script: str = "", read_only: bool = False, **security: int):
         self.name = name
         mounts = [{"name": volume, "mountPath": f"/{volume}"} for volume in ("data", "share")]
+        mounts += [{"name": "data", "mountPath": f"/{path}", "subPath": path} for path in self.sub_paths]
         command = ["sh", "-ec", f"{script}\nexec sleep infinity"]
         spec = {
             "nodeSelector": {"kubernetes.io/hostname": node},

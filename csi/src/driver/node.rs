@@ -3,14 +3,14 @@
 //! Only the server's one thread changes the mount table, and it never waits for the pool. A call that has timed out
 //! therefore mounts nothing later, and a volume of a blocked pool can be unpublished.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use fuse_mount::daemon::registry::{Registered, awaits_daemon};
-use fuse_mount::mount::mountinfo::Mount;
+use fuse_mount::mount::mountinfo::{self, Mount};
 use fuse_mount::quota::directory as quota;
 use rustix::fs::{Gid, Mode, StatVfs};
 use rustix::io::Errno;
@@ -99,10 +99,21 @@ impl Node {
         if mount_at(&target)? != old {
             return Err(Status::aborted("another call has changed the target path meanwhile"));
         }
+        if let Some((dead, _)) = &old {
+            self.unmount_sub_paths(dead).or_status("unmount the pod's dead subPath mounts")?;
+        }
         // A dead mount stays below, or a container that starts just now would get the bare directory.
         new.attach(&target).or_status("mount on the target path")?;
         tracing::info!(volume = request.volume_id, target = %target.display(), "published");
         Ok(())
+    }
+
+    /// The kubelet makes these mounts again if they are missing, but starts no container while one is dead.
+    fn unmount_sub_paths(&self, dead: &Mount) -> io::Result<()> {
+        let Some(pod) = dead.point.ancestors().find(|it| it.parent() == Some(&self.pods)) else { return Ok(()) };
+        let sub_paths = pod.join("volume-subpaths");
+        let is_stale = |mount: &Mount| mount.fs == dead.fs && mount.point.starts_with(&sub_paths);
+        Ok(mountinfo::read()?.into_iter().rev().filter(is_stale).try_for_each(|mount| bind::unmount(&mount.point))?)
     }
 
     /// Succeeds also if the volume has been renamed or deleted, because its pod could not end otherwise.
