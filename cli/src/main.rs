@@ -6,6 +6,7 @@
 mod commands;
 mod concurrently;
 mod output;
+mod waiting;
 
 fn main() -> std::process::ExitCode {
     commands::main(std::env::args_os().collect())

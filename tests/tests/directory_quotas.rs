@@ -208,3 +208,21 @@ fn quotas_are_recounted_after_kernel_gfs2_has_written() {
     assert_recounted();
     site.assert_consistent();
 }
+
+#[test]
+fn commands_that_wait_for_a_frozen_volume_say_so_and_finish_after_the_thaw() {
+    let site = Site::new("directory-quota-frozen");
+    let node = site.mount("a");
+    let script = r#"cd "$2/.."; mkdir a/www; "$1" freeze a
+        "$1" quota a set --dir www --limit 1M 2>directory & pids=$!
+        "$1" quota a/www set --user 5 --limit 1M 2>user & pids+=" $!"
+        "$1" trim volume.img 2>trim & pids+=" $!"
+        explained() { [ "$(cat directory user trim | grep -c 'still waiting.*lunfs thaw')" = 3 ]; }
+        until explained || ((SECONDS > 60)); do sleep 0.1; done
+        "$1" thaw a
+        for pid in $pids; do wait $pid || exit; done
+        explained"#;
+    bash(script, [&called("lunfs"), node.dir()]).ok();
+    assert_eq!(get(node.dir(), "--dir www")["limit_blocks"], 256);
+    node.umount();
+}

@@ -12,6 +12,7 @@ use fuse_mount::offline::{Access, Offline};
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
+use crate::waiting::explain_waits;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Grow>("grow");
@@ -35,6 +36,7 @@ pub(crate) struct Grow {
 
 impl Run for Grow {
     fn run(self) -> anyhow::Result<ExitCode> {
+        explain_waits(&self.spec);
         let grown = self.grow().with_context(|| self.spec.display().to_string())?;
         if grown.added_bytes == 0 {
             eprintln!("lunfs grow: the device has no new space; enlarge it and rescan it on every node first");

@@ -12,6 +12,7 @@ use fuse_mount::offline::{Access, Offline};
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
+use crate::waiting::explain_waits;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Journals>("journals");
@@ -41,6 +42,7 @@ enum Action {
 
 impl Run for Journals {
     fn run(self) -> anyhow::Result<ExitCode> {
+        explain_waits(&self.spec);
         let place = Place::find(&self.spec)?;
         let Answer { journals, journal_bytes } = self.ask(place).with_context(|| self.spec.display().to_string())?;
         let mut out = Printer::new(self.format);

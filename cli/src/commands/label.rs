@@ -16,6 +16,7 @@ use fuse_mount::offline::{Access, open_raw};
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};
+use crate::waiting::explain_waits;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Label>("label");
@@ -35,6 +36,7 @@ pub(crate) struct Label {
 
 impl Run for Label {
     fn run(self) -> anyhow::Result<ExitCode> {
+        explain_waits(&self.spec);
         if let Some(new) = &self.new {
             label::check(new.as_bytes())?;
         }

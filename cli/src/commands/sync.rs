@@ -8,6 +8,7 @@ use clap::Args;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer};
+use crate::waiting::explain_waits;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<SyncVolume>("sync");
@@ -28,6 +29,7 @@ pub(crate) struct SyncVolume {
 
 impl Run for SyncVolume {
     fn run(self) -> anyhow::Result<ExitCode> {
+        explain_waits(&self.spec);
         fuse_mount::control::sync::sync(&self.spec).with_context(|| format!("cannot sync {}", self.spec.display()))?;
         let mut out = Printer::new(self.format);
         out.field("synced", self.spec.display().to_string())?;

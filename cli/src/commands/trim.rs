@@ -11,6 +11,7 @@ use fuse_mount::units::size;
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
+use crate::waiting::explain_waits;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<Trim>("trim");
@@ -38,6 +39,7 @@ pub(crate) struct Trim {
 
 impl Run for Trim {
     fn run(self) -> anyhow::Result<ExitCode> {
+        explain_waits(&self.spec);
         let daemon = match Place::find(&self.spec)? {
             Place::Mounted(daemon) => daemon,
             Place::Device(device) => {

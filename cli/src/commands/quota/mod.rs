@@ -19,6 +19,7 @@ use self::names::Names;
 use self::source::Source;
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};
+use crate::waiting::explain_waits;
 
 /// The table's entry.
 pub(crate) const COMMAND: Command = Command::new::<QuotaCommand>("quota");
@@ -116,6 +117,7 @@ impl Whose {
 
 impl Run for QuotaCommand {
     fn run(self) -> anyhow::Result<ExitCode> {
+        explain_waits(&self.spec);
         let mut out = Printer::new(Format { json: self.json });
         let result = self.show(&mut out).with_context(|| self.spec.display().to_string());
         out.complete(result)
