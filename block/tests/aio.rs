@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
-mod common;
-
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -11,9 +9,10 @@ use std::task::{Context, Wake, Waker};
 use block::aio::{self, Veto};
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::{OpenOptions, open};
-use common::{Loop, Scratch, assert_holds, block_on, work_at_random};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+
+use crate::common::{Loop, Scratch, assert_holds, block_on, work_at_random};
 
 /// The names of the threads that have woken a task.
 #[derive(Default)]

@@ -2,10 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
-mod common;
-
 use block::claim::{Claim, ClaimError, Sharing};
-use common::{Loop, Scratch, claim_when_free};
+
+use crate::common::{Loop, Scratch, claim_when_free};
 
 fn in_use(outcome: Result<Claim, ClaimError>) -> bool {
     matches!(outcome, Err(ClaimError::InUse { .. }))

@@ -2,14 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
-mod common;
-
 use std::sync::Arc;
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf, Operation};
 use block::faulty::FaultyDevice;
 use block::mem::MemDevice;
-use common::block_on;
+
+use crate::common::block_on;
 
 fn write(device: &FaultyDevice) -> Result<(), DeviceError> {
     block_on(device.write(0, IoBuf::zeroed(512), Durability::Cached)).map(drop)

@@ -2,17 +2,17 @@
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
-mod common;
-
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use block::claim::{Claim, ClaimError, Sharing};
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::vhdx::{Kind, create};
 use block::{OpenOptions, open};
-use common::{Scratch, block_on};
+
+use crate::common;
+use crate::common::{Scratch, block_on};
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 256 * MIB;
@@ -28,12 +28,9 @@ fn bytes(index: u64) -> IoBuf {
     IoBuf::copied_from(&[u8::try_from(index % 251).unwrap() + 1; 4096])
 }
 
-/// The process that is to be killed; in an ordinary run of the tests it does nothing.
-#[test]
-fn writes_until_it_is_killed() {
-    let Some(path) = std::env::var_os(DISK).map(PathBuf::from) else { return };
-    let _claim = Claim::take(&path, Sharing::Exclusive).unwrap();
-    let device = open(&path, OpenOptions::default()).unwrap();
+fn write_until_killed(path: &Path) {
+    let _claim = Claim::take(path, Sharing::Exclusive).unwrap();
+    let device = open(path, OpenOptions::default()).unwrap();
     for index in 0..u64::MAX {
         block_on(device.write(place(index % 8192), bytes(index % 8192), Durability::Durable)).unwrap();
         println!("\nwrote {index}");
@@ -43,7 +40,7 @@ fn writes_until_it_is_killed() {
 /// Kills a process that writes to `path` once `wanted` writes are done; gives how many were.
 fn write_and_kill(path: &Path, wanted: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "writes_until_it_is_killed", "--nocapture"])
+        .args(["--exact", "killed::a_killed_writers_disk_is_whole_and_free", "--nocapture"])
         .env(DISK, path)
         .stdout(Stdio::piped())
         .spawn()
@@ -72,6 +69,9 @@ fn holds_what_was_written(device: &dyn BlockDevice, done: u64) {
 
 #[test]
 fn a_killed_writers_disk_is_whole_and_free() {
+    if let Some(path) = std::env::var_os(DISK) {
+        return write_until_killed(path.as_ref());
+    }
     let scratch = Scratch::new();
     let vhdx = scratch.path("disk.vhdx");
     create(&vhdx, SIZE, Kind::Dynamic, 512).unwrap();
@@ -83,7 +83,5 @@ fn a_killed_writers_disk_is_whole_and_free() {
             holds_what_was_written(&*open(&path, OpenOptions::default()).unwrap(), done);
         }
     }
-    if Command::new("qemu-img").arg("--version").output().is_ok() {
-        common::run("qemu-img", &["check", "-f", "vhdx", vhdx.to_str().unwrap()]);
-    }
+    common::run("qemu-img", &["check", "-f", "vhdx", vhdx.to_str().unwrap()]);
 }

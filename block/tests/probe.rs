@@ -1,12 +1,11 @@
 //! Probing of arbitrary disks when blkid cannot help.
 
-mod common;
-
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::mem::MemDevice;
 use block::probe::{Content, content};
-use common::{Scratch, block_on};
 use test_kit::Rng;
+
+use crate::common::{Scratch, block_on};
 
 #[test]
 fn a_small_disk_with_any_data_is_never_reported_as_empty() {

@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
-mod common;
-
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -12,9 +10,11 @@ use std::task::{Context, Poll, Waker};
 
 use block::device::{DeviceError, Durability, IoBuf};
 use block::{OpenError, OpenOptions, open, open_to_fill};
-use common::{Loop, Scratch, assert_holds, block_on, work_at_random};
 use futures_util::FutureExt;
 use futures_util::future::maybe_done;
+
+use crate::common;
+use crate::common::{Loop, Scratch, assert_holds, block_on, work_at_random};
 
 const MIB: u64 = 1 << 20;
 const THREADS: OpenOptions = OpenOptions { read_only: false, io_uring: false };
@@ -40,11 +40,7 @@ fn an_image_behaves_like_an_array_of_bytes() {
 
 #[test]
 fn an_image_on_a_filesystem_without_direct_io_behaves_the_same() {
-    let shm = Path::new("/dev/shm");
-    if !shm.is_dir() {
-        return;
-    }
-    let scratch = Scratch::within(shm);
+    let scratch = Scratch::within(Path::new("/dev/shm"));
     works_like_an_array(&scratch.image("ring", 4 * MIB), RING, 3);
     works_like_an_array(&scratch.image("threads", 4 * MIB), THREADS, 4);
 }

@@ -7,18 +7,16 @@
     reason = "the tests' configuration does not reach functions beside the tests"
 )]
 
-mod common;
-mod vhdx_disk;
-
 use std::os::unix::fs::FileExt;
 
 use block::device::IoBuf;
 use block::open;
 use block::vhdx::VhdxError;
-use common::{Scratch, assert_holds, block_on};
 use test_kit::Rng;
-use vhdx_disk::format::*;
-use vhdx_disk::*;
+
+use crate::common::{Scratch, assert_holds, block_on};
+use crate::vhdx_disk::format::*;
+use crate::vhdx_disk::*;
 
 #[test]
 fn a_dirty_log_is_replayed_wherever_it_begins_in_the_ring() {

@@ -3,16 +3,15 @@
 
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
-mod common;
-
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use block::device::{Durability, IoBuf};
 use block::vhdx::{Kind, create};
 use block::{OpenOptions, open};
-use common::{Scratch, assert_holds, block_on, run, work_at_random};
 use test_kit::Rng;
+
+use crate::common::{Scratch, assert_holds, block_on, run, work_at_random};
 
 const MIB: u64 = 1 << 20;
 const READ_ONLY: OpenOptions = OpenOptions { read_only: true, io_uring: true };

@@ -7,18 +7,16 @@
     reason = "the tests' configuration does not reach functions beside the tests"
 )]
 
-mod common;
-mod vhdx_disk;
-
 use std::os::unix::fs::FileExt;
 
 use block::device::{Durability, IoBuf};
 use block::open;
 use block::vhdx::VhdxError;
-use common::{Scratch, assert_holds, block_on, work_at_random};
-use vhdx_disk::format::*;
-use vhdx_disk::*;
 use zerocopy::FromBytes;
+
+use crate::common::{Scratch, assert_holds, block_on, work_at_random};
+use crate::vhdx_disk::format::*;
+use crate::vhdx_disk::*;
 
 #[test]
 fn both_sizes_of_sectors_are_read_and_written_right() {

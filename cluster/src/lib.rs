@@ -11,15 +11,8 @@
 //! * An identity is slot and generation. Nothing that was said to one generation counts for the next.
 //! * A write that failed, or was not answered, may still land.
 
-#[cfg(mistakes)]
-#[macro_use(mistake)]
-extern crate test_kit;
-#[cfg(not(mistakes))]
-macro_rules! mistake {
-    ($name:ident) => {
-        false
-    };
-}
+#[macro_use(mutant)]
+extern crate mutant;
 
 pub mod area;
 pub mod engine;
@@ -27,7 +20,7 @@ pub mod epoch;
 pub mod fence;
 pub mod id;
 pub mod matrix;
-#[cfg(mistakes)]
-pub mod mistakes;
+#[doc(hidden)]
+pub mod mutants;
 pub mod paxos;
 pub mod times;

@@ -19,7 +19,7 @@ pub fn survivors(alive: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
     for (slot, whom) in slots.iter().zip(&heard) {
         for (other, back) in slots.iter().zip(&heard) {
             if slot != other
-                && (whom.contains(*other) || mistake!(OneWayLinkCounts))
+                && (whom.contains(*other) || mutant!(OneWayLinkCounts))
                 && back.contains(*slot)
                 && let Some(link) = links.get_mut(slot.index())
             {

@@ -83,7 +83,7 @@ impl<V: Clone + Eq> Proposer<V> {
         };
         let ballot = ballot_above(above.max(register.promised), process)?;
         register.promised = ballot;
-        if mistake!(AcceptedValueForgotten) {
+        if mutant!(AcceptedValueForgotten) {
             register.accepted = None;
         }
         let step = Step::Write(register.clone());
@@ -111,7 +111,7 @@ impl<V: Clone + Eq> Proposer<V> {
         }
         let mut rivals = others.filter(|other| other.instance == self.register.instance);
         if rivals.clone().any(|other| other.promised > self.ballot)
-            && !(mistake!(HigherBallotIgnored) && self.state == State::Confirming)
+            && !(mutant!(HigherBallotIgnored) && self.state == State::Confirming)
         {
             self.state = State::Done;
             return Step::Contended;
@@ -125,7 +125,7 @@ impl<V: Clone + Eq> Proposer<V> {
                     }
                 }
                 if let Some((_, value)) = best
-                    && !mistake!(OwnValuePreferred)
+                    && !mutant!(OwnValuePreferred)
                 {
                     self.value = value;
                 }

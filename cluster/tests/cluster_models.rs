@@ -2,14 +2,13 @@
 //! that the models would find it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub)] // a test
 
-mod models;
-
-use models::agreement::{Agreement, Variant};
-use models::holds;
-use models::recovery::{Mistake, Recovery};
-use models::takeover::{Method, Takeover};
-use models::thaw::{Order, Thaw};
 use stateright::{Checker, HasDiscoveries, Model};
+
+use crate::models::agreement::{Agreement, Variant};
+use crate::models::holds;
+use crate::models::recovery::{Mistake, Recovery};
+use crate::models::takeover::{Method, Takeover};
+use crate::models::thaw::{Order, Thaw};
 
 fn agreement(ballots: u8, restarts: u8, variant: Variant) -> bool {
     let (holds, states) = holds(Agreement { processes: 2, ballots, restarts, variant }, "agreement");

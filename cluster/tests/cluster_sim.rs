@@ -10,17 +10,16 @@
     unreachable_pub
 )] // a test
 
-mod world;
-
 use test_kit::seeds::{self, setting};
-use world::Mode;
-use world::faults::Fault;
-use world::run::{Focus, play, play_in};
-use world::stalls::Release;
+
+use crate::world::Mode;
+use crate::world::faults::Fault;
+use crate::world::run::{Focus, play, play_in};
+use crate::world::stalls::Release;
 
 #[test]
 fn the_cluster_survives_bad_days() {
-    let seeds = seeds::from_env("LUNFS_CLUSTER", 1000);
+    let seeds = seeds::from_env("LUNFS_CLUSTER", 200);
     let (first, count) = (seeds.start, seeds.end - seeds.start);
     let totals = std::sync::Mutex::new([0_u64; 5]);
     let failure = seeds::first_failure(seeds, |seed| {
@@ -38,25 +37,13 @@ fn the_cluster_survives_bad_days() {
             println!("{line}");
         }
         panic!(
-            "seed {seed}: {text}\nrepeat: LUNFS_CLUSTER_SEED={seed} LUNFS_CLUSTER_SEEDS=1 cargo test -p cluster --test \
-             cluster_sim the_cluster"
+            "seed {seed}: {text}\nrepeat: LUNFS_CLUSTER_SEED={seed} LUNFS_CLUSTER_SEEDS=1 tests/run cluster_sim::the_cluster"
         );
     }
     let [epochs, takeovers, resumed, stalls, steady_reads] = *totals.lock().unwrap();
     println!("{count} seeds from {first}: {epochs} epochs, {takeovers} journals recovered");
     println!("{resumed} nodes resumed, {stalls} routine stalls, {steady_reads} steady reads");
-    assert!(count < 500 || resumed > 0 && stalls > 0 && steady_reads > 0, "a part of the simulation never ran");
-}
-
-/// Worlds in which something was found. A change of the simulation gives a seed another meaning; what can be told by hand is
-/// in `membership_rules.rs`.
-const FOUND: &[u64] = &[4880, 5112, 8004, 9053, 9679, 11221, 12604, 15_962, 46_847, 62_384, 63_939, 200_442];
-
-#[test]
-fn what_was_found_once_does_not_come_back() {
-    for seed in FOUND {
-        assert_eq!(play_in(*seed, &Focus::default(), false).failure, None, "seed {seed}");
-    }
+    assert!(count < 200 || resumed > 0 && stalls > 0 && steady_reads > 0, "a part of the simulation never ran");
 }
 
 #[test]

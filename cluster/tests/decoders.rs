@@ -188,7 +188,8 @@ fn ask(disk: &mut dyn Reservations) -> bool {
 #[test]
 fn no_input_does_harm() {
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, count) = (setting("LUNFS_CLUSTER_INPUT", 0_u64), setting("LUNFS_CLUSTER_INPUTS", 20_000_u64));
+    let (first, count) =
+        (setting("LUNFS_CLUSTER_INPUT", test_kit::seeds::first()), setting("LUNFS_CLUSTER_INPUTS", 20_000_u64));
     let (records, mut accepted) = (records(), [0_u64; 8]);
     for input in first..first + count {
         let mut rng = Rng::from_state(input);

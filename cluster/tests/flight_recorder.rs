@@ -8,8 +8,6 @@
     dead_code
 )] // a test
 
-mod script;
-
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -17,7 +15,8 @@ use std::rc::Rc;
 use cluster::area::person::Fences;
 use cluster::engine::io::{Input, Output, Rung};
 use cluster::times::Lease;
-use script::{Fate, Kind, LAYOUT, Script, anybody_recovers, cluster, config, member, seal};
+
+use crate::script::{Fate, Kind, LAYOUT, Script, anybody_recovers, cluster, config, member, seal};
 
 #[test]
 fn what_has_happened_can_be_read_afterwards_in_order() {

@@ -8,8 +8,6 @@
     dead_code
 )] // a test
 
-mod script;
-
 use std::cell::Cell;
 
 use cluster::area::beat::{Beat, State};
@@ -18,7 +16,9 @@ use cluster::engine::io::{Config, ExpelReason, Input, IoFailed, Output, Rung};
 use cluster::engine::stall::StallInput;
 use cluster::id::{Generation, NodeId, Nonce, SlotNo, Span};
 use cluster::times::Lease;
-use script::{Fate, Kind, LAYOUT, Script, anybody_recovers, cluster, config, member, recovers, seal};
+
+use crate::script;
+use crate::script::{Fate, Kind, LAYOUT, Script, anybody_recovers, cluster, config, member, recovers, seal};
 
 /// Of two nodes the one that goes when they do not hear each other.
 fn loser(script: &Script) -> usize {

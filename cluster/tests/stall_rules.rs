@@ -1,15 +1,14 @@
 //! Stall tolerance and resumption, as scripted scenarios.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
 
-mod script;
-
 use cluster::area::person::Fences;
 use cluster::engine::io::Input;
 use cluster::engine::stall::StallInput;
 use cluster::id::Span;
 use cluster::times::{DISK_STALL, DeadAfter, Lease};
-use script::stalls::{self, has_given_up, is_victim, stall_disk};
-use script::{Script, anybody_recovers, config, member};
+
+use crate::script::stalls::{self, has_given_up, is_victim, stall_disk};
+use crate::script::{Script, anybody_recovers, config, member};
 
 fn pair() -> Script {
     stalls::cluster(2, |number| config(number, Fences::default()))

@@ -1,14 +1,14 @@
 //! The disk traffic of idle members, and what they notice with it, in simulated time.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
 
-mod script;
-
 use cluster::area::Layout;
 use cluster::area::beat::{Beat, State};
 use cluster::area::person::Fences;
 use cluster::engine::io::{Config, Input, IoFailed};
 use cluster::id::{Generation, Nonce, SlotNo, Span};
-use script::{Fate, Kind, Script, Traffic, config, member, seal, stalls, steady};
+
+use crate::script;
+use crate::script::{Fate, Kind, Script, Traffic, config, member, seal, stalls, steady};
 
 /// The daemon also reads the fencing policy: three sectors every five seconds.
 const POLICY_BYTES_PER_SECOND: u64 = (3 * 4096_u64).div_ceil(5);

@@ -1,23 +1,13 @@
-// Under another name, as in the package of mistakes, the example would not compile.
-#![cfg_attr(not(mistakes), doc = include_str!("../README.md"))]
-#![cfg_attr(mistakes, doc = "The lock manager, with mistakes.")]
+#![doc = include_str!("../README.md")]
 
-// Only the package in tests/mutants can enable a mutant: see `mistakes.rs`.
-#[cfg(mistakes)]
-#[macro_use(mistake)]
-extern crate test_kit;
-#[cfg(not(mistakes))]
-macro_rules! mistake {
-    ($name:ident) => {
-        false
-    };
-}
+#[macro_use(mutant)]
+extern crate mutant;
 
 pub mod flock;
 pub mod lockspace;
-#[cfg(mistakes)]
-pub mod mistakes;
 mod mode;
+#[doc(hidden)]
+pub mod mutants;
 mod name;
 pub mod placement;
 pub mod ranges;

@@ -223,7 +223,7 @@ impl RangeTable {
         })?;
         let wish = self.wishes.remove(at);
         if answer == RangeAnswer::Granted {
-            let keeps = wish.lock.owner.node != me && !wish.lock.exclusive && !mistake!(ExclusiveRangeTakenAway);
+            let keeps = wish.lock.owner.node != me && !wish.lock.exclusive && !mutant!(ExclusiveRangeTakenAway);
             let kept = if keeps { self.exclusive_within(wish.lock.owner, wish.lock.range) } else { Vec::new() };
             self.put(&wish.lock);
             for lock in kept {

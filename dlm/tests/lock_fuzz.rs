@@ -2,50 +2,15 @@
 //!
 //! `LUNFS_LOCK_FRAMES`: how many inputs, `LUNFS_LOCK_SEED`: the first one.
 
-// A test. Unsafe: an allocator that counts.
-#![allow(unsafe_code, clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
+// A test.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
 
-#[path = "simulation/nonsense.rs"]
-mod nonsense;
-
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
 
 use dlm::wire::{AnyMessage, FRAME_BYTES_MAX, Frames, VERSION, decode_any};
-use nonsense::{EXTENSION_KINDS, KINDS, Nonsense};
-use test_kit::Rng;
+use test_kit::{Rng, heap};
 
-thread_local! {
-    static USED: Cell<isize> = const { Cell::new(0) };
-    static PEAK: Cell<isize> = const { Cell::new(0) };
-}
-
-/// Counts what each thread has.
-struct Counting;
-
-fn count(bytes: isize) {
-    let used = USED.get() + bytes;
-    USED.set(used);
-    PEAK.set(PEAK.get().max(used));
-}
-
-// SAFETY: everything is passed on to the system's allocator.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size().cast_signed());
-        // SAFETY: as the caller promises.
-        unsafe { System.alloc(layout) }
-    }
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        count(-layout.size().cast_signed());
-        // SAFETY: as the caller promises.
-        unsafe { System.dealloc(at, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+use crate::simulation::nonsense::{EXTENSION_KINDS, KINDS, Nonsense};
 
 fn frame_of(messages: &[AnyMessage]) -> Vec<u8> {
     let mut frames = Frames::default();
@@ -110,16 +75,15 @@ fn input(rng: &mut Rng) -> Vec<u8> {
 #[test]
 fn any_input_is_read_or_refused() {
     let setting = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = setting("LUNFS_LOCK_SEED").unwrap_or(1);
+    let first = setting("LUNFS_LOCK_SEED").unwrap_or_else(test_kit::seeds::first);
     let inputs = setting("LUNFS_LOCK_FRAMES").unwrap_or(300_000);
-    let (mut read, mut kinds, before) = (0_u64, [0_u64; 256], USED.get());
+    let (mut read, mut kinds, before) = (0_u64, [0_u64; 256], heap::used());
     for seed in first..first + inputs {
         let frame = input(&mut Rng::new(seed));
-        let used = USED.get();
-        PEAK.set(used);
+        let peak = heap::watch_peak();
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| decode_any(&frame)));
-        let needed = PEAK.get() - used;
-        let repeat = format!("repeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_FRAMES=1 cargo test -p dlm --test lock_fuzz");
+        let needed = peak();
+        let repeat = format!("repeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_FRAMES=1 tests/run lock_fuzz");
         // A message of one byte becomes one in memory; a value needs some bytes beside those that came.
         let most = frame.len() * (size_of::<AnyMessage>() + 16) + 1024;
         assert!(needed <= most.cast_signed(), "{} bytes need {needed} bytes of memory\n{repeat}", frame.len());
@@ -136,7 +100,7 @@ fn any_input_is_read_or_refused() {
             Err(_) => panic!("panic at {frame:?}\n{repeat}"),
         }
     }
-    assert_eq!(USED.get(), before, "something is kept");
+    assert_eq!(heap::used(), before, "something is kept");
     if inputs >= 10_000 {
         let seen = kinds.iter().filter(|count| **count > 0).count();
         assert_eq!(seen, usize::from(KINDS + EXTENSION_KINDS), "some kinds of messages were never read: {kinds:?}");

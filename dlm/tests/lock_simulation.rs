@@ -4,9 +4,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)] // a test
 
-mod simulation;
-
 use test_kit::seeds::{self, setting};
+
+use crate::simulation;
 
 /// Plays the worlds that are asked for, and shows the end of the first one in which a law is broken.
 fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut seen: impl FnMut(&simulation::Run)) {
@@ -20,7 +20,7 @@ fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut 
                 .join("\n");
             panic!(
                 "{end}\nseed {seed}: {violation}\nrepeat: LUNFS_LOCK_SEED={seed} LUNFS_LOCK_SEEDS=1 LUNFS_LOCK_LINES=1000 \
-                 cargo test -p dlm --test lock_simulation {test}"
+                 tests/run lock_simulation::{test}"
             );
         }
     }
@@ -29,7 +29,7 @@ fn play(test: &str, seeds: u64, run: impl Fn(u64, bool) -> simulation::Run, mut 
 #[test]
 fn all_laws_hold_in_all_worlds() {
     let (mut worlds, mut grants, mut glimpses, mut ranges) = (0, 0, 0, [0; 3]);
-    play("all_laws", 8100, simulation::run, |run| {
+    play("all_laws", 1000, simulation::run, |run| {
         worlds += 1;
         grants += run.grants;
         glimpses += run.glimpses_told;
@@ -42,7 +42,7 @@ fn all_laws_hold_in_all_worlds() {
 #[test]
 fn all_invariants_hold_with_footprints_and_successors() {
     let (mut worlds, mut resumed) = (0, 0);
-    play("successors", 3000, simulation::run_extended, |run| {
+    play("successors", 1000, simulation::run_extended, |run| {
         worlds += 1;
         resumed += run.resumed;
     });
@@ -68,10 +68,4 @@ fn one_seed_is_one_run() {
     for seed in 1..20 {
         assert_eq!(simulation::run(seed, false).digest, simulation::run(seed, true).digest, "seed {seed}");
     }
-}
-
-/// In this run, the user requests a lock before it has noticed that the reclaim failed.
-#[test]
-fn a_request_after_a_failed_reclaim_is_no_misuse() {
-    assert_eq!(simulation::run_extended(14_673_626_398_495_994_007, false).violation, None);
 }

@@ -8,16 +8,8 @@
 //!   step that cannot fail. An error on the way leaves nothing behind.
 //! * A block is changed only under the glock that covers it, and its in-place write follows its commit to the journal.
 
-// Only the package in tests/mutants can enable a mutant: see `mistakes.rs`.
-#[cfg(mistakes)]
-#[macro_use(mistake)]
-extern crate test_kit;
-#[cfg(not(mistakes))]
-macro_rules! mistake {
-    ($name:ident) => {
-        false
-    };
-}
+#[macro_use(mutant)]
+extern crate mutant;
 
 pub mod acl;
 pub mod age;
@@ -45,9 +37,9 @@ pub mod health;
 pub mod inode;
 pub mod interrupt;
 pub mod journal;
-#[cfg(mistakes)]
-pub mod mistakes;
 pub mod mount;
+#[doc(hidden)]
+pub mod mutants;
 pub mod ops;
 mod peers;
 pub mod quota;

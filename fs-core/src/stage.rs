@@ -386,14 +386,14 @@ impl<'v> Stage<'v> {
         self.data.contains_key(&addr) || self.volume.journal.is_unwritten(self.owner, addr)
     }
 
-    /// A mistake: nothing waits for the data any more.
-    #[cfg(mistakes)]
+    /// A mutant: nothing waits for the data any more.
+    #[cfg(debug_assertions)]
     pub(crate) fn forget_order(&mut self) {
         self.data.values_mut().for_each(|block| block.ordered = false);
     }
 
-    /// A mistake: older images of freed blocks stay valid.
-    #[cfg(mistakes)]
+    /// A mutant: older images of freed blocks stay valid.
+    #[cfg(debug_assertions)]
     pub(crate) fn forget_revokes(&mut self) {
         self.revokes.clear();
     }
@@ -440,7 +440,7 @@ impl<'v> Stage<'v> {
             quota: charge.as_ref().map(Charge::slots).unwrap_or_default(),
             inodes: std::mem::take(&mut self.inodes),
         };
-        #[cfg(mistakes)]
+        #[cfg(debug_assertions)]
         let change = self.quota_apart(change).await?;
         let number = self.volume.journal.commit(change).await?;
         charge.into_iter().for_each(Charge::applied);
@@ -455,11 +455,11 @@ fn has_tag(charged: Option<Charged>) -> bool {
     charged.is_some_and(|charged| charged.directory.is_some())
 }
 
-#[cfg(mistakes)]
+#[cfg(debug_assertions)]
 impl Stage<'_> {
-    /// A mistake: quotas change in a transaction of their own. Returns what is left to be committed.
+    /// A mutant: quotas change in a transaction of their own. Returns what is left to be committed.
     async fn quota_apart(&self, mut change: Change) -> Result<Change, FsError> {
-        if mistake!(QuotaInTwo) && !change.quota.is_empty() {
+        if mutant!(QuotaInTwo) && !change.quota.is_empty() {
             let quota = std::mem::take(&mut change.quota);
             self.volume.journal.commit(Change { quota, ..Change::default() }).await?;
         }

@@ -180,7 +180,7 @@ impl Volume {
     /// Device errors, `Withdrawn`.
     pub async fn settle(&self, dinode: &Dinode) -> Result<(), FsError> {
         let names = self.options.synchronous == Synchronous::Names && dinode.kind == FileKind::Directory;
-        if names || (dinode.flags & flags::SYNC != 0 && !mistake!(SynchronousFlagIgnored)) {
+        if names || (dinode.flags & flags::SYNC != 0 && !mutant!(SynchronousFlagIgnored)) {
             self.journal.sync_inode(dinode.ino).await
         } else {
             Ok(())

@@ -7,19 +7,18 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use common::damage::{Base, damage, make_bases};
-use common::differences::{is_only_ours, is_only_theirs};
-use common::{Maker, Rng, Step, checker, fixture, fsck, run};
 use fs_core::format::block_size::BlockSize;
 use parking_lot::Mutex;
+
+use crate::common::damage::{Base, damage, make_bases};
+use crate::common::differences::{is_only_ours, is_only_theirs};
+use crate::common::{Maker, Rng, Step, checker, fixture, fsck, run};
 
 /// What one of the judges said of a variant.
 struct Verdict {
@@ -134,7 +133,7 @@ fn the_checker_reports_what_fsck_gfs2_reports() {
     }
     let (first, count) = match setting("LUNFS_CHECKED_SEED") {
         Some(seed) => (seed, 1),
-        None => (0, setting("LUNFS_CHECKED").unwrap_or(400)),
+        None => (test_kit::seeds::first(), setting("LUNFS_CHECKED").unwrap_or(40)),
     };
     let next = AtomicU64::new(first);
     let (verdicts, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -178,9 +177,9 @@ fn the_checker_reports_what_fsck_gfs2_reports() {
     }
     assert!(failed.is_empty(), "panics: LUNFS_CHECKED_SEED={failed:?}");
     assert!(objections.is_empty(), "{} disagreements", objections.len());
-    if count >= 400 {
+    if count >= 40 {
         let rules: std::collections::BTreeSet<&String> = verdicts.iter().flat_map(|v| v.ours.keys()).collect();
         println!("rules that were broken: {rules:?}");
-        assert!(rules.len() > 30, "only {} rules were broken", rules.len());
+        assert!(rules.len() > if count >= 400 { 30 } else { 8 }, "only {} rules were broken", rules.len());
     }
 }

@@ -3,33 +3,27 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
-mod common;
-#[path = "check_rules/directories.rs"]
 mod directories;
-#[path = "check_rules/files.rs"]
 mod files;
-#[path = "check_rules/lab.rs"]
 mod lab;
-#[path = "check_rules/owners.rs"]
 mod owners;
-#[path = "check_rules/structure.rs"]
 mod structure;
-#[path = "check_rules/system.rs"]
 mod system;
-#[path = "check_rules/xattrs.rs"]
 mod xattrs;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use common::differences::is_only_ours;
-use common::{ForkDisk, checker, fsck_objects, run};
 use fs_core::check::report::{Progress, Watch};
 use fs_core::check::rule::{Finding, Rule, Severity};
 use fs_core::check::{Options, check};
 use lab::Lab;
 use test_kit::disk::ScratchedDisk;
+
+use crate::common;
+use crate::common::differences::is_only_ours;
+use crate::common::{ForkDisk, checker, fsck_objects, run};
 
 /// A kind of damage, and the rules that it breaks.
 type Case = (&'static [&'static str], fn(&Lab, &ForkDisk));

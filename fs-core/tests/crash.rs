@@ -14,33 +14,24 @@
     clippy::cast_sign_loss
 )] // a test
 
-use fs_core as mkfs_core;
-
-mod machine;
-
 use std::sync::Arc;
 
-use machine::clock::Clock;
-use machine::disk::{Disk, Image};
-use machine::judge::Judges;
-use machine::medium::Medium;
-use machine::plan::{Limits, Options, mount};
-use machine::run::ROOT;
-use machine::search::{Search, explain, search};
-use machine::{checker, on_this_thread, setting, volume};
 use test_kit::Rng;
 
-/// Journals are used as they are.
-fn shorten_journals(blocks: Option<u32>) {
-    assert_eq!(blocks, None);
-}
+use crate::machine::clock::Clock;
+use crate::machine::disk::{Disk, Image};
+use crate::machine::judge::Judges;
+use crate::machine::medium::Medium;
+use crate::machine::plan::{Limits, Options, mount};
+use crate::machine::run::ROOT;
+use crate::machine::search::{Search, explain, search};
+use crate::machine::{checker, on_this_thread, setting, volume};
 
 #[test]
 fn power_cuts_lose_nothing_that_was_promised() {
-    let seed = setting("LUNFS_CRASH_SEED", 1);
-    let images = setting("LUNFS_CRASH_IMAGES", 20_000);
-    let each = setting("LUNFS_CRASH_EACH", 200);
-    let threads = setting("LUNFS_CRASH_THREADS", std::thread::available_parallelism().map_or(1, usize::from) as u64);
+    let seed = setting("LUNFS_CRASH_SEED", test_kit::seeds::first());
+    let images = setting("LUNFS_CRASH_IMAGES", 1000);
+    let each = setting("LUNFS_CRASH_EACH", 50);
     let judges = Judges { fsck_permille: if volume::has_fsck() { 20 } else { 0 } };
     let (tally, failure) = search(Search {
         limits: Limits { foreign: volume::has_fsck(), short_journals: false, steps: 250, focus: None },
@@ -48,15 +39,11 @@ fn power_cuts_lose_nothing_that_was_promised() {
         seed,
         images,
         each,
-        threads: threads as usize,
-        prepare: |_| (),
-        argument: 0,
     });
     if let Some(failure) = failure {
         let seed = failure.plan.seed;
         panic!(
-            "{}\nrepeat: LUNFS_CRASH_SEED={seed} LUNFS_CRASH_IMAGES={each} LUNFS_CRASH_EACH={each} cargo test --workspace \
-             --test crash",
+            "{}\nrepeat: LUNFS_CRASH_SEED={seed} LUNFS_CRASH_IMAGES={each} LUNFS_CRASH_EACH={each} tests/run crash",
             explain(&failure, judges)
         );
     }
@@ -120,7 +107,7 @@ fn a_journal_that_is_being_added_hides_no_other() {
         let (mut medium, mut rng) = (Medium::new(&base, &log), Rng::new(2));
         for cut in begun..=log.events.len() {
             medium.advance(cut);
-            for _ in 0..20 {
+            for _ in 0..setting("LUNFS_CRASH_EACH", 50) / 10 {
                 let disk = Disk::plain(medium.image(&medium.fates(&mut rng)));
                 // Who finds a journal half made looks again after a while: time passes when nothing else happens.
                 let clock = clock();

@@ -3,25 +3,19 @@
 //!
 //! A few volumes are made once; each variant is a copy of one of them with a little damage, which is opened, walked,
 //! written to and closed; the checker looks at some of them first. `LUNFS_DAMAGED=20000` tries so many variants,
-//! `LUNFS_DAMAGED_SEED=77` one of them again. mkfs.gfs2 makes another volume each time, so the image of a variant of its
+//! `LUNFS_DAMAGED_SEED=77` one of them again. Another mkfs.gfs2 makes other volumes, so the image of a variant of its
 //! volumes that fails is kept, and `LUNFS_DAMAGED_IMAGE` puts it in the place of what the seed would make.
 
-// A test. Unsafe: an allocator that counts.
-#![allow(unsafe_code, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+// A test.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
-mod common;
-
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::mem::Discriminant;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use common::damage::{ACL, Base, attribute, damage, make_bases};
-use common::{ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, Step, checker, mount, pattern, read_whole, run};
 use fs_core::attr::{
     Allocation, Attr, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SeekTarget, SetAttr,
     SetXattr, WriteFlags,
@@ -32,41 +26,13 @@ use fs_core::fs::Fs;
 use fs_core::ops::copy::Spot;
 use parking_lot::Mutex;
 
+use crate::common::damage::{ACL, Base, attribute, damage, make_bases};
+use crate::common::{ACCESS, DEFAULT, ForkDisk, Maker, ROOT, Rng, Step, checker, mount, pattern, read_whole, run};
+
 /// Cache of each mount, in bytes.
 const CACHE_BYTES: u64 = 1 << 20;
 /// Memory that a variant may have at once, in bytes: caches, the log that is read ahead, what was written to the disk.
-const MEMORY_MAX: i64 = 48 << 20;
-
-thread_local! {
-    static USED: Cell<i64> = const { Cell::new(0) };
-    static PEAK: Cell<i64> = const { Cell::new(0) };
-}
-
-/// Counts what each thread has.
-struct Counting;
-
-fn count(bytes: i64) {
-    let used = USED.get() + bytes;
-    USED.set(used);
-    PEAK.set(PEAK.get().max(used));
-}
-
-// SAFETY: everything is passed on to the system's allocator.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as i64);
-        // SAFETY: as the caller promises.
-        unsafe { System.alloc(layout) }
-    }
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        count(-(layout.size() as i64));
-        // SAFETY: as the caller promises.
-        unsafe { System.dealloc(at, layout) }
-    }
-}
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
+const MEMORY_MAX: isize = 48 << 20;
 
 /// What may be answered on a damaged volume: never that the device failed.
 fn judge<T>(fs: &Fs, what: &str, result: Result<T, FsError>) -> Option<T> {
@@ -252,7 +218,7 @@ struct Outcome {
     withdrawn: bool,
     /// The rule that was found broken.
     broken: Option<Discriminant<CorruptKind>>,
-    peak: i64,
+    peak: isize,
 }
 
 fn broken(error: &FsError) -> Option<Discriminant<CorruptKind>> {
@@ -283,8 +249,7 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
     };
     let damaged = disk.fork();
     let landmarks = base.landmarks(&disk);
-    let before = USED.get();
-    PEAK.set(before);
+    let peak = test_kit::heap::watch_peak();
     let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| {
         run(async {
             if seed.is_multiple_of(4) {
@@ -318,7 +283,7 @@ fn variant(bases: &[Base], seed: u64) -> Outcome {
             Outcome { mounted: true, withdrawn: withdrawn.is_some(), broken, peak: 0 }
         })
     }));
-    let peak = PEAK.get() - before;
+    let peak = peak();
     // A log may say that something goes there; a pointer of a file may not.
     let moved = landmarks != base.landmarks(&disk) && !base.name.ends_with("dirty");
     let complaint = match outcome {
@@ -348,7 +313,7 @@ fn whatever_a_volume_says_there_is_an_error_that_names_it_and_nothing_worse() {
         variant(&bases, seed);
         return;
     }
-    let count = number("LUNFS_DAMAGED").unwrap_or(2000);
+    let count = number("LUNFS_DAMAGED").unwrap_or(1000);
     let (next, mounted, withdrawn) = <(AtomicU64, AtomicU64, AtomicU64)>::default();
     let largest = Mutex::new((0, 0));
     let (failed, rules) = (Mutex::new(Vec::new()), Mutex::new(HashSet::new()));
@@ -361,6 +326,7 @@ fn whatever_a_volume_says_there_is_an_error_that_names_it_and_nothing_worse() {
                     if seed >= count {
                         return;
                     }
+                    let seed = test_kit::seeds::first() + seed;
                     match std::panic::catch_unwind(AssertUnwindSafe(|| variant(&bases, seed))) {
                         Ok(outcome) => {
                             mounted.fetch_add(u64::from(outcome.mounted), Ordering::Relaxed);

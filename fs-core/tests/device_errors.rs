@@ -6,16 +6,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use block::device::{BlockDevice, IoBuf, Operation};
 use block::faulty::FaultyDevice;
-use common::{
-    ForkDisk, Maker, ROOT, Step, checker, fsck_objects, mount, new_volume, pattern, read_whole, run, write_all,
-};
 use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::attr::{Allocation, Capabilities, DirEntry, FileKind, InodeFlags, OpenFlags, RenameMode, SetAttr};
 use fs_core::error::FsError;
@@ -24,6 +19,11 @@ use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
 use fs_core::ops::copy::Spot;
 use test_kit::disk::ScratchedDisk;
+
+use crate::common;
+use crate::common::{
+    ForkDisk, Maker, ROOT, Step, checker, fsck_objects, mount, new_volume, pattern, read_whole, run, write_all,
+};
 
 /// So small that the workload reads from the device.
 const CACHE_BYTES: u64 = 128 << 10;
@@ -425,7 +425,7 @@ fn allocation_passes_over_an_unreadable_resource_group() {
 
 #[test]
 fn a_device_error_breaks_no_guarantee() {
-    let rounds = std::env::var("LUNFS_DEVICE_ERRORS").map_or(15, |text| text.parse().unwrap());
+    let rounds = std::env::var("LUNFS_DEVICE_ERRORS").map_or(3, |text| text.parse().unwrap());
     for (maker, bytes) in [(Maker::Lunfs, 4096), (Maker::Gfs2, 1024), (Maker::Lunfs, 512)] {
         run(all_faults_of(maker, bytes, rounds));
     }

@@ -2,8 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::cast_possible_truncation, clippy::cast_possible_wrap)] // a test
 
-#[path = "common/checker.rs"]
-mod checker;
+use crate::common::checker;
 
 use std::collections::BTreeMap;
 use std::future::Future;

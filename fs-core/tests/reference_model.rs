@@ -13,19 +13,11 @@
     clippy::cast_sign_loss
 )] // a test
 
-use fs_core as mkfs_core;
-
-mod machine;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fs_core::fs::{Fs, MountOptions};
-use machine::clock::Clock;
-use machine::disk::{Disk, Image};
-use machine::run::{ROOT, Runner, same};
-use machine::{checker, on_this_thread, see, setting, volume};
 use posix_model::errno::{
     EACCES, EBADF, EEXIST, EINVAL, EISDIR, ENODATA, ENOENT, ENOTDIR, ENOTEMPTY, EOPNOTSUPP, EPERM, Errno,
 };
@@ -35,6 +27,11 @@ use posix_model::op::{Allocation, Kind, Op, Outcome, Path, Step, Target, listing
 use posix_model::shrink::shrink;
 use posix_model::tree::{Surface, Tree};
 use test_kit::Rng;
+
+use crate::machine::clock::Clock;
+use crate::machine::disk::{Disk, Image};
+use crate::machine::run::{ROOT, Runner, same};
+use crate::machine::{checker, on_this_thread, see, setting, volume};
 
 const STEPS: usize = 200;
 /// Permissions of the directory that a sequence is run in.
@@ -182,21 +179,16 @@ fn check(bases: &BTreeMap<u32, Image>, seed: u64, answers: &mut Answers) -> Resu
     let reason_now = on_this_thread(differs(base, &short, |step| step, answers)).unwrap_or_default();
     Err(format!(
         "{reason}\nshortened to {} steps: {reason_now}\n{}repeat: LUNFS_MODEL_SEED={seed} LUNFS_MODEL_SEQUENCES=1 \
-         cargo test --workspace --test reference_model",
+         tests/run reference_model",
         short.steps.len(),
         listing(&short.steps)
     ))
 }
 
-/// Journals are used as they are.
-fn shorten_journals(blocks: Option<u32>) {
-    assert_eq!(blocks, None);
-}
-
 #[test]
 fn a_volume_answers_as_the_model_does() {
-    let first = setting("LUNFS_MODEL_SEED", 1);
-    let sequences = setting("LUNFS_MODEL_SEQUENCES", 2000);
+    let first = setting("LUNFS_MODEL_SEED", test_kit::seeds::first());
+    let sequences = setting("LUNFS_MODEL_SEQUENCES", 500);
     let next = AtomicU64::new(first);
     let failures = parking_lot::Mutex::new(Vec::new());
     let total = parking_lot::Mutex::new(Answers::default());

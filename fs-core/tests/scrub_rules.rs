@@ -4,17 +4,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
-mod common;
-
 use std::sync::Arc;
 
-use common::damage::{Base, damage, get, make_bases, put, seal};
-use common::{ForkDisk, Maker, Rng, Step, checker, fixture, mount, run};
 use fs_core::addr::{BlockAddr, InodeNo};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::Fs;
 use fs_core::scrub::{Finding, Scrub};
+
+use crate::common::damage::{Base, damage, get, make_bases, put, seal};
+use crate::common::{ForkDisk, Maker, Rng, Step, checker, fixture, mount, run};
 
 async fn findings(fs: &Fs, reads_data: bool) -> Vec<Finding> {
     let scrub = Scrub::new(reads_data, None);
@@ -48,7 +47,7 @@ fn a_finding_implies_an_error_of_the_checker() {
     run(async {
         let bases = [base(Maker::Lunfs, 512).await, base(Maker::Gfs2, 4096).await];
         let (count, mut reported) = (test_kit::seeds::setting("LUNFS_DAMAGED", 100), 0);
-        for seed in 0..count {
+        for seed in (test_kit::seeds::first()..).take(count as usize) {
             let mut rng = Rng::from_state(seed);
             let base = rng.pick(&bases);
             let (disk, fs) = mounted(base).await;

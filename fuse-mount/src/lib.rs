@@ -8,6 +8,9 @@
 //! * A request that waits holds no FUSE thread.
 //! * A mount appears only when the filesystem behind it can answer, and the daemon ends only when all is on disk.
 
+#[macro_use(mutant)]
+extern crate mutant;
+
 mod bounded;
 mod coherence;
 mod compat;
@@ -21,6 +24,8 @@ mod host;
 pub mod kernel;
 pub mod log;
 pub mod mount;
+#[doc(hidden)]
+pub mod mutants;
 mod proxy;
 pub mod quota;
 #[doc(hidden)]

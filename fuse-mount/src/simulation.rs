@@ -9,12 +9,13 @@ use cluster::epoch::Epoch;
 use cluster::id::Tick;
 use fs_core::fs::Fs;
 use futures_util::future::BoxFuture;
+pub use mutant::{enable as enable_mutants, is_enabled};
 use node::runtime::platform::Clock;
 use node::runtime::{Gate, Sharing};
 
+use crate::coherence::Mode;
 pub use crate::coherence::TIMEOUT_MAX;
 pub use crate::coherence::kernel::*;
-use crate::coherence::{Mode, Mutant};
 use crate::daemon::attach::{start_tracking, watch_peers};
 use crate::daemon::takeover::{inherit, reclaim};
 use crate::daemon::volume::is_superseded;
@@ -96,12 +97,4 @@ impl Host {
 /// Carries out [`lifecycle::Action::ReleaseLocks`].
 pub fn release_locks(state: &State) {
     reclaim::release_early(&state.0);
-}
-
-pub fn enable_mutants(names: &str) {
-    Mutant::enable(names);
-}
-
-pub fn is_enabled(mutant: &str) -> bool {
-    Mutant::is_listed(&format_args!("{mutant}"))
 }

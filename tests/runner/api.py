@@ -1,4 +1,4 @@
-"""Checks that the product's crates keep the public Rust API of the last release, and that rustdoc has no warnings."""
+"""Checks that the product's crates keep the public Rust API of the releases, and that rustdoc has no warnings."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from api_listing import REQUIRED, Listing, list_api
+from api_listing import REQUIRED, UNNAMEABLE, Listing, list_api
 from api_syntax import Json
 
-RELEASE = "678aa35"
+# Oldest first.
+RELEASES = ["f1ef123", "678aa35", "d7090fa5"]
 RUNNER = Path(__file__).resolve().parent
-STORED = RUNNER.parent / "fixtures" / RELEASE / "api.tsv"
-CARGO = "cargo test --quiet --no-fail-fast --profile quick --workspace --exclude *-with-mistakes --doc".split()
+# The first release has no listing; `tests/run baseline` compiles its examples.
+STORED = {commit: RUNNER.parent / "fixtures" / commit / "api.tsv" for commit in RELEASES[1:]}
+CARGO = "cargo test --no-fail-fast --profile quick --workspace --doc".split()
 
 
 def document(command: list[str], flags: str) -> list[Json]:
@@ -27,6 +29,12 @@ def document(command: list[str], flags: str) -> list[Json]:
         if subprocess.call(command, env=env) != 0:
             sys.exit("cannot document the crates; the errors are above")
         return [json.loads(file.read_bytes()) for file in sorted(Path(out).glob("*.json"))]
+
+
+def without_hidden(listing: Listing) -> Listing:
+    """Drops the facts about hidden items, which a visible one mentions or re-exports and rustdoc has left out."""
+    unresolved = {f"use {path}" for path, facts in listing.items() if f"use {path}" in facts}
+    return {path: {fact for fact in facts - unresolved if UNNAMEABLE not in fact} for path, facts in listing.items()}
 
 
 def dump(listing: Listing) -> str:
@@ -50,16 +58,19 @@ def breaks(old: Listing, new: Listing) -> Iterator[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--record", action="store_true", help=f"build {RELEASE} and write its listing again")
-    if parser.parse_args().record:
-        crates = document([str(RUNNER / "build-release"), RELEASE, *CARGO], "--cap-lints allow")
-        STORED.write_text(dump(list_api(crates, {})))
+    parser.add_argument("--record", choices=STORED, help="build this release and write its listing")
+    if commit := parser.parse_args().record:
+        command = [str(RUNNER / "build-release"), commit, *CARGO, "--exclude", "*-with-mistakes"]
+        STORED[commit].write_text(dump(without_hidden(list_api(document(command, "--cap-lints allow"), {}))))
         return 0
-    old = load(STORED.read_text())
     # Hidden items are not promised, but a released item that is now hidden still works.
-    found = list(breaks(old, list_api(document(CARGO, "--document-hidden-items -D warnings"), old)))
-    print(*found, f"{len(found)} incompatible changes in {len(old)} public items of {RELEASE}", sep="\n")
-    return int(bool(found))
+    crates, status = document(CARGO, "--document-hidden-items -D warnings"), 0
+    for commit, path in STORED.items():
+        old = load(path.read_text())
+        found = list(breaks(old, list_api(crates, old)))
+        print(*found, f"{len(found)} incompatible changes in {len(old)} public items of {commit}", sep="\n")
+        status |= bool(found)
+    return status
 
 
 if __name__ == "__main__":

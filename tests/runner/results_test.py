@@ -2,16 +2,14 @@
 
 import contextlib
 import io
-import tempfile
 import unittest
-from pathlib import Path
 
-from results import FAILED, PASSED, SKIPPED, Result, print_summary, print_totals, read_junit
+from results import FAILED, PASSED, SKIPPED, Result, print_summary, read_junit
 
 
 def classify(body):
-    case = f'<testcase classname="lunfs-tests::all" name="kill::survives" time="1.5">{body}</testcase>'
-    (result,) = read_junit(io.StringIO(f"<testsuites><testsuite>{case}</testsuite></testsuites>"))
+    case = f'<testcase classname="lunfs-tests::mount-suites" name="kill::survives" time="1.5">{body}</testcase>'
+    (result,) = read_junit(f"<testsuites><testsuite>{case}</testsuite></testsuites>")
     return result
 
 
@@ -36,21 +34,13 @@ class Results(unittest.TestCase):
     def test_failure_is_not_hidden_by_a_skip_line(self):
         self.assertEqual(classify("<failure/><system-out>not run: needs root</system-out>").outcome, FAILED)
 
-    def test_totals_add_up_over_stages(self):
-        with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()) as output:
-            for outcomes in ((PASSED, FAILED), (PASSED, SKIPPED)):
-                print_summary([Result("suite", "test", outcome) for outcome in outcomes], Path(folder, "totals"))
-        self.assertEqual(output.getvalue().splitlines()[-1], "2 passed, 1 failed, 1 skipped")
-
-    def test_totals_repeat_the_failure_of_an_earlier_stage(self):
-        with tempfile.TemporaryDirectory() as folder:
-            with contextlib.redirect_stdout(io.StringIO()):
-                for outcome in (FAILED, PASSED):
-                    print_summary([Result("suite", "test", outcome, detail="why")], Path(folder, "totals"))
-            with contextlib.redirect_stdout(io.StringIO()) as output:
-                print_totals([Path(folder, "totals")])
-        failure = "\nFAILED: suite: test\n"
-        self.assertEqual(output.getvalue(), f"{failure}why\n{failure}1 passed, 1 failed, 0 skipped\n")
+    def test_the_summary_has_the_ten_slowest_tests_and_ends_with_the_failures_and_counts(self):
+        results = [Result("suite", f"test{n}", PASSED if n else FAILED, n) for n in range(12)]
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            print_summary(results, "")
+        lines = output.getvalue().splitlines()
+        self.assertEqual([line.split()[-1] for line in lines[2:13] if line], [f"suite::test{11-n}" for n in range(10)])
+        self.assertEqual(lines[-2:], ["FAILED: suite::test0", "11 passed, 1 failed, 0 skipped"])
 
 
 if __name__ == "__main__":

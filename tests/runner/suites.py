@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-
-from results import MERGED_PROGRAMS
+from typing import Any
 
 # The name of the suite that stands for the tests in a package's `src`.
 UNIT = "src"
+
+# The output of `cargo metadata`.
+Metadata = dict[str, Any]
 
 
 class UnknownName(Exception):
@@ -20,40 +22,45 @@ class UnknownName(Exception):
 
 @dataclass(frozen=True)
 class Suite:
-    """A test target of cargo, or some of its tests."""
+    """A file in the `tests` folder of a package, or some of its tests."""
 
     package: str
     name: str
     # The file or folder that holds its source, without `.rs`.
     source: Path
-    # The program of its package of which it is also a module.
-    merged: str | None = None
+    # The test target of which it is a module.
+    program: str = ""
     # A regular expression that the names of the selected tests contain.
     pattern: str = ""
 
-    def selector(self, use_merged: bool) -> tuple[tuple[str, ...], str]:
-        """Returns the cargo options that build this suite, and the nextest filter that selects it."""
-        only = f" & test(/{self.pattern}/)" if self.pattern else ""
-        if self.name == UNIT:
-            return ("--lib", "--bin", "lunfs"), f"(package(={self.package}) & (kind(lib) | kind(bin)){only})"
-        if use_merged and self.merged:
-            module = f"binary_id(={self.package}::{self.merged}) & test(/^{self.name}::/)"
-            return ("--test", self.merged), f"({module}{only})"
-        return ("--test", self.name), f"(binary_id(={self.package}::{self.name}){only})"
+
+def expression(suites: Iterable[Suite]) -> str:
+    """The nextest filter that selects `suites`."""
+
+    def term(suite: Suite) -> str:
+        tests = "!kind(test)" if suite.name == UNIT else f"kind(test) & test(/^{suite.name}::/)"
+        return f"(package(={suite.package}) & {tests}" + (f" & test(/{suite.pattern}/))" if suite.pattern else ")")
+
+    return f"({'|'.join(map(term, suites)) or 'none()'})"
 
 
-def find_suites(metadata: dict) -> Iterator[Suite]:
+def find_suites(metadata: Metadata) -> Iterator[Suite]:
     for package in metadata["packages"]:
-        targets = {target["name"]: target for target in package["targets"] if target["kind"] == ["test"]}
-        program = next((name for name in MERGED_PROGRAMS if name in targets), None)
-        modules = Path(targets.pop(program)["src_path"]).read_text() if program else ""
-        for name, target in targets.items():
-            path = Path(target["src_path"])
-            source = path.parent if path.name == "main.rs" else path.with_suffix("")
-            yield Suite(package["name"], name, source, program if f"\nmod {name};" in modules else None)
+        yield Suite(package["name"], UNIT, Path(package["manifest_path"]).with_name("src"))
+        for target in package["targets"]:
+            main = Path(target["src_path"])
+            for file in sorted(main.parent.glob("*.rs")) if target["kind"] == ["test"] else []:
+                if file != main:
+                    yield Suite(package["name"], file.stem, file.with_suffix(""), target["name"])
 
 
-def select(name: str, metadata: dict) -> list[Suite]:
+def listed(group: str, metadata: Metadata) -> list[Suite]:
+    """The tests that a file in `lists` names."""
+    lines = (Path(__file__).with_name("lists") / group).read_text().splitlines()
+    return [suite for line in lines if line and not line.startswith("#") for suite in select(line, metadata)]
+
+
+def select(name: str, metadata: Metadata) -> list[Suite]:
     """Resolves SUITE, SUITE::TEXT or the name of a test function."""
     suites = list(find_suites(metadata))
     head, _, text = name.partition("::")
@@ -61,8 +68,6 @@ def select(name: str, metadata: dict) -> list[Suite]:
         if found := [replace(suite, pattern=text) for suite in suites if suite.name == head]:
             return found
         function = name.rpartition("::")[2]
-        for package in metadata["packages"]:
-            suites.append(Suite(package["name"], UNIT, Path(package["manifest_path"]).with_name("src")))
         search = ["git", "grep", "--untracked", "--files-with-matches", "--fixed-strings", f"fn {function}(", "*.rs"]
         listing = subprocess.run(search, stdout=subprocess.PIPE, text=True, check=False).stdout
         files = [Path(file).resolve().with_suffix("") for file in listing.splitlines()]

@@ -5,21 +5,32 @@ import re
 import subprocess
 import unittest
 
-import guest
-from suites import UNIT, UnknownName, select
+from suites import UNIT, UnknownName, expression, find_suites, listed, select
 
 METADATA = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"]))
 
 
 class Names(unittest.TestCase):
     def test_a_suite_selects_all_of_its_tests(self) -> None:
-        (suite,) = select("kill", METADATA)
-        self.assertEqual(suite.selector(False), (("--test", "kill"), "(binary_id(=lunfs-tests::kill))"))
+        found = expression(select("kill", METADATA))
+        self.assertEqual(found, "((package(=lunfs-tests) & kind(test) & test(/^kill::/)))")
 
     def test_text_narrows_a_suite(self) -> None:
-        (suite,) = select("takeover::losses::a_lock", METADATA)
-        expression = "(binary_id(=lunfs-tests::all) & test(/^takeover::/) & test(/losses::a_lock/))"
-        self.assertEqual(suite.selector(True), (("--test", "all"), expression))
+        self.assertIn("/^takeover::/) & test(/losses::a/)", expression(select("takeover::losses::a", METADATA)))
+
+    def test_each_suite_is_a_module_of_its_program(self) -> None:
+        for suite in find_suites(METADATA):
+            if suite.name != UNIT:
+                main = suite.source.with_name("main.rs")
+                self.assertTrue(f"\nmod {suite.name};" in main.read_text(), f"add `mod {suite.name};` to {main}")
+
+    def test_the_tests_use_the_dependencies_of_the_demo(self) -> None:
+        def packages(*options: str) -> set[str]:
+            tree = subprocess.check_output(["cargo", "tree", "--prefix=none", "--format={p} {f}", *options], text=True)
+            return {line.removesuffix(" (*)") for line in tree.splitlines()}
+
+        rebuilt = packages("--edges=no-dev") - packages("--workspace")
+        self.assertFalse(rebuilt, "the tests enable more features of these; enable them in cli/Cargo.toml too")
 
     def test_a_function_is_found_in_a_module_of_a_suite(self) -> None:
         (suite,) = select("sqlite_keeps_every_commit", METADATA)
@@ -36,9 +47,8 @@ class Names(unittest.TestCase):
             with self.assertRaises(UnknownName):
                 select(name, METADATA)
 
-    def test_each_name_of_the_guest_group_exists(self) -> None:
-        for name in guest.group():
-            (suite,) = select(name, METADATA)
+    def test_each_name_of_a_group_exists(self) -> None:
+        for suite in (it for group in ("basic", "guest", "guest-ci", "soak") for it in listed(group, METADATA)):
             files = [suite.source.with_suffix(".rs"), *suite.source.glob("**/*.rs")]
             source = "".join(file.read_text() for file in files if file.exists())
-            self.assertTrue(re.search(rf"fn \w*{suite.pattern.rpartition('::')[2]}", source), name)
+            self.assertTrue(re.search(rf"fn \w*{suite.pattern.rpartition('::')[2].strip(')$')}", source), suite)

@@ -1,12 +1,11 @@
 """Installs the programs that the tests and the linters need."""
 
-import contextlib
-import fcntl
 import glob
 import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 # Program, or pattern of a file: Debian package.
@@ -16,6 +15,7 @@ PACKAGES = {
     "cc": "gcc",
     "chattr": "e2fsprogs",
     "diff": "diffutils",
+    "faketime": "faketime",
     "fio": "fio",
     "fsck.gfs2": "gfs2-utils",
     "fusermount3": "fuse3",
@@ -31,10 +31,12 @@ PACKAGES = {
     "xz": "xz-utils",
     "zstd": "zstd",
 }
-# Large, and needed only by the suite of that name.
-SUITE_PACKAGES = {
+# Large, and needed only by the tests whose names start with that pattern.
+TEST_PACKAGES = {
     "csi_driver": {"strace": "strace"},
-    "monitoring": {"chromium": "chromium", "prometheus": "prometheus", "promtool": "prometheus", "tmux": "tmux"},
+    "monitoring": {"tmux": "tmux"},
+    "monitoring.*(page_shows|a_loss_shows)": {"chromium": "chromium"},
+    "monitoring.*prometheus": {"prometheus": "prometheus", "promtool": "prometheus"},
     "packages": {
         "dpkg-shlibdeps": "dpkg-dev",
         "lintian": "lintian",
@@ -53,24 +55,16 @@ FULL_PACKAGES = {
     "nginx": "nginx-light",
     "stress-ng": "stress-ng",
 }
+TEST_CRATES = {"fsx": "programs::(io::fsx|mixed)", "pjdfstest": "pjdfstest::"}
 CRATES = {"cargo-deny": "0.19.0", "cargo-nextest": "0.9.143", "fsx": "0.3.2", "pjdfstest": "0.2.2"}
 PYTHON_TOOLS = {"mypy": "2.5.0", "ruff": "0.17.8"}
 
 
-def absent(names):
+def absent(names: Iterable[str]) -> list[str]:
     return [name for name in names if not (glob.glob(name) if "/" in name else shutil.which(name))]
 
 
-@contextlib.contextmanager
-def apt_lock():
-    """Lets concurrent runs install packages one after the other."""
-    with open(__file__) as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
-
-
-@apt_lock()
-def install_packages(wanted):
+def install_packages(wanted: dict[str, str]) -> list[str]:
     """Returns the names that are still missing, which happens only for a user other than root or without apt-get."""
     missing = absent(wanted)
     if not missing or os.geteuid() != 0 or not shutil.which("apt-get"):
@@ -86,15 +80,12 @@ def install_packages(wanted):
     return []
 
 
-def start_crate_installation(names, root):
-    """Builds crates into `root`/bin in the background. The process holds a lock on `root`/lock until it ends."""
-    root.mkdir(parents=True, exist_ok=True)
+def install_crates(names: list[str], root: Path) -> None:
+    """Builds crates into `root`/bin."""
     print("installing", *names)
-    command = ["cargo", "install", "--quiet", "--locked", "--debug", "--root", root, "--target-dir", root / "build"]
+    command = ["cargo", "install", "--quiet", "--locked", "--debug", f"--root={root}", f"--target-dir={root}/build"]
     command += ["--config", "profile.dev.debug=false", *(f"{name}@{CRATES[name]}" for name in names)]
-    with open(root / "lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        return subprocess.Popen(command, pass_fds=[lock.fileno()], env=os.environ | {"CARGO_INCREMENTAL": "0"})
+    subprocess.check_call(command, env=os.environ | {"CARGO_INCREMENTAL": "0", "RUSTC_WORKSPACE_WRAPPER": ""})
 
 
 def install_cargo_deny(root: Path) -> Path:
@@ -106,7 +97,7 @@ def install_cargo_deny(root: Path) -> Path:
         create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
         subprocess.call([*create, "--prefix", target, f"cargo-deny={version}"])
     if not program.exists():
-        start_crate_installation(["cargo-deny"], target).wait()
+        install_crates(["cargo-deny"], target)
     return program
 
 

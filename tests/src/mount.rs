@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::command::{Outcome, Reader, reader, run, until};
@@ -290,13 +291,20 @@ pub fn mount_lunfs(image: &Path, dir: &Path, options: &str) -> Outcome {
     run(called("mount.lunfs"), args)
 }
 
-/// Mount options of a test, and those that all tests shall run with (`LUNFS_TEST_OPTIONS`). The test's own come last, so
-/// that they win.
+static EXPECTS_EVICTIONS: AtomicBool = AtomicBool::new(false);
+
+/// Keeps the default `dead_after` for the later mounts of this process. Otherwise they get a long one, so that an
+/// overloaded host evicts no node.
+pub fn expect_evictions() {
+    EXPECTS_EVICTIONS.store(true, Ordering::Relaxed);
+}
+
+/// Adds `dead_after` and `LUNFS_TEST_OPTIONS`. The test's own options come last, so that they win.
 fn with_more(options: &str) -> String {
-    match std::env::var("LUNFS_TEST_OPTIONS") {
-        Ok(more) if !more.is_empty() => format!("{more},{options}"),
-        _ => options.to_owned(),
-    }
+    let has_times = EXPECTS_EVICTIONS.load(Ordering::Relaxed) || options.contains("lease=");
+    let more = std::env::var("LUNFS_TEST_OPTIONS").unwrap_or_default();
+    let all = [if has_times { "" } else { "dead_after=120" }, &more, options];
+    Vec::from_iter(all.into_iter().filter(|part| !part.is_empty())).join(",")
 }
 
 /// The mount point of a killed daemon cannot be asked whether it is a directory.

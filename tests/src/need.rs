@@ -28,19 +28,14 @@ pub fn full() -> bool {
     std::env::var_os("LUNFS_FULL").is_some_and(|value| value == "1")
 }
 
-/// Whether a test that runs only with `--full` has to return; prints the reason if so. Prefer `#[ignore = "…"]`, which
-/// `cargo test` reports too.
-#[must_use]
-pub fn left_out() -> bool {
-    if !full() {
-        println!("not run: only with --full");
-    }
-    !full()
-}
-
 /// `in_ci` normally, `in_full` with `tests/run --full`.
 pub fn amount<T>(in_ci: T, in_full: T) -> T {
     if full() { in_full } else { in_ci }
+}
+
+/// [`amount`] for an expensive test, which `tests/run soak` runs at a size between the two.
+pub fn amounts<T>(in_ci: T, in_soak: T, in_full: T) -> T {
+    amount(if std::env::var_os("LUNFS_SOAK").is_some() { in_soak } else { in_ci }, in_full)
 }
 
 /// Root, and a FUSE device that it may open.
@@ -68,17 +63,7 @@ pub fn root() {
 /// Programs that the suite runs.
 pub fn tools(names: &[&str]) {
     for name in names {
-        if on_path(name).is_none() {
-            wait_for_installation();
-        }
         assert!(on_path(name).is_some(), "this test needs {name}; `tests/run` installs it");
-    }
-}
-
-/// `tests/run` builds fsx and pjdfstest while the first tests run, and holds a lock on this file until it is done.
-fn wait_for_installation() {
-    if let Some(path) = std::env::var_os("LUNFS_INSTALL_LOCK") {
-        std::fs::File::open(path).unwrap().lock_shared().unwrap();
     }
 }
 

@@ -144,17 +144,18 @@ fn names(dir: &Path) {
     // Enough for several leaves; each listed once.
     let many = dir.join("many");
     fs::create_dir(&many).unwrap();
-    for index in 0..2000 {
+    let count = crate::need::amounts(300, 2000, 2000);
+    for index in 0..count {
         File::create(many.join(format!("entry number {index}"))).unwrap();
     }
     let mut listed: Vec<_> = fs::read_dir(&many).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     listed.sort();
     listed.dedup();
-    assert_eq!(listed.len(), 2000);
-    for index in (0..2000).step_by(2) {
+    assert_eq!(listed.len(), count);
+    for index in (0..count).step_by(2) {
         fs::remove_file(many.join(format!("entry number {index}"))).unwrap();
     }
-    assert_eq!(fs::read_dir(&many).unwrap().count(), 1000);
+    assert_eq!(fs::read_dir(&many).unwrap().count(), count / 2);
     fails!(fs::remove_file(many.join("entry number 0")), NOENT);
     fails!(fs::remove_dir(&many), NOTEMPTY);
     fails!(fs::remove_file(&many), ISDIR);

@@ -6,9 +6,17 @@ use crate::command::{bash, run};
 use crate::need;
 use crate::scratch::Scratch;
 
-/// The program that the environment variable `variable` names, or one built from `commit`.
+/// The commit and the version of each release, oldest first.
+pub const ALL: [(&str, &str); 3] = [("f1ef123", "0.1.0"), ("678aa35", "0.1.0"), ("d7090fa5", "0.2.0")];
+
+/// The program that `LUNFS_{COMMIT}_BIN` names, or one built from `commit`. The first release does not know
+/// `dead_after`, so the test's mounts keep the default.
 #[must_use]
-pub fn program(commit: &str, variable: &str) -> PathBuf {
+pub fn program(commit: &str) -> PathBuf {
+    if commit == ALL[0].0 {
+        crate::mount::expect_evictions();
+    }
+    let variable = &format!("LUNFS_{}_BIN", commit.to_uppercase());
     if let Some(given) = std::env::var_os(variable) {
         return std::fs::canonicalize(given).unwrap_or_else(|error| panic!("{variable}: {error}"));
     }

@@ -33,14 +33,8 @@ impl std::ops::DerefMut for Rng {
     }
 }
 
-/// The seed of a run: `LUNFS_SEED`, or one that no other run has. Whoever calls prints it.
+/// The seed of a test on a mount. The caller prints it.
 #[must_use]
 pub fn seed() -> u64 {
-    match std::env::var("LUNFS_SEED") {
-        Ok(text) => text.parse().expect("LUNFS_SEED has to be a number"),
-        Err(_) => {
-            let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-            mix(now.as_nanos() as u64 ^ u64::from(std::process::id())) >> 16
-        }
-    }
+    test_kit::seeds::setting("LUNFS_SEED", test_kit::seeds::first())
 }

@@ -114,7 +114,7 @@ fn list_while_others_come_and_go(dir: &Path, count: u64) {
 fn many_files_in_one_directory() {
     need::root_and_fuse();
     need::tools(&["fsck.gfs2"]);
-    let count: u64 = need::amount(25_000, 1_000_000);
+    let count: u64 = need::amounts(3000, 25_000, 1_000_000);
     let _watchdog = Watchdog::minutes("big_directory", need::amount(15, 120));
     let scratch = Scratch::new("big-directory");
     let volume = Volume::make(scratch.path("volume.img"), need::amount("1G", "12G"), &["-j", "1", "-J", "64M"]);

@@ -133,7 +133,8 @@ fn a_volume_is_filled_to_the_last_block_and_emptied() {
     needs();
     let _watchdog = Watchdog::minutes("fill", need::amount(10, 30));
     let scratch = Scratch::new("fill");
-    let volume = Volume::make(scratch.path("volume.img"), need::amount("256M", "2G"), &["-j", "2", "-J", "16M"]);
+    let volume =
+        Volume::make(scratch.path("volume.img"), need::amounts("128M", "256M", "2G"), &["-j", "2", "-J", "16M"]);
     let site = Site::new(Mode::usual(), &volume, &scratch);
     let dir = scratch.path("mnt");
     let mount = site.mount();

@@ -13,7 +13,7 @@ use lunfs_tests::watchdog::Watchdog;
 
 fn assert_never_stale(change: Change) {
     let seconds = std::env::var("LUNFS_COUNTER_SECONDS").map(|text| text.parse().expect("a number of seconds"));
-    let duration = Duration::from_secs(seconds.unwrap_or_else(|_| need::amount(2, 50)));
+    let duration = Duration::from_secs(seconds.unwrap_or_else(|_| need::amounts(1, 2, 50)));
     let _watchdog = Watchdog::new(change.name(), duration + Duration::from_secs(300));
     let Some(nodes) = Mounts::new("counter", 2) else { return };
     let watch = nodes.watch();

@@ -1,6 +1,6 @@
 //! Each step of the cache coherence protocol is needed: a scenario that passes shows stale data without it.
 //!
-//! `LUNFS_MUTANT` switches steps off in a daemon with debug assertions (`fuse-mount/src/coherence/mutant.rs`).
+//! `LUNFS_MUTANT` switches steps off in a daemon with debug assertions (`fuse-mount/src/mutants.rs`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, Permissions};
@@ -17,8 +17,12 @@ use lunfs_tests::rng::seed;
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{Mode, OFlags};
 
-/// On a busy machine a stale entry may expire before the scenario looks at it.
-const ATTEMPTS: usize = 10;
+/// A stale entry may expire before a scenario looks at it, so detecting a mutant on a real mount is a search. Only the
+/// soak does that. The mount simulation has a witness for each of these mutants.
+fn search_length() -> u64 {
+    need::amounts(0, 10, 10)
+}
+
 const OLD_KERNEL: &str = "NoDirectMappings";
 const SLOW_OLD_KERNEL: &str = "NoDirectMappings,SlowWriteThrough";
 
@@ -33,7 +37,8 @@ fn remount(nodes: &mut Mounts, node: usize, switches: &str) {
 
 /// Two nodes, of which node 0 runs with `switches`.
 fn nodes_with(switches: &str) -> Option<Mounts> {
-    if !cfg!(debug_assertions) {
+    // `--full` mounts a release build.
+    if need::full() || !cfg!(debug_assertions) {
         need::skip("needs a daemon with debug assertions");
     }
     need::tools(&["python3"]);
@@ -54,14 +59,14 @@ fn is_stale(nodes: &Mounts, scenario: &str) -> bool {
     }
 }
 
-/// `scenario` passes with the switches `base`, and fails with each of `mutants` in addition.
+/// `scenario` passes with the switches `base`, and in the soak fails with each of `mutants` in addition.
 fn assert_needed(scenario: &'static str, base: &str, mutants: &[&str]) {
     let _watchdog = Watchdog::minutes(scenario, 5);
     let Some(mut nodes) = nodes_with(base) else { return };
     assert!(!is_stale(&nodes, scenario));
-    for mutant in mutants {
+    for mutant in mutants.iter().filter(|_| search_length() > 0) {
         remount(&mut nodes, 0, &format!("{base},{mutant}"));
-        assert!((0..ATTEMPTS).any(|_| is_stale(&nodes, scenario)), "{mutant} is not detected");
+        assert!((0..search_length()).any(|_| is_stale(&nodes, scenario)), "{mutant} is not detected");
     }
     nodes.end();
 }
@@ -98,14 +103,8 @@ fn the_barrier_lets_the_holder_of_the_directory_pass() {
         need::skip("needs /proc/PID/stack");
     }
     let Some(nodes) = nodes_with("") else { return };
-    // A stall of the machine logs the same line.
-    let waits = || nodes.mounts[0].log().matches("waited for cached names to expire").count();
-    let passes = |_| {
-        let before = waits();
-        assert!(!is_stale(&nodes, "sessions"));
-        waits() == before
-    };
-    assert!((0..3).any(passes));
+    assert!(!is_stale(&nodes, "sessions"));
+    assert!(!nodes.mounts[0].log().contains("waited for cached names to expire"));
     nodes.end();
 }
 
@@ -156,9 +155,15 @@ fn a_write_through_does_not_wait_for_the_page_that_its_writer_holds() {
 
 #[test]
 fn a_write_through_that_fails_keeps_the_stores_to_its_pages() {
-    // Later kernels are not known to read a dirty page again.
-    let mutants: &[_] = if need::linux() >= (6, 2) { &[] } else { &["RereadFailedWrite"] };
-    assert_needed("failed_write", OLD_KERNEL, mutants);
+    let _watchdog = Watchdog::minutes("a failed write-through", 5);
+    let Some(mut nodes) = nodes_with(OLD_KERNEL) else { return };
+    assert!(!is_stale(&nodes, "failed_write"));
+    // The only witness of this mutant. Later kernels are not known to read a dirty page again.
+    if need::linux() < (6, 2) {
+        remount(&mut nodes, 0, &format!("{OLD_KERNEL},RereadFailedWrite"));
+        assert!(is_stale(&nodes, "failed_write"));
+    }
+    nodes.end();
 }
 
 #[test]
@@ -211,7 +216,9 @@ fn the_guardian_invalidates_attributes_before_a_peer_takes_over() {
     let _watchdog = Watchdog::minutes("the guardian's invalidation", 10);
     let is_stale_with = |switches| nodes_with(switches).map(|nodes| is_stale(&nodes, "killed"));
     assert_ne!(is_stale_with(""), Some(true));
-    assert!((0..ATTEMPTS).any(|_| is_stale_with("GuardianKeepsAttributes") != Some(false)));
+    assert!(
+        search_length() == 0 || (0..search_length()).any(|_| is_stale_with("GuardianKeepsAttributes") != Some(false))
+    );
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn agree(count: usize, workers: usize) {
     println!("LUNFS_SEED={seed}");
     let rounds = std::env::var("LUNFS_COHERENCE_ROUNDS").ok().map(|text| text.parse().unwrap());
     for round in 0..rounds.unwrap_or_else(|| need::amount(1, 50)) {
-        let amount = need::amount(600, 20_000 / (count * workers));
+        let amount = need::amounts(300, 600, 20_000 / (count * workers));
         let how = Play { seed: seed ^ round, workers, operations: amount };
         operations += play(&dirs, &format!("round{round}"), how).unwrap_or_else(|wrong| panic!("{wrong}"));
         println!("{operations} operations of {count} nodes have an order");

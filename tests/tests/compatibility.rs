@@ -1,4 +1,5 @@
 //! Compatibility with the released commits: volumes that they wrote, mixed clusters, and an upgrade while mounted.
+//! The tests named `baseline_*` run other releases than the newest, and belong to the soak.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::File;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::detached::{Detached, daemon_at};
 use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
-use lunfs_tests::mount::Mount;
+use lunfs_tests::mount::{Mount, expect_evictions};
 use lunfs_tests::ops::every_operation;
 use lunfs_tests::quota::quota;
 use lunfs_tests::released::{self, fixture, unpack};
@@ -20,11 +21,14 @@ use lunfs_tests::volume::{Kind, Volume, called, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 use lunfs_tests::{need, tree};
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use serde_json::{Value, json};
 
-const BASELINE: &str = "f1ef123";
-const PREVIOUS: &str = "678aa35";
-/// Both releases print this version.
-const OLD_VERSION: &str = "0.1.0";
+/// A commit, and the version that it prints.
+type Release = (&'static str, &'static str);
+
+const FIRST: Release = released::ALL[0];
+const SECOND: Release = released::ALL[1];
+const NEWEST: Release = *released::ALL.last().unwrap();
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn needs() {
@@ -55,11 +59,11 @@ fn assert_opens_whole(commit: &str, name: &str, volume: &Volume, scratch: &Scrat
 }
 
 #[test]
-fn clean_volumes_of_both_releases_open_whole() {
-    [BASELINE, PREVIOUS].into_iter().for_each(assert_clean_volume_opens);
+fn clean_volumes_of_all_releases_open_whole() {
+    released::ALL.into_iter().for_each(assert_clean_volume_opens);
 }
 
-fn assert_clean_volume_opens(commit: &str) {
+fn assert_clean_volume_opens((commit, _): Release) {
     needs();
     let _watchdog = Watchdog::minutes("clean released volume", 5);
     let scratch = Scratch::new(&format!("{commit}-clean"));
@@ -69,12 +73,13 @@ fn assert_clean_volume_opens(commit: &str) {
 }
 
 #[test]
-fn crashed_volumes_of_both_releases_keep_every_fsynced_file() {
-    [BASELINE, PREVIOUS].into_iter().for_each(assert_crashed_volume_recovers);
+fn crashed_volumes_of_all_releases_keep_every_fsynced_file() {
+    released::ALL.into_iter().for_each(assert_crashed_volume_recovers);
 }
 
-fn assert_crashed_volume_recovers(commit: &str) {
+fn assert_crashed_volume_recovers((commit, _): Release) {
     needs();
+    expect_evictions();
     let _watchdog = Watchdog::minutes("crashed released volume", 5);
     let scratch = Scratch::new(&format!("{commit}-crashed"));
     let volume = Volume::existing(unpack(commit, "crashed.img", &scratch));
@@ -85,6 +90,41 @@ fn assert_crashed_volume_recovers(commit: &str) {
     assert_opens_whole(commit, "crashed", &volume, &scratch, |dir| {
         bash("cd \"$1\"; sha256sum --check --quiet --strict \"$2\"", [dir, &fixture(commit, "crashed.ack")]).ok();
     });
+}
+
+#[test]
+fn quotas_keys_roster_faults_and_services_of_0_2_0_survive_clean_or_crashed() {
+    const COMMIT: &str = "d7090fa5";
+    needs();
+    expect_evictions();
+    let _watchdog = Watchdog::minutes("the stored state of 0.2.0", 5);
+    for name in ["state-clean", "state-crashed"] {
+        let scratch = Scratch::new(name);
+        let volume = Volume::existing(unpack(COMMIT, &format!("{name}.img"), &scratch));
+        if name == "state-crashed" {
+            bash(r#""$1" evict "$2" one --confirm-dead"#, [need::lunfs(), volume.image()]).ok();
+        }
+        let mount = Mount::foreground(&volume, &scratch.path("mnt"), "node=new,services");
+        let lunfs = |words: &str| bash(&format!(r#"cd "$2"; "$1" {words}"#), [need::lunfs(), scratch.dir()]).stdout;
+        let show = |words: &str| serde_json::from_str::<Value>(&lunfs(&format!("{words} --json"))).unwrap();
+        let has_started = || std::fs::read(mount.path("started")).is_ok_and(|text| text == b"stored\n");
+        until("the services run", Duration::from_secs(60), has_started);
+        assert_eq!(lunfs("service export mnt"), std::fs::read_to_string(fixture(COMMIT, "services.toml")).unwrap());
+
+        let (limited, key) = (show("quota mnt get --dir limited"), show("key show mnt"));
+        assert_eq!([&limited["used_blocks"], &limited["limit_blocks"]], [258, 512]);
+        let excess = std::fs::write(mount.path("limited/more"), vec![1; 2 << 20]);
+        assert_eq!(excess.unwrap_err().kind(), std::io::ErrorKind::QuotaExceeded);
+        assert_eq!(json!([key["rotations"], key["complete"], key["original_key"]]), json!([1, true, false]));
+
+        let status = &show("status mnt")["volumes"][mount.dir().to_str().unwrap()];
+        let roster =
+            [0, 1].map(|node| ["name", "cause", "standby", "version"].map(|key| &status["offline"][node][key]));
+        assert_eq!(json!(roster), json!([["failed", "failed", true, "0.2.0"], ["lossy", "unmounted", false, "0.2.0"]]));
+        assert_eq!(status["faults"]["reports"][0]["loss"]["files"][0]["path"], "/lost");
+        mount.umount();
+        volume.assert_sound();
+    }
 }
 
 /// Files and directories created on `writer` are the same on `reader`, also where `reader` has cached older contents.
@@ -173,23 +213,23 @@ fn assert_restarts_only_without_locks(volume: &Volume, scratch: &Scratch) {
 }
 
 #[test]
-#[ignore = "on demand: tests/run baseline"]
 fn baseline_and_current_code_form_one_cluster() {
     needs();
-    assert_one_cluster(&released::program(BASELINE, "LUNFS_BASELINE_BIN"), 1000, assert_restarts_only_without_locks);
+    assert_one_cluster(FIRST, 1000, assert_restarts_only_without_locks);
+    assert_one_cluster(SECOND, 200, |_, _| ());
 }
 
 #[test]
 fn previous_release_and_current_code_form_one_cluster() {
     needs();
-    assert_one_cluster(&released::program(PREVIOUS, "LUNFS_678AA35_BIN"), 200, |_, _| ());
+    assert_one_cluster(NEWEST, 200, |_, _| ());
 }
 
 #[test]
-fn the_previous_release_is_kept_out_only_while_a_directory_quota_exists() {
+fn baseline_is_kept_out_only_while_a_directory_quota_exists() {
     needs();
-    let old = released::program(PREVIOUS, "LUNFS_678AA35_BIN");
-    let _watchdog = Watchdog::minutes("directory quotas and the previous release", 5);
+    let old = released::program(SECOND.0);
+    let _watchdog = Watchdog::minutes("directory quotas and 0.1.0", 5);
     let scratch = Scratch::new("mixed-quotas");
     let volume = Volume::make(scratch.path("volume.img"), "300M", &["-j", "2", "-J", "8M"]);
     let mount_old = || Mount::foreground_of(&old, &volume, &scratch.path("old"), "node=old");
@@ -220,10 +260,11 @@ fn the_previous_release_is_kept_out_only_while_a_directory_quota_exists() {
 }
 
 /// Each version is killed twice, after so many `operations`.
-fn assert_one_cluster(old: &Path, operations: u64, also: fn(&Volume, &Scratch)) {
+fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(&Volume, &Scratch)) {
     Mode::Shared.need_writable_mappings();
     let _watchdog = Watchdog::minutes("mixed cluster", 15);
-    let programs = [("old", old), ("new", need::lunfs())];
+    let old = released::program(commit);
+    let programs = [("old", &*old), ("new", need::lunfs())];
     // Each version formats a volume and bootstraps its cluster once.
     for order in [programs, [programs[1], programs[0]]] {
         let _step = step(&format!("formatted by the {} version", order[0].0));
@@ -234,7 +275,7 @@ fn assert_one_cluster(old: &Path, operations: u64, also: fn(&Volume, &Scratch)) 
             Mount::foreground_of(program, &volume, &scratch.path(name), &format!("node={name}"))
         };
         let [first, second] = order.map(mount);
-        await_versions(&scratch.path("new"), &[("old", OLD_VERSION), ("new", VERSION)]);
+        await_versions(&scratch.path("new"), &[("old", old_version), ("new", VERSION)]);
         for (one, other) in [(&first, &second), (&second, &first)] {
             assert_files_are_coherent(one.dir(), other.dir(), "operations");
             assert_locks_exclude(one.dir(), other.dir());
@@ -265,16 +306,29 @@ fn await_versions(dir: &Path, nodes: &[(&str, &str)]) {
 
 #[test]
 fn rolling_restart_from_the_previous_release_keeps_data_open_files_and_locks() {
+    assert_rolling_restart(NEWEST);
+}
+
+#[test]
+fn baseline_nodes_are_restarted_with_their_data_open_files_and_locks() {
+    assert_rolling_restart(SECOND);
+}
+
+fn assert_rolling_restart((commit, old_version): Release) {
     const NAMES: [&str; 3] = ["one", "two", "three"];
     needs();
-    let old = released::program(PREVIOUS, "LUNFS_678AA35_BIN");
+    let old = released::program(commit);
     let _watchdog = Watchdog::minutes("rolling restart", 10);
     let scratch = Scratch::new("rolling-restart");
     let volume = Volume::existing(scratch.path("volume.img"));
     bash("\"$1\" mkfs -q -j 3 -J 16M \"$2\" 512M", [&old, volume.image()]).ok();
-    let nodes = NAMES.map(|name| Detached::mount_of(&old, volume.image(), scratch.path(name), &format!("node={name}")));
+    let nodes = NAMES
+        .map(|name| Detached::mount_of(&old, volume.image(), scratch.path(name), &format!("node={name},services")));
+    let add = r#""$1" service add "$2" app -- \
+        sh -c 'exec 9>"$0/lock"; flock -n 9 || touch "$0/twice"; exec sleep 600' "$3""#;
+    bash(add, [&old, nodes[0].dir(), scratch.dir()]).ok();
     let program = |node: &Detached| std::fs::canonicalize(format!("/proc/{}/exe", daemon_at(node.dir()))).unwrap();
-    let mut versions = NAMES.map(|name| (name, OLD_VERSION));
+    let mut versions = NAMES.map(|name| (name, old_version));
     for (index, node) in nodes.iter().enumerate() {
         let _step = step(&format!("restarting {}", NAMES[index]));
         assert_eq!(program(node), old.canonicalize().unwrap());
@@ -283,7 +337,11 @@ fn rolling_restart_from_the_previous_release_keeps_data_open_files_and_locks() {
         assert_eq!(program(node), need::lunfs().canonicalize().unwrap());
         versions[index].1 = VERSION;
         await_versions(node.dir(), &versions);
+        until("the service runs", Duration::from_secs(60), || {
+            run(need::lunfs(), ["service".as_ref(), "list".as_ref(), node.dir()]).stdout.contains("running")
+        });
     }
+    assert!(scratch.path("lock").exists() && !scratch.path("twice").exists());
     nodes.into_iter().for_each(Detached::umount);
     volume.assert_sound();
 }
@@ -331,10 +389,9 @@ fn under_appends(nodes: &[Detached; 3], action: impl FnOnce() + Send) {
 
 /// The examples are the baseline's own users of its public items.
 #[test]
-#[ignore = "on demand: tests/run baseline"]
 fn baseline_examples_compile_against_the_current_crates() {
     need::tools(&["git", "tar", "cargo"]);
-    let package = need::repository().join("target").join(format!("examples-{BASELINE}"));
+    let package = need::repository().join("target").join(format!("examples-{}", FIRST.0));
     let script = r#"rm -rf "$2/examples"; mkdir -p "$2/examples"; cd "$2"
         git -C "$1" archive "$3" {cluster,dlm,fuse-mount,transport}/examples | tar -x --strip-components=1
         cp "$1/Cargo.lock" .
@@ -348,5 +405,5 @@ fn baseline_examples_compile_against_the_current_crates() {
             done
         } > Cargo.toml
         env -u RUSTC_WORKSPACE_WRAPPER cargo check --quiet --offline --examples"#;
-    bash(script, [need::repository(), &package, BASELINE.as_ref()]).ok();
+    bash(script, [need::repository(), &package, FIRST.0.as_ref()]).ok();
 }

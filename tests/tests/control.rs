@@ -97,6 +97,8 @@ fn socket(mount: &Mount) -> PathBuf {
 
 #[test]
 fn a_frozen_volume_can_be_copied_and_changes_wait() {
+    // The mount of the copy waits for `dead_after`.
+    lunfs_tests::mount::expect_evictions();
     let scratch = Scratch::new("freeze");
     let Some((volume, mount)) = mounted(&scratch) else { return };
     let _watchdog = Watchdog::minutes("freeze", 10);

@@ -1,9 +1,7 @@
 //! `lunfs csi` over its sockets, on real mounts and without Kubernetes. `tests/kubernetes` runs it in a cluster.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-#[path = "csi_driver/grpc.rs"]
 mod grpc;
-#[path = "csi_driver/plugins.rs"]
 mod plugins;
 
 use std::fs;
@@ -13,7 +11,8 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::detached::Detached;
 use lunfs_tests::mount::mounts_below;
-use lunfs_tests::need;
+use lunfs_tests::volume::Volume;
+use lunfs_tests::{need, released};
 
 use self::grpc::*;
 use self::plugins::{Call, PATIENCE, Plugin, Site};
@@ -98,6 +97,20 @@ fn a_volume_is_limited_expanded_and_deleted_by_idempotent_calls() {
     );
     site.ok(&unpublish("a", &target));
     site.ok(&unpublish("a", &reader));
+    site.end();
+}
+
+#[test]
+fn a_volume_of_0_2_0_keeps_its_data_and_size() {
+    let site =
+        Site::on("csi-old", |scratch| Volume::existing(released::unpack("d7090fa5", "state-clean.img", scratch)));
+    let target = site.target("pod");
+    site.ok(&publish("claim", &target, writable()));
+    assert_eq!(fs::read_to_string(format!("{target}/data")).unwrap(), "kept\n");
+    assert_eq!(site.call(&stats("claim", &target)).unwrap().message(1).number(2), 4 * MIB);
+    assert_eq!(site.ok(&expand("claim", 8 * MIB)).number(1), 8 * MIB);
+    site.ok(&unpublish("claim", &target));
+    site.ok(&delete("claim"));
     site.end();
 }
 

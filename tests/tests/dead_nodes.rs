@@ -62,6 +62,7 @@ fn status(dir: &Path) -> String {
 fn somebody_says_that_a_node_is_dead() {
     let _watchdog = Watchdog::minutes("a dead node in doubt", need::amount(5, 15));
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
         return;
@@ -167,6 +168,7 @@ echo again > "$4/again"
 fn who_was_taken_for_dead_mounts_again_by_itself() {
     let _watchdog = Watchdog::minutes("a node that returns", need::amount(5, 15));
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     need::tools(&["pgrep", "unshare"]);
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
@@ -203,6 +205,7 @@ fn who_was_taken_for_dead_mounts_again_by_itself() {
 fn a_copy_of_a_mounted_volume_does_no_harm_to_the_original() {
     let _watchdog = Watchdog::minutes("a copy of a mounted volume", need::amount(5, 15));
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
         return;
@@ -266,6 +269,7 @@ fn what_dead_nodes_have_counted_is_added() {
 fn a_dead_node_is_recovered_when_the_disk_works_again() {
     let _watchdog = Watchdog::minutes("recovery on a disk that fails", 5);
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
         return;
@@ -312,6 +316,7 @@ exec "$4" mount -o "node=$5,foreground" "$6" "$7" 2>"$8"
 fn after_a_power_cut_all_come_back_though_not_at_once() {
     let _watchdog = Watchdog::minutes("a power cut", 10);
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     if kind() != Kind::Lunfs || !Path::new("/etc/machine-id").exists() {
         println!("only lunfs has several nodes, and machines need their identities");
         return;

@@ -57,6 +57,7 @@ struct Machines {
 impl Machines {
     fn new(name: &'static str, count: usize) -> Self {
         need::root_and_fuse();
+        lunfs_tests::mount::expect_evictions();
         need::tools(&["unshare", "bash", "mount"]);
         if kind() != Kind::Lunfs || !Path::new("/etc/machine-id").exists() {
             need::skip("needs lunfs and /etc/machine-id");

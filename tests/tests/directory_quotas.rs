@@ -110,7 +110,7 @@ fn usage_equals_du_after_concurrent_work_with_kills() {
     let site = Site::new("dir-quota-kills");
     let mut nodes = Vec::from(NAMES.map(|name| site.mount(name)));
     shell(nodes[0].dir(), "mkdir -p top/d{0..3}").ok();
-    for round in 0..need::amount(3, 30) {
+    for round in 0..need::amounts(1, 3, 30) {
         let done = AtomicU64::new(0);
         let await_work = |count| until("the nodes have worked", WAIT, || done.load(Ordering::SeqCst) >= count);
         std::thread::scope(|scope| {
@@ -130,7 +130,7 @@ fn usage_equals_du_after_concurrent_work_with_kills() {
             nodes.remove(0).kill();
         });
         detach(&site.scratch.path(NAMES[round % 3]));
-        if round % 3 == 1 {
+        if round % 3 == 0 {
             await_usage_of_du(&nodes, "top");
         }
         nodes.push(site.mount(NAMES[round % 3]));

@@ -101,7 +101,7 @@ fn locked_writers_find_the_end_while_others_watch_and_touch_the_file() {
         }
         nodes.all(|node, dir| {
             let (mut file, scratch) = (open(&dir.join("log")), open(&dir.join(format!("scratch{node}"))));
-            for turn in 0..need::amount(100, 10_000) {
+            for turn in 0..need::amounts(30, 100, 10_000) {
                 flock(&file, FlockOperation::LockExclusive).unwrap();
                 let call = [SizeUser::CopyFileRange, SizeUser::SeekEnd, SizeUser::Sendfile, SizeUser::Aio][turn % 4];
                 let found = call.end_of(&file, 0, &scratch).unwrap();
@@ -147,7 +147,7 @@ fn a_growing_file_never_ends_before_the_size_that_fstat_returned() {
                 }
             });
         }
-        while checks.load(Ordering::SeqCst) < need::amount(600, 100_000) && !done.load(Ordering::SeqCst) {
+        while checks.load(Ordering::SeqCst) < need::amounts(150, 600, 100_000) && !done.load(Ordering::SeqCst) {
             log.write_all(&[b'r'; 333]).unwrap();
             thread::sleep(Duration::from_millis(1));
         }

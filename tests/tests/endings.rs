@@ -36,7 +36,7 @@ fn ends_clean_under_load(name: &str, end: impl Fn(&Mount)) {
     let mount = Mount::foreground(&volume, &dir, "single");
     let mut histories = skeleton(&dir, THREADS);
     mount.umount();
-    for round in 0..need::amount(6, 60) {
+    for round in 0..need::amounts(2, 6, 60) {
         let _step = step(&format!("round {round} of seed {seed}"));
         let mount = Mount::foreground(&volume, &dir, "single");
         let load = Load::start(histories, rng.next_u64(), &dir, u64::MAX);

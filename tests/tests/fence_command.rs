@@ -1,9 +1,7 @@
 //! `lunfs fence`: the policy on the volume, and agents and watchdogs in mounts.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-#[path = "fence_command/machines.rs"]
 mod machines;
-#[path = "fence_command/mock_watchdog.rs"]
 mod mock_watchdog;
 
 use std::fs::{File, Permissions};

@@ -29,7 +29,8 @@ fn compared(name: &str) -> String {
     let scratch = Scratch::new(name);
     let mut all = String::new();
     let ext4 = Ext4::new(&scratch);
-    for (block_bytes, options) in [("4096", "single"), ("512", "single,transport=fuser")] {
+    let kinds = [("4096", "single"), ("512", "single,transport=fuser")];
+    for (block_bytes, options) in kinds.into_iter().take(need::amounts(1, 2, 2)) {
         println!("blocks of {block_bytes} bytes, {options}");
         let image = scratch.path("volume.img");
         let volume = Volume::make(image.clone(), "200M", &["-b", block_bytes, "-j", "1", "-J", "8M"]);

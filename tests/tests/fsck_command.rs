@@ -44,6 +44,7 @@ struct Site {
 impl Site {
     fn new(name: &'static str) -> Self {
         need::root_and_fuse();
+        lunfs_tests::mount::expect_evictions();
         let (_watchdog, scratch) = (Watchdog::minutes(name, 5), Scratch::new(name));
         let image = scratch.path("volume.img");
         run(called("mkfs.lunfs"), ["-q", "-j2", "-J8", image.to_str().unwrap(), "128M"]).ok();

@@ -85,6 +85,7 @@ fn daemon_at(dir: &Path, node: &str) -> u32 {
 fn what_is_left_of_a_daemon_is_seen_by_nobody() {
     let _watchdog = Watchdog::minutes("what is left of a daemon", need::amount(10, 90));
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     need::tools(&["python3", "pgrep"]);
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
@@ -97,7 +98,7 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
     std::fs::create_dir(&dir).unwrap();
     let _mounted = Guard::new(Leftover::Mount(dir.clone()));
     mount_lunfs(volume.image(), &dir, "node=far").ok();
-    for (round, signal) in ["KILL", "STOP"].into_iter().cycle().take(need::amount(4, 40)).enumerate() {
+    for (round, signal) in ["KILL", "STOP"].into_iter().cycle().take(need::amounts(2, 4, 40)).enumerate() {
         let (file, over) = (format!("file{round}"), scratch.path(&format!("over{round}")));
         // One that somebody changes by mmap is nobody else's.
         let changed = format!("changed{round}");
@@ -135,6 +136,7 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
 fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
     let _watchdog = Watchdog::minutes("a daemon that dies while it takes pages back", 10);
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     need::tools(&["python3", "pgrep"]);
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
@@ -170,6 +172,7 @@ fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
 fn what_was_unmounted_stays_unmounted() {
     let _watchdog = Watchdog::minutes("unmounting what has died", 10);
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     need::tools(&["pgrep"]);
     if kind() != Kind::Lunfs {
         println!("only lunfs has several nodes");
@@ -199,6 +202,7 @@ fn what_was_unmounted_stays_unmounted() {
 fn another_volume_does_not_take_the_place_of_one_whose_daemon_has_died() {
     let _watchdog = Watchdog::minutes("another volume under the old name", 10);
     need::root_and_fuse();
+    lunfs_tests::mount::expect_evictions();
     need::tools(&["pgrep"]);
     if kind() != Kind::Lunfs {
         println!("only lunfs mounts again by itself");
@@ -251,6 +255,7 @@ impl Setup {
     fn new(name: &'static str) -> Self {
         let watchdog = Watchdog::minutes(name, 15);
         need::root_and_fuse();
+        lunfs_tests::mount::expect_evictions();
         need::tools(&["python3", "pgrep"]);
         if kind() != Kind::Lunfs {
             need::skip("needs lunfs");

@@ -414,6 +414,7 @@ fn killed_daemon_and_guardian_leave_nothing_stale() {
 
 #[test]
 fn stopped_daemon_leaves_nothing_stale() {
+    lunfs_tests::mount::expect_evictions();
     check_signals("rw", Observer::ALL, |daemon, _| kill_process(daemon, Signal::STOP).unwrap());
 }
 

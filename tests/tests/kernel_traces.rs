@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant};
 
 use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mounts::Mounts;
@@ -18,7 +19,8 @@ use lunfs_tests::watchdog::Watchdog;
 use trace_table::{Step, column, traces};
 
 const FILE_BYTES: usize = 8704;
-/// On a slow host a timeout can expire within a trace, which is then repeated with other files.
+/// A cache timeout can expire within a slower trace, so a difference means nothing. The next files are used then.
+const TRACE_MAX: Duration = Duration::from_secs(1);
 const ATTEMPTS: usize = 8;
 
 struct Player {
@@ -106,15 +108,12 @@ fn the_kernel_sends_the_requests_of_its_model() {
     nodes.mounts.push(nodes.mount(0));
     let root = nodes.dir(0);
     let check = |(number, trace): (usize, &Vec<Step>)| {
-        let mut fewest: Option<Vec<String>> = None;
-        for attempt in 0..ATTEMPTS {
-            let differences = Player::new(&root, number, attempt).play(&root, trace);
-            if differences.is_empty() {
-                return None;
-            }
-            fewest = fewest.filter(|fewest| fewest.len() < differences.len()).or(Some(differences));
-        }
-        fewest.map(|differences| format!("trace {number}: {}", differences.join("; ")))
+        let play = |attempt| {
+            let (started, differences) = (Instant::now(), Player::new(&root, number, attempt).play(&root, trace));
+            (differences.is_empty() || started.elapsed() < TRACE_MAX).then_some(differences)
+        };
+        let differences = (0..ATTEMPTS).find_map(play).expect("the host is too slow for a trace");
+        (!differences.is_empty()).then(|| format!("trace {number}: {}", differences.join("; ")))
     };
     let failures: Vec<String> = traces.iter().enumerate().filter_map(check).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));

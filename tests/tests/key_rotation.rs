@@ -180,10 +180,9 @@ fn the_key_of_an_unmounted_volume_is_rotated_and_survives_repairs() {
 }
 
 #[test]
-#[ignore = "on demand: tests/run baseline"]
 fn baseline_members_prevent_a_rotation_and_open_a_rotated_volume() {
-    for (commit, variable) in [("678aa35", "LUNFS_678AA35_BIN"), ("f1ef123", "LUNFS_BASELINE_BIN")] {
-        let (program, site) = (released::program(commit, variable), Site::new("key-released"));
+    for commit in ["678aa35", "f1ef123"] {
+        let (program, site) = (released::program(commit), Site::new("key-released"));
         let (new, old) = (site.mount("new"), site.mount_with(&program, "old"));
         let refusal = lunfs("key rotate", new.dir()).status_is(&[1]).stderr;
         assert!(refusal.contains("0.1.0 on old"), "{refusal}");

@@ -15,12 +15,12 @@ const THREADS: u64 = 4;
 
 #[test]
 fn what_fsync_acknowledged_survives_every_kill() {
-    kill_under_load(Mode::usual(), need::amount(6, 200));
+    kill_under_load(Mode::usual(), need::amounts(3, 6, 200));
 }
 
 #[test]
 fn fsynced_data_survives_kills_in_single_node_mode() {
-    kill_under_load(Mode::Single, need::amount(4, 200));
+    kill_under_load(Mode::Single, need::amounts(2, 4, 200));
 }
 
 /// On a default mount, the second node recovers the journal in even rounds. In odd rounds it is killed too, and the
@@ -47,9 +47,10 @@ fn kill_under_load(mode: Mode, rounds: u64) {
         let _step = step(&format!("round {round} of seed {seed}"));
         let mount = site.mount();
         // Sometimes right after the mount, sometimes after the journal has wrapped around.
-        let target = match rng.below(4) {
-            0 => rng.below(50),
-            1 => rng.below(500),
+        let target = match round % 4 {
+            0 => rng.below(500),
+            1 => rng.between(2000, 4000),
+            2 => rng.below(50),
             _ => rng.below(4000),
         };
         let load = Load::start(histories, rng.next_u64(), &dir, u64::MAX);
@@ -73,8 +74,9 @@ fn kill_under_load(mode: Mode, rounds: u64) {
         }
 
         // An image that a node still writes cannot be copied.
-        let copy = (survivor.is_none() && rng.chance(50)).then(|| volume.copy(scratch.path("copy.img")));
-        if rng.chance(30) && volume.kind() == Kind::Lunfs {
+        let copy =
+            (survivor.is_none() && (round == 1 || rng.chance(50))).then(|| volume.copy(scratch.path("copy.img")));
+        if round % 3 == 1 && volume.kind() == Kind::Lunfs {
             // Killed once more, while it replays or soon after.
             let again = Mount::start(&volume, &dir, mode.options());
             std::thread::sleep(std::time::Duration::from_micros(rng.below(40_000)));

@@ -1,7 +1,6 @@
 //! The direction of imports between the top-level modules of a crate, and between the files of fs-core.
 #![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
 
-#[path = "layout/files.rs"]
 mod files;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -163,7 +163,7 @@ fn every_limit(mode: Mode, blocks_left: Range<u64>) {
 
 #[test]
 fn who_is_out_of_space_is_told_so_and_nothing_else_happens() {
-    every_limit(Mode::usual(), 0..need::amount(4, 30));
+    every_limit(Mode::usual(), need::amounts(2..3, 0..4, 0..30));
 }
 
 #[test]

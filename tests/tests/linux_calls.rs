@@ -179,7 +179,7 @@ fn a_lock_is_free_on_every_node_when_close_returns() {
     let _watchdog = Watchdog::minutes("locks after close", need::amount(5, 60));
     let Some(nodes) = Mounts::new("lock-close", 3) else { return };
     let open = |node: usize| File::create(nodes.dir(node).join("lock")).unwrap();
-    for turn in 0..need::amount(900, 100_000) {
+    for turn in 0..need::amounts(300, 900, 100_000) {
         // Each node follows itself and each other node.
         let file = open([0, 0, 1, 1, 2, 2, 1, 0, 2][turn % 9]);
         if turn % 2 == 0 {

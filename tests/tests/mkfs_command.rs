@@ -445,7 +445,9 @@ fn blkid_probes_block_devices_and_an_empty_partition_needs_no_force() {
     bash(script, [&file]).ok();
     let device = LoopDevice::attach(&file, &["--partscan"]);
     let partition = PathBuf::from(format!("{}p1", device.path().display()));
-    bash("[[ -e $2 ]] || partx -a $1", [device.path(), &partition]).ok();
+    let script = "sysfs=/sys/class/block/${2##*/}; [[ -e $sysfs ]] || partx -a $1
+        [[ -e $2 ]] || mknod $2 b $(tr : ' ' <$sysfs/dev)";
+    bash(script, [device.path(), &partition]).ok();
     refused(mkfs(&[], device.path(), None), "partition table");
     mkfs(&["-q"], &partition, None).ok();
     bash("dd if=/dev/zero of=$1 bs=1M count=1 conv=fsync status=none; mkfs.minix -3 $1", [&partition]).ok();

@@ -1,11 +1,8 @@
 //! `-o metrics=`, the status page in a browser, Prometheus, and the commands that watch a volume.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-#[path = "monitoring/browser.rs"]
 mod browser;
-#[path = "monitoring/faults.rs"]
 mod faults;
-#[path = "monitoring/nodes.rs"]
 mod nodes;
 
 use std::ffi::OsStr;
@@ -105,6 +102,7 @@ struct Site {
 impl Site {
     fn new(name: &'static str) -> Self {
         need::root_and_fuse();
+        lunfs_tests::mount::expect_evictions();
         if kind() != Kind::Lunfs || !Path::new("/etc/machine-id").exists() {
             need::skip("needs lunfs and /etc/machine-id");
         }

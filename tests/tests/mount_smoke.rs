@@ -63,12 +63,11 @@ fn made_by_gfs2(image: &Path, size: &str) -> Volume {
     Volume::existing(image.to_owned())
 }
 
-/// What is copied: `/usr` with `--full`, else parts of it with many small files, deep folders, links and some big ones.
+/// What is copied. The host's files differ between machines, so CI takes those of the repository.
 fn sources() -> Vec<PathBuf> {
-    let all = ["/usr"];
     let part = ["/usr/share/doc", "/usr/share/perl", "/usr/share/zoneinfo"];
-    let chosen = if need::full() { &all[..] } else { &part[..] };
-    chosen.iter().map(PathBuf::from).filter(|path| path.is_dir()).collect()
+    let chosen = need::amounts::<&[&str]>(&["fs-core", "tests/fixtures"], &part, &["/usr"]);
+    chosen.iter().map(|path| need::repository().join(path)).filter(|path| path.is_dir()).collect()
 }
 
 /// The same for the volumes of other makers, which need not take as long.
@@ -131,7 +130,7 @@ fn a_copied_tree_on_fixed_and_dynamic_vhdx() {
     let scratch = Scratch::new("copy-vhdx");
     for subformat in ["fixed", "dynamic"] {
         let (image, raw) = (scratch.path(&format!("{subformat}.vhdx")), scratch.path("converted.raw"));
-        let size = need::amount("1G", "16G");
+        let size = need::amounts("128M", "1G", "16G");
         bash(
             "qemu-img create -q -f vhdx -o subformat=$2 \"$1\" $3",
             [image.as_os_str(), subformat.as_ref(), size.as_ref()],

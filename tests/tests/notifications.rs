@@ -21,7 +21,6 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-#[path = "notifications/shelf.rs"]
 mod shelf;
 
 use shelf::{FILE, NAME, Shelf};

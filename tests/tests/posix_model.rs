@@ -1,13 +1,11 @@
 //! Random sequences by several users on a real mount, where the kernel checks permissions: the same answers, errors and
 //! trees as the model has. `LUNFS_TEST_FS=ext4` runs them on ext4, which is how the model itself is checked.
 //!
-//! `LUNFS_MODEL_SEQUENCES` sets how many sequences are tried, `LUNFS_SEED` the first seed. A failure prints the line that
+//! `LUNFS_MOUNT_SEQUENCES` sets how many sequences are tried, `LUNFS_SEED` the first seed. A failure prints the line that
 //! repeats it, and the shortest sequence that was found to fail.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-#[path = "posix_model/nodes.rs"]
 mod nodes;
-#[path = "posix_model/run.rs"]
 mod run;
 
 use std::os::unix::fs::PermissionsExt;
@@ -136,7 +134,7 @@ fn check(dirs: &[PathBuf], seed: u64, refused: &mut Refused) {
     let short = shrink(steps, 300, |steps| differs(dirs, steps, refused).is_some());
     let reason_now = differs(dirs, &short, refused).unwrap_or_default();
     panic!(
-        "{reason}\nshortened to {} steps: {reason_now}\n{}repeat: LUNFS_SEED={seed} LUNFS_MODEL_SEQUENCES=1 tests/run \
+        "{reason}\nshortened to {} steps: {reason_now}\n{}repeat: LUNFS_SEED={seed} LUNFS_MOUNT_SEQUENCES=1 tests/run \
          posix_model",
         short.len(),
         listing(&short)
@@ -146,9 +144,9 @@ fn check(dirs: &[PathBuf], seed: u64, refused: &mut Refused) {
 /// Plays the sequences in a directory that all of `mounts` have.
 fn play(mounts: &[Mount], sequences: u64) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first = number("LUNFS_SEED").unwrap_or(1);
+    let first = lunfs_tests::rng::seed();
     // Several nodes are slower.
-    let asked = number("LUNFS_MODEL_SEQUENCES").map(|sequences| sequences.div_ceil(mounts.len().pow(3) as u64));
+    let asked = number("LUNFS_MOUNT_SEQUENCES").map(|sequences| sequences.div_ceil(mounts.len().pow(3) as u64));
     let sequences = asked.unwrap_or(sequences);
     let dirs: Vec<PathBuf> = mounts.iter().map(|mount| mount.dir().to_owned()).collect();
     let mut refused = Refused::default();
@@ -168,7 +166,7 @@ fn a_mount_answers_as_the_model_does() {
     let extra: &[&str] = if kind() == Filesystem::Lunfs { &["-j", "1"] } else { &[] };
     let volume = Volume::make(scratch.path("volume.img"), "256M", extra);
     let mount = Mount::foreground(&volume, &scratch.path("mnt"), "single");
-    play(std::slice::from_ref(&mount), need::amount(150, 20_000));
+    play(std::slice::from_ref(&mount), need::amounts(30, 150, 20_000));
     mount.umount();
     volume.assert_clean();
 }
@@ -185,7 +183,7 @@ fn three_nodes_answer_like_one() {
     let volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "3", "-J", "8"]);
     let mount = |name| Mount::foreground(&volume, &scratch.path(name), &format!("node={name}"));
     let mounts = ["one", "two", "three"].map(mount);
-    play(&mounts, need::amount(20, 5000));
+    play(&mounts, need::amounts(4, 20, 5000));
     mounts.into_iter().for_each(Mount::umount);
     volume.assert_clean();
 }

@@ -1,18 +1,15 @@
 //! Real programs under daemon kills, evictions, `lunfs restart` and read errors. A program sees every commit and lock
 //! that was acknowledged to it, or gets errors until it is restarted; no operator steps in.
 //!
-//! `LUNFS_SEED` selects the faults, and `LUNFS_FAULT_SECONDS` sets the time for which they go on.
+//! `LUNFS_SEED` selects the faults, and `LUNFS_FAULTS` sets their number.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-#[path = "program_failures/cluster.rs"]
 mod cluster;
-#[path = "program_failures/records.rs"]
 mod records;
-#[path = "program_failures/units.rs"]
 mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lunfs_tests::need;
 use lunfs_tests::rng::{Rng, seed};
@@ -84,10 +81,10 @@ fn print_counts(cluster: &Cluster, faults: &BTreeMap<Fault, (u64, u64)>) {
 
 #[test]
 fn programs_keep_commits_and_locks_under_random_faults() {
-    let seconds = std::env::var("LUNFS_FAULT_SECONDS").map_or(need::amount(40, 900), |text| text.parse().unwrap());
-    let _watchdog = Watchdog::minutes("programs under random faults", 15 + seconds / 60);
+    let count = test_kit::seeds::setting("LUNFS_FAULTS", 4);
+    let _watchdog = Watchdog::minutes("programs under random faults", 15 + count / 2);
     let seed = seed();
-    println!("repeat with LUNFS_SEED={seed} LUNFS_FAULT_SECONDS={seconds}");
+    println!("repeat with LUNFS_SEED={seed} LUNFS_FAULTS={count}");
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::new(&WORKLOADS, "rw", rng.next_u64());
     POSTGRES.into_iter().chain([JOB, CONTENDER]).chain(OTHERS).for_each(|program| cluster.start(program));
@@ -96,12 +93,9 @@ fn programs_keep_commits_and_locks_under_random_faults() {
     cluster.wait_for_progress();
     assert_eq!(errors(&cluster), 0, "errors before the first fault");
 
-    let (mut faults, end) = (BTreeMap::new(), Instant::now() + Duration::from_secs(seconds));
+    let mut faults = BTreeMap::new();
     let mut losses = BTreeSet::new();
-    for (fault, node) in schedule(Rng::new(rng.next_u64())) {
-        if faults.len() == 4 && Instant::now() >= end {
-            break;
-        }
+    for (fault, node) in schedule(Rng::new(rng.next_u64())).take(count as usize) {
         cluster.run_for(Duration::from_millis(rng.below(1500)));
         let before = errors(&cluster);
         cluster.inject(fault, node, Duration::from_millis(rng.between(100, 3000)));
@@ -118,28 +112,22 @@ fn programs_keep_commits_and_locks_under_random_faults() {
 }
 
 /// Kills the daemon under an idle PostgreSQL whose table has grown since the last sync. Returns when a query has
-/// missed a commit, or queries keep failing. A sync(2) elsewhere on the machine can prevent the loss, so it tries again.
+/// missed a commit, or queries keep failing.
 fn lose_unsynced_changes(cluster: &mut Cluster) {
     POSTGRES.into_iter().for_each(|program| cluster.start(program));
     let idle = cluster.records.folder().join("postgres.idle");
-    for _ in 0..5 {
-        let commits = cluster.records.commits("postgres");
-        cluster.until("rows are committed", |cluster| cluster.records.commits("postgres") >= commits + 20);
-        let _ = std::fs::remove_file(&idle);
-        cluster.records.set_switch("idle", true);
-        cluster.until("the client is idle", |_| idle.exists());
-        cluster.inject(Fault::Kill, WRITERS, Duration::ZERO);
-        let (queries, errors) = (cluster.records.progress("postgres-reader"), cluster.records.errors("postgres"));
-        let is_lost = |records: &Records| records.errors("postgres") > errors + 3 || !records.violations().is_empty();
-        cluster.until("queries have succeeded or failed", |cluster| {
-            is_lost(&cluster.records) || cluster.records.progress("postgres-reader") > queries + 2
-        });
-        cluster.records.set_switch("idle", false);
-        if is_lost(&cluster.records) {
-            return;
-        }
-    }
-    panic!("five kills lost nothing");
+    let commits = cluster.records.commits("postgres");
+    cluster.until("rows are committed", |cluster| cluster.records.commits("postgres") >= commits + 20);
+    cluster.records.set_switch("idle", true);
+    cluster.until("the client is idle", |_| idle.exists());
+    cluster.inject(Fault::Kill, WRITERS, Duration::ZERO);
+    let (queries, errors) = (cluster.records.progress("postgres-reader"), cluster.records.errors("postgres"));
+    let is_lost = |records: &Records| records.errors("postgres") > errors + 3 || !records.violations().is_empty();
+    cluster.until("queries have succeeded or failed", |cluster| {
+        is_lost(&cluster.records) || cluster.records.progress("postgres-reader") > queries + 2
+    });
+    cluster.records.set_switch("idle", false);
+    assert!(is_lost(&cluster.records), "the kill has lost nothing");
 }
 
 /// Evicts the node of a job that holds the lock. Returns when the contender has written, and the job has tried again

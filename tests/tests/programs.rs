@@ -6,25 +6,14 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation)] // Numbers here are small.
 
-#[path = "programs/archives.rs"]
 mod archives;
-#[path = "programs/build.rs"]
 mod build;
-#[path = "programs/git.rs"]
 mod git;
-#[path = "programs/io.rs"]
 mod io;
-#[path = "programs/mixed.rs"]
 mod mixed;
-#[path = "programs/nginx.rs"]
 mod nginx;
-#[path = "programs/place.rs"]
 mod place;
-#[path = "programs/postgres.rs"]
 mod postgres;
-#[path = "programs/process.rs"]
 mod process;
-#[path = "programs/sqlite.rs"]
 mod sqlite;
-#[path = "programs/stress.rs"]
 mod stress;

@@ -206,7 +206,7 @@ fn a_killed_daemon_loses_nothing_and_counts_nothing_twice() {
     let (volume, mut mount) = new_mount(&scratch, "quota=on,quota_quantum=1,commit=1");
     let work = "for i in $(seq 40); do mkdir -p d$i; head -c ${i}000 /dev/zero > d$i/f; setfattr -n user.a -v $i d$i/f;
         chgrp 2000 d$((i / 2 + 1)) || true; rm -rf d$((i / 3)); sync d$i/f; done";
-    for _ in 0..need::amount(5, 30) {
+    for _ in 0..need::amounts(2, 5, 30) {
         as_user(mount.dir(), work).status_is(&[0, 1]);
         mount.kill();
         mount = Mount::foreground(&volume, &scratch.path("mnt"), "single,quota=on,quota_quantum=1");

@@ -65,8 +65,8 @@ fn what_is_removed_gives_its_space_back_though_others_remember_it() {
 #[test]
 fn what_is_removed_is_there_for_the_next_one_who_asks() {
     let _watchdog = Watchdog::minutes("space for the next one", 10);
-    let Some(nodes) = Mounts::new("nodes-full", 3) else { return };
-    for round in 0..need::amount(3, 30) {
+    let Some(nodes) = Mounts::sized("nodes-full", 3, need::amounts("192M", "768M", "768M")) else { return };
+    for round in 0..need::amounts(1, 3, 30) {
         let mut large = File::create(nodes.dir(0).join("large")).unwrap();
         let (mut at, mut piece) = (0, 64 << 20);
         while piece >= 4096 {
@@ -93,7 +93,7 @@ fn what_is_removed_is_there_for_the_next_one_who_asks() {
 #[test]
 fn all_can_leave_while_removed_files_are_freed() {
     let _watchdog = Watchdog::minutes("leaving after a removal", 10);
-    for _ in 0..need::amount(3, 30) {
+    for _ in 0..need::amounts(1, 3, 30) {
         let Some(nodes) = Mounts::new("nodes-leave", 3) else { return };
         let tree = |node: usize| nodes.dir(node).join("tree");
         std::fs::create_dir(tree(0)).unwrap();
@@ -147,7 +147,7 @@ fn who_changes_what_is_being_removed_changes_nothing_else() {
     let [here, there] = [0, 1].map(|node| nodes.dir(node));
     thread::scope(|scope| {
         let removes = scope.spawn(|| {
-            for number in 0..need::amount(5000, 100_000) {
+            for number in 0..need::amounts(500, 5000, 100_000) {
                 std::fs::write(here.join("name"), "gone in a moment").unwrap();
                 std::fs::remove_file(here.join("name")).unwrap();
                 let kept = here.join((number % 20).to_string());
@@ -181,7 +181,7 @@ fn what_another_node_appends_after_a_truncation_stays() {
     let _watchdog = Watchdog::minutes("appending after a truncation", need::amount(5, 20));
     let Some(nodes) = Mounts::new("nodes-truncate", 2) else { return };
     let [here, there] = [0, 1].map(|node| nodes.dir(node).join("file"));
-    for round in 0..need::amount(100, 2000) {
+    for round in 0..need::amounts(30, 100, 2000) {
         // The end goes first, and is this node's.
         std::fs::write(&there, vec![1; 1 << 20]).unwrap();
         File::options().append(true).open(&here).unwrap().write_all(&vec![2; 1 << 20]).unwrap();

@@ -1,13 +1,11 @@
 //! The repair engine on corrupt volumes in memory. `fsck_command` tests the program.
 //!
-//! `LUNFS_REPAIRED=500` runs so many random cases and mounts each result on two nodes; `LUNFS_SEED=7` runs one.
+//! `LUNFS_REPAIRED=500` runs so many random cases; `LUNFS_SEED=7` runs one.
 //! `LUNFS_COMPARED=100` compares so many cases with `fsck.gfs2 -y`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
 // The volumes and corruptions of the checker's tests.
-#[path = "../../fs-core/tests/common/mod.rs"]
-mod common;
 #[path = "../../fs-core/tests/check_rules/directories.rs"]
 mod directories;
 #[path = "../../fs-core/tests/check_rules/files.rs"]
@@ -22,18 +20,13 @@ mod system;
 #[path = "../../fs-core/tests/check_rules/xattrs.rs"]
 mod xattrs;
 
-#[path = "repair/interrupted.rs"]
 mod interrupted;
-#[path = "repair/oracle.rs"]
 mod oracle;
-#[path = "repair/random.rs"]
 mod random;
-#[path = "repair/scenarios.rs"]
 mod scenarios;
-#[path = "repair/snapshot.rs"]
 mod snapshot;
 
-use common::{ForkDisk, run};
+use crate::common::{ForkDisk, run};
 use lab::Lab;
 use oracle::{Subject, in_parallel};
 

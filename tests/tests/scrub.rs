@@ -121,11 +121,11 @@ fn scrub_beside_writers(roots: &[&Path], runs: usize) {
 }
 
 #[test]
-fn ten_scrubs_beside_writers_on_two_nodes_report_nothing() {
+fn scrubs_beside_writers_on_two_nodes_report_nothing() {
     let (_watchdog, scratch, volume) = setup("scrub-writers");
     let [a, b] =
         ["a", "b"].map(|node| Mount::foreground(&volume, &scratch.path(node), &format!("node={node},quota=on")));
-    scrub_beside_writers(&[a.dir(), b.dir()], need::amount(10, 100));
+    scrub_beside_writers(&[a.dir(), b.dir()], need::amounts(4, 10, 100));
     [a, b].into_iter().for_each(Mount::umount);
     volume.assert_clean();
 }
@@ -220,7 +220,7 @@ fn corrupt(image: &Path, mut addr: u64, pointers: &[usize], corruption: Corrupti
 #[test]
 fn each_seeded_corruption_is_reported_by_path_and_no_node_withdraws() {
     let (_watchdog, scratch, volume) = setup("scrub-corrupt");
-    let (a, mut rng) = (mount(&volume, &scratch, "a"), Rng::new(need::amount(1, seed())));
+    let (a, mut rng) = (mount(&volume, &scratch, "a"), Rng::new(seed()));
     fs::create_dir_all(a.path("top/sub")).unwrap();
     let victims = Vec::from_iter(CORRUPTIONS.iter().enumerate().map(|(number, (is_directory, ..))| {
         let path = format!("/top/sub/{number}");

@@ -92,11 +92,11 @@ fn invalid_definitions_are_reported_and_replaced_only_on_request() {
 }
 
 #[test]
-fn released_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
+fn baseline_nodes_are_upgraded_one_by_one_and_the_service_keeps_running() {
     // Beside a node of 678aa35, a stall of almost one lease would stop the service.
     const OPTIONS: &str = "services,lease=10";
     need::root_and_fuse();
-    let (old, new) = (released::program(RELEASE, "LUNFS_678AA35_BIN"), need::lunfs());
+    let (old, new) = (released::program(RELEASE), need::lunfs());
     let _watchdog = Watchdog::minutes("service upgrade", 10);
     let mut cluster = ServiceCluster::new("service-upgrade", 3);
     let mount_old = |cluster: &mut ServiceCluster, node: usize| {

@@ -163,7 +163,7 @@ fn names_have_one_winner() {
 fn a_file_that_is_replaced_is_always_one_of_its_versions() {
     let _watchdog = Watchdog::minutes("replacing files", need::amount(10, 60));
     let Some(nodes) = Mounts::new("nodes-replace", 3) else { return };
-    let rounds = need::amount(60, 3000);
+    let rounds = need::amounts(30, 60, 3000);
     for name in ["a", "b"] {
         std::fs::write(nodes.mounts[0].path(name), "0 0").unwrap();
     }

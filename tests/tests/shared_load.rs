@@ -51,7 +51,7 @@ fn compare(nodes: &Mounts, histories: &mut [History]) {
 
 #[test]
 fn nodes_that_die_under_load_take_nothing_with_them_that_was_synced() {
-    let rounds = need::amount(4, 50);
+    let rounds = need::amounts(2, 4, 50);
     let _watchdog = Watchdog::minutes("nodes that die under load", need::amount(15, 120));
     let Some(mut nodes) = Mounts::new("shared-kill", 3) else { return };
     let _watch = nodes.watch();
@@ -122,7 +122,7 @@ fn nodes_that_fill_a_volume_from_one_directory_go_on() {
     let free = rustix::fs::statvfs(nodes.dir(0)).unwrap().f_bavail * 4096;
     let large = File::create(nodes.dir(0).join("large")).unwrap();
     rustix::fs::fallocate(&large, rustix::fs::FallocateFlags::empty(), 0, free - (40 << 20)).unwrap();
-    for _ in 0..need::amount(8, 60) {
+    for _ in 0..need::amounts(3, 8, 60) {
         nodes.all(|node, dir| {
             let files = (0..).map(|number| dir.join(format!("{node}-{number}")));
             let error = files.map(|path| std::fs::write(path, vec![1; 1 << 20])).find_map(Result::err);

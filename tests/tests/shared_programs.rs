@@ -164,7 +164,7 @@ fn git_on_all_nodes() {
     let _watchdog = Watchdog::minutes("git on all nodes", need::amount(10, 60));
     need::tools(&["git"]);
     let Some(nodes) = Mounts::new("shared-git", 3) else { return };
-    let rounds = need::amount(4, 100);
+    let rounds = need::amounts(2, 4, 100);
     let first = nodes.dir(0);
     git(&first, &["init", "-q", "--bare", "-b", "main", "shared"]).ok();
     // Two that collect garbage at the same time would refuse each other.

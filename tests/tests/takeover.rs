@@ -23,7 +23,6 @@ use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock};
 use serde_json::Value;
 
-#[path = "takeover/losses.rs"]
 mod losses;
 
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -86,8 +86,8 @@ fn a_mount_with_discard_gives_back_what_is_freed() {
         }
         // And what is freed and taken again keeps its content.
         let churn =
-            "cd \"$1\"; for i in $(seq 30); do cp kept copy; cmp kept copy || exit 1; rm copy; done; sha256sum kept";
-        assert_eq!(bash(churn, [&dir]).ok().stdout, sum);
+            "cd \"$1\"; for i in $(seq $2); do cp kept copy; cmp kept copy || exit 1; rm copy; done; sha256sum kept";
+        assert_eq!(bash(churn, [&*dir, need::amounts("4", "30", "30").as_ref()]).ok().stdout, sum);
         mount.umount();
         volume.assert_sound();
         assert_eq!(taken(&image) < full - (50 << 20), gives_back, "{options}");

@@ -1,15 +1,15 @@
 //! Nodes that come, go, come back, and do not understand each other.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
-mod nodes;
-
 use bytes::Bytes;
-use nodes::{NONSENSE, config, is_up, start};
 use tokio::net::TcpListener;
 use transport::identity::NodeId;
 use transport::link::{MESSAGE_BYTES_MAX, SendError};
 use transport::mesh::{Event, PeerError};
 use transport::secure::PreSharedKey;
+
+use crate::nodes;
+use crate::nodes::{NONSENSE, config, is_up, start};
 
 #[tokio::test]
 async fn only_one_side_needs_an_address() {

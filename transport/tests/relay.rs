@@ -1,15 +1,12 @@
 //! Real connections through a relay that breaks them at random bytes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
-mod nodes;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodes::{any_port, config, start};
 use parking_lot::Mutex;
 use test_kit::Rng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,6 +15,8 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use transport::identity::NodeId;
 use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
+
+use crate::nodes::{any_port, config, start};
 
 /// Passes bytes on to one address, and breaks its connections while it is told to.
 struct Relay {

@@ -1,13 +1,10 @@
 //! Whoever does not have the key gets nothing, and keeps nobody else out.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
-mod nodes;
-
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nodes::{any_port, config, credentials, is_up, start};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,6 +12,8 @@ use transport::identity::{NodeId, VolumeId};
 use transport::link::{HELLO_BYTES, Reason};
 use transport::mesh::{Event, Mesh};
 use transport::secure::{ANSWER_BYTES, Credentials, Initiator, PreSharedKey, RECORD_OVERHEAD_BYTES, REQUEST_BYTES};
+
+use crate::nodes::{any_port, config, credentials, is_up, start};
 
 /// A time that no test waits for.
 const NEVER: Duration = Duration::from_secs(3600);

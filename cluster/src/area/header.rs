@@ -111,6 +111,6 @@ impl Header {
     #[must_use]
     pub fn is_on_another_device(&self, identity: &[u8]) -> bool {
         let identity = identity.get(..DEVICE_BYTES_MAX).unwrap_or(identity);
-        !self.device.is_empty() && self.device != identity && !mistake!(CopyAccepted)
+        !self.device.is_empty() && self.device != identity && !mutant!(CopyAccepted)
     }
 }

@@ -137,7 +137,7 @@ impl Engine {
         self.agree.wait_until = Tick(0);
         let Some(slot) = self.agree.slot else { return };
         if self.agree.mine.is_none() {
-            if mistake!(RegisterNotRead) {
+            if mutant!(RegisterNotRead) {
                 self.agree.mine = Some(Record::empty());
                 return;
             }
@@ -147,9 +147,9 @@ impl Engine {
         }
         // Peers read the register's descriptor if the heartbeat is torn, so it must not promise a removed watchdog.
         let is_outdated = self.agree.mine.as_ref().is_some_and(|it| it.person.watchdog != self.config.person.watchdog)
-            && !mistake!(RemovedWatchdogAnnounced);
+            && !mutant!(RemovedWatchdogAnnounced);
         if (self.agree.signed_at.is_none() || is_outdated) && matches!(self.phase, Phase::Member { .. }) {
-            if !self.agree.is_seen || mistake!(NotSigned) {
+            if !self.agree.is_seen || mutant!(NotSigned) {
                 return;
             }
             let Some(mine) = &self.agree.mine else { return };
@@ -204,7 +204,7 @@ impl Engine {
             return self.back_off(now);
         }
         let record = Record { sequence, nonce: self.nonce, person: self.config.person.clone(), paxos, decided };
-        let copy = if mistake!(OneCopyOfTheRegister) { 0 } else { record.copy() };
+        let copy = if mutant!(OneCopyOfTheRegister) { 0 } else { record.copy() };
         let place = self.config.layout.register(slot, copy);
         let token = self.ask_write(place, record.encode(&self.config.seal, place));
         self.agree.doing = Doing::Writing { token, record: Box::new(record) };
@@ -213,7 +213,7 @@ impl Engine {
     pub(super) fn register_written(&mut self, result: Result<(), IoFailed>, now: Tick) {
         let Doing::Writing { record, .. } = std::mem::replace(&mut self.agree.doing, Doing::Nothing) else { return };
         if result.is_err() {
-            if mistake!(FailedRegisterWrittenAgain) {
+            if mutant!(FailedRegisterWrittenAgain) {
                 return self.back_off(now);
             }
             self.agree.broken = true;
@@ -307,7 +307,7 @@ impl Engine {
             self.view.look_at(&self.config, *slot, bytes, now);
             self.desire.forget_claimants_of(*slot);
         }
-        !taken.is_empty() && !mistake!(OldLookCounts)
+        !taken.is_empty() && !mutant!(OldLookCounts)
     }
 
     /// How long others wait for their turn, per rank.

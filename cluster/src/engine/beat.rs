@@ -103,7 +103,7 @@ impl Lane {
     /// a slot for good, so each needs twice as many as the one before: then nobody waits longer than the disk has failed already.
     pub(super) fn may_risk(&self, lives_in_doubt: usize) -> bool {
         let needed = u32::try_from(lives_in_doubt).ok().and_then(|lives| 1_u32.checked_shl(lives)).unwrap_or(u32::MAX);
-        self.taken >= needed || mistake!(SlotsWasted)
+        self.taken >= needed || mutant!(SlotsWasted)
     }
 
     /// Does the next beat no sooner.
@@ -140,7 +140,7 @@ impl Engine {
             Phase::Claiming { sector: Some(_) }
                 if self.beat.sequence.is_multiple_of(BEATS_PER_LOOK)
                     && self.leaving.is_none()
-                    && !mistake!(ClaimNeverLookedAt) =>
+                    && !mutant!(ClaimNeverLookedAt) =>
             {
                 self.read_all(now);
             }
@@ -148,7 +148,7 @@ impl Engine {
             Phase::Founding { node, .. } => self.write_beat(node, State::Founding, now),
             Phase::Member { node } => {
                 // Who is in must not be let in again later, by somebody who reads an old claim.
-                if let Some(sector) = self.claimed.filter(|_| !mistake!(OldClaimLetIn)) {
+                if let Some(sector) = self.claimed.filter(|_| !mutant!(OldClaimLetIn)) {
                     return self.write_claim(sector, true, now);
                 }
                 let state = if self.frozen { State::Frozen } else { State::Member };
@@ -156,7 +156,7 @@ impl Engine {
             }
             Phase::Finishing { node, clean } => {
                 // What is on its way to the register would come after this beat, which says that nothing is.
-                if !self.agree.is_idle() && !mistake!(LastWordTooEarly) {
+                if !self.agree.is_idle() && !mutant!(LastWordTooEarly) {
                     self.beat.next = now.after(self.times().beat());
                     return;
                 }
@@ -247,7 +247,7 @@ impl Engine {
         }
         // Who has had no lease for a while must look everywhere: the epoch that evicts it may have been decided by
         // somebody who was not there before.
-        let everywhere = self.frozen && !mistake!(ThawedAfterMembersOnly);
+        let everywhere = self.frozen && !mutant!(ThawedAfterMembersOnly);
         if everywhere || self.beat.sequence.is_multiple_of(BEATS_PER_FULL_READ) || self.steady.is_full_read_due(now) {
             return self.read_all(now);
         }
@@ -289,7 +289,7 @@ impl Engine {
                 self.beat.hurry(now);
             }
             // Perhaps the disk refuses it because it was fenced; then it has to read so.
-            (Err(IoFailed), Phase::Member { .. }) if !mistake!(RefusedNodeDoesNotRead) => self.read_all(now),
+            (Err(IoFailed), Phase::Member { .. }) if !mutant!(RefusedNodeDoesNotRead) => self.read_all(now),
             (Err(IoFailed), Phase::Founding { .. }) => self.read_all(now),
             (Err(IoFailed), Phase::Claiming { .. } | Phase::Retreating { .. })
                 if self.beat.refused >= REFUSED_COUNT_MAX && self.agree.is_idle() =>
@@ -308,7 +308,7 @@ impl Engine {
                 self.end(clean);
             }
             (Ok(()), Phase::Member { .. }) => self.read_as_member(now),
-            (Ok(()), Phase::Founding { node, hold: Hold::Taking { read_began } }) if !mistake!(SlotNotWatched) => {
+            (Ok(()), Phase::Founding { node, hold: Hold::Taking { read_began } }) if !mutant!(SlotNotWatched) => {
                 let until = now.after(self.times().contest(now.since(*read_began)));
                 self.phase = Phase::Founding { node: *node, hold: Hold::Settling { until } };
                 self.beat.postpone(until);
@@ -340,7 +340,7 @@ impl Engine {
             Doing::ReadingSteadily { parts, began, .. } if self.member().is_some() => {
                 match self.take_steady_read(&parts, &bytes, began, now) {
                     Finding::Nothing => self.act_on_view(now),
-                    _ if mistake!(SteadyReadAlwaysRenews) => self.act_on_view(now),
+                    _ if mutant!(SteadyReadAlwaysRenews) => self.act_on_view(now),
                     Finding::AmongMembers => self.read_as_member(now),
                     Finding::Outside => self.read_all(now),
                 }
@@ -388,20 +388,20 @@ impl Engine {
         }
         // By the lease that stands in the beat, not by one that has come since: that is what others count on.
         let lease = self.beat.lease.times();
-        let judge = if mistake!(BeatJudgedByNewLease) { self.times() } else { lease };
-        let slow = took > judge.ack_slack() && !mistake!(SlowBeatRenews);
+        let judge = if mutant!(BeatJudgedByNewLease) { self.times() } else { lease };
+        let slow = took > judge.ack_slack() && !mutant!(SlowBeatRenews);
         // The first lease has to wait for the signature, and for a beat that was begun after it.
-        if !self.beat.is_written || slow || !(self.agree.is_signed_before(self.beat.began) || mistake!(NotSigned)) {
+        if !self.beat.is_written || slow || !(self.agree.is_signed_before(self.beat.began) || mutant!(NotSigned)) {
             return;
         }
-        let from = if mistake!(LeaseFromTheEnd) { now } else { self.beat.began };
+        let from = if mutant!(LeaseFromTheEnd) { now } else { self.beat.began };
         let until = from.after(lease.lease);
         if now >= until {
             return;
         }
         self.lease_until = until;
         self.tolerance_renewed(self.beat.began);
-        self.pet_until = if mistake!(SlowBeatRenews) { until } else { self.beat.began.after(judge.ack_slack()) };
+        self.pet_until = if mutant!(SlowBeatRenews) { until } else { self.beat.began.after(judge.ack_slack()) };
         // Before the gate may open: the others count on a watchdog that is armed whenever it is.
         if self.config.person.watchdog > Span(0) {
             self.out.push_back(Output::PetWatchdog);

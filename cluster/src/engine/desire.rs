@@ -127,14 +127,14 @@ impl Engine {
                 Some(beat) => {
                     let stale = self.view.stale(node.slot);
                     let over = matches!(beat.state, State::Clean | State::Drained | State::DrainedInDoubt);
-                    let stall = dead_after.filter(|_| !mistake!(DiskStallNotTolerated)).map(DeadAfter::disk_stall);
+                    let stall = dead_after.filter(|_| !mutant!(DiskStallNotTolerated)).map(DeadAfter::disk_stall);
                     let long = beat.lease.times().single_evidence().max(stall.unwrap_or_default());
                     let gone = stale >= long || self.view.frozen(node.slot) >= long;
                     (over || gone, stale >= beat.lease.times().disk_silent())
                 }
                 None => (stale >= times.single_evidence(), false),
             };
-            let dead_at = dead_after.filter(|_| !mistake!(EvictedAfterTheLease));
+            let dead_at = dead_after.filter(|_| !mutant!(EvictedAfterTheLease));
             let dead_at = dead_at.map(|dead_after| self.silent_for(node, dead_after.span()));
             let dead_at = dead_at.filter(|at| self.view.read_began < *at);
             // A takeover does not wait for the next regular heartbeat.
@@ -190,7 +190,7 @@ impl Engine {
         let before = before.map(|(since, before)| (since, before.and(outside)));
         let (since, outside) = before.filter(|(_, still)| !still.is_empty()).unwrap_or((now, outside));
         self.desire.outside = Some((since, outside));
-        let dead_after = if mistake!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
+        let dead_after = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
         if now.since(since) < times.single_evidence().max(dead_after) || outside.contains(me.slot) {
             return Vec::new();
         }
@@ -203,7 +203,7 @@ impl Engine {
             let beat = view.beat.as_ref().ok()?;
             let known = self.epoch.member(slot).is_some() || self.epoch.victim(slot).is_some();
             // What an epoch has known is settled: its journal must not be recovered a second time.
-            let settled = beat.generation <= self.epoch.generation(slot) && !mistake!(RecoveredTwice);
+            let settled = beat.generation <= self.epoch.generation(slot) && !mutant!(RecoveredTwice);
             let open = matches!(beat.state, State::Founding | State::Member | State::Frozen);
             let gone = self.view.stale(slot) >= beat.lease.times().single_evidence();
             (!known && !settled && open && gone).then_some(NodeId {
@@ -257,7 +257,7 @@ impl Engine {
             let known = self.epoch.member_called(claim.nonce).is_some()
                 || self.epoch.victims.iter().any(|victim| victim.node.nonce == claim.nonce)
                 || claimants.iter().any(|node| node.nonce == claim.nonce)
-                || (self.view.has_signed(claim.nonce) && !mistake!(OldClaimLetIn));
+                || (self.view.has_signed(claim.nonce) && !mutant!(OldClaimLetIn));
             let fits = staying.without(claim.hears).is_empty() && claim.latency <= times.ack_slack();
             let is_sole = claim.person.is_sole || self.config.person.is_sole;
             if known || !fits || is_sole || claimants.len() >= room {
@@ -282,7 +282,7 @@ impl Engine {
     pub(super) fn slots_for_claimants(&self, now: Tick) -> Vec<SlotNo> {
         let mut free: Vec<SlotNo> =
             self.config.layout.all_slots().filter(|slot| self.is_reusable(*slot, now)).collect();
-        if !self.epoch.victims.is_empty() && !mistake!(NoSlotKept) {
+        if !self.epoch.victims.is_empty() && !mutant!(NoSlotKept) {
             let kept = usize::from(self.config.layout.slot_count / 4);
             free.truncate(free.len().saturating_sub(kept));
         }
@@ -305,7 +305,7 @@ impl Engine {
             changed = true;
         }
         let mut recovered: Vec<NodeId> = self.recovered.iter().copied().collect();
-        if mistake!(ForgottenOnceFenced) {
+        if mutant!(ForgottenOnceFenced) {
             recovered.extend(self.recovering.iter());
         }
         for node in recovered {
@@ -330,7 +330,7 @@ impl Engine {
         if self.leaving.is_some_and(|(clean, _)| clean) && !recovers {
             let is_named = self.epoch.leaving.contains(me.slot);
             // Who is alone has nobody to hand anything over to.
-            if is_named && self.has_handed_over || self.epoch.members.len() == 1 || mistake!(NothingHandedOver) {
+            if is_named && self.has_handed_over || self.epoch.members.len() == 1 || mutant!(NothingHandedOver) {
                 epoch.let_go(me);
                 changed = true;
             } else if !is_named {
@@ -354,7 +354,7 @@ impl Engine {
                 changed = true;
             } else if !known {
                 epoch.evict(*node);
-                if mistake!(RecoveredBeforeFenced)
+                if mutant!(RecoveredBeforeFenced)
                     && let Some(victim) = epoch.victims.iter_mut().find(|victim| victim.node == *node)
                 {
                     victim.fenced = Some((Proof::Silence, me.slot));
@@ -401,7 +401,7 @@ impl Engine {
             _ => false,
         };
         epoch.victims.retain(|victim| victim.node != node);
-        if !in_doubt || mistake!(SlotGivenAwayInDoubt) {
+        if !in_doubt || mutant!(SlotGivenAwayInDoubt) {
             epoch.vacant.insert(node.slot);
         }
         true
@@ -422,6 +422,6 @@ impl Engine {
 
 /// Whether the member that was to recover a journal has left, or is known to write nothing any more.
 fn is_orphan(epoch: &Epoch, recoverer: SlotNo) -> bool {
-    let is_gone = |victim: &Victim| victim.fenced.is_some() || mistake!(RecovererReplacedBeforeFenced);
+    let is_gone = |victim: &Victim| victim.fenced.is_some() || mutant!(RecovererReplacedBeforeFenced);
     epoch.member(recoverer).is_none() && epoch.victim(recoverer).is_none_or(is_gone)
 }

@@ -57,7 +57,7 @@ impl Engine {
             let fenced = self.fences.attempts.get(&node).and_then(|attempt| attempt.proven);
             let fenced = fenced.filter(|(proof, from)| match proof {
                 Proof::Reservation => {
-                    self.view.read_began >= *from && self.has_no_lease(node) || mistake!(FencedWithLease)
+                    self.view.read_began >= *from && self.has_no_lease(node) || mutant!(FencedWithLease)
                 }
                 _ => now >= *from,
             });
@@ -98,7 +98,7 @@ impl Engine {
     pub(super) fn rungs(&self, node: NodeId, its: &Person) -> Vec<Rung> {
         let mine = &self.config.person;
         // An earlier incarnation of this process.
-        if mine.host == its.host && !mistake!(PredecessorFenced) {
+        if mine.host == its.host && !mutant!(PredecessorFenced) {
             return Vec::new();
         }
         if mine.host.same_boot(&its.host) {
@@ -126,7 +126,7 @@ impl Engine {
             return;
         }
         let mut victims: Vec<NodeId> = self.unproven().collect();
-        if mistake!(FencedBeforeDecided) {
+        if mutant!(FencedBeforeDecided) {
             victims.extend(self.suspects_now());
         }
         for victim in victims {
@@ -162,7 +162,7 @@ impl Engine {
             self.record_act(kind, victim, &predicate);
         }
         let Some(attempt) = self.fences.attempts.get_mut(&victim) else { return };
-        if proven || mistake!(FailedFenceBelieved) {
+        if proven || mutant!(FailedFenceBelieved) {
             // A disk that refuses a node drops its commands as well, but lets it read, and answer, as long as it has its lease: so it counts
             // when that is seen to be over. A machine that is off has left them to the fabric, and a process does not wait for those that were
             // answered with an error.
@@ -171,7 +171,7 @@ impl Engine {
                 Rung::Agent => (Proof::Agent, drained),
                 Rung::SameHost => (Proof::Exited, drained),
             };
-            if mistake!(FencedWithoutDrain) {
+            if mutant!(FencedWithoutDrain) {
                 self.fences.proofs.insert(victim, proof);
             } else {
                 attempt.proven = Some((proof, from));

@@ -57,7 +57,7 @@ impl Engine {
                 if self.declared_over(owner, now).is_some() {
                     return false;
                 }
-                if self.is_tolerated(owner, now) && !mistake!(BootstrapEvictsStalledNode) {
+                if self.is_tolerated(owner, now) && !mutant!(BootstrapEvictsStalledNode) {
                     return true;
                 }
                 // Its path to the disk may just fail over, as members allow each other.
@@ -176,7 +176,7 @@ impl Engine {
         for node in nodes {
             let Some(person) = self.view.person_of(*node).cloned() else { continue };
             if self.config.person.host.same_boot(&person.host)
-                && !mistake!(NeighboursNotVouchedFor)
+                && !mutant!(NeighboursNotVouchedFor)
                 && self.past.look_for(*node)
             {
                 self.out.push_back(Output::AskGone { node: *node, person });
@@ -200,7 +200,7 @@ impl Engine {
             return self.expel(ExpelReason::SlotTaken);
         }
         match hold {
-            Hold::Taking { .. } if !mistake!(SlotNotWatched) => return,
+            Hold::Taking { .. } if !mutant!(SlotNotWatched) => return,
             Hold::Settling { until } if self.view.read_began < until => return,
             _ => self.phase = Phase::Founding { node, hold: Hold::Held },
         }
@@ -261,7 +261,7 @@ impl Engine {
             Some(Ok(beat)) => beat.generation,
             _ => Generation(0),
         };
-        let rise = u32::from(!mistake!(GenerationKept));
+        let rise = u32::from(!mutant!(GenerationKept));
         seen.max(self.epoch.generation(slot)).0.max(1 - rise).checked_add(rise).map(Generation)
     }
 }

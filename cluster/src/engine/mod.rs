@@ -206,7 +206,7 @@ impl Engine {
             Input::Received { from, message } => self.received(from, message, now),
             Input::Leave { clean } => {
                 self.end_resume();
-                self.leaving.get_or_insert((clean || mistake!(DirtyLeaveTakenForClean), now));
+                self.leaving.get_or_insert((clean || mutant!(DirtyLeaveTakenForClean), now));
                 self.beat.hurry(now);
             }
             Input::HandedOver { epoch } => self.has_handed_over |= epoch == self.epoch.number,
@@ -269,7 +269,7 @@ impl Engine {
     /// the others do not count on a pet that comes so late.
     #[must_use]
     pub fn may_pet(&self, now: Tick) -> bool {
-        !self.frozen && (now <= self.pet_until || mistake!(LatePet))
+        !self.frozen && (now <= self.pet_until || mutant!(LatePet))
     }
 
     /// The last epoch that it knows.
@@ -361,12 +361,12 @@ impl Engine {
             if self.agree.is_broken() {
                 self.fail_resume();
             }
-            if self.is_reserved(node) && !self.agree.is_broken() && !mistake!(PredecessorDeclaredDrained) {
+            if self.is_reserved(node) && !self.agree.is_broken() && !mutant!(PredecessorDeclaredDrained) {
                 return self.begin_generation();
             }
             self.past.bury(node);
             // Only now: a write of the register may have failed after everything else was answered.
-            if self.agree.is_broken() && !mistake!(DoubtForgotten) {
+            if self.agree.is_broken() && !mutant!(DoubtForgotten) {
                 self.past.doubt(node);
             }
             self.begin_generation();
@@ -451,7 +451,7 @@ impl Engine {
             self.lease_wanted = None;
         }
         match self.phase {
-            Phase::Member { node } if !epoch.has(node) && !mistake!(EvictionIgnored) => {
+            Phase::Member { node } if !epoch.has(node) && !mutant!(EvictionIgnored) => {
                 if self.leaving.is_some_and(|(clean, _)| clean) && !is_victim(&node) {
                     self.close_gate();
                     self.phase = Phase::Finishing { node, clean: true };

@@ -90,7 +90,7 @@ impl Engine {
 
     /// Members that have answered in the last moments: the network carries both ways between them and this node.
     pub(super) fn reaches(&self, now: Tick) -> SlotSet {
-        self.members_of(if mistake!(OneWayClaimLetIn) { &self.heard } else { &self.answered }, now)
+        self.members_of(if mutant!(OneWayClaimLetIn) { &self.heard } else { &self.answered }, now)
     }
 
     /// It has answered in the last moments, member or not.

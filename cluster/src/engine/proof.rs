@@ -67,7 +67,7 @@ impl Engine {
                 word.beat = Some(sequence);
             }
             // Who has moved since then was not dead, and may be alive now.
-            word.beat == Some(sequence) || mistake!(OldConfirmationCounts)
+            word.beat == Some(sequence) || mutant!(OldConfirmationCounts)
         });
         let boots: Vec<[u8; 16]> = self.living().map(|person| person.host.boot).collect();
         for boot in boots {
@@ -119,7 +119,7 @@ impl Engine {
         if person.watchdog > Span(0) && stale >= watchdog_dead(times, person.watchdog) {
             return Some(Proof::Watchdog);
         }
-        if mistake!(SilenceIsProof) && stale >= times.cold_wait() {
+        if mutant!(SilenceIsProof) && stale >= times.cold_wait() {
             return Some(Proof::Silence);
         }
         if self.trusts_silence_of(node) && stale >= times.lease_dead() {
@@ -130,7 +130,7 @@ impl Engine {
 
     /// A node that has answered without heartbeats on this disk may be writing to the other half of a split mirror.
     fn trusts_silence_of(&self, node: NodeId) -> bool {
-        self.config.trusts_silence && (!self.evidence.may_be_elsewhere(node) || mistake!(HeardNodeCountsAsSilent))
+        self.config.trusts_silence && (!self.evidence.may_be_elsewhere(node) || mutant!(HeardNodeCountsAsSilent))
     }
 
     /// The lease that a node promised last; if its beat cannot be read, the longest that it can have known.
@@ -180,7 +180,7 @@ impl Engine {
             .filter_map(|person| self.evidence.boots.get(&person.host.boot))
             .map(|seen| seen.after(drain))
             // Its last beat may have landed late, and was seen later still.
-            .filter(|since| moved_at.is_none_or(|moved| moved <= since.after(drain)) || mistake!(TwinTakenForBoot))
+            .filter(|since| moved_at.is_none_or(|moved| moved <= since.after(drain)) || mutant!(TwinTakenForBoot))
             .min()
     }
 
@@ -199,5 +199,5 @@ impl Engine {
 /// For how long a node must have been silent for its watchdog to be a proof. Whoever had a lease has armed it before.
 fn watchdog_dead(times: Times, watchdog: Span) -> Span {
     let needed = times.watchdog_dead(watchdog);
-    if mistake!(WatchdogWithoutDrain) { Span(needed.0.saturating_sub(times.drain().0)) } else { needed }
+    if mutant!(WatchdogWithoutDrain) { Span(needed.0.saturating_sub(times.drain().0)) } else { needed }
 }

@@ -70,7 +70,7 @@ impl Engine {
         // A node that is cut off from the network cannot join, and its peers would wait for the attempt to end.
         let was_stalled = self.frozen
             || before.members.iter().all(|peer| *peer == node || self.answers(peer.nonce, now))
-            || mistake!(CutOffNodeResumes);
+            || mutant!(CutOffNodeResumes);
         let is_idle =
             self.is_joined && self.leaving.is_none() && self.recovering.is_empty() && self.resume == Resume::None;
         self.expel(ExpelReason::Evicted);
@@ -130,9 +130,9 @@ impl Engine {
             (Resume::Reclaimed { .. }, Some(Some(fenced))) if Some(fenced) == own => {
                 self.resume = Resume::Confirmed { predecessor };
             }
-            (_, Some(Some(_))) if mistake!(ResumedAfterFencing) => self.resume = Resume::Confirmed { predecessor },
+            (_, Some(Some(_))) if mutant!(ResumedAfterFencing) => self.resume = Resume::Confirmed { predecessor },
             (Resume::Reclaiming { until, .. } | Resume::Reclaimed { until, .. }, Some(None))
-                if now < until || mistake!(EndlessResume) => {}
+                if now < until || mutant!(EndlessResume) => {}
             _ => self.fail_resume(),
         }
     }

@@ -184,22 +184,22 @@ impl Engine {
         let peers = || self.epoch.members.iter().filter(|node| node.nonce != self.nonce);
         // A 0.1.0 node takes over when the lease has expired.
         let is_honoured = peers().all(|node| self.view.beat_of(*node).is_none() || self.tolerance_of(*node).is_some());
-        let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mistake!(OldPeerTrustedWithServices)) else {
+        let Some(allowed) = self.stall.allowed.filter(|_| is_honoured || mutant!(OldPeerTrustedWithServices)) else {
             return Tick(self.lease_until.0.saturating_sub(DeadAfter::MIN.stop_time().0));
         };
         let confirmed = peers().map(|node| self.stall.contact(*node).confirmed);
-        let confirmed = if mistake!(OneReplyExtendsServices) { confirmed.max() } else { confirmed.min() };
+        let confirmed = if mutant!(OneReplyExtendsServices) { confirmed.max() } else { confirmed.min() };
         let from = confirmed.unwrap_or(Tick(u64::MAX)).max(self.stall.renewed);
         let limit = self.stall.renewed.after(allowed.usable(allowed.disk_stall()));
         let deadline = from.after(allowed.usable(allowed.span()));
-        if mistake!(ServicesOutliveStall) { deadline } else { deadline.min(limit) }
+        if mutant!(ServicesOutliveStall) { deadline } else { deadline.min(limit) }
     }
 
     /// The tolerance for the heartbeat that is about to be written. A smaller one applies from now on.
     pub(super) fn state_tolerance(&mut self) -> Option<Tolerance> {
         let (dead_after, stall) = (self.dead_after(), &mut self.stall);
         stall.stated = Some(dead_after).filter(|_| stall.is_enabled && stall.runs_services);
-        if !mistake!(ShorterDeadAfterAppliedLate) {
+        if !mutant!(ShorterDeadAfterAppliedLate) {
             stall.allowed = stall.allowed.min(stall.stated);
         }
         stall.is_enabled.then_some(Tolerance { dead_after, runs_services: stall.runs_services, setting: stall.setting })
@@ -213,7 +213,7 @@ impl Engine {
     pub(super) fn tolerance_renewed(&mut self, began: Tick) {
         self.stall.renewed = began;
         self.stall.joined_epoch.get_or_insert(self.epoch.number);
-        if began >= self.stall.late_until || mistake!(FailedHeartbeatForgotten) {
+        if began >= self.stall.late_until || mutant!(FailedHeartbeatForgotten) {
             self.stall.allowed = self.stall.stated;
         }
     }
@@ -246,7 +246,7 @@ impl Engine {
 
     /// When a node that stays silent from now on has been so for `span`, on the disk and on the network.
     pub(super) fn silent_for(&self, node: NodeId, span: Span) -> Tick {
-        let heard = self.stall.contact(node).heard.filter(|_| !mistake!(NetworkBlipEndsStall));
+        let heard = self.stall.contact(node).heard.filter(|_| !mutant!(NetworkBlipEndsStall));
         self.view.unchanged_since(node.slot).max(heard.unwrap_or_default()).after(span)
     }
 
@@ -296,7 +296,7 @@ impl Engine {
                 }
             }
             Probe::Reply { sent } => {
-                let sent = if mistake!(DelayedReplyCounts) { now } else { sent.min(now) };
+                let sent = if mutant!(DelayedReplyCounts) { now } else { sent.min(now) };
                 contact.confirmed = contact.confirmed.max(sent);
             }
         }
@@ -310,9 +310,9 @@ impl Engine {
         };
         let stale = self.view.stale(victim.slot);
         // A victim does not probe a node that joined after its last heartbeat.
-        let is_probed = self.stall.joined_epoch.is_some_and(|epoch| epoch <= beat.epoch) || mistake!(NewcomerTakesOver);
-        let replied = self.stall.contact(victim).replied.filter(|_| !mistake!(ReplyNotHonoured));
+        let is_probed = self.stall.joined_epoch.is_some_and(|epoch| epoch <= beat.epoch) || mutant!(NewcomerTakesOver);
+        let replied = self.stall.contact(victim).replied.filter(|_| !mutant!(ReplyNotHonoured));
         let is_released = is_probed && replied.is_none_or(|at| now.since(at) >= dead_after.span());
-        stale >= if is_released { dead_after.span() } else { dead_after.disk_stall() } || mistake!(ServicesNotAwaited)
+        stale >= if is_released { dead_after.span() } else { dead_after.disk_stall() } || mutant!(ServicesNotAwaited)
     }
 }

@@ -171,7 +171,7 @@ impl Engine {
         let mut parts: Vec<Sectors> = self.epoch.members.iter().copied().map(Sectors::Member).collect();
         parts.extend(sweep(&layout, sequence).filter(|part| match part {
             Sectors::Other(slot) => self.epoch.member(*slot).is_none(),
-            Sectors::Claims(_) | Sectors::Member(_) => !mistake!(JoinRequestsNotSwept),
+            Sectors::Claims(_) | Sectors::Member(_) => !mutant!(JoinRequestsNotSwept),
         }));
         let token = self.token();
         let ranges = parts.iter().map(|part| part.range(&layout)).collect();
@@ -210,8 +210,8 @@ impl Engine {
     fn is_routine(&self, node: NodeId, before: u64) -> bool {
         self.view.beat_of(node).is_some_and(|beat| {
             let is_next = beat.sequence.checked_sub(before).is_some_and(|count| count <= PEER_BEATS_MAX);
-            let has_no_news = beat.epoch <= self.epoch.number || mistake!(EpochOfPeerIgnored);
-            has_no_news && (is_next || mistake!(MissedHeartbeatsIgnored))
+            let has_no_news = beat.epoch <= self.epoch.number || mutant!(EpochOfPeerIgnored);
+            has_no_news && (is_next || mutant!(MissedHeartbeatsIgnored))
         })
     }
 }

@@ -256,7 +256,7 @@ impl<R: Reservations> ReservationFence<R> {
         }
         // A failed path keeps an earlier key, and could write after the new key has been preempted.
         self.earlier.retain(|earlier| *earlier != key && *earlier != 0 && keys.contains(earlier));
-        for previous in self.earlier.clone().into_iter().filter(|_| !mistake!(PreviousKeyKept)) {
+        for previous in self.earlier.clone().into_iter().filter(|_| !mutant!(PreviousKeyKept)) {
             let removed = any(&mut self.paths, |path| path.preempt(key, previous));
             let keys = self.keys()?;
             if keys.contains(&previous) {
@@ -324,7 +324,7 @@ impl<R: Reservations> ReservationFence<R> {
         }
         if !is_reserved {
             let blocked = without_registration(members, &keys);
-            if !blocked.is_empty() && !mistake!(ReservedWithoutAllKeys) {
+            if !blocked.is_empty() && !mutant!(ReservedWithoutAllKeys) {
                 return Ok(Audit::Unreserved(blocked));
             }
             self.reserve()?;
@@ -365,7 +365,7 @@ impl<R: Reservations> ReservationFence<R> {
         let key = self.key;
         // A disk without a reservation has lost its keys. One with a reservation has had this key preempted.
         let is_preempted = !self.keys()?.contains(&key) && self.is_reserved()?;
-        if is_preempted && !mistake!(PreemptedNodeRegisters) || !is_member() {
+        if is_preempted && !mutant!(PreemptedNodeRegisters) || !is_member() {
             return Ok(Restored::Fenced);
         }
         let chosen = self.paths.iter_mut().enumerate().filter(|(index, _)| paths.contains(index));
@@ -380,7 +380,7 @@ impl<R: Reservations> ReservationFence<R> {
         }
         // A registration that failed may have been executed.
         let registered = chosen.iter_mut().map(|path| path.register(key)).filter(Result::is_ok).count();
-        if is_member() || mistake!(RegistrationNotRechecked) {
+        if is_member() || mutant!(RegistrationNotRechecked) {
             return Ok(Restored::Paths(registered));
         }
         let undo = |path: &mut &mut R| path.unregister(key).is_ok() || matches!(path.has_key(key), Ok(false));
@@ -441,11 +441,11 @@ impl<R: Reservations> ReservationFence<R> {
                     }
                 }
             }
-        } else if !self.verified.contains(&victim) && !mistake!(UnverifiedKeyCounts) {
+        } else if !self.verified.contains(&victim) && !mutant!(UnverifiedKeyCounts) {
             return Err(not_proven("the victim's key was already missing, so it may write with another registration"));
         }
         self.confirm(victim)?;
-        Ok(if is_aborted || mistake!(AcceptedWritesNotAwaited) { Preempted::Aborted } else { Preempted::Draining })
+        Ok(if is_aborted || mutant!(AcceptedWritesNotAwaited) { Preempted::Aborted } else { Preempted::Draining })
     }
 
     /// Verifies that the reservation excludes the key `victim`.
@@ -457,7 +457,7 @@ impl<R: Reservations> ReservationFence<R> {
         if keys.contains(&victim) {
             return Err(not_proven("the victim is still registered"));
         }
-        if (!keys.contains(&self.key) || !self.is_reserved()?) && !mistake!(LostReservationCounts) {
+        if (!keys.contains(&self.key) || !self.is_reserved()?) && !mutant!(LostReservationCounts) {
             return Err(not_proven("this node's registration or the reservation was lost"));
         }
         Ok(())

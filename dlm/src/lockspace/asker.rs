@@ -46,7 +46,7 @@ impl Lockspace {
         match home {
             Some(home) if home != self.me => self.send(home, &Message::Register { name }),
             _ if self.backup_node(name).is_some() => self.back_up(name),
-            _ if self.home.is_complete(name) || mistake!(RegisteredTooEarly) => self.confirm_registered(name),
+            _ if self.home.is_complete(name) || mutant!(RegisteredTooEarly) => self.confirm_registered(name),
             _ => (),
         }
         Ok(())
@@ -216,7 +216,7 @@ impl Lockspace {
     /// master is told to forget it. `refused`: the master has nothing of it any more.
     fn answered(&mut self, from: NodeId, lock: LockId, op: u32, refused: bool) -> Option<Index> {
         let Some(index) = self.table.find_lock(self.me.slot, lock) else {
-            if !mistake!(UnknownGrantKept) {
+            if !mutant!(UnknownGrantKept) {
                 self.send(from, &Message::Unlock { lock, value: None });
             }
             return None;

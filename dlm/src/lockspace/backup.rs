@@ -28,7 +28,7 @@ pub(super) struct Backup {
 
 impl Backup {
     pub(super) fn awaits(&self, name: ResourceName) -> bool {
-        self.unconfirmed.contains_key(&name) && !mistake!(BackupNotAwaited)
+        self.unconfirmed.contains_key(&name) && !mutant!(BackupNotAwaited)
     }
 }
 
@@ -53,7 +53,7 @@ impl Lockspace {
         for index in self.table.resource_indexes() {
             if let Some(name) = self.table.resource(index).map(|resource| resource.name)
                 && self.masters(index)
-                && let Some(node) = self.backup_node(name).filter(|_| !mistake!(BackupListOmitted))
+                && let Some(node) = self.backup_node(name).filter(|_| !mutant!(BackupListOmitted))
             {
                 self.send(node, &Extension::Backup { name, confirm: false });
             }

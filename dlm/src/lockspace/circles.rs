@@ -42,7 +42,7 @@ impl Lockspace {
     pub(super) fn hear_clock(&mut self, from: NodeId, clock: u64) -> bool {
         if clock >= CLOCK_MAX {
             self.fault(from, Fault::Order("a clock update"));
-        } else if !mistake!(ProbeClockIgnored) {
+        } else if !mutant!(ProbeClockIgnored) {
             self.ranges.clock = self.ranges.clock.max(clock);
         }
         clock < CLOCK_MAX
@@ -70,7 +70,7 @@ impl Lockspace {
             let here = self.masters(index);
             let mut waiting = Vec::new();
             for wish in &mut self.ranges.table(index).wishes {
-                if wish.lock.owner == owner && wish.blocks_a_process() && !mistake!(NewHoldersOverlooked) {
+                if wish.lock.owner == owner && wish.blocks_a_process() && !mutant!(NewHoldersOverlooked) {
                     wish.since = None;
                     waiting.push(wish.id);
                 }
@@ -101,7 +101,7 @@ impl Lockspace {
                     for node in nodes {
                         if node == me {
                             steps.push(Step::Holders(index, wanted));
-                        } else if !mistake!(ProbeStaysAtMaster) {
+                        } else if !mutant!(ProbeStaysAtMaster) {
                             self.send(node, &Message::ProbeHolders { probe, name, wanted });
                         }
                     }
@@ -139,7 +139,7 @@ impl Lockspace {
         let table = self.ranges.tables.get_mut(&index)?;
         let known = table.wish(node, wish)?;
         let here = Probe { since: known.since?, node, wish };
-        if here > probe && !mistake!(EveryProbeFindsCircles) || known.probes.contains(&probe) {
+        if here > probe && !mutant!(EveryProbeFindsCircles) || known.probes.contains(&probe) {
             return None;
         }
         // Before, so that it is never this one that is forgotten: `follow` would not come to an end.

@@ -111,7 +111,7 @@ impl Lockspace {
             for lock in self.own_wishes(index) {
                 let Some(found) = self.table.lock_mut(lock) else { continue };
                 found.queued &= !lost;
-                if found.held.is_none() && !found.queued && !mistake!(NotAskedAgain) {
+                if found.held.is_none() && !found.queued && !mutant!(NotAskedAgain) {
                     self.send_wish(lock);
                 }
             }
@@ -121,13 +121,12 @@ impl Lockspace {
     /// Goes on to the next step as soon as everybody has done this one.
     pub(super) fn advance(&mut self) {
         let epoch = self.epoch;
-        if self.phase == Phase::Flushing && (mistake!(NotFlushed) || self.peers.iter().all(|peer| peer.epoch == epoch))
-        {
+        if self.phase == Phase::Flushing && (mutant!(NotFlushed) || self.peers.iter().all(|peer| peer.epoch == epoch)) {
             self.phase = Phase::Reporting;
             self.report();
         }
         if self.phase == Phase::Reporting
-            && (mistake!(ReportsNotAwaited) || self.peers.iter().all(|peer| peer.reported == epoch))
+            && (mutant!(ReportsNotAwaited) || self.peers.iter().all(|peer| peer.reported == epoch))
         {
             self.phase = Phase::Settled;
             self.complete();
@@ -199,7 +198,7 @@ impl Lockspace {
             *named = true;
         }
         if let Some(home) = self.home.of(bucket_of(name)).filter(|home| *home != self.me)
-            && !mistake!(MasterNotReported)
+            && !mutant!(MasterNotReported)
         {
             self.send(home, &Message::HoldsMaster { name });
         }
@@ -212,7 +211,7 @@ impl Lockspace {
         let mine = self.prepare_own(index);
         let holds = !mine.is_empty();
         for (lock, op, mode) in mine {
-            if home == self.me || mistake!(LockNotReported) {
+            if home == self.me || mutant!(LockNotReported) {
                 break;
             }
             let value = self.table.resource(index).and_then(|resource| resource.value.as_deref().cloned());
@@ -366,7 +365,7 @@ impl Lockspace {
         }
         resource.rebuilding = false;
         (resource.unrecorded, resource.ceiling) = (unfenced, ceiling);
-        resource.unknown = unscanned && !proof && !mistake!(UnrecordedGranted);
+        resource.unknown = unscanned && !proof && !mutant!(UnrecordedGranted);
         if resource.unrecorded || resource.unknown {
             self.victims.gated.push(index);
         }
@@ -376,7 +375,7 @@ impl Lockspace {
         if let Some(told) = told.filter(|told| !resource.value_sure || told.sequence > sequence) {
             resource.value = Some(Box::new(told));
         } else if !resource.value_sure
-            && !mistake!(ValueOfDeadBelieved)
+            && !mutant!(ValueOfDeadBelieved)
             && let Some(value) = &mut resource.value
         {
             value.valid = false;

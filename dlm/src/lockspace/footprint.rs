@@ -68,7 +68,7 @@ impl Lockspace {
         let has_joiners = record.members.iter().any(|id| *id != self.me && self.peers.get(*id).is_none());
         let is_next = self.epoch.0.checked_add(1) == Some(record.epoch.0);
         let is_plain = is_next && !has_joiners && record.leaving.is_empty() && self.leaving.is_empty();
-        if mistake!(FootprintOutlivesMembership) && kept.is_some() || is_plain && lost.is_empty() {
+        if mutant!(FootprintOutlivesMembership) && kept.is_some() || is_plain && lost.is_empty() {
             self.footprint = kept.filter(|_| record.victims.iter().any(|victim| self.victims.is_named(*victim)));
             return;
         }
@@ -78,11 +78,11 @@ impl Lockspace {
         }
         // Its buckets go to their backup nodes only if no other member is lost with it.
         let backed_up = match lost.as_slice() {
-            [victim] => self.peers.get(*victim).filter(|peer| peer.is_backed_up || mistake!(BackupAssumed)),
+            [victim] => self.peers.get(*victim).filter(|peer| peer.is_backed_up || mutant!(BackupAssumed)),
             _ => None,
         };
         let is_known = |home: NodeId| home == self.me || backed_up.is_some_and(|peer| peer.id == home);
-        let recorded = self.home.mastered_by(&lost).filter(|_| !mistake!(FootprintOmitsRecords));
+        let recorded = self.home.mastered_by(&lost).filter(|_| !mutant!(FootprintOmitsRecords));
         self.footprint = Some(Footprint {
             is_known: (0..BUCKETS).map(|bucket| self.home.of(Bucket(bucket)).is_some_and(is_known)).collect(),
             names: recorded.chain(backed_up.into_iter().flat_map(|peer| peer.backup.iter().copied())).collect(),
@@ -98,9 +98,9 @@ impl Lockspace {
     pub(super) fn guards_victim(&self, index: Index) -> bool {
         let has_ranges = || {
             let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held());
-            held.any(|lock| self.victims.is_unfenced(lock.owner.node)) && !mistake!(VictimRangesForgotten)
+            held.any(|lock| self.victims.is_unfenced(lock.owner.node)) && !mutant!(VictimRangesForgotten)
         };
         let is_haunted = self.table.resource(index).is_some_and(|resource| resource.haunted);
-        self.has_extensions && self.masters(index) && (is_haunted && !mistake!(GhostResourceForgotten) || has_ranges())
+        self.has_extensions && self.masters(index) && (is_haunted && !mutant!(GhostResourceForgotten) || has_ranges())
     }
 }

@@ -77,7 +77,7 @@ impl Lockspace {
 
     /// Questions may be lost where somebody is in a later epoch, or has died.
     pub(super) fn look_again(&mut self) {
-        if mistake!(GlimpseNotAskedAgain) {
+        if mutant!(GlimpseNotAskedAgain) {
             return;
         }
         for (glimpse, question) in self.glimpses.open.clone() {
@@ -138,7 +138,7 @@ impl Lockspace {
             return self.seen(asker, glimpse, Some(list));
         }
         let sets = self.table.locks_of(index).find(|(_, lock)| lock.held.is_some_and(|held| held.sets_value()));
-        match sets.filter(|_| !mistake!(HolderNotAsked)).map(|(_, lock)| (lock.owner, lock.id)) {
+        match sets.filter(|_| !mutant!(HolderNotAsked)).map(|(_, lock)| (lock.owner, lock.id)) {
             // It has got the lock since it asked, and would wait for itself.
             Some((owner, _)) if owner == asker.slot => self.seen(asker, glimpse, None),
             Some((owner, lock)) if owner == self.me.slot => self.on_show(asker, glimpse, lock),

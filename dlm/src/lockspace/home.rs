@@ -127,7 +127,7 @@ impl Home {
         for (at, (home, confirmed)) in self.homes.iter().zip(&mut self.confirmed).enumerate() {
             *confirmed &= before.get(at) == Some(home);
         }
-        self.lost |= !lost.is_empty() && !mistake!(LossIgnoredByHome);
+        self.lost |= !lost.is_empty() && !mutant!(LossIgnoredByHome);
         self.directory.retain(|record| lost.iter().all(|node| node.slot != record.master));
         self.parked.clear();
         self.registered.clear();
@@ -185,7 +185,7 @@ impl Lockspace {
         {
             return self.master_request(asker, resource, &wish);
         }
-        if !self.home.is_complete(name) && !mistake!(MovedBucketServedEarly) {
+        if !self.home.is_complete(name) && !mutant!(MovedBucketServedEarly) {
             return self.home.parked.push((asker, name, wish));
         }
         if let Some(record) = self.home.record(name).copied().filter(|record| self.home.may_master(record.master)) {
@@ -194,7 +194,7 @@ impl Lockspace {
         if self.home.lost {
             return self.home.parked.push((asker, name, wish));
         }
-        let is_unscanned = self.victims.are_unscanned() && !mistake!(UnrecordedGranted);
+        let is_unscanned = self.victims.are_unscanned() && !mutant!(UnrecordedGranted);
         let unknown = is_unscanned && self.may_be_victims(name);
         let leaves = !self.home.may_master(asker.slot);
         if asker == self.me || is_unscanned || leaves || self.victims.name(name.subject()) {
@@ -251,7 +251,7 @@ impl Lockspace {
         if asker != self.me && self.peers.get(asker).is_none() {
             return;
         }
-        let term = if mistake!(TermIgnored) { self.home.record(name).map_or(term, |record| record.term) } else { term };
+        let term = if mutant!(TermIgnored) { self.home.record(name).map_or(term, |record| record.term) } else { term };
         self.home.remove_if(name, from.slot, term);
         self.home_request(asker, name, wish);
     }
@@ -272,7 +272,7 @@ impl Lockspace {
         match wanting {
             Some(resource) => {
                 // Its record may be one that we have left behind, and a victim have had the resource since.
-                let unknown = self.victims.are_unscanned() && !mistake!(UnrecordedGranted);
+                let unknown = self.victims.are_unscanned() && !mutant!(UnrecordedGranted);
                 self.gate_unknown(resource, unknown);
                 self.become_master(resource, term);
                 self.forget_if_unused(resource);
@@ -294,7 +294,7 @@ impl Lockspace {
         }
         // Recorded even if the bucket is about to move: it may come back before everybody has heard of that.
         self.home.put(name, from.slot, 0);
-        if !self.home.is_complete(name) && !mistake!(RegisteredTooEarly) {
+        if !self.home.is_complete(name) && !mutant!(RegisteredTooEarly) {
             return self.home.registered.push((from, name));
         }
         self.send(from, &Message::Registered { name });

@@ -84,8 +84,8 @@ impl Lockspace {
     /// asker has to ask another node, if only because the epoch is cut short.
     pub(super) fn is_silent(&self, resource: Index) -> bool {
         let Some(resource) = self.table.resource(resource) else { return false };
-        let rebuilding = resource.rebuilding && !mistake!(GrantedWhileRebuilding);
-        let offered = resource.offered.is_some() && !mistake!(GrantedWhileOffered);
+        let rebuilding = resource.rebuilding && !mutant!(GrantedWhileRebuilding);
+        let offered = resource.offered.is_some() && !mutant!(GrantedWhileOffered);
         self.is_resigning() || rebuilding || offered || self.backup.awaits(resource.name)
     }
 
@@ -111,7 +111,7 @@ impl Lockspace {
         if !self.is_gated_for(resource, wanted) || wanted == Mode::Null {
             // A successor's anchor must pass the requests that wait for its predecessor.
             let is_expedited = wanted == Mode::Null && self.has_extensions && self.victims.are_unfenced();
-            if is_expedited && !mistake!(AnchorQueued)
+            if is_expedited && !mutant!(AnchorQueued)
                 || overtakes && queue::fits(&stands, at, wanted)
                 || queue::can_have(&stands, at, wanted)
             {
@@ -129,7 +129,7 @@ impl Lockspace {
         if try_only {
             return self.refuse(index, Refusal::WouldWait);
         }
-        if converts && queue::is_deadlocked(&stands, at) && !mistake!(CirclesOverlooked) {
+        if converts && queue::is_deadlocked(&stands, at) && !mutant!(CirclesOverlooked) {
             return self.refuse(index, Refusal::Deadlock);
         }
         self.tell_queued(index);
@@ -151,12 +151,12 @@ impl Lockspace {
                     break;
                 };
                 self.grant(index, wanted);
-                if mistake!(OnlyOneGranted) {
+                if mutant!(OnlyOneGranted) {
                     break;
                 }
             }
         }
-        if !mistake!(BlockersNotTold) {
+        if !mutant!(BlockersNotTold) {
             self.tell_blockers(resource);
         }
         self.settle_ranges(resource);
@@ -340,7 +340,7 @@ impl Lockspace {
     fn store_value(&mut self, resource: Index, held: Mode, value: Option<Value>) {
         let Some(value) = value.filter(|_| held.sets_value()) else { return };
         if let Some(resource) = self.table.resource_mut(resource)
-            && !mistake!(ValueNotStored)
+            && !mutant!(ValueNotStored)
         {
             resource.value = Some(Box::new(value));
         }

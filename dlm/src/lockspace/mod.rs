@@ -157,6 +157,7 @@ impl Lockspace {
     /// [`Misuse`]: the caller has broken a rule that [`Input`] states; nothing has changed. Frames never fail.
     pub fn handle(&mut self, input: Input) -> Result<(), Misuse> {
         match self.reclaiming() {
+            Some(Reclaiming::Failed) if mutant!(FailedReclaimIgnored) => self.apply(input),
             Some(Reclaiming::Pending | Reclaiming::Failed) => self.handle_as_successor(input),
             Some(Reclaiming::Done) | None => self.apply(input),
         }

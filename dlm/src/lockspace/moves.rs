@@ -52,14 +52,14 @@ impl Lockspace {
     /// unless the master has not yet heard that we have given up one of our `locks`, and perhaps set another value.
     pub(super) fn on_offer(&mut self, from: NodeId, name: ResourceName, locks: u32) {
         // The backup node would not know of the resource.
-        let is_unrecorded = self.backup_node(name).is_some() && !mistake!(OfferTakenWithoutBackup);
+        let is_unrecorded = self.backup_node(name).is_some() && !mutant!(OfferTakenWithoutBackup);
         let calm = self.phase == Phase::Settled && self.leaving.is_empty() && !is_unrecorded;
         let index = self.table.find(name).filter(|index| {
             let own = || self.table.locks_of(*index).map(|(_, lock)| lock);
             let theirs = |resource: &Resource| resource.master == Master::Member(from.slot) && !resource.tentative;
             let knows_all = u32::try_from(own().count()) == Ok(locks);
             let idle = own().all(|lock| lock.held.is_some() && lock.wanted.is_none());
-            calm && (knows_all && idle || mistake!(TakenTooEarly)) && self.table.resource(*index).is_some_and(theirs)
+            calm && (knows_all && idle || mutant!(TakenTooEarly)) && self.table.resource(*index).is_some_and(theirs)
         });
         self.send(from, &Message::Taken { name, taken: index.is_some() });
         let Some(resource) = index.and_then(|index| self.table.resource_mut(index)) else { return };
@@ -94,9 +94,7 @@ impl Lockspace {
         self.drop_backup(name);
         match self.home.of(bucket_of(name)) {
             Some(home) if home == self.me => self.on_moved(self.me, name, from),
-            Some(home) if home != from && !mistake!(MoveNotTold) => {
-                self.send(home, &Message::Moved { name, new: from })
-            }
+            Some(home) if home != from && !mutant!(MoveNotTold) => self.send(home, &Message::Moved { name, new: from }),
             _ => (),
         }
         self.keep_own_ranges(index);
@@ -146,7 +144,7 @@ impl Lockspace {
         if new == self.me || self.peers.get(new).is_none() {
             // Who has died since has no record; then nobody knows what it held.
             self.home.forget(name, old.slot);
-            if let Some(footprint) = self.footprint.as_mut().filter(|_| !mistake!(LateMoveOmitted)) {
+            if let Some(footprint) = self.footprint.as_mut().filter(|_| !mutant!(LateMoveOmitted)) {
                 footprint.insert(name);
             }
         } else if self.home.moved(name, old.slot, new.slot) {

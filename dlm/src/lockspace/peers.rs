@@ -202,7 +202,7 @@ impl Lockspace {
         while let Some(message) = messages.pop_front() {
             if let AnyMessage::Base(Message::Marker { epoch: sent }) = message
                 && sent > epoch
-                && !mistake!(EarlyMessagesBelieved)
+                && !mutant!(EarlyMessagesBelieved)
             {
                 messages.push_front(message);
                 if let Some(peer) = self.peers.get_mut(from) {
@@ -293,7 +293,7 @@ impl Lockspace {
             | Message::HoldsValue { .. }
             | Message::HoldsRange { .. }
             | Message::Reported
-                if !unsure && !mistake!(LateReportBelieved) =>
+                if !unsure && !mutant!(LateReportBelieved) =>
             {
                 self.fault(from, Fault::Order("a report"));
             }
@@ -314,7 +314,7 @@ impl Lockspace {
             }
             Message::Forward { asker, term, name, wish } => self.on_forward(from, asker, term, name, wish),
             Message::BeMaster { lock, term, name } => self.on_be_master(from, lock, term, name),
-            Message::Granted { lock, op, mode, value } if !(late && mistake!(LateGrantDropped)) => {
+            Message::Granted { lock, op, mode, value } if !(late && mutant!(LateGrantDropped)) => {
                 self.on_granted(from, lock, op, mode, value);
             }
             Message::Granted { .. } => (),
@@ -322,7 +322,7 @@ impl Lockspace {
             Message::Refused { lock, op, reason } => self.on_refused(from, lock, op, reason),
             Message::Blocking { lock, mode } => self.on_blocking(lock, mode),
             Message::Convert { wish } => self.on_convert(from, &wish, unsure),
-            Message::Down { .. } | Message::Unlock { .. } if late && mistake!(LateReleaseDropped) => (),
+            Message::Down { .. } | Message::Unlock { .. } if late && mutant!(LateReleaseDropped) => (),
             Message::Down { lock, op, mode, value } => self.on_down(from, lock, op, mode, value, unsure),
             Message::Unlock { lock, value } => self.on_unlock(from, lock, value),
             Message::Cancel { lock, op } => self.on_cancel(from, lock, op),

@@ -24,7 +24,7 @@ impl Stand {
 /// `mode` for `stands[at]` is compatible with what all others hold.
 pub(super) fn fits(stands: &[Stand], at: usize, mode: Mode) -> bool {
     stands.iter().enumerate().all(|(other, stand)| {
-        other == at || stand.held.is_none_or(|held| mode.compatible(held) || mistake!(OneHolderIgnored) && other == 0)
+        other == at || stand.held.is_none_or(|held| mode.compatible(held) || mutant!(OneHolderIgnored) && other == 0)
     })
 }
 

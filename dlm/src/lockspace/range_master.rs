@@ -21,7 +21,7 @@ impl Lockspace {
     /// No range of this resource is granted for now.
     fn are_ranges_gated(&self, index: Index) -> bool {
         let Some(resource) = self.table.resource(index) else { return true };
-        let unsure = (resource.unrecorded || resource.unknown) && !mistake!(RangesOfDeadMasterForgotten);
+        let unsure = (resource.unrecorded || resource.unknown) && !mutant!(RangesOfDeadMasterForgotten);
         self.is_resigning()
             || resource.rebuilding
             || resource.offered.is_some()
@@ -115,7 +115,7 @@ impl Lockspace {
             let table = self.ranges.table(index);
             table.reduce(owner, range, shared);
             table.count_give(owner, range);
-            if !mistake!(RangeWaitersForgotten) {
+            if !mutant!(RangeWaitersForgotten) {
                 self.settle_ranges(index);
             }
         }
@@ -157,7 +157,7 @@ impl Lockspace {
     /// The master is lost: its home is the next one, and hears what our owners hold.
     pub(super) fn report_ranges(&mut self, index: Index, home: NodeId) {
         self.keep_own_ranges(index);
-        if home == self.me || mistake!(RangesNotReported) {
+        if home == self.me || mutant!(RangesNotReported) {
             return;
         }
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
@@ -170,7 +170,7 @@ impl Lockspace {
     /// The next master has our reports before this.
     pub(super) fn ask_for_ranges_again(&mut self, index: Index) {
         let wishes = self.ranges.tables.get(&index).map(|table| table.wishes.clone());
-        for wish in wishes.into_iter().flatten().filter(|_| !mistake!(RangeNotAskedAgain)) {
+        for wish in wishes.into_iter().flatten().filter(|_| !mutant!(RangeNotAskedAgain)) {
             self.send_range_wish(index, &wish);
         }
     }
@@ -189,7 +189,7 @@ impl Lockspace {
     pub(super) fn bury_ranges(&mut self) {
         let (me, peers, victims) = (self.me, &self.peers, &self.victims);
         let is_lost = |node: NodeId| node != me && peers.get(node).is_none();
-        let is_dead = |node: NodeId| is_lost(node) && (!victims.is_unfenced(node) || mistake!(RangesOfDeadForgotten));
+        let is_dead = |node: NodeId| is_lost(node) && (!victims.is_unfenced(node) || mutant!(RangesOfDeadForgotten));
         let tables = self.ranges.tables.iter_mut();
         let concerned: Vec<Index> =
             tables.filter_map(|(index, table)| table.forget(is_dead, is_lost).then_some(*index)).collect();

@@ -232,7 +232,7 @@ impl Lockspace {
         // Otherwise it has been sent anew since.
         let Some(wish) = table.wish(me, id).filter(|wish| wish.asked <= round).cloned() else { return };
         let (lock, granted) = (wish.lock, answer == RangeAnswer::Granted);
-        if granted && !wish.ended && wish.round != round && !mistake!(CrossedRangeBelieved) {
+        if granted && !wish.ended && wish.round != round && !mutant!(CrossedRangeBelieved) {
             return self.ask_anew(index, &wish);
         }
         table.take_wish(me, id);

@@ -142,7 +142,7 @@ impl Lockspace {
         }
         // The locks that a lost master did not confirm were reported to the next one.
         reclaim.unanswered.retain(|master, count| *count > 0 && self.peers.get(*master).is_some());
-        if reclaim.predecessor.is_none() && (reclaim.unanswered.is_empty() || mistake!(ReclaimNotAwaited)) {
+        if reclaim.predecessor.is_none() && (reclaim.unanswered.is_empty() || mutant!(ReclaimNotAwaited)) {
             reclaim.state = Reclaiming::Done;
             self.outputs.extend(reclaim.created.drain(..).map(|name| Output::Registered { name }));
         }
@@ -173,7 +173,7 @@ impl Lockspace {
                 let op = if lock.wanted.is_some() { lock.op.wrapping_sub(1) } else { lock.op };
                 let (lock, value) = (lock.id, resource.value.as_deref().cloned());
                 self.reinstate(self.table.find(name)?, self.me, (lock, op, mode), value.clone())?;
-                messages.extend((!mistake!(ReclaimedLockNotSent)).then_some(Extension::Reclaim {
+                messages.extend((!mutant!(ReclaimedLockNotSent)).then_some(Extension::Reclaim {
                     name,
                     lock,
                     op,
@@ -184,7 +184,7 @@ impl Lockspace {
             for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held()) {
                 let lock = self.as_own(*lock);
                 self.ranges.table(self.table.find(name)?).put(&lock);
-                messages.extend((!mistake!(ReclaimedRangeNotSent)).then_some(Extension::ReclaimRange { name, lock }));
+                messages.extend((!mutant!(ReclaimedRangeNotSent)).then_some(Extension::ReclaimRange { name, lock }));
             }
             reclaim.created.extend(resource.unregistered.then_some(name));
             let Some(index) = self.table.find(name).filter(|_| !messages.is_empty()) else { continue };

@@ -79,7 +79,7 @@ impl Lockspace {
             Master::Here if resource.rebuilding => Some(self.me.slot),
             _ => return,
         };
-        if !mistake!(ValueForgottenMeanwhile) {
+        if !mutant!(ValueForgottenMeanwhile) {
             self.values.keep(resource.name, value.clone(), told);
             if told == Some(self.me.slot) {
                 self.values.hear(resource.name, value.clone());
@@ -90,7 +90,7 @@ impl Lockspace {
     /// We are about to leave: others do not take us for a master any more, but what they have sent to us as one is still
     /// under way.
     pub(super) fn is_resigning(&self) -> bool {
-        self.phase == Phase::Flushing && self.leaving.contains(&self.me.slot) && !mistake!(GrantedWhileLeaving)
+        self.phase == Phase::Flushing && self.leaving.contains(&self.me.slot) && !mutant!(GrantedWhileLeaving)
     }
 
     /// We are about to leave: what we master has no master any more. Everything that others have sent to us as the master
@@ -98,7 +98,7 @@ impl Lockspace {
     pub(super) fn resign(&mut self, index: Index) {
         let me = self.me.slot;
         // Whoever may set the value knows it better.
-        let sets = |mode: Mode| mode.sets_value() && !mistake!(SetterIgnored);
+        let sets = |mode: Mode| mode.sets_value() && !mutant!(SetterIgnored);
         let held = || self.table.locks_of(index).filter_map(|(_, lock)| lock.held);
         let knows = held().next().is_some() && !held().any(sets);
         let others: Vec<Index> =
@@ -108,7 +108,7 @@ impl Lockspace {
         resource.master = Master::Lost;
         (resource.haunted, resource.unrecorded, resource.unknown) = (false, false, false);
         if let Some(value) = resource.value.as_deref().filter(|value| knows && value.valid)
-            && !mistake!(ValueTakenAway)
+            && !mutant!(ValueTakenAway)
         {
             self.values.keep(resource.name, value.clone(), None);
         }

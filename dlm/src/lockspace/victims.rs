@@ -73,7 +73,7 @@ impl Victims {
 
     /// A journal that is not replayed names this.
     pub(super) fn name(&self, subject: Subject) -> bool {
-        self.scans.values().any(|subjects| subjects.contain(subject)) && !mistake!(JournalIgnored)
+        self.scans.values().any(|subjects| subjects.contain(subject)) && !mutant!(JournalIgnored)
     }
 
     pub(super) fn ghost_count(&self) -> usize {
@@ -121,8 +121,8 @@ impl Victims {
 
     /// A lock of a lost node on what we master is taken out of its queue. True if it stays as a ghost.
     pub(super) fn haunt(&mut self, resource: Index, victim: NodeId, held: Mode) -> bool {
-        let stays = self.unfenced.contains(&victim) && held != Mode::Null && !mistake!(UnfencedReadersForgotten)
-            || self.unscanned.contains(&victim) && held.writes() && !mistake!(GhostsForgotten);
+        let stays = self.unfenced.contains(&victim) && held != Mode::Null && !mutant!(UnfencedReadersForgotten)
+            || self.unscanned.contains(&victim) && held.writes() && !mutant!(GhostsForgotten);
         if stays {
             self.ghosts.entry(resource).or_default().push(Ghost { victim, held });
         }
@@ -137,7 +137,7 @@ impl Victims {
             let before = ghosts.len();
             ghosts.retain(|ghost| {
                 unfenced.contains(&ghost.victim)
-                    || ghost.held.writes() && unscanned.contains(&ghost.victim) && !mistake!(GhostsForgotten)
+                    || ghost.held.writes() && unscanned.contains(&ghost.victim) && !mutant!(GhostsForgotten)
             });
             if ghosts.len() != before {
                 free.push(*resource);
@@ -159,16 +159,16 @@ impl Lockspace {
     pub(super) fn is_gated_for(&self, index: Index, mode: Mode) -> bool {
         // A victim that only reads keeps only writers waiting.
         let conflicts = |held: Mode| {
-            !self.has_extensions || held.writes() || !held.compatible(mode) && !mistake!(VictimReadersIgnored)
+            !self.has_extensions || held.writes() || !held.compatible(mode) && !mutant!(VictimReadersIgnored)
         };
         let ghosts = || self.victims.ghosts.get(&index).into_iter().flatten();
         let gated = |resource: &Resource| {
-            resource.rebuilding && !mistake!(GrantedWhileRebuilding)
+            resource.rebuilding && !mutant!(GrantedWhileRebuilding)
                 || resource.unrecorded && self.victims.are_unfenced() && conflicts(resource.ceiling)
                 || resource.unknown && self.victims.are_unscanned()
                 || resource.haunted && ghosts().any(|ghost| conflicts(ghost.held))
                 || self.backup.awaits(resource.name)
-                || resource.offered.is_some() && !mistake!(GrantedWhileOffered)
+                || resource.offered.is_some() && !mutant!(GrantedWhileOffered)
                 || self.victims.name(resource.name.subject())
         };
         self.is_resigning() || self.table.resource(index).is_some_and(gated)
@@ -263,7 +263,7 @@ impl Lockspace {
                     // Who has ended well has not used what it was granted last.
                     if held.is_some_and(Mode::sets_value)
                         && !well
-                        && !mistake!(ValueOfDeadBelieved)
+                        && !mutant!(ValueOfDeadBelieved)
                         && let Some(value) = &mut resource.value
                     {
                         value.valid = false;

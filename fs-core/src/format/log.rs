@@ -223,11 +223,11 @@ fn crc_of(block: &[u8]) -> u32 {
 pub fn parse_header(block: &[u8], position: u32) -> Option<LogHeader> {
     meta::header(block).filter(|header| header.kind.get() == BlockKind::LOG_HEADER.0)?;
     let (raw, _) = RawLogHeader::ref_from_prefix(block).ok()?;
-    let hash_is_wrong = raw.hash.get() != hash_of(block.first_chunk()?) && !mistake!(HeaderHashIgnored);
+    let hash_is_wrong = raw.hash.get() != hash_of(block.first_chunk()?) && !mutant!(HeaderHashIgnored);
     if hash_is_wrong || raw.blkno.get() != position {
         return None;
     }
-    if raw.crc.get() != 0 && raw.crc.get() != crc_of(block) && !mistake!(HeaderHashIgnored) {
+    if raw.crc.get() != 0 && raw.crc.get() != crc_of(block) && !mutant!(HeaderHashIgnored) {
         return None;
     }
     Some(LogHeader {

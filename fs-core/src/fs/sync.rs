@@ -30,7 +30,7 @@ impl Fs {
     /// Makes the peers' changes of `ino` durable: a peer does that before it demotes its glock.
     pub(super) async fn sync_peers(&self, ino: InodeNo) -> Result<(), FsError> {
         let lock = Name::inode(ino);
-        if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mistake!(FsyncWithoutGlock) {
+        if self.is_shared() && !self.volume.glocks.has(lock, Mode::Shared) && !mutant!(FsyncWithoutGlock) {
             drop(self.volume.glocks.lock(lock, Mode::Shared).await?);
         }
         Ok(())

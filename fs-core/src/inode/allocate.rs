@@ -9,7 +9,7 @@ use crate::stage::Stage;
 use crate::types::BlockAddr;
 
 /// Blocks that one transaction allocates at most.
-pub const ALLOCATE_BLOCKS_MAX: u64 = if cfg!(mistakes) { 12 } else { 1024 };
+pub const ALLOCATE_BLOCKS_MAX: u64 = 1024;
 /// Arrays of pointers that are looked at, at most, before other users of the inode get a turn.
 const ARRAYS_MAX: usize = 1024;
 
@@ -50,7 +50,7 @@ pub async fn allocate(
     for extent in map::map_for_write(stage, dinode, first, count).await? {
         let Some(start) = extent.addr.filter(|_| extent.fresh || overwrite) else { continue };
         stage.volume().rgrps.check_data(start, extent.count)?;
-        if extent.fresh && !dinode.is_journaled() && !mistake!(ZeroesNotOrdered) {
+        if extent.fresh && !dinode.is_journaled() && !mutant!(ZeroesNotOrdered) {
             stage.volume().journal.zero_new_blocks(start, extent.count).await?;
             continue;
         }

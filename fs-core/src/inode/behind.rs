@@ -48,7 +48,7 @@ async fn fill(volume: &Volume, dinode: &Dinode, extent: &Extent, addr: BlockAddr
     let found = content::read_extent(volume, dinode.ino, extent).await?;
     let blocks = found.chunks(volume.block_size().bytes()).zip((addr.0..).map(BlockAddr));
     // Zeroes that are only in memory are not enough: the larger size could be on the disk before them.
-    let is_written = |addr| mistake!(ZeroesInMemory) || !volume.journal.is_unwritten(dinode.ino, addr);
+    let is_written = |addr| mutant!(ZeroesInMemory) || !volume.journal.is_unwritten(dinode.ino, addr);
     let is_filled = |block: &[u8], addr| block.iter().all(|byte| *byte == 0) && is_written(addr);
     let todo: Vec<BlockAddr> = blocks.filter(|(block, addr)| !is_filled(block, *addr)).map(|(_, addr)| addr).collect();
     if todo.is_empty() {

@@ -199,7 +199,7 @@ async fn write_blocks(stage: &mut Stage<'_>, dinode: &mut Dinode, offset: u64, d
                 }
                 image
             };
-            let longer = to > old_size && !mistake!(LongerFileNotOrdered);
+            let longer = to > old_size && !mutant!(LongerFileNotOrdered);
             // A hole that is filled in part: the rest of the block was zeroes before, and fsync has promised them.
             let is_covered = from == block_start && to >= old_size.min(block_start + block_bytes);
             let keeps_old = extent.fresh && block_start < old_size && !is_covered;
@@ -272,7 +272,7 @@ pub async fn zero_in_block(
     let range = within(from, block * block_bytes, image.len())..within(to, block * block_bytes, image.len());
     let is_zero = image.get(range.clone()).unwrap_or_default().iter().all(|byte| *byte == 0);
     // Zeroes that are only in memory are not enough for who orders them.
-    if is_zero && !(ordered && stage.is_unwritten(addr) && !mistake!(ZeroesInMemory)) {
+    if is_zero && !(ordered && stage.is_unwritten(addr) && !mutant!(ZeroesInMemory)) {
         return Ok(());
     }
     if let Some(bytes) = Arc::make_mut(&mut image).get_mut(range) {

@@ -13,8 +13,8 @@ use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
 
-/// Data blocks that one transaction frees at most. Builds that make mistakes have small files, and power cuts between two steps.
-pub(super) const FREE_BLOCKS_MAX: usize = if cfg!(mistakes) { 12 } else { 1024 };
+/// Data blocks that one transaction frees at most.
+pub(super) const FREE_BLOCKS_MAX: usize = 1024;
 /// Blocks in the log that such a transaction may take; blocks freed all over a volume touch many bitmaps.
 pub(super) const LOG_BLOCKS_MAX: usize = 96;
 
@@ -25,7 +25,7 @@ pub(super) const LOG_BLOCKS_MAX: usize = 96;
 /// `Corrupt`; errors of reading.
 pub async fn free_step(stage: &mut Stage<'_>, dinode: &mut Dinode, from: u64) -> Result<bool, FsError> {
     stage.volume().disk.data_runs.invalidate(dinode.ino);
-    let mut budget = FREE_BLOCKS_MAX;
+    let mut budget = crate::mutants::step_blocks(FREE_BLOCKS_MAX);
     loop {
         if budget == 0 || stage.log_blocks() > LOG_BLOCKS_MAX {
             return Ok(false);

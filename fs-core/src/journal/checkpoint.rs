@@ -68,7 +68,7 @@ impl Journal {
         if blocks.is_empty() {
             return Ok(0);
         }
-        if mistake!(CheckpointForgetsBlock) {
+        if mutant!(CheckpointForgetsBlock) {
             blocks.pop();
         }
         self.disk.write_sorted(&blocks).await?;

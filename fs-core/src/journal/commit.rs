@@ -85,7 +85,7 @@ impl Journal {
     }
 
     fn free_blocks(&self, state: &State) -> usize {
-        let used = if mistake!(LogOverwritten) { 0 } else { self.map.distance(state.tail, state.next) };
+        let used = if mutant!(LogOverwritten) { 0 } else { self.map.distance(state.tail, state.next) };
         (self.map.blocks() - used) as usize
     }
 
@@ -167,7 +167,7 @@ impl Journal {
             }
         }
         state.running.freed.extend(change.bits.iter().filter(|run| run.to == crate::format::rgrp::BlockState::Free));
-        if mistake!(FreedBlockReused) {
+        if mutant!(FreedBlockReused) {
             self.rgrps.release(&std::mem::take(&mut state.running.freed));
         }
         if change.delta != StatfsDelta::default() {

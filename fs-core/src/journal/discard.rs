@@ -19,7 +19,7 @@ impl Journal {
     pub(super) fn freed(&self, state: &mut State, runs: &[BitRun]) {
         if self.discards.load(Ordering::Relaxed) && state.to_discard.len() < WAITING_MAX {
             state.to_discard.extend_from_slice(runs);
-            if mistake!(DiscardedLate) {
+            if mutant!(DiscardedLate) {
                 self.rgrps.release(runs);
             }
             if !runs.is_empty() {
@@ -70,7 +70,7 @@ impl Journal {
                 }
             }
         }
-        if !mistake!(DiscardedLate) {
+        if !mutant!(DiscardedLate) {
             self.rgrps.release(&runs);
         }
         result

@@ -56,8 +56,9 @@ impl JournalMap {
     /// # Errors
     /// `JournalShape` when there is a hole, when the size is not a journal's, or when extents overlap on the device.
     pub fn new(jid: u32, inode: InodeNo, block_size: BlockSize, extents: &[Extent]) -> Result<Self, FsError> {
-        #[cfg(mistakes)]
-        if let Some(extents) = crate::mistakes::shortened(extents) {
+        if let Some(end) = crate::mutants::journal_blocks().map(u64::from) {
+            let part = |it: &Extent| Extent { count: it.count.min(end.saturating_sub(it.position)), ..*it };
+            let extents: Vec<Extent> = extents.iter().map(part).filter(|extent| extent.count > 0).collect();
             return Self::with_any_size(jid, inode, block_size, &extents);
         }
         let map = Self::with_any_size(jid, inode, block_size, extents)?;

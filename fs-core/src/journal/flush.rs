@@ -97,13 +97,13 @@ impl Journal {
         // Held until the ordered data is written, so that no other writer has older data of it in flight.
         let data_turn = self.writing_data.of_all().await;
         let unfinished = Unfinished { health: &self.disk.health, done: false };
-        let data_turn = Some(data_turn).filter(|_| !mistake!(DataWritersOverlap));
+        let data_turn = Some(data_turn).filter(|_| !mutant!(DataWritersOverlap));
         let Some(sealed) = self.seal(header) else {
             unfinished.done();
             return Ok(());
         };
         let write_ordered = async {
-            if !mistake!(OrderedDataSkipped) {
+            if !mutant!(OrderedDataSkipped) {
                 self.disk.write_sorted(&sealed.ordered).await?;
                 self.data_is_written(&sealed.ordered_inodes, &sealed.ordered);
             }
@@ -150,7 +150,7 @@ impl Journal {
             written?;
             // Blocks, and the data that they order, before the header.
             let written = self.data_written.load(Ordering::Acquire);
-            if !mistake!(NoFlushBeforeHeader) {
+            if !mutant!(NoFlushBeforeHeader) {
                 self.disk.flush().await?;
             }
             self.data_flushed.fetch_max(written, Ordering::AcqRel);
@@ -177,7 +177,7 @@ impl Journal {
             // What was asked for is durable: the running transaction is empty.
             return None;
         }
-        if state.running.counted && !mistake!(StatfsNotLogged) {
+        if state.running.counted && !mutant!(StatfsNotLogged) {
             self.put_local(state);
         }
         let number = state.running.number;
@@ -195,7 +195,7 @@ impl Journal {
             target.push(LogImage { addr: *addr, image, owner: *owner });
         }
         let mut revokes: Vec<BlockAddr> = running.revokes.iter().copied().collect();
-        if mistake!(RevokesForgotten) {
+        if mutant!(RevokesForgotten) {
             revokes.clear();
         }
         let ordered_inodes: AddrMap<BlockAddr, InodeNo> = running
@@ -240,7 +240,7 @@ impl Journal {
             }
         };
         // Whatever came in meanwhile keeps the journal dirty.
-        state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mistake!(CleanTooEarly));
+        state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
         let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_sealed, state.clean);
         Sealed { start, header_position, sequence, tail, retires, local, clean, ..sealed }
     }
@@ -262,7 +262,7 @@ impl Journal {
     async fn write_blocks(&self, sealed: &Sealed) -> Result<(), FsError> {
         let encoder = Encoder::new(self.map.jid(), self.block_size(), &sealed.metadata, &sealed.jdata, &sealed.revokes);
         let count = encoder.block_count();
-        #[cfg(mistakes)]
+        #[cfg(debug_assertions)]
         self.write_early(sealed).await?;
         let piece = (crate::disk::TRANSFER_BYTES_MAX / self.block_size().bytes()).max(1);
         let mut done = 0;
@@ -281,25 +281,25 @@ impl Journal {
         Ok(())
     }
 
-    /// Mistakes: what belongs behind the header is done before it.
-    #[cfg(mistakes)]
+    /// Mutants: what belongs behind the header is done before it.
+    #[cfg(debug_assertions)]
     async fn write_early(&self, sealed: &Sealed) -> Result<(), FsError> {
         let is_rgrp = |image: &LogImage| {
             meta::header(&image.image).is_some_and(|header| header.kind.get() == meta::BlockKind::RGRP.0)
         };
-        let is_early = |image: &&LogImage| mistake!(InPlaceBeforeCommit) || (mistake!(BitmapsEarly) && is_rgrp(image));
+        let is_early = |image: &&LogImage| mutant!(InPlaceBeforeCommit) || (mutant!(BitmapsEarly) && is_rgrp(image));
         let early = sealed.metadata.iter().filter(is_early);
-        let early = early.chain(sealed.jdata.iter().filter(|_| mistake!(JournaledDataEarly)));
+        let early = early.chain(sealed.jdata.iter().filter(|_| mutant!(JournaledDataEarly)));
         let mut early: Vec<_> = early.map(|image| (image.addr, image.image.clone())).collect();
         early.sort_unstable_by_key(|(addr, _)| *addr);
-        if mistake!(DiscardedEarly) {
+        if mutant!(DiscardedEarly) {
             for run in sealed.freed.iter().filter(|_| self.discards.load(Ordering::Relaxed)) {
                 if let Some(place) = self.rgrps.place(run.group) {
                     self.disk.discard(place.block_at(run.index), u64::from(run.len)).await?;
                 }
             }
         }
-        self.disk.write_sorted(&early).await
+        if early.is_empty() { Ok(()) } else { self.disk.write_sorted(&early).await }
     }
 
     async fn write_header(&self, sealed: &Sealed) -> Result<(), FsError> {
@@ -332,14 +332,14 @@ impl Journal {
                 writer: *self.writer.lock(),
             },
         );
-        let durability = if mistake!(HeaderNotDurable) { Durability::Cached } else { Durability::Durable };
+        let durability = if mutant!(HeaderNotDurable) { Durability::Cached } else { Durability::Durable };
         self.disk.write(addr, block, durability).await
     }
 
     /// The header is durable: the images may go to their places, the freed blocks to others.
     async fn complete(&self, sealed: Sealed) {
         // A checkpoint under way may be writing a block that was freed: its write must end before the block is reused.
-        let checkpoint = if sealed.freed.is_empty() || mistake!(FreedBlockUnderWay) {
+        let checkpoint = if sealed.freed.is_empty() || mutant!(FreedBlockUnderWay) {
             None
         } else {
             Some(self.checkpointing.lock().await)
@@ -363,7 +363,7 @@ impl Journal {
         if remaining > 0 {
             state.flushed.push_back(Flushed { number: sealed.number, start: sealed.start, remaining });
         }
-        for addr in sealed.revokes.iter().filter(|_| !mistake!(FreedBlockCheckpointed)) {
+        for addr in sealed.revokes.iter().filter(|_| !mutant!(FreedBlockCheckpointed)) {
             if let Some(old) = state.due.remove(addr) {
                 self.cache.unpin(*addr);
                 less_remaining(&mut state.flushed, old.flush);
@@ -383,10 +383,10 @@ impl Journal {
             state.flushed.pop_front();
         }
         state.tail_next = state.flushed.front().map_or(head, |flushed| flushed.start);
-        if mistake!(TailTooFar) {
+        if mutant!(TailTooFar) {
             state.tail_next = head;
         }
-        if mistake!(TailMovedEarly) {
+        if mutant!(TailMovedEarly) {
             state.tail = state.tail_next;
         }
     }

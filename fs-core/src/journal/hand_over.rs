@@ -66,7 +66,7 @@ impl Journal {
     }
 
     pub(crate) async fn hand_over_inode_as(&self, ino: InodeNo, checksum: Checksum) -> Result<(), FsError> {
-        if mistake!(DemoteKeepsLog) {
+        if mutant!(DemoteKeepsLog) {
             self.write_demoted_data(ino).await?;
         } else {
             self.release(owner_of(ino), self.write_inode_in_place(ino, checksum)).await?;
@@ -75,7 +75,7 @@ impl Journal {
     }
 
     pub(super) async fn write_demoted_data(&self, ino: InodeNo) -> Result<(), FsError> {
-        if mistake!(DemoteKeepsData) { Ok(()) } else { self.write_data(Some(ino)).await }
+        if mutant!(DemoteKeepsData) { Ok(()) } else { self.write_data(Some(ino)).await }
     }
 
     /// Whether the running transaction or the log has the dinode of `ino`, under its own glock.
@@ -139,7 +139,7 @@ impl Journal {
         while is_in_log() {
             let owners = self.state.lock().demotions.waiting.iter().copied().chain([owner]).collect();
             self.write_back_glocks(&owners).await?;
-            if mistake!(DemoteKeepsTail) {
+            if mutant!(DemoteKeepsTail) {
                 return self.disk.flush().await;
             }
             if !self.write_revokes(&owners).await? {

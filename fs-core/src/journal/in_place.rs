@@ -41,7 +41,7 @@ fn candidate(state: &State, ino: InodeNo) -> Option<(RawDinode, Scope)> {
     let owner = owner_of(ino);
     let entry = state.running.pending.get(owner)?;
     let is_sealed = state.sealed.as_ref().is_some_and(|(_, pending)| pending.get(owner).is_some());
-    let is_logged = is_sealed || (state.replayable.of(owner).next().is_some() && !mistake!(InPlaceBesideLog));
+    let is_logged = is_sealed || (state.replayable.of(owner).next().is_some() && !mutant!(InPlaceBesideLog));
     let before = entry.before.as_deref().filter(|_| entry.scope < Scope::Other && !is_logged)?;
     Some((*before, entry.scope))
 }

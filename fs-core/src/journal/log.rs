@@ -96,7 +96,7 @@ pub(super) struct State {
 impl State {
     /// The last uncommitted transaction that has changes under the glock `owner` for which `counts` holds; 0 if none.
     pub(super) fn uncommitted(&self, owner: Owner, counts: impl Fn(&Entry) -> bool) -> u64 {
-        let sealed = self.sealed.iter().filter(|_| !mistake!(FsyncOfFlushUnderWay));
+        let sealed = self.sealed.iter().filter(|_| !mutant!(FsyncOfFlushUnderWay));
         let mut transactions = [(self.running.number, &self.running.pending)]
             .into_iter()
             .chain(sealed.map(|(number, pending)| (*number, pending)));
@@ -313,7 +313,7 @@ impl Journal {
     pub async fn close(&self) -> Result<(), FsError> {
         loop {
             self.sync().await?;
-            if !mistake!(CleanTooEarly) {
+            if !mutant!(CleanTooEarly) {
                 self.checkpoint_all().await?;
             }
             self.write_log(Header::Clean, 0).await?;

@@ -111,9 +111,9 @@ impl Recovery<'_> {
         }
         chain.finish(&mut records)?;
         records.drain(..).for_each(|record| replay.push(record));
-        #[cfg(mistakes)]
-        if mistake!(ReplayWithoutEnd) {
-            crate::mistakes::go_beyond(self.device, self.journal, &head, &mut replay).await?;
+        #[cfg(debug_assertions)]
+        if mutant!(ReplayWithoutEnd) {
+            go_beyond(self.device, self.journal, &head, &mut replay).await?;
         }
         Ok(Log { head, plan: replay.finish() })
     }
@@ -128,7 +128,7 @@ impl Recovery<'_> {
         // halves with nothing to complete them from.
         self.device.flush().await?;
         let header = self.close(head);
-        if mistake!(ReplayClosesFirst) {
+        if mutant!(ReplayClosesFirst) {
             self.write_header(&header).await?;
         }
         let mut left = plan.images.as_slice();
@@ -138,10 +138,10 @@ impl Recovery<'_> {
             self.copy(head.header.tail, batch).await?;
             left = rest;
         }
-        if !mistake!(ReplayWithoutFlush) {
+        if !mutant!(ReplayWithoutFlush) {
             self.device.flush().await?;
         }
-        if !mistake!(ReplayClosesFirst) {
+        if !mutant!(ReplayClosesFirst) {
             self.write_header(&header).await?;
         }
         Ok(Replayed {
@@ -229,6 +229,30 @@ impl Recovery<'_> {
         }
         Ok(result?)
     }
+}
+
+/// A mutant: treats the transaction after the head as committed.
+#[cfg(debug_assertions)]
+async fn go_beyond(
+    device: &dyn BlockDevice,
+    journal: &JournalMap,
+    head: &Head,
+    replay: &mut Replay,
+) -> Result<(), FsError> {
+    use super::owner::Owner;
+    use super::replay::Record;
+    use crate::format::log::{DESCRIPTOR_BYTES, DescriptorKind};
+
+    let at = journal.distance(head.header.tail, head.header.blkno) + 1;
+    let block = journal.read(device, journal.advance(head.header.blkno, 1), 1).await?;
+    let Some((DescriptorKind::METADATA, _, count)) = log::parse_descriptor(&block) else { return Ok(()) };
+    let entries = block.get(DESCRIPTOR_BYTES..).unwrap_or_default().as_chunks::<8>().0;
+    for (step, entry) in (1..=count).zip(entries) {
+        let image = Image { at: at + step, escaped: false, owner: Owner::UNKNOWN };
+        replay.push(Record::Logged { home: BlockAddr(u64::from_be_bytes(*entry)), image });
+    }
+    replay.push(Record::Committed { owners_named: false });
+    Ok(())
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ impl Journal {
 
     /// Commits only for changes of at least `scope`.
     async fn sync_from(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
-        if !mistake!(FsyncBeforeCommit)
+        if !mutant!(FsyncBeforeCommit)
             && let Some(number) = self.order_data(ino, scope)
         {
             self.flush(number).await?;
@@ -59,7 +59,7 @@ impl Journal {
         }
         self.write_data(Some(ino)).await?;
         let number = self.state.lock().uncommitted(owner_of(ino), |entry| entry.scope >= scope);
-        self.flush(if mistake!(FsyncBeforeCommit) { 0 } else { number }).await?;
+        self.flush(if mutant!(FsyncBeforeCommit) { 0 } else { number }).await?;
         self.flush_data().await
     }
 }

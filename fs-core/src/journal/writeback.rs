@@ -116,7 +116,7 @@ impl Journal {
     /// Makes written file data durable, unless a flush of the device has done so meanwhile.
     pub(super) async fn flush_data(&self) -> Result<(), FsError> {
         let written = self.data_written.load(Ordering::Acquire);
-        if self.data_flushed.load(Ordering::Acquire) < written && !mistake!(DataNotFlushed) {
+        if self.data_flushed.load(Ordering::Acquire) < written && !mutant!(DataNotFlushed) {
             self.disk.flush().await?;
             self.data_flushed.fetch_max(written, Ordering::AcqRel);
         }

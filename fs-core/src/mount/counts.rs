@@ -201,7 +201,7 @@ pub(super) async fn write_master(
     local: StatfsDelta,
 ) -> Result<(), FsError> {
     put(&mut stage, volume.statfs_file, truth).await?;
-    let local = if mistake!(StatfsAddedTwice) { StatfsDelta::default() } else { local };
+    let local = if mutant!(StatfsAddedTwice) { StatfsDelta::default() } else { local };
     stage.add_counts(StatfsDelta {
         total: local.total.wrapping_neg(),
         free: local.free.wrapping_neg(),

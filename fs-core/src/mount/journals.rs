@@ -166,7 +166,7 @@ async fn recover_journals(
     // A peer that resumes after an eviction keeps its journal and its glock under a new name, which `others` may lack.
     for (journal, head) in journals.iter().zip(&heads).filter(|_| glocks.is_shared()) {
         let is_orphaned = !head.header.is_clean() && !others.contains(&head.header.writer);
-        if is_orphaned && !is_unused(device, glocks, journal, head).await? {
+        if is_orphaned && !mutant!(JournalGlockNotChecked) && !is_unused(device, glocks, journal, head).await? {
             return Ok(None);
         }
     }

@@ -31,10 +31,10 @@ pub(super) async fn look(volume: &Volume) -> Result<(), FsError> {
 /// `Interrupted`; device errors, `Corrupt`, `Withdrawn`.
 pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
     let mut due = interrupt::unless_interrupted(volume.survey_due.lock()).await?;
-    if due.is_none() || mistake!(OrphansSkipped) {
+    if due.is_none() || mutant!(OrphansSkipped) {
         return Ok(());
     }
-    if mistake!(OrphansSettledEarly)
+    if mutant!(OrphansSettledEarly)
         && let Some(searched) = due.take()
     {
         searched.settle(volume).await?;

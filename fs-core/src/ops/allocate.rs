@@ -145,7 +145,7 @@ async fn step(
     let (_guard, dinode) = lock_to_change(volume, ino).await?;
     check(&dinode, how)?;
     check_privileges(&dinode, caller, false)?;
-    let mut blocks = allocate::blocks_max(&dinode);
+    let mut blocks = crate::mutants::step_blocks(allocate::blocks_max(&dinode));
     let mut shortage = Shortage::new(volume);
     loop {
         let mut dinode = dinode.clone();
@@ -157,8 +157,8 @@ async fn step(
         };
         let done = match changed {
             Ok(next) => {
-                #[cfg(mistakes)]
-                if mistake!(PunchNotRevoked) && how == Allocation::Punch {
+                #[cfg(debug_assertions)]
+                if mutant!(PunchNotRevoked) && how == Allocation::Punch {
                     stage.forget_revokes();
                 }
                 touch(&mut dinode, stage.time());

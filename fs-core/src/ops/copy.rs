@@ -192,8 +192,8 @@ async fn transfer(
     }
     let data = content::read(volume, source, from, u32::try_from(room).unwrap_or(u32::MAX)).await?;
     content::write(stage, target, to, &data).await?;
-    #[cfg(mistakes)]
-    if mistake!(CopyNotOrdered) {
+    #[cfg(debug_assertions)]
+    if mutant!(CopyNotOrdered) {
         stage.forget_order();
     }
     Ok(Step { done: data.len() as u64, hole: false })

@@ -258,7 +258,7 @@ fn is_local(error: &FsError) -> bool {
 }
 
 fn is_synchronous(dinode: &Dinode, how: WriteFlags) -> bool {
-    how.sync || (dinode.flags & flags::SYNC != 0 && !mistake!(SynchronousFlagIgnored))
+    how.sync || (dinode.flags & flags::SYNC != 0 && !mutant!(SynchronousFlagIgnored))
 }
 
 /// What of `data` lies in front of the file's end: no mapping makes a file longer (mmap(2)), and a page may come from before it was cut.

@@ -113,13 +113,13 @@ pub async fn set(
 /// nobody writes to it meanwhile.
 async fn change_of_way(volume: &Volume, dinode: &Dinode) -> Result<(), FsError> {
     if dinode.is_journaled() {
-        if mistake!(UnjournaledTooEarly) {
+        if mutant!(UnjournaledTooEarly) {
             return Ok(());
         }
         // An image that is replayed later must not go over what is then written past the log.
         volume.journal.empty().await
     } else {
-        if mistake!(JournaledTooEarly) {
+        if mutant!(JournaledTooEarly) {
             return Ok(());
         }
         // Data that waits to be written in place must not get there before the log that it is in by then.

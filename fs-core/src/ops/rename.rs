@@ -298,7 +298,7 @@ async fn replace(
         dir::remove(&mut stage, dir, from.name).await?;
         (stage, None)
     };
-    if mistake!(RenameInTwo) {
+    if mutant!(RenameInTwo) {
         write_back(&mut locked, &mut stage, &[from.dir]).await?;
         let number = std::mem::replace(&mut stage, Stage::new(volume, from.dir)).commit().await?;
         volume.journal.flush(number).await?;

@@ -125,7 +125,7 @@ async fn pieces(
         // Who finds no space waits for this before it believes that there is none.
         let Some(_apart) = volume.trimming.set_apart().await else { break };
         let apart = volume.rgrps.set_apart(number, rest.start, rest.end, min, APART_BLOCKS);
-        if mistake!(TrimWithinReach) {
+        if mutant!(TrimWithinReach) {
             volume.rgrps.put_back(number, &apart);
         }
         let mut discarded = Ok(());
@@ -136,7 +136,7 @@ async fn pieces(
             }
             count += u64::from(*len);
         }
-        if !mistake!(TrimWithinReach) {
+        if !mutant!(TrimWithinReach) {
             volume.rgrps.put_back(number, &apart);
         }
         discarded?;

@@ -112,12 +112,12 @@ async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsErro
     }
     let started = volume.env.monotonic();
     let mut recall =
-        if mistake!(DemoteWithoutInvalidation) { Box::new(NothingOutside) } else { volume.glocks.recall(name, keep) };
+        if mutant!(DemoteWithoutInvalidation) { Box::new(NothingOutside) } else { volume.glocks.recall(name, keep) };
     let lock = loop {
         // While operations still run: the kernel may have to wait for one of them.
         recall.taken_back().await;
         let lock = volume.glocks.reserve(name).await?;
-        if recall.is_complete() || mistake!(InvalidationNotRechecked) {
+        if recall.is_complete() || mutant!(InvalidationNotRechecked) {
             break lock;
         }
     };
@@ -134,7 +134,7 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
             let payload = inode::write_back(volume, ino, &lock, keep).await?;
             // From here on others may take its last name away: those who use it here have to be known.
-            if keep == Mode::Unlocked && volume.refs.tell(ino) && !mistake!(DemoteWithoutIopen) {
+            if keep == Mode::Unlocked && volume.refs.tell(ino) && !mutant!(DemoteWithoutIopen) {
                 drop(volume.glocks.lock(Name::iopen(ino), Mode::Shared).await?);
             }
             lock.end_turn(cost());
@@ -142,18 +142,17 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
         }
         Kind::Rgrp => {
             let header = BlockAddr(name.number);
-            if !mistake!(RgrpDemotedDirty) {
+            if !mutant!(RgrpDemotedDirty) {
                 volume.journal.hand_over(Owner::new(OwnerKind::RGRP, header)).await?;
             }
-            if !mistake!(RgrpStaysLoaded) {
+            if !mutant!(RgrpStaysLoaded) {
                 volume.rgrps.forget(header)?;
             }
             lock.demote(Mode::Unlocked, cost());
         }
         // Else it is given back when nobody here uses the inode any more.
         Kind::Iopen => {
-            if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.are_there(ino)) || mistake!(IopenReleasedInUse)
-            {
+            if !InodeNo::new(name.number).is_some_and(|ino| volume.refs.are_there(ino)) || mutant!(IopenReleasedInUse) {
                 lock.give_back(Mode::Unlocked);
             }
         }

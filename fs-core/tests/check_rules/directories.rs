@@ -3,7 +3,7 @@
 use fs_core::format::rgrp::BlockState;
 
 use super::Case;
-use crate::lab::PAYLOAD;
+use super::lab::PAYLOAD;
 
 pub(crate) const CASES: &[Case] = &[
     (&["dirent-target"], |lab, disk| lab.put(disk, lab.dir, lab.entry(disk, lab.dir, ".").offset + 24, 2, 8)),

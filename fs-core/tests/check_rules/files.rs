@@ -3,7 +3,7 @@
 use fs_core::format::rgrp::BlockState;
 
 use super::Case;
-use crate::lab::PAYLOAD;
+use super::lab::PAYLOAD;
 
 pub(crate) const CASES: &[Case] = &[
     (&["goal"], |lab, disk| lab.put(disk, lab.file, 104, 8, 0)),

@@ -9,8 +9,8 @@ use fs_core::check::rule::Finding;
 use fs_core::check::{Options, check, paths};
 use parking_lot::Mutex;
 
+use super::lab::{Lab, PAYLOAD};
 use crate::common::{ForkDisk, run};
-use crate::lab::{Lab, PAYLOAD};
 
 #[derive(Default)]
 struct Owners {

@@ -4,7 +4,7 @@ use fs_core::format::marker::{self, RawMarker};
 use zerocopy::IntoBytes;
 
 use super::Case;
-use crate::lab::PAYLOAD;
+use super::lab::PAYLOAD;
 
 /// Block of the superblock.
 const SUPERBLOCK: u64 = 64;

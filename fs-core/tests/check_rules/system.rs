@@ -4,8 +4,8 @@ use fs_core::attr::Timestamp;
 use fs_core::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 
 use super::Case;
+use super::lab::{Lab, PAYLOAD};
 use crate::common::ForkDisk;
-use crate::lab::{Lab, PAYLOAD};
 
 /// Block `position` of the journal.
 fn log_block(lab: &Lab, disk: &ForkDisk, position: usize) -> u64 {

@@ -4,9 +4,9 @@ use fs_core::format::meta::{self, BlockKind};
 use fs_core::format::rgrp::BlockState;
 
 use super::Case;
+use super::lab::{Lab, PAYLOAD};
 use crate::common::ForkDisk;
 use crate::common::damage::put;
-use crate::lab::{Lab, PAYLOAD};
 
 /// Offset of the first record.
 const FIRST: usize = 24;

@@ -85,7 +85,7 @@ pub(crate) async fn new_volume_with(maker: Maker, size: BlockSize, journals: u32
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("image");
             std::fs::File::create(&path).unwrap().set_len(SIZE_BYTES).unwrap();
-            let made = std::process::Command::new("mkfs.gfs2")
+            let made = mkfs_gfs2()
                 .args(["-O", "-q", "-K", "-p", "lock_nolock", "-J", "8", "-b"])
                 .args([&size.bytes().to_string(), "-j", &journals.to_string()])
                 .arg(&path)
@@ -95,6 +95,17 @@ pub(crate) async fn new_volume_with(maker: Maker, size: BlockSize, journals: u32
             ForkDisk::from_bytes(&std::fs::read(&path).unwrap())
         }
     }
+}
+
+/// mkfs.gfs2, which makes the same volume each time. Its PID and the time seed the journals; only root can fix the PID.
+pub(crate) fn mkfs_gfs2() -> std::process::Command {
+    const SCRIPT: &str = r#"alone='unshare --pid --fork'
+        $alone true 2>/dev/null || alone=
+        exec $alone env -i 'LD_PRELOAD=/usr/$LIB/faketime/libfaketime.so.1' FAKETIME_DISABLE_SHM=1 \
+            'FAKETIME=2020-09-13 12:00:00' "$(command -v mkfs.gfs2 || echo mkfs.gfs2)" "$@""#;
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", SCRIPT, "sh", "-U", "00000000-0000-4000-8000-000000000001"]);
+    command
 }
 
 /// A volume that the Linux kernel wrote: from the folder `LUNFS_FIXTURES`, or from the repository.

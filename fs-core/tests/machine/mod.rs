@@ -19,10 +19,6 @@
 //! | `judge` | one image: replay, tree, use, checker |
 //! | `search` | many images, counted; failures, made small |
 
-#![allow(dead_code)] // each test uses a part of it
-
-#[path = "../common/checker.rs"]
-pub(crate) mod checker;
 pub(crate) mod clock;
 pub(crate) mod disk;
 pub(crate) mod judge;
@@ -35,6 +31,8 @@ pub(crate) mod story;
 pub(crate) mod volume;
 
 pub(crate) use test_kit::seeds::setting;
+
+pub(crate) use crate::common::checker;
 
 /// Runs a future on this thread alone: the same seed gives the same order of everything.
 pub(crate) fn on_this_thread<F: Future>(future: F) -> F::Output {

@@ -19,7 +19,7 @@ use super::clock::Clock;
 use super::disk::{Disk, Image, Log};
 use super::judge;
 use super::run::{ROOT, Runner, same};
-use super::story::{Story, Whole};
+use super::story::Story;
 use super::volume;
 
 /// Permissions of the directories that workers work in.
@@ -256,8 +256,6 @@ pub(crate) struct Recording {
     pub(crate) stories: Vec<Story>,
     /// Steps that found no room on the volume, and those that found none within a limit.
     pub(crate) refused: Refused,
-    /// The volume as a whole.
-    pub(crate) whole: Whole,
 }
 
 /// The last steps before a power cut and the first ones after it, which meet what it has left behind the end of a file: the data of an append
@@ -331,7 +329,7 @@ async fn fill(fs: &Fs, free: u64) -> Result<(), FsError> {
 
 /// Runs the workload. An error says what the filesystem did wrong on the way.
 pub(crate) async fn record(plan: &Plan) -> Result<Recording, String> {
-    crate::shorten_journals(plan.journal_blocks);
+    fs_core::mutants::shorten_journals(plan.journal_blocks);
     let (base, roots) = prepare(plan).await.map_err(|error| format!("preparing the volume: {error}"))?;
     let mut rng = Rng::new(plan.seed ^ 0x5eed);
     let (mut first, mut rest) = (Vec::new(), Vec::new());
@@ -400,12 +398,10 @@ async fn live(
         result = result.and(done.and_then(|done| done));
     }
     result?;
-    let mut whole = Whole::default();
     if unmounts {
         fs.unmount().await.map_err(|error| format!("unmounting: {error}"))?;
         let position = disk.position();
         stories.lock().iter_mut().for_each(|story| story.all_durable(position));
-        whole.clean_at = Some(position);
     }
     if let Some(error) = fs.withdrawn() {
         return Err(format!("the node has withdrawn: {error}"));
@@ -420,7 +416,7 @@ async fn live(
     let mut stories = std::mem::take(&mut *stories.lock());
     stories.iter_mut().for_each(Story::finish);
     let refused = *refused.lock();
-    Ok(Recording { base, log, roots, stories, refused, whole })
+    Ok(Recording { base, log, roots, stories, refused })
 }
 
 /// One worker: does its steps, and tells its story.
@@ -501,7 +497,7 @@ impl Worker {
         let in_parts = match &step.op {
             Op::Copy { to, .. } => tree.find(&to.target).ok(),
             // There the steps are so short that several are needed.
-            Op::Allocate { target, .. } if cfg!(mistakes) => tree.find(target).ok(),
+            Op::Allocate { target, .. } if fs_core::mutants::journal_blocks().is_some() => tree.find(target).ok(),
             _ => None,
         };
         let before = tree.clone();

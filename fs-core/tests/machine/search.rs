@@ -25,11 +25,6 @@ pub(crate) struct Search {
     pub(crate) images: u64,
     /// Images of each workload.
     pub(crate) each: u64,
-    pub(crate) threads: usize,
-    /// Run before anything else on each thread.
-    pub(crate) prepare: fn(usize),
-    /// Given to `prepare`.
-    pub(crate) argument: usize,
 }
 
 /// What was tried.
@@ -84,7 +79,7 @@ fn quietly<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 
 /// One workload and its images `which`: how many were right, or the first that was not. In the order of the log, so that
 /// the medium moves forward only.
-fn try_plan(plan: &Plan, judges: Judges, which: &[u64], tally: &mut Tally) -> Result<(), Box<Failure>> {
+pub(crate) fn try_plan(plan: &Plan, judges: Judges, which: &[u64], tally: &mut Tally) -> Result<(), Box<Failure>> {
     let fail = |image, reason| Box::new(Failure { plan: plan.clone(), image, reason });
     let recording = quietly(|| on_this_thread(record(plan))).map_err(|reason| fail(None, reason))?;
     tally.workloads += 1;
@@ -126,9 +121,8 @@ pub(crate) fn search(search: Search) -> (Tally, Option<Box<Failure>>) {
     let total = Mutex::new(Tally::default());
     let failure = Mutex::new(None);
     std::thread::scope(|scope| {
-        for _ in 0..search.threads {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                (search.prepare)(search.argument);
                 while failure.lock().is_none() {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     let left = search.images.saturating_sub(number * search.each).min(search.each);

@@ -55,13 +55,6 @@ pub(crate) struct Story {
     versions: BTreeMap<Id, Versions>,
 }
 
-/// What holds for the volume as a whole.
-#[derive(Default)]
-pub(crate) struct Whole {
-    /// From here on it is unmounted.
-    pub(crate) clean_at: Option<usize>,
-}
-
 /// The states that are possible after a cut.
 pub(crate) struct Possible {
     pub(crate) durable: usize,

@@ -8,8 +8,6 @@ use fs_core::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use fs_core::format::meta::{self, BlockKind};
 
 use super::disk::{Disk, Image};
-use crate::mkfs_core::attr::Timestamp as MkfsTimestamp;
-use crate::mkfs_core::format::block_size::BlockSize as MkfsBlockSize;
 
 const MIB: u64 = 1 << 20;
 /// The smallest journal that there is, and as much again.
@@ -31,7 +29,7 @@ pub(crate) async fn with_journals(journals: u32) -> Image {
 async fn format(size_bytes: u64, journals: u32, block_bytes: u32, seed: u64) -> Disk {
     let disk = Disk::plain(Image::new(size_bytes));
     let options = mkfs::options::Options {
-        block_size: MkfsBlockSize::new(block_bytes).unwrap(),
+        block_size: BlockSize::new(block_bytes).unwrap(),
         journals: Some(journals),
         journal_bytes: Some(8 * MIB),
         ..Default::default()
@@ -39,7 +37,7 @@ async fn format(size_bytes: u64, journals: u32, block_bytes: u32, seed: u64) -> 
     let plan = mkfs::plan::Plan::new(size_bytes, &disk.geometry(), &options).unwrap();
     let identity = mkfs::options::Identity {
         uuid: uuid::Uuid::from_u64_pair(seed, seed),
-        created: MkfsTimestamp { sec: 1_600_000_000, nsec: 0 },
+        created: Timestamp { sec: 1_600_000_000, nsec: 0 },
         seed,
     };
     mkfs::format(&disk, &plan, &identity, false, &|_| ()).await.unwrap();
@@ -51,7 +49,7 @@ pub(crate) fn make_by_gfs2(block_bytes: u32) -> Image {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image");
     std::fs::File::create(&path).unwrap().set_len(SIZE_BYTES).unwrap();
-    let made = std::process::Command::new("mkfs.gfs2")
+    let made = crate::common::mkfs_gfs2()
         .args(["-O", "-q", "-K", "-p", "lock_nolock", "-j", "1", "-J", "8", "-b", &block_bytes.to_string()])
         .arg(&path)
         .output()

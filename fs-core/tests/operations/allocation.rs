@@ -173,7 +173,7 @@ async fn change(fs: &Fs, ino: InodeNo, content: &mut Vec<u8>, rng: &mut Rng, blo
 
 #[test]
 fn content_is_what_the_calls_say_in_all_block_sizes() {
-    let seed = std::env::var("LUNFS_SEED").map_or(1, |text| text.parse().unwrap());
+    let seed = std::env::var("LUNFS_SEED").map_or(test_kit::seeds::first(), |text| text.parse().unwrap());
     for (round, (maker, bytes)) in
         [(Maker::Lunfs, 512), (Maker::Lunfs, 1024), (Maker::Gfs2, 2048), (Maker::Lunfs, 4096), (Maker::Gfs2, 4096)]
             .into_iter()

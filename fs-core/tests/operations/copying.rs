@@ -25,7 +25,7 @@ async fn copy(fs: &Fs, source: (InodeNo, u64), target: (InodeNo, u64), len: u64)
 
 #[test]
 fn copies_are_what_a_model_says_in_all_block_sizes() {
-    let seed = std::env::var("LUNFS_SEED").map_or(1, |text| text.parse().unwrap());
+    let seed = std::env::var("LUNFS_SEED").map_or(test_kit::seeds::first(), |text| text.parse().unwrap());
     for (round, (maker, bytes)) in
         [(Maker::Lunfs, 512), (Maker::Gfs2, 1024), (Maker::Lunfs, 2048), (Maker::Lunfs, 4096)].into_iter().enumerate()
     {

@@ -18,7 +18,6 @@ use tokio::sync::Notify;
 
 use super::KernelCache;
 use super::kernel::{Action, Failure, Finding, Probe};
-use super::mutant::Mutant;
 use super::size::{Effect, SizeState};
 use super::table::{Inode, Table};
 use crate::kernel::{Errno, NodeId, requester};
@@ -70,8 +69,8 @@ impl Inode {
     /// Whether the kernel may act on outdated attributes. Only open files use `i_size`, and OPEN has a barrier.
     fn is_in_doubt(&self) -> bool {
         self.held.as_ref().is_some_and(|held| {
-            self.is_open() && !held.size.is_settled() && !Mutant::SkipSizeBarrier.is_enabled()
-                || held.access_confirmed < held.access_changes && !Mutant::SkipAccessBarrier.is_enabled()
+            self.is_open() && !held.size.is_settled() && !mutant!(SkipSizeBarrier)
+                || held.access_confirmed < held.access_changes && !mutant!(SkipAccessBarrier)
         })
     }
 }
@@ -328,7 +327,7 @@ impl KernelCache {
             held.latest = None;
             !held.size.is_settled()
         });
-        if is_in_doubt != Some(true) || Mutant::SkipShortRead.is_enabled() {
+        if is_in_doubt != Some(true) || mutant!(SkipShortRead) {
             return Ok(());
         }
         self.hold_read(fs, ino, end, |held, size| held > size).await
@@ -342,7 +341,7 @@ impl KernelCache {
     pub(super) async fn writable_read(&self, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
         let node = NodeId(ino.get());
         let is_in_doubt = self.with_held(node, |held| held.size.may_be_below(end).then(|| held.latest = None));
-        if is_in_doubt.flatten().is_none() || Mutant::KeepStaleTail.is_enabled() {
+        if is_in_doubt.flatten().is_none() || mutant!(KeepStaleTail) {
             return Ok(());
         }
         // The invalidation of a stale tail withholds the size until these pages are gone again.
@@ -388,8 +387,7 @@ impl KernelCache {
         self.table.lock().confirm_access(thread);
         let begin = |held: &mut Held| (held.size.begin(thread, sequence, effect), held.size.pending_change().is_some());
         let (id, is_visible) = self.with_held(node, begin).unwrap_or_default();
-        let is_cached =
-            is_visible && self.table.lock().begin_update(node) && !Mutant::KeepAttributesInUpdate.is_enabled();
+        let is_cached = is_visible && self.table.lock().begin_update(node) && !mutant!(KeepAttributesInUpdate);
         if is_cached && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
             self.table.lock().grant(node).into_iter().for_each(|grant| grant.expiry = None);
         }
@@ -439,7 +437,7 @@ impl KernelCache {
     /// As [`KernelCache::attribute_barrier`].
     pub(super) async fn lock_barrier(self: &Arc<Self>, node: NodeId) -> Result<(), Errno> {
         if let Some(update) = self.with_held(node, |held| held.size.pending_change()).flatten()
-            && !Mutant::SkipLockBarrier.is_enabled()
+            && !mutant!(SkipLockBarrier)
             && unless_killed(self.probe(node, Action::PassInodeLock)).await?.is_some()
         {
             self.with_held(node, |held| held.size.unlocked(update));

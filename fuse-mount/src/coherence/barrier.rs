@@ -17,7 +17,6 @@ use super::blockage::Outcome;
 use super::cache::{KernelCache, POLL};
 use super::kernel::Origin;
 use super::metadata::{Dentries, Step, Ticket};
-use super::mutant::Mutant;
 use super::pages::ALL;
 use crate::kernel::{NO_NAME, NodeId, requester};
 
@@ -35,7 +34,7 @@ impl KernelCache {
         is_lookup: bool,
     ) -> Result<(), FsError> {
         let Some(checker) = self.table.lock().checker(node) else { return Ok(()) };
-        if self.serves_probe() || Mutant::SkipDirectoryBarrier.is_enabled() {
+        if self.serves_probe() || mutant!(SkipDirectoryBarrier) {
             return Ok(());
         }
         let exemption = self.until_exempt(is_lookup).shared();
@@ -91,8 +90,8 @@ impl KernelCache {
     /// Ready after a moment if the running request need not wait for the barrier, and otherwise never.
     async fn until_exempt(&self, is_lookup: bool) {
         self.clock.sleep(POLL).await;
-        let is_exempt = is_lookup || self.origin().await == Some(Origin::Other) || Mutant::ExemptPathWalk.is_enabled();
-        if !is_exempt || Mutant::BlockLockHolder.is_enabled() {
+        let is_exempt = is_lookup || self.origin().await == Some(Origin::Other) || mutant!(ExemptPathWalk);
+        if !is_exempt || mutant!(BlockLockHolder) {
             std::future::pending::<()>().await;
         }
     }
@@ -116,7 +115,7 @@ impl KernelCache {
 
     /// Drops the kernel's cached listing of `node`.
     pub(super) async fn invalidate_listing(&self, node: NodeId) {
-        if let Some(kernel) = self.kernel().filter(|_| !Mutant::KeepListing.is_enabled()) {
+        if let Some(kernel) = self.kernel().filter(|_| !mutant!(KeepListing)) {
             kernel.invalidate_pages(node, ALL).await;
         }
     }

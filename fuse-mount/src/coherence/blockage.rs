@@ -22,7 +22,6 @@ use super::barrier::unless;
 use super::cache::{KernelCache, POLL};
 use super::kernel::{Action, Call, Kernel};
 use super::metadata::{Dentries, GRACE, TIMEOUT_MAX, Ticket};
-use super::mutant::Mutant;
 use super::table::Time;
 use crate::kernel::NodeId;
 
@@ -155,7 +154,7 @@ impl KernelCache {
         (mut changed, change): (Dentries, Option<Ticket>),
     ) -> bool {
         let mut forced = blockage.forced.lock().await;
-        if changed.len() > FORCED_MAX || Mutant::SkipForcedLookups.is_enabled() {
+        if changed.len() > FORCED_MAX || mutant!(SkipForcedLookups) {
             return false;
         }
         self.await_appliers(kernel, node).await;

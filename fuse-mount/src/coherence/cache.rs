@@ -15,7 +15,6 @@ use super::Mode;
 use super::kernel::{Kernel, Probe};
 use super::locations::Location;
 use super::metadata::TIMEOUT_MAX;
-use super::mutant::Mutant;
 use super::pages::{ALL, Recall};
 use super::table::{Table, Time};
 use crate::kernel::{Field, Ledger, NodeId, TICK_MAX};
@@ -200,7 +199,7 @@ impl Demotion<'_> {
     /// Invalidates attributes and pages while local operations still run, since the kernel may wait for one.
     pub(crate) async fn invalidate(&self) {
         let pages = async {
-            if !Mutant::KeepPages.is_enabled() {
+            if !mutant!(KeepPages) {
                 self.pages.invalidate().await;
             }
         };
@@ -210,12 +209,12 @@ impl Demotion<'_> {
     async fn invalidate_attributes(&self) {
         let (cache, node) = (self.cache, self.node);
         let Some(kernel) = cache.kernel() else { return };
-        if self.keeps_shared || !cache.table.lock().is_known(node) || Mutant::KeepAttributes.is_enabled() {
+        if self.keeps_shared || !cache.table.lock().is_known(node) || mutant!(KeepAttributes) {
             return;
         }
         cache.yield_to_barrier(node).await;
         // This fails while the reply that names the inode, or the FORGET that ends it, is in flight.
-        while !kernel.invalidate_attributes(node) && !Mutant::InvalidateOnce.is_enabled() {
+        while !kernel.invalidate_attributes(node) && !mutant!(InvalidateOnce) {
             let Some(expiry) = cache.table.lock().grant(node).and_then(|grant| grant.expiry) else { break };
             // A listing is applied after the lookups of its names, which can wait for the peer that wants this glock.
             if cache.now() >= expiry {
@@ -229,7 +228,7 @@ impl Demotion<'_> {
 
     /// Called while no operation holds the glock. False: the kernel has cached pages again.
     pub(crate) fn complete(&self) -> bool {
-        if !self.pages.is_complete() && !Mutant::KeepPages.is_enabled() {
+        if !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;
         }
         let is_cached = self.cache.table.lock().complete_demotion(self.node, self.keeps_shared, self.cache.now());
@@ -252,7 +251,7 @@ impl service::Recall for Demotion<'_> {
 
 impl service::Recall for Recall {
     fn taken_back(&mut self) -> Done<'_> {
-        if Mutant::IgnoreBlockedPages.is_enabled() {
+        if mutant!(IgnoreBlockedPages) {
             return Box::pin(async { _ = self.cache.clock.timeout(POLL, self.invalidate()).await });
         }
         Box::pin(self.invalidate())

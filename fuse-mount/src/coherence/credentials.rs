@@ -6,7 +6,7 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::Ownership;
 use fs_core::credentials::Credentials;
 
-use super::{KernelCache, Mutant};
+use super::KernelCache;
 use crate::kernel::requester;
 
 /// The thread behind the running request. Has the cache of a shared mount.
@@ -15,17 +15,17 @@ pub(super) struct Requester(pub(super) Option<Arc<KernelCache>>);
 
 impl Credentials for Requester {
     fn is_in_group(&self, gid: u32) -> bool {
-        requester::process().is_member(gid) || Mutant::KeepSetgid.is_enabled()
+        requester::process().is_member(gid) || mutant!(KeepSetgid)
     }
 
     fn may_move(&self, directory: InodeNo, name: &[u8], inode: InodeNo) -> bool {
-        let Some(cache) = self.0.as_ref().filter(|_| !Mutant::MoveOutdatedDentry.is_enabled()) else { return true };
+        let Some(cache) = self.0.as_ref().filter(|_| !mutant!(MoveOutdatedDentry)) else { return true };
         let (name, node) = ((cache.node_of(directory.get()), name), cache.node_of(inode.get()));
         cache.table.lock().may_move(requester::thread(), name, node, cache.now())
     }
 
     fn may_remove(&self, directory: InodeNo, owners: [Ownership; 2]) -> bool {
-        let Some(cache) = self.0.as_ref().filter(|_| !Mutant::TrustStickyCheck.is_enabled()) else { return true };
+        let Some(cache) = self.0.as_ref().filter(|_| !mutant!(TrustStickyCheck)) else { return true };
         let process = requester::process();
         // Only the kernel knows the credentials that count below overlayfs or on an idmapped mount. It has checked the
         // right inode unless a peer has had the directory since its lookup.

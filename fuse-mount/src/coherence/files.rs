@@ -12,7 +12,6 @@ use super::attributes::Updating;
 use super::generations::{Mappings, zeroes_beyond_size};
 use super::kernel::Destination;
 use super::metadata::ListingUse;
-use super::mutant::Mutant;
 use super::pages::{ALL, Recall};
 use super::size::Effect;
 use super::{Coherence, KernelCache, Mode, Policy};
@@ -245,8 +244,7 @@ impl Coherence {
     ) -> Result<ReadData, Errno> {
         let node = NodeId(ino.get());
         // A kernel that can map a direct open writes the range back itself.
-        if cache.kernel().is_some_and(|it| Mappings::of(it.protocol()) != Mappings::Direct)
-            && !Mutant::ReadPastStores.is_enabled()
+        if cache.kernel().is_some_and(|it| Mappings::of(it.protocol()) != Mappings::Direct) && !mutant!(ReadPastStores)
         {
             cache.collect_stores(node, &range).await;
         }
@@ -274,13 +272,13 @@ impl Coherence {
     pub(crate) fn has_writeback(&self, node: NodeId) -> bool {
         match &self.policy {
             Policy::Unshared(unshared) => unshared.written_back.lock().contains(&node),
-            Policy::Shared(cache) => cache.has_writeback(node) && !Mutant::LoseMappedMtime.is_enabled(),
+            Policy::Shared(cache) => cache.has_writeback(node) && !mutant!(LoseMappedMtime),
         }
     }
 
     /// The kernel has no page of `range` from the return until the result is dropped.
     pub(crate) async fn exclude_pages(&self, node: NodeId, range: Range<u64>) -> Option<Recall> {
-        let cache = self.shared().filter(|_| !Mutant::KeepOverwrittenPages.is_enabled())?;
+        let cache = self.shared().filter(|_| !mutant!(KeepOverwrittenPages))?;
         Some(cache.exclude(node, range).await)
     }
 
@@ -323,7 +321,7 @@ impl Coherence {
         let excluded = cached.is_none().then_some(if flags.append { ALL } else { offset..end });
         let mut overwrite = self.overwrite(node, end, excluded).await;
         let written = match cached {
-            Some(cache) if !Mutant::LoseWrittenPages.is_enabled() => {
+            Some(cache) if !mutant!(LoseWrittenPages) => {
                 self.write_through(cache, ino, (offset, data), flags, process.caller).await
             }
             _ => self.fs.write(ino, offset, data, flags, process.caller).await.map_err(Errno::from),
@@ -414,7 +412,7 @@ impl Coherence {
         // peer has appended or a write-through is about to.
         if !range.end.is_multiple_of(rustix::param::page_size() as u64)
             && (range.end < written.size_bytes || self.may_write_through() && cache.may_zero_write(node, range.end))
-            && !Mutant::KeepStaleTail.is_enabled()
+            && !mutant!(KeepStaleTail)
         {
             cache.invalidate_tail(node, range.end - 1);
         }

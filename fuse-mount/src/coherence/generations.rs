@@ -13,7 +13,6 @@
 //! | 7.3 | | A failed cached write stays visible | `Unshared::write_failed`, `KernelCache::discard_unwritten` |
 //! | 7.3 | | An aborted connection accepts no notification | The guardian invalidates before it aborts |
 
-use super::mutant::Mutant;
 use crate::kernel::requester::{Access, Intent};
 use crate::kernel::{MINOR_WRITES_THROUGH, Protocol};
 
@@ -40,7 +39,7 @@ pub(super) enum Mappings {
 
 impl Mappings {
     pub(super) fn of(protocol: Protocol) -> Self {
-        if protocol.maps_direct_opens && !Mutant::NoDirectMappings.is_enabled() {
+        if protocol.maps_direct_opens && !mutant!(NoDirectMappings) {
             Self::Direct
         } else if protocol.minor >= MINOR_WRITES_THROUGH && protocol.orders_writeback {
             Self::WriteThrough

@@ -34,7 +34,6 @@ pub(crate) mod kernel;
 mod linux;
 mod locations;
 mod metadata;
-mod mutant;
 mod pages;
 mod replies;
 mod size;
@@ -52,7 +51,6 @@ use failed_writes::FailedWrites;
 use kernel::Kernel;
 pub(crate) use linux::{Linux, Uptime, execute_probe};
 pub use metadata::TIMEOUT_MAX;
-pub(crate) use mutant::Mutant;
 pub(crate) use pages::ALL;
 use unshared::Unshared;
 

@@ -10,7 +10,6 @@ use futures_util::future::OptionFuture;
 
 use super::attributes::Updating;
 use super::metadata::{GRACE, HeldName, TIMEOUT_LONG, Ticket, Verdict};
-use super::mutant::Mutant;
 use super::size::Effect;
 use super::table::Time;
 use super::{Coherence, KernelCache, Policy};
@@ -62,7 +61,7 @@ impl KernelCache {
         let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
         let has_one_name = attr.kind != FileKind::Directory && attr.nlink == 1 && name.1 != b".";
         let is_repetition = self.table.lock().repeats_rename(thread);
-        if thread == 0 || !has_one_name && !is_repetition || Mutant::IgnoreOldName.is_enabled() {
+        if thread == 0 || !has_one_name && !is_repetition || mutant!(IgnoreOldName) {
             return Verdict::Show;
         }
         let is_moved = has_one_name && self.table.lock().may_hold_old_name(thread, name, node, self.now());
@@ -332,7 +331,7 @@ impl Replacement<'_> {
     /// The request sets the size.
     pub(crate) async fn truncates(&mut self) {
         self.updating.iter_mut().for_each(Updating::truncates);
-        if let Some(cache) = self.coherence.shared().filter(|_| Mutant::SlowTruncation.is_enabled()) {
+        if let Some(cache) = self.coherence.shared().filter(|_| mutant!(SlowTruncation)) {
             cache.clock.sleep(SHORT * 10).await;
         }
     }
@@ -342,7 +341,7 @@ impl Replacement<'_> {
         if let Some(updating) = self.updating {
             updating.replies_with(&attr);
         }
-        let limit = self.coherence.shared().filter(|_| Mutant::CacheReplacement.is_enabled());
+        let limit = self.coherence.shared().filter(|_| mutant!(CacheReplacement));
         Attributes { attr, valid: limit.map_or(self.coherence.plain_timeout(), |cache| cache.timeout_limit()) }
     }
 
@@ -395,7 +394,7 @@ impl Change<'_, 2> {
         let [source, target] = &mut self.names;
         let replaced = std::mem::replace(&mut target.record, source.record.take());
         source.record = replaced.filter(|_| is_exchange);
-        target.record.take_if(|_| Mutant::LoseRenamedRecord.is_enabled());
+        target.record.take_if(|_| mutant!(LoseRenamedRecord));
         for HeldName { parent, name, record } in [&mut *source, &mut *target] {
             record.iter_mut().for_each(|it| it.stored = it.stored.take().and_then(|old| old.copy_to((*parent, name))));
         }

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal};
 use super::link::{CacheNote, DESCRIPTORS, FOLDER, Message};
 use super::machine::{Action, Backoff, Ending, Event, Guardian};
 use super::successor::{self, GO, READY, STOPPED};
-use crate::coherence::{Mutant, TIMEOUT_MAX};
+use crate::coherence::TIMEOUT_MAX;
 use crate::kernel::{Field, Ledger, NodeId, Notifier, READER_NAME, Standby, listed, state_of};
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
@@ -189,7 +189,7 @@ impl<'a> Driver<'a> {
         let (fs, pid, mount_point) = (self.fs, self.pid, self.mount_point.display());
         match action {
             Action::InvalidateAttributes | Action::RetryAttributes => {
-                if action == Action::InvalidateAttributes && !Mutant::GuardianKeepsAttributes.is_enabled() {
+                if action == Action::InvalidateAttributes && !mutant!(GuardianKeepsAttributes) {
                     self.pending = self.cached().0;
                 }
                 self.pending.retain(|node| self.kernel.invalidate_attributes(*node).is_err());

@@ -4,7 +4,6 @@ use fs_core::attr::{Attr, SetAttr};
 use fs_core::error::FsError;
 
 use super::{Handlers, refused, statfs};
-use crate::coherence::Mutant;
 use crate::kernel::{Attributes, Errno, NodeId, Process};
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
@@ -39,7 +38,7 @@ impl Handlers {
             return Ok(Attr { size_bytes: change.size_bytes.unwrap_or(attr.size_bytes), ..attr });
         }
         change.counts_as = self.coherence.checked_owner(node);
-        change.drop_privileges |= change.counts_as.is_some() && Mutant::MissTouch.is_enabled();
+        change.drop_privileges |= change.counts_as.is_some() && mutant!(MissTouch);
         loop {
             match self.fs.setattr(ino, &change, process.caller).await {
                 Err(FsError::NotOwner(owner)) => match process.identified() {

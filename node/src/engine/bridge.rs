@@ -31,7 +31,7 @@ pub fn subjects(owners: &Owners) -> Subjects {
 }
 
 fn subject(owner: &Owner) -> Subject {
-    let kind = if mistake!(NamedOtherwise) { 0 } else { owner.kind().0 };
+    let kind = if mutant!(NamedOtherwise) { 0 } else { owner.kind().0 };
     Subject { class: Class(kind), number: owner.number().0 }
 }
 

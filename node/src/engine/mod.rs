@@ -272,7 +272,7 @@ impl Node {
         (life.has_used_locks, life.has_handed_over) = (false, false);
         life.locks.keep_backup_records(self.membership.may_stay_unfenced());
         tell(&mut life.locks, dlm::Input::Epoch(record(&before, epoch)));
-        for victim in epoch.victims.iter().filter(|victim| victim.fenced.is_some() || mistake!(FencedWithoutProof)) {
+        for victim in epoch.victims.iter().filter(|victim| victim.fenced.is_some() || mutant!(FencedWithoutProof)) {
             tell(&mut life.locks, dlm::Input::Fenced { victim: lock_node(victim.node) });
         }
         life.recoveries.retain(epoch);
@@ -293,7 +293,7 @@ impl Node {
         let Some(life) = &mut self.life else { return };
         let is_me = |node: &cluster::id::NodeId| lock_node(*node) == life.locks.me();
         let leaves = life.epoch.members.iter().any(|node| is_me(node) && life.epoch.leaving.contains(node.slot));
-        let is_done = life.locks.may_leave() && !life.has_used_locks || mistake!(HandedOverTooEarly);
+        let is_done = life.locks.may_leave() && !life.has_used_locks || mutant!(HandedOverTooEarly);
         if leaves && is_done && !life.has_handed_over {
             life.has_handed_over = true;
             let epoch = life.epoch.number;
@@ -332,7 +332,7 @@ impl Node {
 
     /// The journal that this node recovers has been read: everybody may go on with what it does not name.
     fn scanned(&mut self, victim: cluster::id::NodeId, subjects: dlm::Subjects, now: Tick) {
-        let subjects = if mistake!(ScanForgotten) { dlm::Subjects::Some(BTreeSet::new()) } else { subjects };
+        let subjects = if mutant!(ScanForgotten) { dlm::Subjects::Some(BTreeSet::new()) } else { subjects };
         let Some(life) = &mut self.life else { return };
         if !life.recoveries.scanned(victim, &subjects) {
             return;
@@ -340,10 +340,10 @@ impl Node {
         tell(&mut life.locks, dlm::Input::Scanned { victim: lock_node(victim), subjects });
         let told: Vec<Part> = life.recoveries.told_of(victim).collect();
         self.send_to_all(&told);
-        if mistake!(ReplayedTooEarly) {
+        if mutant!(ReplayedTooEarly) {
             self.send_to_all(&[Part::Replayed { victim: lock_node(victim) }]);
         }
-        if mistake!(RecoveredTooEarly) {
+        if mutant!(RecoveredTooEarly) {
             self.membership.handle(membership::Input::Recovered { victim }, now);
         }
         self.out.push_back(Output::Replay { victim });
@@ -390,7 +390,7 @@ fn record(before: &Epoch, epoch: &Epoch) -> EpochRecord {
         .members
         .iter()
         .filter(|node| follows && before.leaving.contains(node.slot) && !epoch.has(**node) && !victims.contains(*node));
-    let leaving = epoch.members.iter().filter(|node| epoch.leaving.contains(node.slot) && !mistake!(LeaverNotNamed));
+    let leaving = epoch.members.iter().filter(|node| epoch.leaving.contains(node.slot) && !mutant!(LeaverNotNamed));
     EpochRecord {
         epoch: dlm::Epoch(epoch.number),
         members: epoch.members.iter().copied().map(lock_node).collect(),

@@ -148,12 +148,12 @@ impl Core {
                 self.locks.format.set(Format { member: member.downgrade(), core: self.this.clone() }).ok();
                 self.host.on_joined(member, &self.gate);
             }
-            Action::SetWriter(_) if mistake!(ResumeKeepsWriter) => {}
+            Action::SetWriter(_) if mutant!(ResumeKeepsWriter) => {}
             Action::SetWriter(node) => match self.fs() {
                 Some(fs) => fs.set_journal_writer(writer(node)),
                 None => self.handle(member, Event::Failed(Cause::Abandoned)),
             },
-            Action::OpenGate(until) if until > Tick(0) && mistake!(GateIgnoresExpiry) => {
+            Action::OpenGate(until) if until > Tick(0) && mutant!(GateIgnoresExpiry) => {
                 self.gate.open_until(Tick(u64::MAX))
             }
             Action::OpenGate(until) => self.gate.open_until(until),
@@ -243,7 +243,7 @@ impl Core {
         self.lost.send_replace(cause.remounts());
         self.gate.end();
         log_stop(cause);
-        if !mistake!(AttributesSurviveStop) {
+        if !mutant!(AttributesSurviveStop) {
             self.host.invalidate_all_attributes();
         }
         self.end_locks();

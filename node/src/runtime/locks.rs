@@ -341,7 +341,7 @@ impl LockService for Locks {
                     Err(_) => return Ok(Grant::Refused),
                 }
             }
-            let anew = if mistake!(AcquiredAsConverted) { Grant::Still } else { Grant::Anew };
+            let anew = if mutant!(AcquiredAsConverted) { Grant::Still } else { Grant::Anew };
             Ok(if self.request(name, mode, manner).await?.is_ok() { anew } else { Grant::Refused })
         })
     }
@@ -386,7 +386,7 @@ impl LockService for Locks {
         if name.kind != Kind::Inode {
             return Box::new(NothingOutside);
         }
-        self.host.demote(name.number, keep == Mode::Shared || mistake!(HostKeepsSharedCache))
+        self.host.demote(name.number, keep == Mode::Shared || mutant!(HostKeepsSharedCache))
     }
 
     fn freeze(&self) -> Done<'_> {

@@ -53,7 +53,7 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
     let Some(dead) = journals.inspect(writer(victim)).await? else { return Ok(Subjects::Some(BTreeSet::new())) };
     let mut subjects = bridge::subjects(dead.owners());
     if let Subjects::Some(subjects) = &mut subjects
-        && !mistake!(JournalLocksNotBlocked)
+        && !mutant!(JournalLocksNotBlocked)
     {
         subjects.insert(Subject { class: Class(Kind::Journal as u8), number: u64::from(dead.jid()) });
         // Who mounts reads system files past their locks, and who freezes the volume has the locks of all its nodes.
@@ -71,7 +71,7 @@ async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -
         tracing::warn!(node = %victim, "failed node recovered; its journal was clean");
         return Ok(None);
     };
-    if mistake!(ReplaySkipped) {
+    if mutant!(ReplaySkipped) {
         return Ok(None);
     }
     // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.

@@ -12,16 +12,29 @@ pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-/// `{prefix}_SEEDS` seeds (default: `count`), starting at `{prefix}_SEED` (default: 1).
+/// The first seed of every random test: 1, or `LUNFS_FIRST_SEED`, which `tests/run soak` draws.
+#[must_use]
+pub fn first() -> u64 {
+    setting("LUNFS_FIRST_SEED", 1)
+}
+
+/// `{prefix}_SEEDS` seeds (default: `count`), starting at `{prefix}_SEED` (default: [`first`]).
 #[must_use]
 pub fn from_env(prefix: &str, count: u64) -> Range<u64> {
-    let first = setting(&format!("{prefix}_SEED"), 1);
+    let first = setting(&format!("{prefix}_SEED"), first());
     first..first + setting(&format!("{prefix}_SEEDS"), count)
 }
 
+/// The failure that `run` returns, or its panic.
+pub(crate) fn or_panic(run: impl FnOnce() -> Option<String>) -> Option<String> {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        Some(format!("panic: {}", text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message")))
+    })
+}
+
 /// Calls `run` for each seed, on all CPUs, and returns the lowest seed that failed, with its failure. A panic is a
-/// failure. No seed is started after a failure. `run` is called on new threads, so it must enable a per-thread mutant
-/// itself.
+/// failure. No seed is started after a failure. `run` is called on new threads, so it must enable a mutant itself.
 pub fn first_failure(seeds: Range<u64>, run: impl Fn(u64) -> Option<String> + Sync) -> Option<(u64, String)> {
     let (next, failures) = (AtomicU64::new(seeds.start), Mutex::new(Vec::new()));
     let work = || {
@@ -30,10 +43,7 @@ pub fn first_failure(seeds: Range<u64>, run: impl Fn(u64) -> Option<String> + Sy
             if seed >= seeds.end {
                 return;
             }
-            let failure = catch_unwind(AssertUnwindSafe(|| run(seed))).unwrap_or_else(|panic| {
-                let text = panic.downcast_ref::<String>().map(String::as_str);
-                Some(format!("panic: {}", text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message")))
-            });
+            let failure = or_panic(|| run(seed));
             failures.lock().extend(failure.map(|failure| (seed, failure)));
         }
     };

@@ -14,22 +14,19 @@ mod disk;
 mod executor;
 mod faults;
 mod fencer;
-// `fuse-mount` is not built against the crates with mutants.
-#[cfg(not(mistakes))]
 pub mod fuse;
 mod history;
 mod linearize;
 mod network;
 mod process;
+pub mod regressions;
 mod streams;
 mod values;
 mod volume;
 mod workload;
 mod world;
 
-use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::Command;
 use std::sync::Arc;
 
 pub use contention::{Outcome, Workload, contend};
@@ -70,18 +67,6 @@ fn simulate(world: &Arc<World>, daemon: daemon::Daemon) -> Run {
     let run = Run { violation: result.err(), digest: world.executor.digest(), counts: world.counts.lock().clone() };
     world.dismantle();
     run
-}
-
-/// The first of a series of seeds: the value of `variable`, or a number that the current commit determines. Each commit
-/// thus tests new seeds, and a failure repeats. Outside a git checkout it is 1.
-#[must_use]
-pub fn first_seed(variable: &str) -> u64 {
-    let git = Command::new("git").args(["rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR")).output();
-    let of_commit = git.ok().and_then(|git| u64::from_str_radix(str::from_utf8(git.stdout.get(..10)?).ok()?, 16).ok());
-    let first = test_kit::seeds::setting(variable, of_commit.unwrap_or(1));
-    // Unlike eprintln!, this is also shown if the test passes.
-    writeln!(std::io::stderr(), "{variable}={first}").ok();
-    first
 }
 
 /// The kind of run that `seed` gives.

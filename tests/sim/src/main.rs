@@ -20,8 +20,8 @@ struct Arguments {
     /// Simulate whole mounts: system calls on a model of the kernel, served by the real FUSE handlers
     #[arg(long)]
     fuse: bool,
-    /// Switch off steps of cache coherence, as LUNFS_MUTANT does
-    #[arg(long, requires = "fuse", default_value = "")]
+    /// Enable these mutants, separated by commas
+    #[arg(long, default_value = "")]
     mutant: String,
     /// Run only the seeds whose setup, as it is printed, contains all of these words
     #[arg(long, requires = "fuse", value_delimiter = ',')]
@@ -37,6 +37,7 @@ fn main() -> ExitCode {
     let Arguments { seconds, seed: first, fuse, mutant, only } = Arguments::parse();
     if !fuse {
         lunfs_sim::prepare();
+        mutant::enable(&mutant);
     }
     if seconds.is_none() {
         let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));

@@ -15,8 +15,6 @@ use fs_core::error::FsError;
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::quota::SetQuota;
 use futures_util::future::BoxFuture;
-// Not the same type where `fs-core` has mutants.
-use mkfs::options::Timestamp as Created;
 use parking_lot::Mutex;
 use test_kit::disk::ForkDisk;
 
@@ -63,7 +61,7 @@ pub(super) async fn format(has_small_blocks: bool, populate: impl AsyncFnOnce(&F
         ..Default::default()
     };
     let plan = mkfs::plan::Plan::new(VOLUME_BYTES, &disk.geometry(), &options).unwrap();
-    let created = Created { sec: Stopped.now().sec, nsec: 0 };
+    let created = Stopped.now();
     let identity = mkfs::options::Identity { uuid: uuid::Uuid::from_bytes([7; 16]), created, seed: 1 };
     mkfs::format(&*disk, &plan, &identity, false, &|_| ()).await.unwrap();
     Area::create(device(), Seal { cluster: [7; 16], key: [9; 32] }, Lease::MIN, &[]).await.unwrap();

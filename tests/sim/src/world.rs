@@ -153,7 +153,7 @@ impl World {
         Self::of(plan, rng)
     }
 
-    fn of(plan: Plan, rng: Rng) -> Arc<Self> {
+    pub(super) fn of(plan: Plan, rng: Rng) -> Arc<Self> {
         Self::on(volume::template(plan.has_small_blocks), plan, rng)
     }
 
@@ -262,6 +262,24 @@ impl World {
 
     pub(super) fn violation(&self) -> Option<String> {
         self.outcome.lock().clone()?.err()
+    }
+
+    /// Runs a script to its end, and returns its failure.
+    pub(super) fn play(
+        self: &Arc<Self>,
+        script: impl Future<Output = Result<(), String>> + Send + 'static,
+    ) -> Option<String> {
+        let world = Arc::clone(self);
+        self.spawn(async move {
+            tokio::select! {
+                biased;
+                result = script => result.map_or_else(|failure| world.fail(failure), |()| world.finish()),
+                () = world.sleep(300 * SECOND) => world.fail("hang: the script did not end".to_owned()),
+            }
+        });
+        let ran = self.executor.run(|| self.is_over());
+        self.dismantle();
+        ran.err().or_else(|| self.violation())
     }
 
     /// Breaks the reference cycles of a finished run.

@@ -43,6 +43,10 @@ pub(super) fn kill_processes(is_meant: impl Fn(&str) -> bool) {
 
 /// Clears what killed runs have left.
 pub(super) fn clear() {
+    // What a run in another mount namespace has left is not this one's to clear.
+    if !mountinfo().iter().any(|line| is_orphaned(&line.source)) {
+        return;
+    }
     kill_processes(is_orphaned);
     for entry in std::fs::read_dir("/sys/block").into_iter().flatten().flatten() {
         let file = std::fs::read_to_string(entry.path().join("loop/backing_file")).unwrap_or_default();

@@ -81,6 +81,7 @@ impl Nodes {
     pub fn new(count: usize, image: &Path) -> Self {
         need::root_and_fuse();
         need::tools(&["ip"]);
+        crate::mount::expect_evictions();
         leftovers::clear();
         let scratch = Scratch::new("nodes");
         let (story, image) = (Arc::new(Story::new()), Arc::new(Image::open(image)));

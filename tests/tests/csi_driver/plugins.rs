@@ -99,10 +99,14 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn new(name: &'static str) -> Self {
+        Self::on(name, |scratch| Volume::make(scratch.path("pool.img"), "256M", &["-j", "2", "-J", "8M"]))
+    }
+
+    pub(super) fn on(name: &'static str, make_pool: fn(&Scratch) -> Volume) -> Self {
         need::root_and_fuse();
         need::linux_at_least((5, 12), "mount_setattr(2)");
         let (watchdog, scratch) = (Watchdog::minutes(name, 10), Scratch::new(name));
-        let volume = Volume::make(scratch.path("pool.img"), "256M", &["-j", "2", "-J", "8M"]);
+        let volume = make_pool(&scratch);
         for name in ["pods", "plugins_registry"] {
             fs::create_dir(scratch.path(name)).unwrap();
         }

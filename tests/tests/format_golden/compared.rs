@@ -10,8 +10,8 @@ use lunfs_tests::command::run;
 use lunfs_tests::need;
 use lunfs_tests::scratch::Scratch;
 
-use crate::made::{GIB, MIB, make, options};
-use crate::walk::{Found, Walk};
+use super::made::{GIB, MIB, make, options};
+use super::walk::{Found, Walk};
 
 fn make_gfs2(image: &Path, size: &str, block_bytes: u32, journals: u32) {
     run("truncate", ["-s".as_ref(), size.as_ref(), image.as_os_str()]).ok();

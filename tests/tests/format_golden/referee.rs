@@ -7,7 +7,7 @@ use lunfs_tests::volume::assert_fsck_clean;
 use mkfs::error::{MkfsError, PlanError};
 use mkfs::options::Options;
 
-use crate::made::{GIB, MIB, make, options};
+use super::made::{GIB, MIB, make, options};
 
 #[test]
 fn fsck_finds_nothing_in_new_volumes_of_all_block_sizes_and_journals() {

@@ -141,10 +141,8 @@ fn only_the_owner_passes_a_service_check_and_a_failover_is_an_event() {
     for (hung, expected) in [(&b, 200), (&a, 503)] {
         signal(hung.pid().unwrap(), Signal::STOP);
         eventually("the daemon is stopped", || lunfs_tests::mount::process_state(hung.pid().unwrap()) == Some('T'));
-        let attempts = if expected == 200 { 5 } else { 1 };
-        let has_code = (0..attempts).any(|_| check(ports[0], "GET", SHOP) == expected);
+        assert_eq!(check(ports[0], "GET", SHOP), expected);
         signal(hung.pid().unwrap(), Signal::CONT);
-        assert!(has_code, "no reply with {expected}");
     }
 
     eventually("the owner passes again", || check(ports[0], "GET", SHOP) == 200);

@@ -25,6 +25,7 @@ pub(crate) const WRITERS: usize = 0;
 pub(crate) const READERS: usize = 1;
 const NAMES: [&str; 2] = ["writers", "readers"];
 const PATIENCE: Duration = Duration::from_secs(120);
+/// Checked with `--full`, which runs a release build and no other test.
 const REPLACEMENT_LIMIT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -188,7 +189,7 @@ impl Cluster {
         self.records.note(&format!("daemon {new} replies after {took:.1?}"));
         if new != old {
             self.replacements.push(took);
-            assert!(took <= REPLACEMENT_LIMIT, "replacing the daemon took {took:.1?}");
+            assert!(!need::full() || took <= REPLACEMENT_LIMIT, "replacing the daemon took {took:.1?}");
         }
     }
 

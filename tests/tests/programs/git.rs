@@ -115,7 +115,7 @@ done"#;
 #[test]
 fn git_survives_the_death_of_its_daemon() {
     let _watchdog = Watchdog::minutes("git_survives_the_death_of_its_daemon", need::amount(15, 60));
-    let rounds = need::amount(4, 40);
+    let rounds = need::amounts(2, 4, 40);
     let place = Place::new("git-kill", "512M", &["git"]);
     let seed = seed();
     println!("{rounds} rounds; repeat with LUNFS_SEED={seed}");

@@ -23,7 +23,7 @@ const MAPPED: &str = "flen = 1048576\nopsize.min = 1\nopsize.max = 65536\n[weigh
 
 fn fsx(mode: Mode, config: &str, seeds: u32) {
     let _watchdog = Watchdog::minutes("fsx", need::amount(15, 120));
-    let operations = need::amount("4000", "100000");
+    let operations = need::amounts("1000", "4000", "100000");
     let place = Place::in_mode(mode, "fsx", "512M", &["fsx"]);
     let mut rng = Rng::new(seed());
     let config_path = place.scratch.path("fsx.toml");
@@ -43,13 +43,13 @@ fn fsx(mode: Mode, config: &str, seeds: u32) {
 
 #[test]
 fn fsx_reads_what_it_wrote() {
-    fsx(Mode::usual(), BUFFERED, need::amount(2, 20));
+    fsx(Mode::usual(), BUFFERED, need::amounts(1, 2, 20));
 }
 
 #[test]
 fn fsx_reads_what_it_wrote_through_mappings() {
     Mode::usual().need_writable_mappings();
-    fsx(Mode::usual(), MAPPED, need::amount(2, 20));
+    fsx(Mode::usual(), MAPPED, need::amounts(1, 2, 20));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn fsx_reads_what_it_wrote_in_single_node_mode() {
 /// Runs fio; what it wrote before when it only reads and compares (`--verify_only`) is given by the seed.
 fn fio(dir: &Path, engine: &str, more: &[&str]) -> Outcome {
     let (directory, engine) = (format!("--directory={}", dir.display()), format!("--ioengine={engine}"));
-    let size = need::amount("--size=16m", "--size=512m");
+    let size = need::amounts("--size=4m", "--size=16m", "--size=512m");
     let what = ["--name=random", "--rw=randwrite", "--bsrange=4k-64k", "--numjobs=2", "--randseed=4711"];
     let verify =
         ["--verify=crc32c", "--verify_fatal=1", "--verify_dump=0", "--verify_state_save=0", "--group_reporting"];

@@ -9,11 +9,11 @@ use fsck::undo::{self, UndoFile};
 use lunfs_tests::need;
 use parking_lot::Mutex;
 
+use super::oracle::{self, assert_clean, in_parallel, repair_device};
+use super::random::{crashed, shared_volume};
+use super::scenarios::{inode_of, zero};
+use super::snapshot::Snapshot;
 use crate::common::{ForkDisk, ROOT, Rng, mount, run};
-use crate::oracle::{self, assert_clean, in_parallel, repair_device};
-use crate::random::{crashed, shared_volume};
-use crate::scenarios::{inode_of, zero};
-use crate::snapshot::Snapshot;
 
 enum Request {
     Write(u64, Vec<u8>, Durability),
@@ -105,7 +105,9 @@ fn after_a_power_cut_at_any_write_the_next_run_reaches_the_same_result() {
         let (expected, count) = (files_of(&recorder.disk), recorder.requests.lock().len());
         assert!(expected.0.len() > 250 && count > 10, "{} files, {count} requests", expected.0.len());
         println!("volume {number}: {count} requests");
-        in_parallel(0..count as u64 * need::amount(1, 5), |case| {
+        let stride = need::amounts(7, 1, 1);
+        in_parallel(0..count as u64 * need::amount(1, 5) / stride, |index| {
+            let case = index * stride;
             let (mut rng, cut_at) = (Rng::from_state(case), case as usize % count + 1);
             let (mut disk, story) = (recorder.cut(&corrupt, cut_at, &mut rng), format!("volume {number}, case {case}"));
             if cut_at > 3 && cut_at < count - 1 {

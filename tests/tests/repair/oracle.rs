@@ -21,8 +21,8 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::volume::Volume;
 use parking_lot::Mutex;
 
+use super::snapshot::Snapshot;
 use crate::common::{ForkDisk, ROOT, fsck_objects, mount, run, write_all};
-use crate::snapshot::Snapshot;
 
 pub(crate) fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
@@ -84,9 +84,9 @@ fn assert_writable(disk: &ForkDisk, story: &str) {
     assert_eq!(run(crate::common::checker::errors(disk)), [""; 0], "{story}: after a mount");
 }
 
-/// Mounts the volume on two nodes, for every 25th `number` or, in a long run, for all.
+/// Mounts the volume on two nodes, for every 25th `number` or, with `--full`, for all.
 pub(crate) fn sample_on_two_nodes(disk: &ForkDisk, number: u64) {
-    if !number.is_multiple_of(25) && setting("LUNFS_REPAIRED").is_none() {
+    if !number.is_multiple_of(25) && !need::full() {
         return;
     }
     need::root_and_fuse();

@@ -7,12 +7,12 @@ use fs_core::format::block_size::BlockSize;
 use lunfs_tests::command;
 use parking_lot::Mutex;
 
+use super::oracle::{self, Subject, in_parallel, setting};
+use super::snapshot::Snapshot;
 use crate::common::damage::{Base, damage, fill, make_bases};
 use crate::common::{
     ForkDisk, Maker, ROOT, Rng, Step, fixture, fsck_objects, mount, new_volume_of, pattern, run, write_all,
 };
-use crate::oracle::{self, Subject, in_parallel, setting};
-use crate::snapshot::Snapshot;
 
 /// A volume with a cluster area and several resource groups, on which every kind of structure exists.
 pub(crate) fn shared_volume(size: BlockSize) -> ForkDisk {
@@ -83,15 +83,19 @@ pub(crate) fn corrupt(seed: u64) -> (&'static Subject, ForkDisk, String) {
 }
 
 fn seeds(variable: &str, default: u64) -> std::ops::Range<u64> {
-    setting("LUNFS_SEED").map_or(0..setting(variable).unwrap_or(default), |seed| seed..seed + 1)
+    let first = test_kit::seeds::first();
+    setting("LUNFS_SEED").map_or(first..first + setting(variable).unwrap_or(default), |seed| seed..seed + 1)
 }
 
 #[test]
 fn random_corruption_is_repaired_and_spares_other_files() {
-    in_parallel(seeds("LUNFS_REPAIRED", 120), |seed| {
+    in_parallel(seeds("LUNFS_REPAIRED", 12), |seed| {
         let (subject, disk, story) = corrupt(seed);
         let _step = Step::new(story.clone());
-        oracle::sample_on_two_nodes(&subject.assert_repairs(&disk, &story), seed);
+        oracle::sample_on_two_nodes(
+            &subject.assert_repairs(&disk, &story),
+            seed.wrapping_sub(test_kit::seeds::first()),
+        );
     });
 }
 

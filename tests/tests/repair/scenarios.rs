@@ -13,13 +13,13 @@ use fs_core::quota::{self, QuotaId, SetQuota};
 use fsck::report::{Action, Risk};
 use test_kit::disk::ScratchedDisk;
 
+use super::oracle::{self, Subject, assert_clean, in_parallel, repair_device};
+use super::random::{crashed, shared_volume};
+use super::snapshot::Snapshot;
 use crate::common::damage::{get, make_bases};
 use crate::common::{
     ForkDisk, Maker, ROOT, Rng, TickingEnv, checker, fixture, mount, new_volume_of, pattern, run, write_all,
 };
-use crate::oracle::{self, Subject, assert_clean, in_parallel, repair_device};
-use crate::random::{crashed, shared_volume};
-use crate::snapshot::Snapshot;
 
 const SIZE: BlockSize = BlockSize::MAX;
 

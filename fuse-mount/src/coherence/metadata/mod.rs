@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
 
-use super::mutant::Mutant;
 use super::table::{Inode, Table, Time};
 use crate::kernel::NodeId;
 use directory::{Check, Listing};
@@ -72,7 +71,7 @@ impl Grant {
     }
 
     pub(super) fn is_held_since(&self, ticket: Ticket) -> bool {
-        self.demotions == 0 && (self.lost <= ticket || Mutant::IgnoreTickets.is_enabled())
+        self.demotions == 0 && (self.lost <= ticket || mutant!(IgnoreTickets))
     }
 
     fn is_contended(&self, now: Time) -> bool {
@@ -325,7 +324,7 @@ impl Table {
         let directory = self.directory_mut(node).filter(|directory| directory.check == Check::Unchecked)?;
         // A new request of the same thread proves that its change is applied.
         if let Some(unapplied) = directory.live_unapplied(now).filter(|change| thread == 0 || change.thread != thread)
-            && !Mutant::SkipUnappliedChange.is_enabled()
+            && !mutant!(SkipUnappliedChange)
         {
             return Some(Step::AwaitChange(unapplied));
         }
@@ -343,11 +342,11 @@ impl Table {
         let Some(directory) = self.directory(node) else { return Vec::new() };
         let is_suspect = |record: &Record| match record.target {
             _ if record.is_inherited => true,
-            None => !Mutant::TrustNegativeDentries.is_enabled(),
+            None => !mutant!(TrustNegativeDentries),
             // Unlink and rename take the inode's glock exclusively. Without the inode the kernel has no dentry.
             Some(target) => self.inodes.get(&target).is_some_and(|inode| {
                 !record.held_since.is_some_and(|since| inode.grant.is_held_since(since))
-                    && !Mutant::TrustPositiveDentries.is_enabled()
+                    && !mutant!(TrustPositiveDentries)
             }),
         };
         let suspects = directory.records.iter().filter(|(_, record)| record.is_live(now) && is_suspect(record));

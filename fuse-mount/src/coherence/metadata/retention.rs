@@ -12,7 +12,7 @@ use std::time::Duration;
 use fs_core::attr::{Attr, FileKind};
 
 use super::directory::Records;
-use super::{Check, Mutant, RECORDS_MAX, Record, TIMEOUT_MAX, Table, Time, Unapplied};
+use super::{Check, RECORDS_MAX, Record, TIMEOUT_MAX, Table, Time, Unapplied};
 use crate::kernel::{DentryStore, Ledger, NodeId, StoredDentry};
 
 pub(in super::super) const TIMEOUT_LONG: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ impl Table {
     pub(in super::super) fn open_store(&mut self, ledger: &Arc<Ledger>, now: Time) {
         let (store, dentries) = DentryStore::open(ledger);
         self.retention.store = Some(store);
-        for dentry in dentries.into_iter().filter(|_| !Mutant::LoseInheritedDentries.is_enabled()) {
+        for dentry in dentries.into_iter().filter(|_| !mutant!(LoseInheritedDentries)) {
             let (records, name): (_, Box<[u8]>) =
                 (self.retention.inherited.entry(dentry.parent()).or_default(), dentry.name().into());
             // The daemon has ended during a rename, so the kernel may have either.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use super::super::KernelCache;
 use super::super::kernel::Destination;
-use super::super::mutant::Mutant;
 use crate::kernel::{NodeId, requester};
 
 /// Further threads count as disturbed.
@@ -79,7 +78,7 @@ impl KernelCache {
         len: usize,
     ) -> Option<Vec<Destination>> {
         let (kernel, thread) = self.kernel().zip(Some(requester::thread()).filter(|thread| *thread != 0))?;
-        if Mutant::IgnoreReadDestination.is_enabled() {
+        if mutant!(IgnoreReadDestination) {
             return None;
         }
         let is_undisturbed = {

@@ -27,7 +27,6 @@ use tokio::sync::oneshot;
 use super::KernelCache;
 use super::attributes::{WARN_AFTER, unless_killed};
 use super::kernel::{Action, Kernel};
-use super::mutant::Mutant;
 use super::table::{Inode, Table};
 use crate::kernel::{Errno, NodeId, requester};
 pub(super) use destination::DirectReads;
@@ -229,7 +228,7 @@ impl KernelCache {
         let mut table = self.table.lock();
         table.with_file(node, |file, _| file.opens += 1);
         table.track(node).held.iter_mut().for_each(|held| held.size.returned(requester::thread()));
-        let is_retained = table.note_open(node) && !Mutant::RetainOpenFile.is_enabled();
+        let is_retained = table.note_open(node) && !mutant!(RetainOpenFile);
         drop(table);
         if is_retained && self.kernel().is_some_and(|kernel| kernel.invalidate_attributes(node)) {
             self.table.lock().grant(node).into_iter().for_each(|grant| grant.is_retained = false);
@@ -239,7 +238,7 @@ impl KernelCache {
     /// That description can write. On return, READs take the glock exclusively.
     pub(super) async fn add_writer(self: &Arc<Self>, node: NodeId, can_map: bool) {
         let add = |file: &mut File, is_frozen: bool| {
-            let may_keep_pages = file.is_writable && !(can_map && is_frozen) || Mutant::KeepReadOnlyPages.is_enabled();
+            let may_keep_pages = file.is_writable && !(can_map && is_frozen) || mutant!(KeepReadOnlyPages);
             let is_ready = (may_keep_pages || !file.has_pages()) && (file.writers > 0 || file.reading.is_empty());
             file.writers += usize::from(is_ready);
             file.mappers += usize::from(is_ready && can_map);
@@ -412,7 +411,7 @@ impl Recall {
     async fn notify(&self, range: Range<u64>, stuck_after: &mut Duration) {
         let (cache, node) = (&self.cache, self.node);
         let Some(kernel) = cache.kernel() else { return };
-        let is_writable = cache.holds(node, |file| file.is_writable) && !Mutant::SkipLateWriteback.is_enabled();
+        let is_writable = cache.holds(node, |file| file.is_writable) && !mutant!(SkipLateWriteback);
         let mut notified = std::pin::pin!(cache.while_serving(async {
             let disturbance = cache.disturb(node);
             if let Some(disturbance) = &disturbance {
@@ -446,7 +445,7 @@ impl Recall {
         sent.await;
         let may_hold_back =
             cache.holds(node, |file| file.mappers > 0) && (cache.has_writeback(node) || cache.is_replacing(node));
-        if self.passes_inode_lock && may_hold_back && !Mutant::SkipHeldWriteback.is_enabled() {
+        if self.passes_inode_lock && may_hold_back && !mutant!(SkipHeldWriteback) {
             let mut passed = std::pin::pin!(cache.probe(node, Action::PassInodeLock));
             while cache.clock.timeout(SYNC_MAX, &mut passed).await.is_none() && cache.is_truncating(node) {}
             OptionFuture::from(kernel.await_writeback(node, range)).await;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use fs_core::attr::Timestamp;
 
 use super::super::generations::{Mappings, keeps_failed_writes, zeroes_beyond_size};
-use super::super::mutant::Mutant;
 use super::file::{File, Refills, overlap};
 use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, YIELD_MAX, pages_of};
 use crate::kernel::{Errno, NodeId, requester};
@@ -96,7 +95,7 @@ impl KernelCache {
         offset: u64,
         data: &mut [u8],
     ) -> Result<bool, Errno> {
-        let Some(kernel) = self.kernel().filter(|_| !Mutant::TrustZeroedWrite.is_enabled()) else { return Ok(false) };
+        let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(false) };
         let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
         let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
         let cuts = self.with(node, |file| file.cuts.within(&range).map(|cut| (cut, true)).collect::<Vec<_>>());
@@ -129,7 +128,7 @@ impl KernelCache {
         offset: u64,
         data: &[u8],
     ) -> WriteThrough {
-        if Mutant::SlowWriteThrough.is_enabled() {
+        if mutant!(SlowWriteThrough) {
             self.clock.sleep(STUCK_AFTER * 100).await;
         }
         let end = offset.saturating_add(data.len() as u64);
@@ -142,7 +141,7 @@ impl KernelCache {
         loop {
             let next = self.with(node, |file| {
                 // The writer's own READs precede its copy.
-                if thread != 0 && file.refills.thread == thread || Mutant::KeepRefilledPages.is_enabled() {
+                if thread != 0 && file.refills.thread == thread || mutant!(KeepRefilledPages) {
                     file.refills = Refills::default();
                 }
                 let is_reading = is_reading(file);
@@ -187,7 +186,7 @@ impl KernelCache {
     pub(in super::super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
         let pages = pages_of(&range);
         let may_be_dirty = |file: &File| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
-        if range.is_empty() || !self.holds(node, may_be_dirty) || Mutant::RereadFailedWrite.is_enabled() {
+        if range.is_empty() || !self.holds(node, may_be_dirty) || mutant!(RereadFailedWrite) {
             return;
         }
         self.invalidate_tail(node, range.start);
@@ -207,7 +206,7 @@ impl KernelCache {
     /// Whether the kernel has the pages of a writeback that the glock does not cover. No READ has filled them, so they
     /// belong to a write-through of whole pages, which waits for this writeback before it sends its request.
     pub(in super::super) async fn precedes_write_through(&self, node: NodeId, range: &Range<u64>) -> bool {
-        let kernel = self.kernel().filter(|_| !Mutant::RefuseEarlyWriteback.is_enabled());
+        let kernel = self.kernel().filter(|_| !mutant!(RefuseEarlyWriteback));
         let Some(kernel) = kernel.filter(|it| Mappings::of(it.protocol()) != Mappings::ReadOnly) else {
             return false;
         };

@@ -171,13 +171,13 @@ impl Cluster {
     }
 }
 
-/// Runs one seed. `mutants` is a comma-separated list of the switches in `fuse-mount/src/coherence/mutant.rs`.
+/// Runs one seed. `mutants` is a comma-separated list of the switches in `fuse-mount/src/mutants.rs`.
 #[must_use]
 pub fn run(seed: u64, mutants: &str) -> Run {
     let (plan, setup, rng) = draw(seed);
     tracing::info!(?setup);
-    fuse_mount::simulation::enable_mutants(mutants);
     let world = World::on(layout::volume(plan.has_small_blocks, setup.focus == Focus::Space), plan, rng);
+    mutant::enable(mutants);
     let (cluster, mkfs) = (Cluster::new(setup), world.history.new_process());
     for directory in (0..layout::DIRECTORIES).map(Object::Directory) {
         let created = layout::INITIAL_ENTRIES.map(|(name, stamp)| (directory, Action::Create { name, stamp }));

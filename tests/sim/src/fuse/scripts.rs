@@ -1,4 +1,5 @@
-//! Scripted runs on two mounts, for rules that the oracle does not follow and races that random programs rarely reach.
+//! Scripted runs on two mounts, for witnesses of mutants, rules that the oracle does not follow, and races that random
+//! programs rarely reach.
 
 use std::sync::Arc;
 
@@ -6,7 +7,7 @@ use fs_core::addr::InodeNo;
 use fs_core::attr::{Caller, Capabilities, InodeFlags, NewTime, SetAttr};
 use fs_core::fs::Fs;
 use fuse_mount::kernel::Errno;
-use libc::{O_RDONLY, O_RDWR, O_WRONLY};
+use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 use tokio::sync::oneshot;
 
 use super::daemon::Daemon;
@@ -24,6 +25,28 @@ const USER: u32 = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Script {
+    /// Cached attributes show a peer's change.
+    Chown,
+    /// A mapping shows a local direct write, and a peer's write.
+    Overwrite,
+    /// A page that a local write has filled shows a peer's write.
+    Rewrite,
+    /// A direct read and a peer see the stores to a page that was first cached read-only.
+    Store,
+    /// A name that is cached as absent shows a peer's new file.
+    Create,
+    /// A name that a local rename has cached shows a peer's rename.
+    Rename,
+    /// A name that was cached under an earlier daemon shows a peer's unlink.
+    Inherit,
+    /// A cached listing shows a peer's new file, although the directory's mtime is restored.
+    Listing,
+    /// A write survives a crash after a peer's fsync(2).
+    Fsync,
+    /// A page can be written back while the write that has filled it is on its way.
+    EarlyWriteback,
+    /// A mapping shows a write whose page was invalidated and read again while the write was on its way.
+    Refill,
     /// touch(1) works on an append-only file.
     Touch,
     /// A write by a user outside the group clears the setgid bit.
@@ -54,6 +77,37 @@ pub enum Script {
     FailedWrite,
 }
 
+impl Script {
+    /// All scripts.
+    pub const ALL: &[Self] = &[
+        Self::Chown,
+        Self::Overwrite,
+        Self::Rewrite,
+        Self::Store,
+        Self::Create,
+        Self::Rename,
+        Self::Inherit,
+        Self::Listing,
+        Self::Fsync,
+        Self::EarlyWriteback,
+        Self::Refill,
+        Self::Touch,
+        Self::Setgid,
+        Self::Sticky,
+        Self::Mtime,
+        Self::Stall,
+        Self::Kill,
+        Self::Chmod,
+        Self::Truncation,
+        Self::Append,
+        Self::Extension,
+        Self::Pause,
+        Self::Move,
+        Self::Blackout,
+        Self::FailedWrite,
+    ];
+}
+
 async fn mount(world: &Arc<World>, machine: usize, setup: &Setup) -> (Thread, Arc<Fs>) {
     let (process, (sender, mounted)) = (Process::start(world, machine), oneshot::channel());
     let kernel = Kernel::new(&process, setup);
@@ -76,6 +130,94 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
     world.sleep(SECOND).await;
     let (file, user) = (local.walk(&[b"f0"]).await?, local.as_user(USER));
     match script {
+        Script::Chown => {
+            local.stat(&file).await?;
+            peer.change(&peer.walk(&[b"f0"]).await?, SetAttr { uid: Some(USER), ..UNCHANGED }).await?;
+            Ok(local.stat(&file).await?.uid == USER)
+        }
+        Script::Overwrite => {
+            let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+            local.load(&mapping, 0..4).await?;
+            local.write(&*local.open(&[b"f0"], O_WRONLY | O_DIRECT).await?, 0, b"data").await?;
+            let own = local.load(&mapping, 0..4).await?;
+            peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, 0, b"peer").await?;
+            Ok(own == b"data" && local.load(&mapping, 0..4).await? == b"peer")
+        }
+        Script::Rewrite => {
+            let open = local.open(&[b"f0"], O_RDWR).await?;
+            local.write(&open, 0, &layout::pattern(7, PAGE_BYTES)).await?;
+            peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, 0, b"peer").await?;
+            Ok(local.read(&open, 0..4).await? == b"peer")
+        }
+        Script::Store => {
+            let reader = local.open(&[b"f0"], O_RDONLY).await?;
+            local.read(&reader, 0..4).await?;
+            let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+            let direct = local.open(&[b"f0"], O_RDONLY | O_DIRECT).await?;
+            local.store(&mapping, 0, b"data").await?;
+            let remote = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await?;
+            local.store(&mapping, 0, b"more").await?;
+            Ok(remote == b"data" && local.read(&direct, 0..4).await? == b"more")
+        }
+        Script::Create => {
+            let was_absent = local.walk(&[b"d0", b"a"]).await.is_err();
+            peer.create(&[b"d0", b"a"], O_WRONLY).await?;
+            Ok(was_absent && local.walk(&[b"d0", b"a"]).await.is_ok())
+        }
+        Script::Rename => {
+            local.walk(&[b"d0", b"c"]).await?;
+            local.rename(&[b"d0", b"c"], &[b"d0", b"a"]).await?;
+            peer.rename(&[b"d0", b"a"], &[b"d0", b"b"]).await?;
+            Ok(local.walk(&[b"d0", b"a"]).await.err() == Some(Errno(libc::ENOENT)))
+        }
+        Script::Inherit => {
+            let _cached = local.walk(&[b"d0", b"c"]).await?;
+            local.kernel.daemon().kill();
+            peer.unlink(&[b"d0", b"c"]).await?;
+            Ok(local.walk(&[b"d0", b"c"]).await.err() == Some(Errno(libc::ENOENT)))
+        }
+        Script::Listing => {
+            local.change(&local.walk(&[b"d0"]).await?, OLD_MTIME).await?;
+            // The listing of a directory that has just changed is not cached.
+            world.sleep(10 * SECOND).await;
+            local.list(&[b"d0"]).await?;
+            let before = local.list(&[b"d0"]).await?;
+            peer.create(&[b"d0", b"a"], O_WRONLY).await?;
+            peer.change(&peer.walk(&[b"d0"]).await?, OLD_MTIME).await?;
+            world.sleep(10 * SECOND).await;
+            Ok(local.list(&[b"d0"]).await?.len() == before.len() + 1)
+        }
+        Script::Fsync => {
+            let remote = peer.open(&[b"f0"], O_RDONLY).await?;
+            local.write(&*local.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, b"data").await?;
+            peer.sync(&remote, false).await?;
+            local.kernel.daemon().kill();
+            Ok(peer.read(&remote, SIZE_MIN..SIZE_MIN + 4).await? == b"data")
+        }
+        Script::EarlyWriteback => {
+            let open = local.open(&[b"f0"], O_RDWR).await?;
+            let mapping = local.map(&open).await?;
+            let (writer, data) = (local.delayed(100 * MS, 0), layout::pattern(7, PAGE_BYTES));
+            let store = async {
+                local.store(&mapping, 0, b"data").await?;
+                local.kernel.begin_writeback(&file, 0..u64::MAX).await;
+                Ok(())
+            };
+            tokio::try_join!(writer.write(&open, 0, &data), after(world, 20, store))?;
+            Ok(local.sync(&open, true).await.is_ok())
+        }
+        Script::Refill => {
+            let open = local.open(&[b"f0"], O_RDWR).await?;
+            let mapping = local.map(&open).await?;
+            let (writer, data) = (local.delayed(300 * MS, 0), layout::pattern(7, PAGE_BYTES));
+            local.load(&mapping, 0..4).await?;
+            let refill = async {
+                peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, 0..4).await?;
+                local.load(&mapping, 0..4).await
+            };
+            tokio::try_join!(writer.write(&open, 0, &data), after(world, 20, refill))?;
+            Ok(local.load(&mapping, 0..PAGE_BYTES).await? == data)
+        }
         Script::Touch => {
             let (ino, flags) = (InodeNo::new(file.node.0).unwrap(), InodeFlags::APPEND_ONLY);
             fs.set_flags(ino, flags, flags, Caller::default(), Capabilities::ALL).await?;
@@ -205,21 +347,19 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
 /// # Errors
 /// The rule is broken.
 pub fn check_script(script: Script, generation: Generation, mutants: &str) -> Result<(), String> {
-    fuse_mount::simulation::enable_mutants(mutants);
     let (plan, setup, rng) = draw(1);
     let fencing = if script == Script::Blackout { Fencing::Reservation } else { Fencing::SameHost };
     let plan = Plan { scenario: Scenario::Kills, fencing, machines: 2, disk_latency_max: 100, ..plan };
     let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, ..setup };
     let world = World::on(layout::volume(false, false), plan, rng);
+    mutant::enable(mutants);
     let player = Arc::clone(&world);
-    world.spawn(async move {
+    let script = async move {
         match play(script, &player, &setup).await {
-            Ok(true) => player.finish(),
-            Ok(false) => player.fail("the rule is broken".to_owned()),
-            Err(errno) => player.fail(format!("a call failed with errno {}", errno.0)),
+            Ok(true) => Ok(()),
+            Ok(false) => Err("the rule is broken".to_owned()),
+            Err(errno) => Err(format!("a call failed with errno {}", errno.0)),
         }
-    });
-    let ran = world.executor.run(|| world.is_over());
-    world.dismantle();
-    ran.and(world.violation().map_or(Ok(()), Err))
+    };
+    world.play(script).map_or(Ok(()), Err)
 }

@@ -1,0 +1,19 @@
+//! The one test program of this package. Each file beside this one is a suite.
+
+// A failed check panics, and a wrapped value fails the test that made it.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, unreachable_pub)]
+#![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
+
+// Shared by the suites.
+mod common;
+mod vhdx_disk;
+
+mod aio;
+mod claim;
+mod faulty;
+mod killed;
+mod probe;
+mod raw;
+mod vhdx_log;
+mod vhdx_qemu;
+mod vhdx_tables;

@@ -1,0 +1,27 @@
+//! What operations do on a volume in memory, one module for each kind. One program for all: most of building one is the filesystem.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A failed check panics.
+#![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
+
+mod access_lists;
+mod allocation;
+mod attributes;
+mod behind_the_end;
+mod check_clean;
+mod copying;
+mod demotion;
+mod directory_quota;
+mod flags;
+mod freeze;
+mod growing;
+mod handles;
+mod joining;
+mod journals;
+mod mounting;
+mod orphan_scan;
+mod others;
+mod overwriting;
+mod quota;
+mod rescan;
+mod rules;
+mod trimming;
+mod writeback;

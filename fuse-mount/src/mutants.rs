@@ -1,0 +1,99 @@
+//! The mutants of this crate, for its tests. Not a stable interface.
+
+mutant::declare! {
+    /// Each omits one step of cache coherence.
+    FAULTS {
+        /// A demotion leaves the attributes in the kernel.
+        KeepAttributes,
+        /// A demotion leaves the pages in the kernel.
+        KeepPages,
+        /// A directory's attributes are returned without checking its dentries.
+        SkipDirectoryBarrier,
+        /// The barrier does not check negative dentries.
+        TrustNegativeDentries,
+        /// The barrier does not check dentries whose inode's glock was lost.
+        TrustPositiveDentries,
+        /// A rename does not move the record of its dentry.
+        LoseRenamedRecord,
+        /// A cached listing is used again after a change.
+        KeepListing,
+        /// A direct write leaves its range in the page cache.
+        KeepOverwrittenPages,
+        /// A write-through does not record its pages as cached.
+        LoseWrittenPages,
+        /// A write-through leaves refilled pages in the page cache.
+        KeepRefilledPages,
+        /// A reply gets a timeout although the glock was lost after it was read.
+        IgnoreTickets,
+        /// An invalidation of attributes that the kernel does not have yet is not repeated.
+        InvalidateOnce,
+        /// The reply to SETATTR gets a timeout.
+        CacheReplacement,
+        /// No request waits for the kernel to hold the current size.
+        SkipSizeBarrier,
+        /// A lock grant does not wait for a local update of the size.
+        SkipLockBarrier,
+        /// A short read is returned while the kernel's size is larger.
+        SkipShortRead,
+        /// A page that the kernel has zeroed beyond its outdated size stays cached.
+        KeepStaleTail,
+        /// A recall does not wait for the copies of pages that an old kernel writes back.
+        SkipLateWriteback,
+        /// The directory barrier does not wait for the kernel to apply a local change.
+        SkipUnappliedChange,
+        /// The first writer of a file leaves its read-only pages in the kernel.
+        KeepReadOnlyPages,
+        /// No request waits for the kernel to hold a changed mode or owner.
+        SkipAccessBarrier,
+        /// A direct read ignores that its buffer is a mapping whose pages were invalidated.
+        IgnoreReadDestination,
+        /// A direct read does not have the stores to a mapping written back first.
+        ReadPastStores,
+        /// A demotion does not wait for the writeback that an old kernel holds back during a resize or a sync.
+        SkipHeldWriteback,
+        /// The writeback of a page whose write-through has not arrived yet is refused.
+        RefuseEarlyWriteback,
+        /// A lookup returns a file that the thread holds under its name from before a peer's rename.
+        IgnoreOldName,
+        /// The old attributes stay cached until the kernel has applied the reply to a local change.
+        KeepAttributesInUpdate,
+        /// The guardian confirms that it has invalidated the attributes without doing so.
+        GuardianKeepsAttributes,
+        /// A blocked directory barrier waits for the inode lock.
+        SkipForcedLookups,
+        /// A rename moves the cached dentry of a file that a peer has replaced.
+        MoveOutdatedDentry,
+        /// A new daemon ignores the dentries in the ledger.
+        LoseInheritedDentries,
+        /// An open leaves a file's long timeout in place.
+        RetainOpenFile,
+        /// A path walk passes a blocked directory barrier.
+        ExemptPathWalk,
+        /// A write-through stores the zeroes that a new size has put into its page.
+        TrustZeroedWrite,
+        /// A write-through fails while its pages may be dirty.
+        RereadFailedWrite,
+        /// msync(2) does not make the new mtime durable.
+        LoseMappedMtime,
+        /// A write by a user outside the file's group keeps the setgid bit.
+        KeepSetgid,
+        /// A removal from a sticky directory relies on the kernel's check.
+        TrustStickyCheck,
+        /// A SETATTR that carries the checked owner is not recognised as a touch.
+        MissTouch,
+        /// A node without a lease goes on although its pages cannot be invalidated.
+        IgnoreBlockedPages,
+    }
+
+    /// Not faults, but conditions that a test cannot otherwise bring about.
+    CONDITIONS {
+        /// The directory barrier cannot tell that a thread holds the inode lock, as when its stack is hidden.
+        BlockLockHolder,
+        /// The mount behaves as on a kernel that cannot map a direct open.
+        NoDirectMappings,
+        /// A write-through begins late, which leaves time for a refill.
+        SlowWriteThrough,
+        /// A truncation begins late, and the kernel holds back writeback meanwhile.
+        SlowTruncation,
+    }
+}

@@ -1,0 +1,35 @@
+//! The mutants of this crate, for its tests. Not a stable interface.
+
+mutant::declare! {
+    /// Faults of recovery and caching.
+    ALL {
+        /// The lock manager treats a victim as fenced as soon as an epoch names it.
+        FencedWithoutProof,
+        /// The glocks that a journal names are not blocked.
+        ScanForgotten,
+        /// The glocks that a journal names are blocked under other names.
+        NamedOtherwise,
+        /// Peers are told that a journal is replayed when it has only been scanned.
+        ReplayedTooEarly,
+        /// The membership is told that a victim is recovered when its journal has only been scanned.
+        RecoveredTooEarly,
+        /// The lock manager is not told which nodes are leaving.
+        LeaverNotNamed,
+        /// A leaving node goes before it has transferred its lock state.
+        HandedOverTooEarly,
+        /// A dirty journal is reported as replayed without a replay.
+        ReplaySkipped,
+        /// A failed node's journal, mount and per-node glocks are granted before the replay.
+        JournalLocksNotBlocked,
+        /// A resumed node keeps writing log headers in the name of its predecessor.
+        ResumeKeepsWriter,
+        /// A stopped node leaves the host's attributes cached.
+        AttributesSurviveStop,
+        /// The lease gate stays open after the lease has expired.
+        GateIgnoresExpiry,
+        /// A glock that was acquired again counts as converted, so its cached blocks stay valid.
+        AcquiredAsConverted,
+        /// The host keeps its read-only cache of an inode whose glock is released.
+        HostKeepsSharedCache,
+    }
+}

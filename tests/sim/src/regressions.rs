@@ -1,0 +1,105 @@
+//! Scripted failures of two machines without fencing, which random runs rarely reach. Each returns its violation, and
+//! has a mutant that shows that it reaches its scenario.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use fs_core::attr::Caller;
+use fs_core::fs::Fs;
+use node::runtime::Sharing;
+use test_kit::Rng;
+use tokio::sync::oneshot;
+use tracing_subscriber::Layer;
+use tracing_subscriber::layer::{Context, SubscriberExt};
+
+use crate::cache::Cache;
+use crate::daemon;
+use crate::executor::{MS, SECOND};
+use crate::faults::{Fault, inject};
+use crate::process::Process;
+use crate::world::{Fencing, Plan, Scenario, World};
+
+fn two_machines() -> Arc<World> {
+    let (mut rng, scenario, fencing) = (Rng::new(1), Scenario::Mixed, Fencing::None);
+    World::of(Plan { scenario, fencing, machines: 2, dead_after_ms: 1000, ..Plan::new(&mut rng) }, rng)
+}
+
+async fn join(process: &Arc<Process>) -> Result<Sharing, String> {
+    daemon::join(process, Arc::new(Cache::new(Arc::clone(process)))).await
+}
+
+/// Starts an idle daemon. `None`: it was refused, and has exited.
+async fn mount(world: &Arc<World>, machine: usize) -> Option<Arc<Fs>> {
+    world.until(MS, || world.process(machine).is_none()).await;
+    let (process, (sender, mounted)) = (Process::start(world, machine), oneshot::channel());
+    let owner = Arc::clone(&process);
+    let life = async move {
+        let node = join(&process).await?;
+        sender.send(daemon::mount(&process, &node).await?).ok();
+        std::future::pending().await
+    };
+    daemon::spawn(owner, Box::pin(life));
+    mounted.await.ok()
+}
+
+/// Both daemons fail, and their machines then try to mount one after the other.
+#[must_use]
+pub fn mounts_in_turn() -> Option<String> {
+    let world = two_machines();
+    Arc::clone(&world).play(async move {
+        for machine in [0, 1] {
+            mount(&world, machine).await.unwrap();
+        }
+        // Soon after a boot, a mount would wait for its peers.
+        world.sleep(10 * SECOND).await;
+        world.processes().iter().for_each(Process::kill);
+        assert!(mount(&world, 0).await.is_none(), "a node has mounted beside an unfenced one");
+        for machine in [1, 0, 1] {
+            if mount(&world, machine).await.is_some() {
+                return Ok(());
+            }
+        }
+        Err("each machine is refused because of the other".to_owned())
+    })
+}
+
+/// Fails a run in which a mount logs a replay.
+struct NoReplay(Arc<World>);
+
+impl<S: tracing::Subscriber> Layer<S> for NoReplay {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        if format!("{event:?}").contains("journal replayed") {
+            self.0.fail("the journal of a running node was replayed".to_owned());
+        }
+    }
+}
+
+/// A mount is delayed after so many `polls`. Meanwhile its peer is evicted, resumes under a new name and commits.
+#[must_use]
+pub fn resume_during_a_mount(mut polls: u64) -> Option<String> {
+    let world = two_machines();
+    let _logs = tracing::subscriber::set_default(tracing_subscriber::registry().with(NoReplay(Arc::clone(&world))));
+    Arc::clone(&world).play(async move {
+        let (peer, process) = (mount(&world, 0).await.unwrap(), Process::start(&world, 1));
+        let node = join(&process).await?;
+        let mut mounting = pin!(daemon::mount(&process, &node));
+        let ends_early = std::future::poll_fn(|context| {
+            let Some(left) = polls.checked_sub(1) else { return Poll::Ready(None) };
+            polls = left;
+            mounting.as_mut().poll(context).map(Some)
+        });
+        if let Some(mounted) = ends_early.await {
+            return mounted.map(drop);
+        }
+        inject(&world, Fault::Pause, 0, 4 * SECOND);
+        world.sleep(8 * SECOND).await;
+        // It may need a glock that the delayed mount holds.
+        world.spawn(async move {
+            peer.mknod(peer.root(), b"new", 0o100_644, (0, 0), Caller::default()).await.unwrap();
+            peer.sync().await.unwrap();
+        });
+        world.sleep(100 * MS).await;
+        mounting.await.map(drop)
+    })
+}

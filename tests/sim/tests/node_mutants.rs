@@ -1,0 +1,56 @@
+//! A script or a seed of the cluster simulation detects each mutant of `node`, and those of `fs-core` that need peers.
+
+use lunfs_sim::{Scenario, regressions, scenario};
+use test_kit::witnesses::{Detector, seed_of};
+
+use crate::mount_mutants;
+
+const SEEDS_MAX: u64 = 2000;
+const DETECTOR: Detector = Detector { candidates, run };
+/// Random runs rarely reach its scenario.
+const SCRIPTED: &str = "JournalGlockNotChecked";
+
+fn seeds(mutant: &str) -> Vec<String> {
+    let is_suitable = |seed: &u64| match mutant {
+        "LeaverNotNamed" | "HandedOverTooEarly" => scenario(*seed) == Scenario::Calm,
+        "ResumeKeepsWriter" | "GateIgnoresExpiry" => scenario(*seed) == Scenario::Pauses,
+        "FencedWithoutProof" | "AttributesSurviveStop" => scenario(*seed) == Scenario::Partitions,
+        _ => true,
+    };
+    (1..=SEEDS_MAX).filter(is_suitable).map(|seed| format!("seed {seed}")).collect()
+}
+
+fn candidates(mutant: &str) -> Vec<String> {
+    match mutant {
+        SCRIPTED => (1..=200).map(|polls| format!("resume after poll {polls}")).collect(),
+        _ => [mount_mutants::scripts(), seeds(mutant)].concat(),
+    }
+}
+
+fn run(mutant: &str, candidate: &str) -> Option<String> {
+    if let Some(polls) = seed_of(candidate, "resume after poll") {
+        regressions::resume_during_a_mount(polls)
+    } else if let Some(seed) = seed_of(candidate, "seed") {
+        lunfs_sim::run(seed).violation
+    } else {
+        mount_mutants::run(mutant, candidate)
+    }
+}
+
+fn mutants() -> Vec<&'static str> {
+    [fs_core::mutants::PEERS, node::mutants::ALL].concat()
+}
+
+#[test]
+fn every_mutant_is_detected() {
+    lunfs_sim::prepare();
+    DETECTOR.check("nodes", &mutants());
+}
+
+#[test]
+fn random_runs_alone_detect_the_mutants() {
+    lunfs_sim::prepare();
+    for mutant in mutants().into_iter().filter(|mutant| *mutant != SCRIPTED) {
+        assert!(DETECTOR.find(mutant, None, &seeds(mutant)).is_some(), "{mutant}");
+    }
+}
