@@ -77,6 +77,8 @@ class Stages:
         logs.mkdir(parents=True, exist_ok=True)
         self.logs = logs
         self.started = time.monotonic()
+        # A process inherits these times across exec.
+        self.cpu_before = cpu_of_children()
         self.all: list[Stage] = []
 
     def now(self) -> float:
@@ -125,5 +127,5 @@ class Stages:
         for it in self.all:
             counts = counts_line(it.results) if it.results else ""
             rows.append((it.name, clock(it.start), clock(it.wall), clock(it.cpu), counts))
-        rows.append(("total", "", clock(self.now()), clock(cpu_of_children()), ""))
+        rows.append(("total", "", clock(self.now()), clock(cpu_of_children() - self.cpu_before), ""))
         return "\n".join("{:12}{:>7}{:>7}{:>7}  {}".format(*row).rstrip() for row in rows)
