@@ -106,8 +106,9 @@ fn run(mutant: &str, candidate: &str) -> Option<String> {
         return None;
     }
     let (_, is_broken) = scripts(mutant).iter().find(|(name, _)| *name == candidate)?;
-    // A script that panics has not reached its scenario.
-    std::panic::catch_unwind(is_broken).ok()?.then(|| "the rule is broken".to_owned())
+    // A script that panics has not reached its scenario: it has neither detected the mutant nor passed without it.
+    let is_broken = if mutant::is_enabled(mutant) { std::panic::catch_unwind(is_broken).ok()? } else { is_broken() };
+    is_broken.then(|| "the rule is broken".to_owned())
 }
 
 #[test]

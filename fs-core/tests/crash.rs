@@ -49,9 +49,10 @@ fn power_cuts_lose_nothing_that_was_promised() {
     }
     println!("{tally:?}");
     assert!(tally.images == images && tally.with_losses > images / 4 && tally.with_promises > images / 4, "{tally:?}");
-    if tally.workloads >= 50 {
+    if tally.workloads >= 20 {
+        let floor = if tally.workloads >= 50 { tally.workloads / 5 } else { 0 };
         let counts = [tally.refused_by_space, tally.refused_by_quota, tally.discards];
-        assert!(counts.iter().all(|count| *count > tally.workloads / 5), "{tally:?}");
+        assert!(counts.iter().all(|count| *count > floor), "{tally:?}");
     }
 }
 
