@@ -42,8 +42,7 @@ def run(stage: Stage, kernel: str, options: list[str], env: dict[str, str], juni
 def script(options: list[str], env: dict[str, str], junit: Path) -> str:
     """The shell commands for the guest."""
     env = {name: value for name, value in env.items() if name.startswith(VARIABLES)}
-    # Each lookup in the host's files is slow, so the system's programs come first.
-    env |= {"PATH": f"/usr/bin:/usr/sbin:{env['PATH']}", "TMPDIR": "/scratch", "LUNFS_SCRATCH": "/scratch"}
+    env |= {"TMPDIR": "/scratch", "LUNFS_SCRATCH": "/scratch"}
     nextest = ["env", *(f"{name}={value}" for name, value in env.items()), str(shutil.which("cargo-nextest"))]
     nextest += ["nextest", "run"]
     return f"""uname -sr; modprobe loop; cd {shlex.quote(os.getcwd())}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -90,7 +91,9 @@ class Programs:
         if not batch.kernel:
             host = subprocess.check_output(["rustc", "--print=host-tuple"], text=True).strip().upper().replace("-", "_")
             env["LUNFS_ISOLATE"] = env[f"CARGO_TARGET_{host}_RUNNER"] = str(self.folder / "isolate")
-        return env | dict(os.environ)
+        # The system's programs start faster than those of a version manager, and each lookup is slow in a guest.
+        cargo = os.path.dirname(str(shutil.which("cargo")))
+        return env | dict(os.environ) | {"PATH": f"{cargo}:/usr/bin:/usr/sbin:{os.environ['PATH']}"}
 
     def run(self, stage: Stage, batch: Batch, full: bool) -> None:
         tests, env = self.tests(batch), self.environment(batch)

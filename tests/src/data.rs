@@ -38,6 +38,10 @@ pub fn fill(id: u64, offset: u64, out: &mut [u8]) {
 #[must_use]
 pub fn first_difference(id: u64, offset: u64, found: &[u8]) -> Option<u64> {
     let wanted = bytes(id, offset, found.len());
+    // One memcmp is many times faster than the search.
+    if wanted == found {
+        return None;
+    }
     wanted.iter().zip(found).position(|(a, b)| a != b).map(|index| offset + index as u64)
 }
 

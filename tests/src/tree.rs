@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
-use siphasher::sip128::{Hasher128, SipHasher24};
-use std::hash::Hasher;
 
 /// Files are read in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
+static ZEROES: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 
 /// Everything about one entry that has to survive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,8 +93,8 @@ pub fn hash_file(path: &Path) -> String {
     let told = |doing: &str, error: std::io::Error| -> ! { panic!("{doing} {}: {error}", path.display()) };
     let file = File::open(path).unwrap_or_else(|error| told("open", error));
     let len = file.metadata().unwrap_or_else(|error| told("stat", error)).len();
-    let mut hasher = SipHasher24::new();
-    let (mut buffer, mut at) = (vec![0; PIECE_BYTES], 0);
+    let mut hasher = blake3::Hasher::new();
+    let (mut buffer, mut at) = (vec![0; PIECE_BYTES.min(len as usize)], 0);
     while at < len {
         let data = match seek(&file, SeekFrom::Data(at)) {
             Ok(data) => data,
@@ -106,15 +105,12 @@ pub fn hash_file(path: &Path) -> String {
         let wanted = PIECE_BYTES.min((len - at) as usize);
         let piece = &mut buffer[..wanted];
         file.read_exact_at(piece, at).unwrap_or_else(|error| told("read", error));
-        if piece.iter().any(|byte| *byte != 0) {
-            hasher.write_u64(at);
-            hasher.write(piece);
+        if *piece != ZEROES[..wanted] {
+            hasher.update(&at.to_le_bytes()).update(piece);
         }
         at += PIECE_BYTES as u64;
     }
-    hasher.write_u64(len);
-    let hash = hasher.finish128();
-    format!("{:016x}{:016x}", hash.h1, hash.h2)
+    hasher.update(&len.to_le_bytes()).finalize().to_hex()[..32].to_owned()
 }
 
 /// What differs, one line each; empty if nothing does.

@@ -261,7 +261,7 @@ fn a_frozen_volume_stays_as_it_is_on_all_nodes() {
             lunfs("freeze", 0).ok();
             let copies = ["first", "second"].map(|name| {
                 let copy = nodes.path(&format!("{name}{round}.img"));
-                std::fs::copy(nodes.volume().image(), &copy).unwrap();
+                run("cp", [nodes.volume().image(), &copy]).ok();
                 copy
             });
             // In front of the first resource group nodes go on saying that they live.

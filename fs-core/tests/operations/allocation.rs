@@ -204,8 +204,9 @@ fn content_is_what_the_calls_say_in_all_block_sizes() {
                     }
                 }
                 let found = read_whole(&fs, inos[file]).await.unwrap();
-                if let Some(at) =
-                    (0..found.len().max(contents[file].len())).find(|at| found.get(*at) != contents[file].get(*at))
+                if found != contents[file]
+                    && let Some(at) =
+                        (0..found.len().max(contents[file].len())).find(|at| found.get(*at) != contents[file].get(*at))
                 {
                     panic!(
                         "{story}, step {step}: byte {at} of {} is {:?}, should be {:?}",

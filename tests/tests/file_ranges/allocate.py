@@ -9,6 +9,7 @@ import resource
 import signal
 import stat
 import sys
+import zlib
 
 libc = ctypes.CDLL(None, use_errno=True)
 KEEP, PUNCH, ZERO = 1, 2, 16
@@ -24,13 +25,13 @@ def call(fd, mode, offset, length):
 
 @functools.cache
 def pattern(seed, length):
-    return b"".join(hashlib.sha256(b"%d %d" % (seed, at)).digest() for at in range(0, length, 32))[:length]
+    return hashlib.shake_128(b"%d" % seed).digest(length)
 
 
 def summary(path):
     status = os.stat(path)
     with open(path, "rb") as file:
-        digest = hashlib.sha256(file.read()).hexdigest()[:16]
+        digest = zlib.crc32(file.read())
     return "%d %s %o" % (status.st_size, digest, stat.S_IMODE(status.st_mode))
 
 

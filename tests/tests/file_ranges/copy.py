@@ -6,13 +6,14 @@ import os
 import random
 import stat
 import sys
+import zlib
 
 MIB, GIB = 1 << 20, 1 << 30
 
 
 @functools.cache
 def pattern(seed, length):
-    return b"".join(hashlib.sha256(b"%d %d" % (seed, at)).digest() for at in range(0, length, 32))[:length]
+    return hashlib.shake_128(b"%d" % seed).digest(length)
 
 
 def copy(source, target, length, source_offset, target_offset):
@@ -32,7 +33,7 @@ def copy(source, target, length, source_offset, target_offset):
 def summary(path):
     status = os.stat(path)
     with open(path, "rb") as file:
-        digest = hashlib.sha256(file.read()).hexdigest()[:16]
+        digest = zlib.crc32(file.read())
     return "%d %s %o" % (status.st_size, digest, stat.S_IMODE(status.st_mode))
 
 

@@ -1,5 +1,6 @@
 //! Volumes of `mkfs.gfs2` and of lunfs, read by the same parsers and held against each other.
 
+use std::io::Read;
 use std::path::Path;
 
 use fs_core::format::dinode::flags;
@@ -72,11 +73,12 @@ fn our_volumes_are_parsed_to_the_last_block_and_every_block_is_sealed() {
             assert_eq!(walk.unchecksummed, 0);
             assert_eq!(walk.rgrps(), plan.rgrps.iter().collect::<Vec<_>>());
 
-            let bytes = std::fs::read(&image).unwrap();
+            let first = (plan.first_rgrp().0 * plan.block_size.bytes_u64()) as usize;
+            let mut bytes = vec![0; first];
+            std::fs::File::open(&image).unwrap().read_exact(&mut bytes).unwrap();
             let marker = RawMarker::parse(&bytes[marker::OFFSET_BYTES as usize..], walk.superblock.uuid).unwrap();
             let area = ClusterArea::of_volume(size).map_or((0, 0), |area| area.range());
             assert_eq!((marker.area_offset_bytes.get(), marker.area_len_bytes.get()), area);
-            let first = (plan.first_rgrp().0 * plan.block_size.bytes_u64()) as usize;
             let superblock_end = 65536 + plan.block_size.bytes();
             let is_zero = |range: std::ops::Range<usize>| bytes[range].iter().all(|byte| *byte == 0);
             assert!(is_zero(0..marker::OFFSET_BYTES as usize) && is_zero(superblock_end..first));

@@ -28,7 +28,8 @@ impl Place {
         need::tools(&["fsck.gfs2"]);
         need::tools(programs);
         let scratch = Scratch::new(name);
-        let volume = Volume::make(scratch.path("volume.img"), size, &["-j", "2", "-J", "32M"]);
+        let volume =
+            Volume::make(scratch.path("volume.img"), size, &["-j", "2", "-J", need::amounts("8M", "32M", "32M")]);
         Self { site: Site::new(mode, &volume, &scratch), scratch }
     }
 

@@ -33,7 +33,7 @@ impl ForkDisk {
     pub fn from_bytes(bytes: &[u8]) -> Self {
         let disk = Self::new(bytes.len() as u64);
         for (chunk, content) in disk.chunks.lock().iter_mut().zip(bytes.chunks(CHUNK)) {
-            *chunk = content.iter().any(|byte| *byte != 0).then(|| content.into());
+            *chunk = (*content != [0; CHUNK][..content.len()]).then(|| content.into());
         }
         disk
     }
