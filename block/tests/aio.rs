@@ -3,38 +3,35 @@
 #![allow(clippy::unwrap_used, reason = "the tests' configuration does not reach functions beside the tests")]
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Wake, Waker};
+use std::task::{Context, Waker};
 
 use block::aio::{self, Veto};
 use block::device::{BlockDevice, Durability, IoBuf};
 use block::{OpenOptions, open};
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 
 use crate::common::{Loop, Scratch, assert_holds, block_on, work_at_random};
 
-/// The names of the threads that have woken a task.
-#[derive(Default)]
-struct Wakeups(Mutex<Vec<String>>);
-
-impl Wake for Wakeups {
-    fn wake(self: Arc<Self>) {
-        self.0.lock().push(std::thread::current().name().unwrap().to_owned());
-    }
+/// The write calls that the device's own threads have made, as the kernel counts them.
+fn writes_by_threads() -> u64 {
+    let writes = |task: std::path::PathBuf| {
+        let read = |name| std::fs::read_to_string(task.join(name)).ok();
+        read("comm").filter(|name| name.trim() == "lunfs-writes")?;
+        read("io")?.lines().find_map(|line| line.strip_prefix("syscw: ")?.parse::<u64>().ok())
+    };
+    std::fs::read_dir("/proc/self/task").unwrap().filter_map(|task| writes(task.unwrap().path())).sum()
 }
 
 /// Whether the device's own threads complete any of 50 writes while this thread runs the queue.
 fn writes_use_threads(device: &dyn BlockDevice) -> bool {
-    let wakeups = Arc::<Wakeups>::default();
-    let waker = Waker::from(Arc::clone(&wakeups));
+    let before = writes_by_threads();
     for _ in 0..50 {
         let mut write = pin!(device.write(0, IoBuf::zeroed(4096), Durability::Cached));
-        while write.as_mut().poll(&mut Context::from_waker(&waker)).map(Result::unwrap).is_pending() {
+        while write.as_mut().poll(&mut Context::from_waker(Waker::noop())).map(Result::unwrap).is_pending() {
             aio::run();
         }
     }
-    wakeups.0.lock().iter().any(|name| name == "lunfs-writes")
+    writes_by_threads() > before
 }
 
 #[test]
