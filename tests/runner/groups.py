@@ -10,7 +10,7 @@ from suites import UNIT, Metadata, find_suites, listed, select
 
 TESTS = ["basic", "mounts", "simulations", "guest"]
 CI = ["links", "lint", "doc", "api", *TESTS]
-GROUPS = [*CI, "ci", "unit", "mutants", "witnesses", "baseline", "soak"]
+GROUPS = [*CI, "ci", "unit", "mutants", "witnesses", "baseline", "kernels", "soak"]
 # The suites of these packages work in memory, and keep a CPU busy.
 SIMULATION_PACKAGES = ["cluster", "dlm", "fs-core", "lunfs-sim"]
 # For the soak, and with --full. The tests have the counts of CI as their defaults.
@@ -60,3 +60,6 @@ def batches(names: list[str], kernel: str | None, metadata: Metadata) -> Iterato
     if "guest" in names:
         in_guest = listed("guest-ci" if "ci" in names else "guest", metadata)
         yield Batch("guest", in_guest, [], "guest", kernel or guest.KERNEL)
+    if "kernels" in names:
+        for each in guest.MATRIX:
+            yield Batch(f"guest-{each}", listed("guest", metadata), [], "guest", each)

@@ -18,6 +18,7 @@ name of one test function; SUITE::TEXT for the tests of a suite whose names cont
   mutants      checks that the stored witnesses detect each deliberate fault
   witnesses    finds the witnesses that are missing or outdated, and stores them in tests/witnesses
   baseline     clusters of the current code and older releases than the newest
+  kernels      `guest` on Debian's current 6.1 and 6.12, and on the newest kernel that it packages
   soak         all tests, or those of the other NAMEs, with fresh seeds and more cases
 """
 
@@ -168,17 +169,19 @@ class Run:
             with ThreadPoolExecutor() as threads:
                 in_memory = threads.submit(self.test, programs, simulations)
                 self.check_interfaces()
-                in_guests = threads.submit(self.test, programs, guests)
+                in_guests = [threads.submit(self.test, programs, [batch]) for batch in guests]
                 in_memory.result()
                 self.test(programs, [batch for batch in self.batches if batch not in simulations + guests])
-                in_guests.result()
+                for in_guest in in_guests:
+                    in_guest.result()
 
 
 def main() -> int:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="tests/run", description=__doc__, formatter_class=formatter)
+    parser.allow_abbrev = False
     parser.add_argument("--full", action="store_true", help="the longest versions, one test at a time; takes hours")
-    parser.add_argument("--kernel", help="run `guest` and the named tests in a guest with this Linux: 5.10, 6.1, 6.12")
+    parser.add_argument("--kernel", help="run `guest` and the named tests on this Linux: 5.10, 6.1, 6.12 or newest")
     parser.add_argument("--build", action="store_true", help="install and build, but do not run the suites")
     parser.add_argument("names", nargs="*", metavar="NAME")
     arguments = parser.parse_intermixed_args()

@@ -101,21 +101,23 @@ class Programs:
             stage.results += (test.skipped(reason) for test in tests)
             return
         schedule = "full" if full else batch.schedule
-        junit = Path("target/nextest", schedule, "junit.xml")
-        junit.unlink(missing_ok=True)
+        junit, report = Path("target/nextest", schedule, "junit.xml"), stage.log.with_suffix(".xml")
+        for old in junit, report:
+            old.unlink(missing_ok=True)
         options = ["--profile", schedule, "--no-tests=pass", *self.selection(batch), *["--run-ignored=all"] * full]
         if schedule == "default":
             # Many tests wait for leases and timeouts, so more of them run than there are CPUs.
             options += ["--test-threads", os.environ.get("LANES", str(len(os.sched_getaffinity(0)) + 6))]
         if batch.kernel:
-            status = guest.run(stage, batch.kernel, options, env, junit)
+            status = guest.run(stage, batch.kernel, options, env, junit, report)
         else:
             status = stage.call(["cargo", "nextest", "run", *options], env)
+            if junit.exists():
+                shutil.copy(junit, report)
 
         results = [test.skipped(test.why_ignored()) for test in tests if test.is_ignored and not full]
-        if junit.exists():
-            results += read_junit(junit.read_text())
-            stage.log.with_suffix(".xml").write_bytes(junit.read_bytes())
+        if report.exists():
+            results += read_junit(report.read_text())
         suffix = f" on Linux {batch.kernel}" if batch.kernel else ""
         stage.results += (replace(result, test=result.test + suffix) for result in results)
         if not tests:

@@ -13,9 +13,13 @@ def directory() -> Path:
     return Path(os.environ.get("LUNFS_VM_CACHE") or default).resolve()
 
 
+def path_of(name: str, recipe: object) -> Path:
+    return directory() / f"{name}-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:12]}"
+
+
 def entry(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
     """Returns a directory that `build` has filled, once for each `recipe`. Concurrent runs wait for one build."""
-    path = directory() / f"{name}-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:12]}"
+    path = path_of(name, recipe)
     if path.exists():
         return path
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -34,14 +34,15 @@ def suite() -> str:
     return release["VERSION_CODENAME"]
 
 
-def mirror() -> str:
-    """The Debian archive that apt on this machine is configured to use."""
-    query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", "Origin: Debian", f"Codename: {suite()}")
+def mirror(security: bool = False) -> str:
+    """The Debian archive, or security archive, that apt on this machine is configured to use."""
+    name = suite() + "-security" * security
+    query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", "Origin: Debian", f"Codename: {name}")
     if not run(*query).split():
         run("apt-get", "update")
     found = run(*query).split()
     if not found:
-        raise Failure(f"apt has no source for Debian {suite()}; add one to /etc/apt/sources.list.d")
+        raise Failure(f"apt has no source for Debian {name}; add one to /etc/apt/sources.list.d")
     return found[0]
 
 
@@ -71,8 +72,9 @@ def apt_options(work: Path, *suites: str) -> list[str]:
     """Options that make apt use only these Debian suites, and keep its lists and downloads in `work`."""
     for name in ("lists/partial", "cache/archives/partial"):
         (work / name).mkdir(parents=True)
-    source = f"deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] {mirror()}"
-    (work / "sources.list").write_text("".join(f"{source} {name} main\n" for name in suites))
+    source = "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
+    lines = (f"{source} {mirror(name.endswith('-security'))} {name} main\n" for name in suites)
+    (work / "sources.list").write_text("".join(lines))
     settings = (f"Dir::Etc::sourcelist={work}/sources.list", "Dir::Etc::sourceparts=/dev/null",
                 f"Dir::State::lists={work}/lists", f"Dir::Cache={work}/cache")
     return [word for setting in settings for word in ("-o", setting)]

@@ -4,13 +4,23 @@ import re
 import shutil
 import struct
 import subprocess
+import tempfile
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from . import cache, host
 from .errors import Failure
 
-SUITES = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie"}
+# Each name stands for the highest version in these suites.
+SUITES = {
+    "5.10": ("bullseye", "bullseye-security"),
+    "6.1": ("bookworm", "bookworm-security"),
+    "6.12": ("trixie", "trixie-security"),
+    "newest": ("sid", "experimental"),
+}
+# How often the archive is asked for a newer version.
+CHECK_SECONDS = 24 * 3600
 BOOT_MODULES = ("virtio_pci", "virtio_blk", "crc32c_generic", "ext4", "9pnet_virtio", "9p", "virtio_console",
                 "virtio_net", "fuse", "overlay")
 # The rest of the boot is /host/guest/init, which can change without a new image.
@@ -45,16 +55,29 @@ class Kernel:
 
 def kernel(name: str) -> Kernel:
     """`name` is a key of SUITES, or a Debian suite."""
-    suite = SUITES.get(name, name)
-    if not re.fullmatch(r"[a-z]+(-[a-z]+)?", suite):
+    if name not in SUITES and not re.fullmatch(r"[a-z]+(-[a-z]+)?", name):
         raise Failure(f"unknown kernel {name}; use {', '.join(SUITES)} or the name of a Debian suite")
-    path = cache.entry(f"kernel-{suite}", (BOOT_MODULES, INIT), lambda directory: _build(directory, suite))
+    link = cache.path_of(f"current-{name}", (BOOT_MODULES, INIT))
+    if not link.exists() or not 0 <= time.time() - link.lstat().st_mtime < CHECK_SECONDS:
+        host.run("ln", "--symbolic", "--force", "--no-dereference", _current(SUITES.get(name, (name,))).name, link)
+    path = link.resolve()
     return Kernel(path / "vmlinux", path / "initramfs", path / "lib/modules")
 
 
-def _build(directory: Path, suite: str) -> None:
+def _current(suites: tuple[str, ...]) -> Path:
+    """The cache entry of the highest version in `suites`, which apt finds with state of its own."""
+    with tempfile.TemporaryDirectory() as work:
+        options = [*host.apt_options(Path(work), *suites), "-o", "Dir::State::status=/dev/null"]
+        options += ["-o", f"Dir::Cache::pkgcache={work}/packages.bin"]
+        host.run("apt-get", *options, "--error-on=any", "update")
+        version = host.run("apt-cache", *options, "madison", "linux-image-amd64").split("|")[1].strip()
+        return cache.entry(f"kernel-{version}", (BOOT_MODULES, INIT), lambda path: _build(path, options, version))
+
+
+def _build(directory: Path, options: list[str], version: str) -> None:
     work = directory / "work"
-    tree = _download(work, suite)
+    work.mkdir()
+    tree = _download(work, options, version)
     (directory / "lib").mkdir()
     next(tree.glob("**/lib/modules")).rename(directory / "lib/modules")
     release = next((directory / "lib/modules").iterdir()).name
@@ -64,11 +87,9 @@ def _build(directory: Path, suite: str) -> None:
     shutil.rmtree(work)
 
 
-def _download(work: Path, suite: str) -> Path:
-    """Unpacks the suite's current kernel, with apt state of its own."""
-    options = [*host.apt_options(work, suite), "-o", "Dir::State::status=/dev/null"]
-    host.run("apt-get", *options, "--error-on=any", "update")
-    packages = ["linux-image-amd64"]
+def _download(work: Path, options: list[str], version: str) -> Path:
+    """Unpacks the packages of a kernel."""
+    packages = [f"linux-image-amd64={version}"]
     for package in packages:
         depends = host.run("apt-cache", *options, "depends", package)
         found = re.findall(r"Depends: (linux-(?:image|binary|modules)-\d\S+)", depends)
