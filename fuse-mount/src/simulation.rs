@@ -54,6 +54,11 @@ impl Host {
         Self(Arc::new(KernelHost::on(takeover::Host { clock, processes })))
     }
 
+    /// The daemon is to continue the connection of `state`, if that has had one.
+    pub fn continues(&self, state: &State) {
+        state.0.durable().inspect(|durable| self.for_node().on_durable(*durable));
+    }
+
     pub fn for_node(&self) -> Arc<dyn node::runtime::Host> {
         Arc::<KernelHost>::clone(&self.0)
     }
@@ -80,6 +85,7 @@ impl Host {
             let (tracker, inheritance) = inherit(ledger, &fs, host, &handlers, is_superseded, go).await?;
             (tracker, Some(inheritance))
         } else {
+            host.record_in(ledger);
             let service = handlers.successor(ledger, is_superseded, Tick(0), HashSet::new());
             (Arc::new(Tracker::new(Arc::clone(ledger), service, host.machine.clone())), None)
         };

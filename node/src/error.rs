@@ -418,6 +418,11 @@ impl MountError {
     }
 }
 
+/// The predicate of a message about a device.
+pub(crate) const ROLLED_BACK: &str = "lacks writes that it had acknowledged: it was rolled back or overwritten, or is \
+    a snapshot. Attach the original disk. To use this one instead, stop the programs, unmount on all nodes \
+    with umount -f, restore the snapshot again, and mount";
+
 /// How every release begins its refusal of a request that it cannot parse. Clients detect older daemons by it.
 pub const NOT_UNDERSTOOD: &str = "not understood";
 

@@ -25,6 +25,8 @@ mutant::declare! {
         ResumeKeepsWriter,
         /// A stopped node leaves the host's attributes cached.
         AttributesSurviveStop,
+        /// A successor checks only the heartbeat that its predecessor has written to a rolled-back disk.
+        KeepOwnMark,
         /// The lease gate stays open after the lease has expired.
         GateIgnoresExpiry,
         /// A glock that was acquired again counts as converted, so its cached blocks stay valid.

@@ -221,12 +221,14 @@ fn a_copy_of_a_mounted_volume_does_no_harm_to_the_original() {
 
     let dir = scratch.path("copied");
     std::fs::create_dir(&dir).unwrap();
+    // On this network the original does not reply, which would reveal the copy at once.
+    let apart = lunfs_tests::nodes::Nodes::new(1, copy.image());
     for options in ["node=copied", "single"] {
-        let refused = mount_lunfs(copy.image(), &dir, options).status_is(&[32]).text();
+        let refused = apart[0].inside(|| mount_lunfs(copy.image(), &dir, options)).status_is(&[32]).text();
         assert!(refused.contains("near") && refused.contains("lunfs evict"), "{refused}");
     }
     lunfs(&[&"evict", &copy.image(), &"near", &"--confirm-dead"]).ok();
-    let copied = Mount::foreground(&copy, &dir, "node=copied");
+    let copied = apart[0].inside(|| Mount::foreground(&copy, &dir, "node=copied"));
     assert_eq!(std::fs::read_to_string(copied.path("file")).unwrap(), "text");
     std::fs::write(original.path("file"), "other").unwrap();
     assert_eq!(std::fs::read_to_string(copied.path("file")).unwrap(), "text");

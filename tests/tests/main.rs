@@ -81,6 +81,7 @@ mod several_nodes;
 mod shared_load;
 mod shared_programs;
 mod sixteen_nodes;
+mod snapshots;
 mod stalls;
 mod takeover;
 mod throttled_disk;

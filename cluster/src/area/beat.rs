@@ -4,6 +4,7 @@ use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::SECTOR_BYTES;
+use super::lineage::Stamp;
 use super::person::{Person, RawPerson};
 use super::release::Version;
 use super::seal::{Flaw, Kind, Seal, record_of};
@@ -81,14 +82,15 @@ impl Beat {
     /// The same for a node that states a tolerance.
     #[must_use]
     pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, place: u64) -> Vec<u8> {
-        self.encode_as(None, tolerance, seal, place)
+        self.encode_as(None, tolerance, None, seal, place)
     }
 
-    /// The same for a node that may state its version.
+    /// The same for a node that may state its version and its lineage.
     pub(crate) fn encode_as(
         &self,
         version: Option<Version>,
         tolerance: Option<Tolerance>,
+        stamp: Option<&Stamp>,
         seal: &Seal,
         place: u64,
     ) -> Vec<u8> {
@@ -107,6 +109,7 @@ impl Beat {
         };
         let mut record = record_of(SECTOR_BYTES, &raw);
         version.into_iter().for_each(|version| version.stamp(&mut record));
+        stamp.into_iter().for_each(|stamp| stamp.write_to(&mut record));
         seal.close(Kind::Beat, place, &mut record);
         record
     }

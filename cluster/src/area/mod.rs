@@ -13,6 +13,8 @@ pub mod header;
 #[doc(hidden)]
 pub mod keys;
 pub mod layout;
+#[doc(hidden)]
+pub mod lineage;
 pub mod person;
 pub mod pointer;
 pub mod policy;

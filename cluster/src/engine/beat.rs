@@ -20,9 +20,19 @@ const REFUSED_COUNT_MAX: u32 = 3;
 #[derive(Debug)]
 enum Doing {
     Nothing,
+    Checking { token: Token, node: NodeId, step: Check, began: Tick },
     Writing { token: Token },
     Reading { token: Token, pieces: Vec<Piece>, began: Tick },
     ReadingSteadily { token: Token, parts: Vec<Sectors>, began: Tick },
+}
+
+/// The reads that precede the write of a heartbeat, for [continuity](super::continuity).
+#[derive(Debug, Clone, Copy)]
+enum Check {
+    Slot,
+    /// That read has failed. This one tells an outage from a bad sector, which the write repairs.
+    OtherSector,
+    SlotAgain,
 }
 
 /// The lane of beats: one request at a time, which is never given up.
@@ -74,9 +84,10 @@ impl Lane {
     pub(super) fn is_waiting_for(&self, answer: Token) -> bool {
         match &self.doing {
             Doing::Nothing => false,
-            Doing::Writing { token } | Doing::Reading { token, .. } | Doing::ReadingSteadily { token, .. } => {
-                *token == answer
-            }
+            Doing::Checking { token, .. }
+            | Doing::Writing { token }
+            | Doing::Reading { token, .. }
+            | Doing::ReadingSteadily { token, .. } => *token == answer,
         }
     }
 
@@ -123,10 +134,41 @@ impl Engine {
             return;
         }
         self.beat.next = now.after(self.times().beat());
-        if matches!(self.phase, Phase::Founding { hold: Hold::Settling { .. }, .. }) {
+        match self.phase {
             // Another beat would hide what somebody else has written there.
-            return self.read_all(now);
+            Phase::Founding { hold: Hold::Settling { .. }, .. } => self.read_all(now),
+            Phase::Member { node } | Phase::Finishing { node, .. } if self.continuity.is_enabled => {
+                self.start_check(node, Check::Slot, now);
+            }
+            _ => self.begin_beat(now),
         }
+    }
+
+    fn start_check(&mut self, node: NodeId, step: Check, now: Tick) {
+        let piece = if matches!(step, Check::OtherSector) { Piece::Ring(node.slot) } else { Piece::Slot(node.slot) };
+        self.beat.doing = Doing::Checking { token: self.ask_read(vec![piece]), node, step, began: now };
+    }
+
+    fn checked(&mut self, node: NodeId, step: Check, bytes: Option<Vec<u8>>, began: Tick, now: Tick) {
+        match (step, bytes) {
+            (Check::Slot, None) => self.start_check(node, Check::OtherSector, now),
+            // The disk may have been rolled back while the reply was delayed, or this machine paused.
+            (Check::Slot, Some(_)) if now.since(began) > self.times().beat() => {
+                self.start_check(node, Check::SlotAgain, now);
+            }
+            (Check::OtherSector, Some(_)) => self.start_check(node, Check::SlotAgain, now),
+            (Check::OtherSector, None) => {
+                self.beat.began = now;
+                self.beat_written(Err(IoFailed), now);
+            }
+            (Check::Slot | Check::SlotAgain, bytes) => {
+                bytes.inspect(|bytes| self.check_own_slot(node, bytes));
+                self.begin_beat(now);
+            }
+        }
+    }
+
+    fn begin_beat(&mut self, now: Tick) {
         self.beat.began = now;
         // Whoever waits for the journal of a neighbour does not wait for the next beat as well.
         if let Some(at) = self.past.next_proof(self.times().drain(), now) {
@@ -212,8 +254,9 @@ impl Engine {
             person: self.config.person.clone(),
         };
         let place = self.config.layout.slot(node.slot);
-        let tolerance = self.state_tolerance();
-        let token = self.ask_write(place, beat.encode_as(Some(Version::own()), tolerance, &self.config.seal, place));
+        let (tolerance, stamp) = (self.state_tolerance(), self.stamp(node, beat.sequence, now));
+        let sector = beat.encode_as(Some(Version::own()), tolerance, stamp.as_ref(), &self.config.seal, place);
+        let token = self.ask_write(place, sector);
         self.beat.doing = Doing::Writing { token };
     }
 
@@ -275,6 +318,7 @@ impl Engine {
     pub(super) fn beat_written(&mut self, result: Result<(), IoFailed>, now: Tick) {
         self.beat.doing = Doing::Nothing;
         self.beat.is_written = result.is_ok();
+        self.stamp_written(result.is_ok(), now);
         if result.is_err() {
             self.heartbeat_failed(now);
         }
@@ -324,11 +368,18 @@ impl Engine {
 
     pub(super) fn beat_read(&mut self, result: Result<Vec<Vec<u8>>, IoFailed>, now: Tick) {
         let doing = std::mem::replace(&mut self.beat.doing, Doing::Nothing);
+        if let Doing::Checking { node, step, began, .. } = doing {
+            return self.checked(node, step, result.ok().and_then(|mut pieces| pieces.pop()), began, now);
+        }
         let Ok(bytes) = result else { return self.disturb(now) };
         match doing {
             Doing::Reading { pieces, began, .. } => {
                 let is_full = pieces.len() > usize::from(self.config.layout.slot_count);
                 self.view.take(&self.config, self.observation_gap(), &pieces, bytes, began, now);
+                self.check_marks(&pieces);
+                if self.is_disk_outdated() {
+                    return;
+                }
                 if is_full {
                     self.end_steady_reads();
                 }
@@ -345,7 +396,7 @@ impl Engine {
                     Finding::Outside => self.read_all(now),
                 }
             }
-            Doing::Nothing | Doing::Writing { .. } | Doing::ReadingSteadily { .. } => {}
+            Doing::Nothing | Doing::Checking { .. } | Doing::Writing { .. } | Doing::ReadingSteadily { .. } => {}
         }
     }
 
@@ -400,6 +451,7 @@ impl Engine {
             return;
         }
         self.lease_until = until;
+        self.advance_mark(node);
         self.tolerance_renewed(self.beat.began);
         self.pet_until = if mutant!(SlowBeatRenews) { until } else { self.beat.began.after(judge.ack_slack()) };
         // Before the gate may open: the others count on a watchdog that is armed whenever it is.

@@ -13,9 +13,11 @@
 //! of it; `past` is what this node knows to be over. `network` is about who hears whom, [`stall`] about
 //! how long a silent node is tolerated. `recorder` keeps a record of it for
 //! people, and [`standing`] tells them how things are. [`steady`] shortens the reads while nothing happens.
+//! `continuity` notices a disk that was rolled back.
 
 mod agree;
 mod beat;
+mod continuity;
 mod desire;
 mod fence;
 pub mod io;
@@ -128,6 +130,7 @@ pub struct Engine {
     stall: stall::Stall,
     resume: resume::Resume,
     steady: steady::Steady,
+    continuity: continuity::Continuity,
     token_next: u64,
     out: VecDeque<Output>,
 }
@@ -170,6 +173,7 @@ impl Engine {
             stall: stall::Stall::default(),
             resume: resume::Resume::None,
             steady: steady::Steady::default(),
+            continuity: continuity::Continuity::default(),
             token_next: 0,
             out: VecDeque::new(),
             config,
@@ -181,6 +185,9 @@ impl Engine {
 
     /// Something has happened. Never blocks, never reads a clock: `now` is the caller's, and does not go back.
     pub fn handle(&mut self, input: Input, now: Tick) {
+        if self.is_disk_outdated() {
+            return;
+        }
         self.recorder.now = now;
         // First of all: what follows may renew the lease, and nobody may take it for one that never ended.
         if now >= self.lease_until {
@@ -312,6 +319,9 @@ impl Engine {
 
     /// What time, or the last input, has made due.
     fn go_on(&mut self, now: Tick) {
+        if self.is_disk_outdated() {
+            return;
+        }
         self.go_on_resuming(now);
         self.leave_if_due(now);
         self.keep_alive(now);

@@ -7,6 +7,7 @@ use super::io::{Config, Piece};
 use crate::area::beat::{Beat, State};
 use crate::area::claim::Claim;
 use crate::area::layout::SECTOR_BYTES;
+use crate::area::lineage::Lineage;
 use crate::area::person::Person;
 use crate::area::register::Record;
 use crate::area::release::Version;
@@ -27,6 +28,7 @@ pub(crate) struct SlotView {
     version: Version,
     /// The register.
     pub(crate) register: Result<Record, Flaw>,
+    pub(crate) lineage: Lineage,
     /// When the beat was first seen as it is.
     changed_at: Tick,
     /// When the last read of it was begun.
@@ -152,6 +154,7 @@ impl View {
             let frozen_since = is_frozen(&beat).then_some(now);
             let (changed_at, read_began, moves, moved_at) = (now, began, 0, None);
             let view = SlotView {
+                lineage: Lineage::of(slot, &bytes, &beat, &register),
                 bytes,
                 beat,
                 tolerance,
@@ -169,6 +172,7 @@ impl View {
         // Beats change all the time, registers seldom: what is the same is not checked again.
         let same_register = register_part(&old.bytes) == register_part(&bytes);
         let register = if same_register { old.register } else { Record::of_slot(&config.seal, place, &bytes) };
+        let lineage = Lineage::of(slot, &bytes, &beat, &register);
         // A beat that cannot be read is one that is being written: the last one stands, and nothing has moved.
         let is_torn = matches!(beat, Err(Flaw::Torn));
         let (same_owner, same_beat) = match (&old.beat, &beat) {
@@ -190,6 +194,7 @@ impl View {
             tolerance,
             version,
             register,
+            lineage,
             changed_at,
             read_began: began,
             moves,
@@ -206,6 +211,14 @@ impl View {
                 view.register.as_ref().map(Cow::Borrowed).map_err(|flaw| *flaw)
             }
             _ => Record::of_slot(&config.seal, config.layout.slot(slot), bytes).map(Cow::Owned),
+        }
+    }
+
+    /// The same for the lineage.
+    pub(crate) fn lineage_in(&self, config: &Config, slot: SlotNo, bytes: &[u8]) -> Lineage {
+        match self.slots.get(&slot) {
+            Some(view) if view.bytes == bytes => view.lineage.clone(),
+            _ => Lineage::decode(&config.seal, slot, config.layout.slot(slot), bytes),
         }
     }
 

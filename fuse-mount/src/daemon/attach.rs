@@ -133,6 +133,7 @@ pub(super) fn attach(
             let (fs, is_fuseblk) = ((mount.fs.major, mount.fs.minor), kind == FsType::FuseBlk);
             let description = Description { fs, mount_id: mount.id, is_fuseblk, volume: filesystem.uuid() };
             ledger.describe(&serde_json::to_vec(&description)?)?;
+            volume.host.record_in(&ledger);
             let service = handlers.successor(&ledger, volume.is_superseded(), Tick(0), HashSet::new());
             let tracker = Arc::new(Tracker::new(ledger, service, volume.host.machine.clone()));
             // Programs that still use the dead mount can reach this one by name.

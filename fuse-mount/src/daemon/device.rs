@@ -1,6 +1,7 @@
 //! Finds, claims and opens the device of a mount.
 
 use std::fs::File;
+use std::iter::once_with;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use block::claim::{Claim, ClaimError, Sharing};
 use block::device::BlockDevice;
 use fs_core::format::superblock::{self, Superblock};
 use fs_core::fs::Replay;
-use node::linux::progress;
+use node::linux::{copies, progress};
+use node::runtime::Durable;
 
 use super::plan::Places;
 use super::registry::{Record, Registered, State};
@@ -130,19 +132,29 @@ fn mounted_already(record: Record) -> MountError {
     }
 }
 
-/// The device that holds the volume which `was` mounted. It may have another name by now, and another volume its old
-/// one.
+/// The device that holds the volume which `was` mounted, with all that is `durable`. It may have another name by now,
+/// and a snapshot or another volume its old one. Without such a device, the result is one that joining refuses.
 ///
 /// # Errors
-/// There is none.
-pub(super) fn device_of(spec: &Path, was: Option<[u8; 16]>) -> Result<PathBuf, MountError> {
+/// No device has that name or that volume.
+pub(super) fn device_of(spec: &Path, was: Option<[u8; 16]>, durable: Option<Durable>) -> Result<PathBuf, MountError> {
     let given = spec::resolve(spec);
-    let Some(was) = was else { return given };
     // An image file is what its path says.
-    if given.as_ref().is_ok_and(|device| device.is_file() || volume_on(device) == Some(was)) {
-        return given;
+    let Some(was) = was.filter(|_| !given.as_ref().is_ok_and(|device| device.is_file())) else { return given };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = runtime.map_err(MountError::system("starting threads"))?;
+    let linked = once_with(|| spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(was)))).ok());
+    let others = once_with(|| copies::with_uuid(was, spec));
+    let mut outdated = None;
+    for device in given.iter().cloned().chain(linked.flatten()).chain(others.flatten()) {
+        if volume_on(&device) == Some(was) {
+            if durable.is_none_or(|durable| runtime.block_on(copies::holds(&device, durable))) {
+                return Ok(runtime.block_on(copies::latest(device)));
+            }
+            outdated.get_or_insert(device);
+        }
     }
-    spec::resolve(Path::new(&format!("UUID={}", uuid::Uuid::from_bytes(was)))).or(given)
+    outdated.map_or(given, Ok)
 }
 
 fn volume_on(device: &Path) -> Option<[u8; 16]> {

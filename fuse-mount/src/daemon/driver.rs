@@ -92,7 +92,7 @@ pub(super) fn run(request: &MountRequest, role: Role<'_>, reporter: &mut Reporte
     match (ending, mode) {
         (Ending::Evicted, Mode::Unseen) if plan.defers_joining && !plan.options.foreground => {
             tracing::warn!(device = %places.device.display(), "another node has mounted the volume; remounting as a cluster member");
-            successor::remount(&plan.folder, Backoff::default());
+            successor::remount(&plan.folder, Backoff::default(), None);
             Ok(())
         }
         (Ending::Evicted, Mode::Unseen) => Err(MountError::Outdated { device: places.device.clone() }),

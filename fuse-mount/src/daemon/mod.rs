@@ -163,9 +163,11 @@ fn replace(
                 };
                 tracing::warn!(%mount_point, "{failure}, will retry: {}", one_line(&error));
             }
-            if takeover.is_none() {
+            if let Some(takeover) = &takeover {
+                registry::StandbySign::note_obstacle(takeover.description.fs(), &one_line(&error));
+            } else {
                 std::thread::sleep(Duration::from_micros(backoff.after_failure().delay().0));
-                successor::remount(&folder, backoff.after_failure());
+                successor::remount(&folder, backoff.after_failure(), Role::Remount.durable());
             }
             Ok(())
         }

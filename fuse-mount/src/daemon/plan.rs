@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use cluster::times::{DeadAfter, Lease};
 use fs_core::fs::Replay;
+use node::runtime::Durable;
 
 use super::device::device_of;
 use super::registry::{Record, Registered, State};
@@ -11,6 +12,7 @@ use super::takeover::Takeover;
 use super::{MountRequest, vhdx};
 use crate::coherence::Mode;
 use crate::error::MountError;
+use crate::guardian::successor;
 use crate::kernel::Transport;
 use crate::system::options::Options;
 use crate::system::{leftover, mountinfo, syscall, target};
@@ -24,6 +26,17 @@ pub(super) enum Role<'a> {
     Successor(&'a Takeover),
     /// It makes a new mount in place of a dead one.
     Remount,
+}
+
+impl Role<'_> {
+    /// What the earlier daemons of the mount have made durable. Releases up to 0.2.0 do not record it.
+    pub(super) fn durable(self) -> Option<Durable> {
+        match self {
+            Self::First => None,
+            Self::Successor(takeover) => takeover.ledger.durable(),
+            Self::Remount => successor::inherited_durable(),
+        }
+    }
 }
 
 pub(super) struct Plan<'a> {
@@ -107,7 +120,7 @@ impl Places {
             Role::Successor(takeover) => Some(takeover.description.volume),
             Role::Remount => leftover::dead_at(&target).and_then(|dead| Record::left_by(dead.fs)?.volume),
         };
-        let device = device_of(&request.spec, volume)?;
+        let device = device_of(&request.spec, volume, role.durable())?;
         block::refuse_vhd_set(&device)?;
         let is_shareable = !request.options.single;
         if !matches!(role, Role::First) {

@@ -48,7 +48,7 @@ impl Description {
 pub(super) struct Takeover {
     guardian: UnixStream,
     fuse: OwnedFd,
-    ledger: Arc<Ledger>,
+    pub(super) ledger: Arc<Ledger>,
     pub(super) description: Description,
 }
 
@@ -133,6 +133,7 @@ pub(crate) async fn inherit(
         return Err(error);
     }
     ledger.reload()?;
+    host.record_in(ledger);
     let is_recorded = ledger.is_extended();
     ledger.begin_incarnation();
     let orphans_until = protection.map_or(Tick(0), |protection| protection.until());

@@ -10,7 +10,7 @@ use fs_core::glock::service::{LocalLocks, LockService};
 use fs_core::mount::read_superblock;
 use node::admin::{keep_out, not_mounted};
 use node::linux::disk_gone::Listed;
-use node::linux::{self, clock};
+use node::linux::{self, clock, copies};
 use node::runtime::{Alone, Host, Neighbourhood, Sharing};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -49,7 +49,7 @@ impl Volume {
         stop: impl Future<Output = ()>,
     ) -> Result<Self, MountError> {
         let (mut stop, mut how, path) = (pin!(stop), plan.options.fs.clone(), &plan.places.device);
-        let host = Arc::new(KernelHost::new(Handle::current()));
+        let host = Arc::new(KernelHost::new(Handle::current()).of_mount(!how.read_only, plan.role.durable()));
         let sharing = {
             let (end, ended) = watch::channel(false);
             let mut joining = pin!(join(plan, &device, ended, &mut how, Arc::<KernelHost>::clone(&host)));
@@ -141,6 +141,7 @@ async fn join(
     let needs_flushes = !how.read_only && matches!(plan.role, Role::First);
     let check_flushes = || if needs_flushes { identity.fencing.check_flushes() } else { Ok(()) };
     check_flushes()?;
+    let copies = copies::Check::before_joining(device, path, host.durable(), !how.read_only).await?;
     let sharing = if plan.options.single {
         keep_out(device, &identity, how, Some(host)).await?
     } else {
@@ -148,6 +149,11 @@ async fn join(
     };
     // Registering with the disk may have revealed its write cache.
     if let Err(error) = check_flushes() {
+        return refuse(sharing, error).await;
+    }
+    if let Some(copies) = copies
+        && let Err(error) = copies.after_joining().await
+    {
         return refuse(sharing, error).await;
     }
     if let (Some(sharing), Some((lease, dead_after))) = (&sharing, plan.times) {

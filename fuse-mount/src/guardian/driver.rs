@@ -263,7 +263,7 @@ impl<'a> Driver<'a> {
                 tracing::error!(%mount_point, waited_s = waited.as_ms() / 1000, "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network");
                 self.standby.iter().for_each(Standby::fail_all);
             }
-            Action::Remount(backoff) => successor::remount(&self.folder, backoff),
+            Action::Remount(backoff) => successor::remount(&self.folder, backoff, self.ledger.durable()),
         }
         Ok(None)
     }

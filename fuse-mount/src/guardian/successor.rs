@@ -16,6 +16,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use node::runtime::Durable;
 use rustix::io::FdFlags;
 
 use super::link::GUARD;
@@ -28,6 +29,12 @@ pub(crate) const GO: u8 = b'g';
 pub(crate) const STOPPED: u8 = b's';
 /// The variable that tells a daemon that it replaces another one. It holds the [`Backoff`].
 pub(crate) const AGAIN: &str = "LUNFS_MOUNT_AGAIN";
+/// The variable that tells a daemon without a ledger what the dead mount has made durable.
+const DURABLE: &str = "LUNFS_MOUNT_DURABLE";
+
+pub(crate) fn inherited_durable() -> Option<Durable> {
+    Durable::from_words(serde_json::from_str(&std::env::var(DURABLE).ok()?).ok()?)
+}
 
 /// Present if this process, or the daemon that it guards, replaces another daemon.
 pub(crate) fn inherited_backoff() -> Option<Backoff> {
@@ -62,8 +69,9 @@ pub(super) fn start(
 }
 
 /// Starts a daemon that makes a new mount. Until then the dead mount stays, and hides the directory below it.
-pub(crate) fn remount(folder: &Path, backoff: Backoff) {
-    if let Err(error) = command(None, folder, backoff).spawn() {
+pub(crate) fn remount(folder: &Path, backoff: Backoff, durable: Option<Durable>) {
+    let durable = serde_json::json!(durable.map(Durable::to_words)).to_string();
+    if let Err(error) = command(None, folder, backoff).env(DURABLE, durable).spawn() {
         tracing::error!(%error, "automatic remount failed: cannot start a new daemon; unmount the volume and mount it again");
     }
 }

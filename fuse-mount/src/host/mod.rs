@@ -13,13 +13,13 @@ use cluster::epoch::Epoch;
 use cluster::id::NodeId;
 use fs_core::glock::service::{Done, Recall};
 use node::runtime::member::Member;
-use node::runtime::{Gate, Host};
+use node::runtime::{Durable, Gate, Host};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache, Uptime};
 use crate::kernel::processes::Proc;
-use crate::kernel::takeover;
+use crate::kernel::{Ledger, takeover};
 pub(crate) use file_locks::{FileLocks, HeldLock};
 pub(crate) use grace::Protection;
 pub(crate) use witness::{Census, Witness};
@@ -33,6 +33,9 @@ pub(crate) struct KernelHost {
     /// Called before this node is granted a lock of a peer that has failed. Must not block.
     pub(crate) on_peer_failed: OnceLock<Box<dyn Fn() + Send + Sync>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
+    is_writable: bool,
+    /// The latest, and the ledger that keeps it for the next daemon.
+    durable: Mutex<(Option<Durable>, Option<Arc<Ledger>>)>,
 }
 
 impl KernelHost {
@@ -52,7 +55,21 @@ impl KernelHost {
             file_locks: Mutex::default(),
             on_peer_failed: OnceLock::new(),
             epoch: Mutex::default(),
+            is_writable: true,
+            durable: Mutex::default(),
         }
+    }
+
+    /// `durable` is the last record of the mount's previous daemon.
+    pub(crate) fn of_mount(self, is_writable: bool, durable: Option<Durable>) -> Self {
+        Self { is_writable, durable: Mutex::new((durable, None)), ..self }
+    }
+
+    /// Keeps what the node makes durable in `ledger`. To be called before the first request.
+    pub(crate) fn record_in(&self, ledger: &Arc<Ledger>) {
+        let mut durable = self.durable.lock();
+        durable.0.inspect(|durable| ledger.set_durable(*durable));
+        durable.1 = Some(Arc::clone(ledger));
     }
 }
 
@@ -73,6 +90,20 @@ impl Host for KernelHost {
         if before.members.iter().any(has_failed) {
             self.on_peer_failed.get().inspect(|notify| notify());
         }
+    }
+
+    fn is_writable(&self) -> bool {
+        self.is_writable
+    }
+
+    fn durable(&self) -> Option<Durable> {
+        self.durable.lock().0
+    }
+
+    fn on_durable(&self, durable: Durable) {
+        let (latest, ledger) = &mut *self.durable.lock();
+        *latest = Some(durable);
+        ledger.iter().for_each(|ledger| ledger.set_durable(durable));
     }
 
     fn cache_pages(&self, inode: u64, range_bytes: Range<u64>) {

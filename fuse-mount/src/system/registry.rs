@@ -19,6 +19,8 @@ use crate::system::mountinfo::FsId;
 
 /// Longest record that is read, in bytes: paths are limited, so nothing sensible is longer.
 const RECORD_MAX_BYTES: u64 = 64 << 10;
+/// The extension of the file that [`obstacle`] reads.
+const OBSTACLE: &str = "obstacle";
 
 /// What a daemon says of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +98,7 @@ impl StandbySign {
         folders().iter().find_map(|folder| {
             let path = file_of(folder, fs).with_extension("standby");
             std::fs::remove_file(&path).ok();
+            std::fs::remove_file(path.with_extension(OBSTACLE)).ok();
             let file = File::create_new(&path).ok()?;
             ofd::wait_for(&file, Lock::Exclusive).ok().map(|()| Self { file, path })
         })
@@ -104,6 +107,12 @@ impl StandbySign {
     /// Records that the previous daemon had changes which may not be on the disk.
     pub(crate) fn note_loss(&self) {
         (&self.file).write_all(b"lost").ok();
+    }
+
+    /// Records why a new daemon could not take over. The guardian removes that with its sign.
+    pub(crate) fn note_obstacle(fs: FsId, reason: &str) {
+        let signs = folders().into_iter().map(|folder| file_of(&folder, fs).with_extension("standby"));
+        signs.filter(|sign| sign.exists()).for_each(|sign| _ = std::fs::write(sign.with_extension(OBSTACLE), reason));
     }
 
     fn find(fs: FsId) -> Option<File> {
@@ -121,7 +130,15 @@ impl StandbySign {
 impl Drop for StandbySign {
     fn drop(&mut self) {
         std::fs::remove_file(&self.path).ok();
+        std::fs::remove_file(self.path.with_extension(OBSTACLE)).ok();
     }
+}
+
+/// Why the last attempt to replace the daemon of `fs` has failed.
+#[doc(hidden)]
+#[must_use]
+pub fn obstacle(fs: FsId) -> Option<Vec<u8>> {
+    folders().iter().find_map(|folder| std::fs::read(file_of(folder, fs).with_extension(OBSTACLE)).ok())
 }
 
 /// Whether programs that use `fs` wait for a new daemon.

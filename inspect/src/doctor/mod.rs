@@ -1,5 +1,6 @@
 //! Checks a volume's environment for common faults.
 
+mod copies;
 mod faults;
 mod fencing;
 mod fstab;
@@ -122,6 +123,7 @@ async fn examine_cluster(
     findings.extend(network::check(&area, &survey, &nodes).await?);
     findings.extend(fencing::check(&area, path, &nodes, daemon).await?);
     findings.extend(identity::check(&nodes));
+    findings.extend(copies::check(&area, path).await);
     if area.keys().await?.is_rotating() {
         let detail = "A rotation of the cluster key is incomplete, so the old key is still accepted.";
         findings.push(Finding::warning("network", detail, format!("Run: lunfs key rotate {}", text(path))));

@@ -133,6 +133,11 @@ impl Node {
         self.membership.enable_steady_reads();
     }
 
+    /// See [`Engine::verify_continuity`].
+    pub(crate) fn verify_continuity(&mut self, inherited: Option<cluster::area::lineage::Mark>, is_writer: bool) {
+        self.membership.verify_continuity(inherited, is_writer);
+    }
+
     /// See [`Engine::poll_steady_read`].
     pub const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
         self.membership.poll_steady_read()

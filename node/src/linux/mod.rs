@@ -5,6 +5,8 @@ mod boot;
 mod bystander;
 pub mod clock;
 mod clones;
+#[doc(hidden)]
+pub mod copies;
 pub mod disk_gone;
 pub mod fence;
 #[cfg(test)]

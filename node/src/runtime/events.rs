@@ -15,8 +15,9 @@ use super::format::Format;
 use super::lifecycle::{Action, Cause, Event, Obstacle, Signal};
 use super::locks::writer;
 use super::member::{Client, Member};
-use super::{Core, nodes, recovery};
+use super::{Core, Host, nodes, recovery};
 use crate::engine::io::{Input, Output};
+use crate::error::ROLLED_BACK;
 
 /// How long the replacement of a stopped node waits for the invalidation of the host's pages.
 const INVALIDATION_MAX: Duration = Duration::from_secs(1);
@@ -24,6 +25,10 @@ const INVALIDATION_MAX: Duration = Duration::from_secs(1);
 impl Client for Core {
     fn services(&self) -> Option<&service::Interlock> {
         Some(&self.services.interlock)
+    }
+
+    fn host(&self) -> Option<&dyn Host> {
+        Some(&*self.host)
     }
 
     fn on_area_failure(&self, member: &Member) {
@@ -74,6 +79,7 @@ impl Core {
                     node.membership().dead_after().disk_stall().max(times.single_evidence())
                 });
                 self.gate.set_limits(member.drain_time(), Duration::from_micros(stall.0));
+                member.look(|node| node.membership().mark()).inspect(|mark| self.durable.note_heartbeat(*mark));
                 Event::LeaseUntil(until)
             }
             membership::Output::Frozen => Event::LeaseExpired,
@@ -84,7 +90,15 @@ impl Core {
             membership::Output::Blocked { nodes } => Event::Unfenced(self.confirm_dead(member, nodes)),
             membership::Output::Occupied { by } => Event::Refused(Obstacle::Occupied(by)),
             membership::Output::OtherVersion { of } => Event::Refused(Obstacle::OtherVersion(of)),
-            membership::Output::Left { .. } => Event::Left,
+            membership::Output::Left { .. } => {
+                if member.look(|node| node.membership().is_disk_outdated()) {
+                    // The node's last heartbeat may have reached that disk, so its own mark would not stop a successor.
+                    let missing = member.look(|node| node.membership().mark()).filter(|_| !mutant!(KeepOwnMark));
+                    missing.into_iter().for_each(|mark| self.durable.note_heartbeat(mark));
+                    self.handle(member, Event::Failed(Cause::RolledBack));
+                }
+                Event::Left
+            }
             _ => return,
         };
         self.handle(member, event);
@@ -291,6 +305,7 @@ fn log_stop(cause: Cause) {
         Cause::PagesBlocked => "it cannot write back its cached pages before peers may evict it".to_owned(),
         Cause::DeviceRemoved => "the device was removed".to_owned(),
         Cause::DeviceFailing => "the device has failed for the whole disk stall limit".to_owned(),
+        Cause::RolledBack => return tracing::error!("this node has stopped, because the device {ROLLED_BACK}"),
         Cause::Withdrawn { remounts: true } => {
             return tracing::info!(
                 "node withdrew after a device failure; a new daemon will take over when the device works again"

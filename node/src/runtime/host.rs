@@ -7,8 +7,8 @@ use cluster::epoch::Epoch;
 use cluster::id::NodeId;
 use fs_core::glock::service::{Done, NothingOutside, Recall};
 
-use super::Gate;
 use super::member::Member;
+use super::{Durable, Gate};
 use crate::status::FileLock;
 
 /// The kernel above a node. The defaults describe a host that caches nothing and has no file locks.
@@ -19,6 +19,19 @@ pub trait Host: Send + Sync + 'static {
     /// incarnation whose locks this node has kept by resuming.
     #[doc(hidden)]
     fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
+    /// Whether the mount can change the volume.
+    #[doc(hidden)]
+    fn is_writable(&self) -> bool {
+        false
+    }
+    /// What the mount has made durable. A new node joins only on a disk that holds its heartbeat.
+    #[doc(hidden)]
+    fn durable(&self) -> Option<Durable> {
+        None
+    }
+    /// The node has made more durable. Must not block.
+    #[doc(hidden)]
+    fn on_durable(&self, _durable: Durable) {}
     /// The host is about to cache a range of an inode, whose glock the caller holds.
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
     /// Whether the host may have cached pages of an inode.

@@ -70,6 +70,8 @@ pub(super) enum Cause {
     DeviceRemoved,
     /// Heartbeats have failed for the disk stall limit.
     DeviceFailing,
+    /// The disk lacks a heartbeat that it had acknowledged.
+    RolledBack,
     /// Peers may be about to evict the node, and the host still has pages.
     PagesBlocked,
     Withdrawn {

@@ -14,6 +14,7 @@
 
 mod admission;
 mod alone;
+mod durable;
 mod events;
 mod format;
 mod gate;
@@ -47,6 +48,7 @@ use tokio::sync::watch;
 use crate::engine::io::Input;
 pub use admission::JoinError;
 pub use alone::Alone;
+pub use durable::Durable;
 pub use gate::Gate;
 pub use host::Host;
 use host::NoHost;
@@ -81,6 +83,7 @@ pub(crate) struct Core {
     pub(crate) gate: Arc<Gate>,
     pub(crate) locks: Arc<Locks>,
     host: Arc<dyn Host>,
+    durable: Arc<durable::Recorder>,
     services: services::Hooks,
     reports: reports::Reports,
     /// Set once a shared filesystem is mounted.
@@ -129,13 +132,15 @@ impl Sharing {
         let clock = Arc::clone(&platform.clock);
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
         let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
+        let durable = Arc::new(durable::Recorder::new(Arc::clone(&host)));
         let core = Arc::new_cyclic(|this| Core {
             this: Weak::clone(this),
-            device: Arc::new(Retrying::new(device, Arc::clone(&gate), Arc::clone(&clock))),
+            device: Arc::new(Retrying::new(device, Arc::clone(&gate), Arc::clone(&clock), Arc::clone(&durable))),
             locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host), Arc::clone(&clock))),
             clock,
             gate,
             host,
+            durable,
             services: services::Hooks::default(),
             reports: reports::Reports::default(),
             fs: OnceLock::new(),

@@ -23,6 +23,7 @@ use futures_util::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
+use super::durable::Recorder;
 use super::gate::{Gate, Leased};
 use super::platform::Clock;
 use super::unflushed::{Piece, Unflushed};
@@ -46,6 +47,7 @@ struct Path {
     device: Leased,
     gate: Arc<Gate>,
     clock: Arc<dyn Clock>,
+    durable: Arc<Recorder>,
     unflushed: Mutex<Unflushed>,
     /// The failed attempts, except reads of bad sectors.
     failures: AtomicU64,
@@ -84,11 +86,17 @@ fn range(offset_bytes: u64, len_bytes: u64) -> Range<u64> {
 }
 
 impl Retrying {
-    pub(super) fn new(device: Arc<dyn BlockDevice>, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(
+        device: Arc<dyn BlockDevice>,
+        gate: Arc<Gate>,
+        clock: Arc<dyn Clock>,
+        durable: Arc<Recorder>,
+    ) -> Self {
         Self(Arc::new(Path {
             device: Leased { device, gate: Arc::clone(&gate) },
             gate,
             clock,
+            durable,
             unflushed: Mutex::default(),
             failures: AtomicU64::new(0),
             restored: AtomicU64::new(0),
@@ -281,7 +289,11 @@ impl Path {
     }
 
     async fn write_buffer(self: &Arc<Self>, offset_bytes: u64, data: IoBuf, kind: Kind) -> Result<IoBuf, DeviceError> {
-        self.write(range(offset_bytes, data.len() as u64), Some(&data), kind).await.map(|()| data)
+        self.write(range(offset_bytes, data.len() as u64), Some(&data), kind).await?;
+        if kind == Kind::Durable {
+            self.durable.note_write(offset_bytes, &data);
+        }
+        Ok(data)
     }
 }
 
@@ -367,7 +379,8 @@ mod tests {
     fn devices() -> (Arc<MemDevice>, FaultyDevice, Retrying) {
         let (disk, gate) = (Arc::new(MemDevice::new(128 << 20)), Arc::new(Gate::new(clock::current())));
         let faulty = FaultyDevice::new(Arc::<MemDevice>::clone(&disk));
-        let device = Retrying::new(Arc::new(faulty.clone()), Arc::clone(&gate), clock::current());
+        let durable = Arc::new(Recorder::new(Arc::new(super::super::NoHost)));
+        let device = Retrying::new(Arc::new(faulty.clone()), Arc::clone(&gate), clock::current(), durable);
         gate.set_limits(DRAIN, Duration::from_secs(600));
         tokio::spawn(async move {
             loop {

@@ -78,7 +78,8 @@ pub(super) async fn receive(member: Member) {
         // Errors are those of earlier datagrams that met nobody.
         let Ok((len, address)) = member.0.network.receive(&mut datagram).await else { continue };
         let (bytes, mut keys) = (datagram.get(..len).unwrap_or_default(), member.0.state.lock().keys.accepted());
-        if !keys.any(|key| handle(&member, &key, bytes, address)) && len == HINT_BYTES {
+        let is_known = keys.any(|key| handle(&member, &key, bytes, address)) || member.send_mark(bytes, address);
+        if !is_known && len == HINT_BYTES {
             // This node may have missed a rotation.
             member.0.keys_outdated.notify_one();
         }

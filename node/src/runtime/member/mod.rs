@@ -15,6 +15,7 @@
 mod backlog;
 pub(crate) mod hints;
 mod keys;
+pub(crate) mod marks;
 mod neighbours;
 mod news;
 mod serve;
@@ -39,6 +40,7 @@ use futures_util::future::AbortHandle;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use super::Host;
 use super::platform::{Clock, Duty, Fencer, Finding, Network, Platform};
 use crate::engine::Node;
 use crate::engine::io::{Input, Output};
@@ -72,6 +74,12 @@ pub trait Client: Send + Sync + 'static {
     /// A read or a write of the cluster area has failed. May call the member, and must not block.
     #[doc(hidden)]
     fn on_area_failure(&self, _member: &Member) {}
+
+    /// The mount or command that this node serves.
+    #[doc(hidden)]
+    fn host(&self) -> Option<&dyn Host> {
+        None
+    }
 
     /// The services that must be gone before this node reports `Drained` or `Leave`, which release its locks at once.
     fn services(&self) -> Option<&service::Interlock> {
@@ -213,6 +221,8 @@ impl Member {
         });
         let member = Self(shared);
         member.0.state.lock().node.enable_steady_reads();
+        let inherited = member.0.client.host().and_then(Host::durable).map(|durable| durable.heartbeat);
+        member.0.state.lock().node.verify_continuity(inherited, member.is_writer());
         member.tell_stall(StallInput::Enable);
         let receiver = member.clock().spawn_abortable(hints::receive(member.clone()));
         member.clock().spawn(keep_time(member.clone(), receiver));
@@ -223,6 +233,10 @@ impl Member {
     #[must_use]
     pub fn downgrade(&self) -> WeakMember {
         WeakMember(Arc::downgrade(&self.0))
+    }
+
+    fn is_writer(&self) -> bool {
+        self.0.client.host().is_some_and(Host::is_writable)
     }
 
     pub(crate) fn clock(&self) -> &dyn Clock {

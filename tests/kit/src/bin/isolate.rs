@@ -64,7 +64,10 @@ fn make_devices() -> io::Result<()> {
     process::umask(umask);
     let partitions = fs::read_to_string("/sys/module/loop/parameters/max_part").unwrap_or_default();
     let minors = partitions.trim().parse().unwrap_or(0) + 1;
+    fs::create_dir_all("/run/udev/data")?;
     for index in 0..LOOP_DEVICES {
+        // A mount would otherwise search the devices of other tests for copies of its volume.
+        fs::write(format!("/run/udev/data/b7:{}", index * minors), "E:ID_FS_TYPE=other\n")?;
         mknodat(CWD, format!("/dev/loop{index}"), FileType::BlockDevice, 0o600.into(), makedev(7, index * minors))?;
     }
     for (name, kind, options) in [("shm", "tmpfs", c"mode=1777"), ("pts", "devpts", c"ptmxmode=666")] {
@@ -91,7 +94,10 @@ fn isolate() -> io::Result<()> {
         return Err(io::Error::other("cannot configure the network"));
     }
     // fsck.gfs2 calls sync(2). That would commit the changes of every FUSE mount, and wait for each stopped daemon.
-    test_kit::seccomp::skip(libc::SYS_sync.try_into().map_err(io::Error::other)?, 0);
+    // A guest runs one test at a time.
+    if std::env::var_os("LUNFS_IN_GUEST").is_none() {
+        test_kit::seccomp::skip(libc::SYS_sync.try_into().map_err(io::Error::other)?, 0);
+    }
     Ok(())
 }
 

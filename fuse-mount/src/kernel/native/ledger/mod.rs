@@ -23,6 +23,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use node::runtime::Durable;
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::mm::{MapFlags, ProtFlags};
@@ -84,6 +85,8 @@ pub(crate) enum Field {
     Crashed,
     /// Nonzero: the kernel opens files without a request, so each one that it knows may be open.
     OmitsOpens,
+    /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay true.
+    Durable,
 }
 
 /// The kinds of records.
@@ -277,7 +280,7 @@ impl Ledger {
         for table in Table::ALL {
             self.records(table).into_iter().for_each(|record| record.set(table.key(), 0));
         }
-        (Field::Incarnation as usize..=Field::OmitsOpens as usize).for_each(|field| self.header.set(field, 0));
+        (Field::Incarnation as usize..=Field::Durable as usize).for_each(|field| self.header.set(field, 0));
         self.set(Field::ExtendedUntil, 1);
     }
 
@@ -320,6 +323,22 @@ impl Ledger {
     /// Whether every record is in shared memory, so that another process can continue the connection.
     pub(crate) fn is_complete(&self) -> bool {
         self.get(Field::IsIncomplete) == 0
+    }
+
+    /// What the mount has made durable.
+    pub(crate) fn durable(&self) -> Option<Durable> {
+        Durable::from_words(std::array::from_fn(|word| self.header.get(Field::Durable as usize + word)))
+    }
+
+    pub(crate) fn set_durable(&self, durable: Durable) {
+        let (words, first) = (durable.to_words(), Field::Durable as usize);
+        // Words 0 and 3 are keys, and the first covers both groups.
+        for (key, fixed) in [(0, 0..2), (3, 3..5)] {
+            if fixed.into_iter().any(|word| self.header.get(first + word) != words[word]) {
+                self.header.set(first + key, 0);
+            }
+        }
+        words.into_iter().enumerate().rev().for_each(|(word, value)| self.header.set(first + word, value));
     }
 
     /// Raises a field to at least `value`.

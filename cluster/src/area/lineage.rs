@@ -1,0 +1,192 @@
+//! The *lineage* of a slot: its recent owners, each with its last heartbeat. It tells a disk from a snapshot of it, and
+//! from a copy that has been mounted since, although all have one UUID.
+//!
+//! Each heartbeat repeats the lineage that its node found in the slot. Releases up to 0.2.0 write none, which only
+//! shortens it: a disk is rejected on evidence, never for the lack of it.
+
+use block::device::DeviceError;
+use zerocopy::byteorder::big_endian::{U32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
+
+use super::Area;
+use super::beat::{Beat, State};
+use super::layout::SECTOR_BYTES;
+use super::register::Record;
+use super::seal::{Flaw, Seal};
+use super::survey::range;
+use crate::engine::io::Piece;
+use crate::id::{Generation, NodeId, Nonce, SlotNo};
+
+/// The offset of the [`Stamp`] in a heartbeat.
+const STAMP_AT: usize = 456;
+const PREDECESSORS_MAX: usize = 128;
+
+/// Values of `role`. Older releases leave it 0.
+const READER: u8 = 1;
+const WRITER: u8 = 2;
+
+/// A heartbeat that the disk has acknowledged. Every later state of that disk holds it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mark {
+    pub(crate) node: NodeId,
+    pub(crate) sequence: u64,
+}
+
+impl Mark {
+    /// The incarnation that wrote it.
+    #[must_use]
+    pub const fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// The form in which it is stored and sent. The first word is not 0, and differs for each incarnation.
+    #[must_use]
+    pub fn to_words(self) -> [u64; 3] {
+        [self.node.nonce.0, u64::from(self.node.slot.0) << 32 | u64::from(self.node.generation.0), self.sequence]
+    }
+
+    /// The reverse of [`Mark::to_words`].
+    #[must_use]
+    pub fn from_words([nonce, place, sequence]: [u64; 3]) -> Option<Self> {
+        let (slot, generation) = (u8::try_from(place >> 32).ok()?, u32::try_from(place % (1 << 32)).ok()?);
+        let node = NodeId { slot: SlotNo(slot), generation: Generation(generation), nonce: Nonce(nonce) };
+        (nonce != 0).then_some(Self { node, sequence })
+    }
+}
+
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub(crate) struct Owner {
+    nonce: U64,
+    sequence: U64,
+    generation: U32,
+    role: u8,
+    pad: [u8; 3],
+}
+
+impl Owner {
+    fn new(nonce: Nonce, generation: u32, sequence: u64, role: u8) -> Self {
+        Self { nonce: nonce.0.into(), sequence: sequence.into(), generation: generation.into(), role, pad: [0; 3] }
+    }
+
+    fn mark(&self, slot: SlotNo) -> Mark {
+        let node = NodeId { slot, generation: Generation(self.generation.get()), nonce: Nonce(self.nonce.get()) };
+        Mark { node, sequence: self.sequence.get() }
+    }
+}
+
+/// What a heartbeat adds. The fields that change lie in its first 512 bytes, which no disk tears.
+#[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub(crate) struct Stamp {
+    /// The sequence number of the node's [`Mark`]; 0 before its first lease.
+    settled: U64,
+    role: u8,
+    pad: [u8; 47],
+    /// The newest first, followed by zeroes.
+    predecessors: [Owner; PREDECESSORS_MAX],
+}
+
+impl Stamp {
+    pub(crate) fn new(found: &Lineage, settled: u64, is_writer: bool) -> Self {
+        let mut stamp =
+            Self { settled: settled.into(), role: if is_writer { WRITER } else { READER }, ..Self::new_zeroed() };
+        stamp.predecessors.iter_mut().zip(&found.owners).for_each(|(to, from)| *to = *from);
+        stamp
+    }
+
+    /// `sector` is a heartbeat that is not sealed yet.
+    pub(super) fn write_to(&self, sector: &mut [u8]) {
+        self.write_to_prefix(sector.get_mut(STAMP_AT..).unwrap_or_default()).ok();
+    }
+
+    fn of(sector: &[u8]) -> Option<&Self> {
+        Some(Self::ref_from_prefix(sector.get(STAMP_AT..)?).ok()?.0)
+    }
+}
+
+/// The owners of one slot.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Lineage {
+    /// The newest first. No incarnation that had a lease is missing between them.
+    owners: Vec<Owner>,
+    is_unused: bool,
+    /// The mark that the last owner has stated.
+    pub(crate) stated: Option<Mark>,
+}
+
+impl Lineage {
+    /// `bytes` are those of the whole slot, which lies at `place`.
+    pub(crate) fn decode(seal: &Seal, slot: SlotNo, place: u64, bytes: &[u8]) -> Self {
+        let beat = Beat::decode(seal, place, bytes.get(range(0, SECTOR_BYTES)).unwrap_or_default());
+        Self::of(slot, bytes, &beat, &Record::of_slot(seal, place, bytes))
+    }
+
+    /// The same from the records that `bytes` hold.
+    pub(crate) fn of(slot: SlotNo, bytes: &[u8], beat: &Result<Beat, Flaw>, register: &Result<Record, Flaw>) -> Self {
+        let mut lineage = Self { is_unused: matches!(beat, Err(Flaw::Empty)), ..Self::default() };
+        if let (Ok(beat), Some(stamp)) = (beat, Stamp::of(bytes)) {
+            let role = if stamp.role == 0 && beat.state != State::Founding { WRITER } else { stamp.role };
+            let last = Owner::new(beat.nonce, beat.generation.0, beat.sequence, role);
+            let predecessors = stamp.predecessors.iter().copied().take_while(|owner| owner.nonce != 0);
+            lineage.owners = std::iter::once(last).chain(predecessors).collect();
+            lineage.stated = (stamp.settled != 0).then(|| Mark { sequence: stamp.settled.get(), ..last.mark(slot) });
+        }
+        let Some(register) = register.as_ref().ok().filter(|register| register.nonce != Nonce(0)) else {
+            return lineage;
+        };
+        // A bootstrapping node signs before an epoch has its generation.
+        let is_listed = register.decided.member_called(register.nonce).is_some();
+        let generation = register.decided.generation(slot).0.saturating_add((!is_listed).into());
+        let signer = Owner::new(register.nonce, generation, u64::MAX, READER);
+        if lineage.owners.is_empty() || !lineage.holds(Mark { sequence: 0, ..signer.mark(slot) }) {
+            // The heartbeat is torn, or is a late write of another node.
+            return Self { owners: vec![signer], ..Self::default() };
+        }
+        lineage
+    }
+
+    /// False if the disk is older than `mark`, or has had another history. `mark` belongs to this slot.
+    pub(crate) fn holds(&self, mark: Mark) -> bool {
+        match self.owners.iter().find(|owner| owner.nonce == mark.node.nonce.0) {
+            Some(owner) => owner.sequence >= mark.sequence,
+            None => !self.is_unused && self.owners.iter().all(|owner| owner.generation > mark.node.generation.0),
+        }
+    }
+}
+
+/// The lineages of all slots of a disk.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct History(Vec<(SlotNo, Lineage)>);
+
+impl History {
+    /// Reads it. Nodes may be writing meanwhile.
+    ///
+    /// # Errors
+    /// The device's.
+    pub async fn read(area: &Area) -> Result<Self, DeviceError> {
+        let (seal, layout) = (&area.header().seal, &area.header().layout);
+        let slots = layout.all_slots().zip(area.read(&Vec::from_iter(layout.all_slots().map(Piece::Slot))).await?);
+        Ok(Self(slots.map(|(slot, bytes)| (slot, Lineage::decode(seal, slot, layout.slot(slot), &bytes))).collect()))
+    }
+
+    /// Whether the disk holds a mark that existed before it was read.
+    #[must_use]
+    pub fn holds(&self, mark: Mark) -> bool {
+        self.0.iter().any(|(slot, lineage)| *slot == mark.node.slot && lineage.holds(mark))
+    }
+
+    /// Whether the disk holds all writable mounts of `earlier`, which was read first and may be the same disk.
+    #[must_use]
+    pub fn includes(&self, earlier: &Self) -> bool {
+        earlier.0.iter().all(|(slot, lineage)| {
+            lineage.owners.iter().filter(|owner| owner.role == WRITER).all(|owner| self.holds(owner.mark(*slot)))
+        })
+    }
+}
+
+#[cfg(test)]
+#[path = "lineage_test.rs"]
+mod tests;

@@ -1,0 +1,113 @@
+//! Notices a disk that was rolled back, or replaced by a snapshot, from the [marks](crate::area::lineage) that it
+//! lacks.
+//!
+//! A heartbeat overwrites the evidence, so a member reads its slot first. If the rollback falls between that read and
+//! the write, the marks of the peers still show it: a node that has noticed a rollback writes nothing more.
+
+use std::collections::VecDeque;
+
+use super::Engine;
+use super::io::Piece;
+use crate::area::lineage::{Lineage, Mark, Stamp};
+use crate::id::{NodeId, SlotNo, Tick};
+
+#[derive(Debug, Default)]
+pub(super) struct Continuity {
+    pub(super) is_enabled: bool,
+    is_writer: bool,
+    /// That of the last incarnation that had a lease, which may belong to an earlier process.
+    mark: Option<Mark>,
+    /// Those that the peers had stated when the current heartbeat began.
+    peers: Vec<Mark>,
+    /// What an incarnation found in its slot.
+    found: Option<(NodeId, Lineage)>,
+    /// The sequence number of the heartbeat that is being written.
+    writing: Option<u64>,
+    /// No heartbeat with a lower number can reach the disk any more.
+    settled: u64,
+    /// The heartbeats that failed or were slow, each with the time until which it may overwrite a later one.
+    stragglers: VecDeque<(u64, Tick)>,
+    is_broken: bool,
+}
+
+#[doc(hidden)]
+impl Engine {
+    /// Makes the node leave without another write if the disk lacks one of its marks, or `inherited`. `is_writer`: it
+    /// is a writable mount.
+    pub fn verify_continuity(&mut self, inherited: Option<Mark>, is_writer: bool) {
+        self.continuity = Continuity { is_enabled: true, is_writer, mark: inherited, ..Continuity::default() };
+    }
+
+    /// The node's latest mark, or the one that the disk lacks.
+    #[must_use]
+    pub const fn mark(&self) -> Option<Mark> {
+        self.continuity.mark
+    }
+
+    /// Whether the node has left because the disk lacks a mark.
+    #[must_use]
+    pub const fn is_disk_outdated(&self) -> bool {
+        self.continuity.is_broken
+    }
+}
+
+impl Engine {
+    /// The node's slot was read as `bytes`, and is about to be overwritten.
+    pub(super) fn check_own_slot(&mut self, node: NodeId, bytes: &[u8]) {
+        let lineage = self.view.lineage_in(&self.config, node.slot, bytes);
+        if self.continuity.mark.is_some_and(|mark| mark.node.slot == node.slot && !lineage.holds(mark)) {
+            return self.abandon_disk();
+        }
+        self.continuity.found.take_if(|(owner, _)| *owner != node);
+        self.continuity.found.get_or_insert((node, lineage));
+        let peers = self.epoch.members.iter().filter(|peer| **peer != node);
+        self.continuity.peers = peers.filter_map(|peer| self.view.slot(peer.slot)?.lineage.stated).collect();
+    }
+
+    /// `pieces` have just been taken into the view.
+    pub(super) fn check_marks(&mut self, pieces: &[Piece]) {
+        let read = |slot: SlotNo| self.view.slot(slot).filter(|_| pieces.contains(&Piece::Slot(slot)));
+        let mut marks = self.continuity.mark.iter().chain(&self.continuity.peers);
+        if let Some(&missing) = marks.find(|mark| read(mark.node.slot).is_some_and(|slot| !slot.lineage.holds(**mark)))
+        {
+            self.continuity.mark = Some(missing);
+            self.abandon_disk();
+        }
+    }
+
+    fn abandon_disk(&mut self) {
+        (self.continuity.is_broken, self.frozen) = (true, true);
+        self.agree.abandon();
+        self.end(false);
+    }
+
+    /// The heartbeat `sequence` is about to be written.
+    pub(super) fn stamp(&mut self, node: NodeId, sequence: u64, now: Tick) -> Option<Stamp> {
+        let state = Some(&mut self.continuity).filter(|state| state.is_enabled)?;
+        state.writing = Some(sequence);
+        state.found.take_if(|(owner, _)| *owner != node);
+        // A bootstrapping node has just read all slots.
+        let viewed = || self.view.slot(node.slot).map(|slot| slot.lineage.clone()).unwrap_or_default();
+        let (_, found) = state.found.get_or_insert_with(|| (node, viewed()));
+        let settled = state.mark.filter(|mark| mark.node == node).map_or(0, |mark| mark.sequence);
+        Some(Stamp::new(found, settled, state.is_writer && self.agree.is_signed_before(now)))
+    }
+
+    pub(super) fn stamp_written(&mut self, has_succeeded: bool, now: Tick) {
+        let (times, began, state) = (self.times(), self.beat.began(), &mut self.continuity);
+        let Some(sequence) = state.writing.take() else { return };
+        state.stragglers.retain(|(_, until)| began < *until);
+        // Multipath repeats a slow write on another path. A false alarm needs an operator, hence more than `drain`.
+        if !has_succeeded || now.since(began) > times.ack_slack() {
+            state.stragglers.push_back((sequence, now.after(times.single_evidence())));
+        }
+        if has_succeeded {
+            state.settled = state.stragglers.front().map_or(sequence, |(oldest, _)| *oldest);
+        }
+    }
+
+    /// The last heartbeat of `node` renews its lease.
+    pub(super) fn advance_mark(&mut self, node: NodeId) {
+        self.continuity.mark = self.continuity.is_enabled.then_some(Mark { node, sequence: self.continuity.settled });
+    }
+}

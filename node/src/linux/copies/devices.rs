@@ -1,0 +1,72 @@
+//! Finds the block devices of this host that hold a volume. udev's links name only one of them.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use cluster::area::Layout;
+
+const PROBES_AT_ONCE: usize = 64;
+/// A device that takes longer is left out.
+const PROBE_MAX: Duration = Duration::from_secs(2);
+const PROBED_MAX: usize = 1024;
+
+/// The devices in /dev, other than `own`, whose volume has this UUID. Blocks.
+#[must_use]
+pub fn with_uuid(uuid: [u8; 16], own: &Path) -> Vec<PathBuf> {
+    let number = |file: std::fs::Metadata| file.file_type().is_block_device().then(|| file.rdev());
+    let entries = std::fs::read_dir("/dev").into_iter().flatten().flatten();
+    let mut devices: BTreeMap<u64, PathBuf> =
+        entries.filter_map(|entry| Some((number(entry.metadata().ok()?)?, entry.path()))).collect();
+    let own = std::fs::metadata(own).ok().and_then(number);
+    devices.retain(|number, _| Some(*number) != own && may_hold_volume(*number));
+    let (devices, uuid) = (Vec::from_iter(devices.into_values().take(PROBED_MAX)), uuid::Uuid::from_bytes(uuid));
+    let mut found = Vec::from_iter(devices.chunks(PROBES_AT_ONCE).flat_map(|devices| probe(devices, uuid)));
+    found.sort();
+    found
+}
+
+/// Decides without I/O. The paths of a multipath device do not count.
+fn may_hold_volume(number: u64) -> bool {
+    let id = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+    let read = |path: String| std::fs::read_to_string(path).unwrap_or_default();
+    let sectors = read(format!("/sys/dev/block/{id}/size")).trim().parse().unwrap_or(u64::MAX);
+    let is_held = std::fs::read_dir(format!("/sys/dev/block/{id}/holders")).is_ok_and(|mut all| all.next().is_some());
+    let is_other = |line: &str| {
+        line == "E:DM_MULTIPATH_DEVICE_PATH=1"
+            || line.strip_prefix("E:ID_FS_TYPE=").is_some_and(|kind| !["", "gfs2", "lunfs"].contains(&kind))
+    };
+    Layout::of_volume(sectors.saturating_mul(512)).is_some()
+        && !is_held
+        && !read(format!("/run/udev/data/b{id}")).lines().any(is_other)
+}
+
+/// The process that probes `device` inherits this lock, so a device that hangs collects only one.
+fn lock(device: &Path) -> Option<File> {
+    let path = Path::new("/run/lunfs").join(device.file_name()?).with_added_extension("probe");
+    File::options().append(true).create(true).mode(0o600).open(path).ok().filter(|file| file.lock().is_ok())
+}
+
+/// Other processes read the devices, because a read that hangs would keep this one from exiting.
+fn probe(devices: &[PathBuf], uuid: uuid::Uuid) -> Vec<PathBuf> {
+    let (sender, found) = mpsc::channel();
+    for device in devices {
+        let (mut blkid, sender, device) = (block::probe::blkid(), sender.clone(), device.clone());
+        blkid.args(["-p", "-n", "gfs2", "-s", "UUID", "-o", "value"]).arg(&device);
+        let run = move || {
+            let output = blkid.stdin(lock(&device).map_or(Stdio::null(), Stdio::from)).output();
+            let warn = |error: &_| tracing::warn!(%error, "cannot run blkid to look for copies of the volume");
+            if output.inspect_err(warn).is_ok_and(|output| output.stdout.trim_ascii() == uuid.to_string().as_bytes()) {
+                sender.send(device).ok();
+            }
+        };
+        std::thread::Builder::new().name("lunfs-probe".to_owned()).spawn(run).ok();
+    }
+    drop(sender);
+    let deadline = Instant::now() + PROBE_MAX;
+    std::iter::from_fn(|| found.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()).collect()
+}

@@ -1,0 +1,87 @@
+//! Asks the hosts that a cluster area names whether they have the volume mounted on another disk.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use block::device::DeviceError;
+use cluster::area::lineage::{History, Mark};
+use cluster::area::{Area, Seal};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::net::UdpSocket;
+
+use crate::engine::hint::HINT_BYTES;
+use crate::linux::{ports, random};
+use crate::runtime::member::marks::Challenge;
+
+/// The first mount of a volume waits for all attempts.
+const ATTEMPTS: usize = 3;
+const TIMEOUT: Duration = Duration::from_millis(150);
+const ADDRESSES_MAX: usize = 256;
+
+/// The writable mounts that have replied.
+pub(super) enum Found {
+    None,
+    OnThisDisk,
+    OnAnotherDisk(IpAddr),
+}
+
+pub(super) async fn ask(area: &Area) -> Result<Found, DeviceError> {
+    let survey = area.survey().await?;
+    let beats = survey.slots.iter().filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person));
+    let claims = survey.claims.iter().filter_map(|claim| Some(&claim.record.as_ref().ok()?.person));
+    let recorded = Vec::from_iter(beats.chain(claims).flat_map(|person| &person.addresses));
+    let hosts: BTreeSet<IpAddr> = recorded.iter().map(|address| address.ip().to_canonical()).collect();
+    let ask_host = async |host: IpAddr| {
+        let used = recorded.iter().filter(|address| address.ip().to_canonical() == host).map(|address| address.port());
+        // A later mount may have got another default port.
+        let ports: BTreeSet<u16> = used.chain(ports::DEFAULT).collect();
+        Some((host, mark_of(host, ports, &area.header().seal).await?))
+    };
+    let mut replies: FuturesUnordered<_> = hosts.into_iter().take(ADDRESSES_MAX).map(ask_host).collect();
+    let mut found = Found::None;
+    while let Some(reply) = replies.next().await {
+        let Some((host, mark)) = reply else { continue };
+        if History::read(area).await?.holds(mark) {
+            return Ok(Found::OnThisDisk);
+        }
+        found = Found::OnAnotherDisk(host);
+    }
+    Ok(found)
+}
+
+async fn mark_of(host: IpAddr, mut ports: BTreeSet<u16>, seal: &Seal) -> Option<Mark> {
+    let challenge = Challenge(random());
+    let request = challenge.request(seal);
+    ports.retain(|port| !is_closed_here(SocketAddr::new(host, *port), &request));
+    // Not connected: a host with several addresses may reply from another one.
+    let any = if host.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+    let (socket, mut reply) = (UdpSocket::bind((any, 0)).await.ok()?, [0; HINT_BYTES + 1]);
+    for _ in 0..ATTEMPTS {
+        let attempt = async {
+            let mut is_sent = false;
+            for port in &ports {
+                is_sent |= socket.send_to(&request, (host, *port)).await.is_ok();
+            }
+            while is_sent && let Ok(len) = socket.recv(&mut reply).await {
+                if let Some(mark) = challenge.mark_in(seal, reply.get(..len)?) {
+                    return Some(mark);
+                }
+            }
+            None
+        };
+        if let Ok(mark) = tokio::time::timeout(TIMEOUT, attempt).await {
+            return mark;
+        }
+    }
+    None
+}
+
+/// Whether `address` belongs to this host, whose kernel refuses a datagram at once. That saves the timeouts.
+fn is_closed_here(address: SocketAddr, request: &[u8]) -> bool {
+    std::net::UdpSocket::bind((address.ip(), 0)).is_ok_and(|socket| {
+        let sent = socket.connect(address).and_then(|()| socket.send(request));
+        sent.is_ok() && socket.take_error().is_ok_and(|error| error.is_some())
+    })
+}

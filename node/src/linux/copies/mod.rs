@@ -1,0 +1,187 @@
+//! Keeps a mount off an outdated copy of its volume, such as an array's snapshot, which has the same UUID and label.
+
+mod devices;
+mod members;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use block::device::{BlockDevice, DeviceError};
+use cluster::area::Area;
+use cluster::area::lineage::History;
+
+use super::{find_area, progress};
+use crate::error::{MountError, ROLLED_BACK};
+use crate::runtime::Durable;
+pub use devices::with_uuid;
+
+const SEPARATE: &str = "detach the copy, or run 'lunfs uuid COPY random --snapshot' and 'lunfs label COPY NAME'";
+
+/// How another device with the volume's UUID relates to the volume's device. Only writable mounts count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Relation {
+    /// It is another path to the disk, or neither has been mounted since it was copied.
+    Equal,
+    /// Only the volume's device has been mounted since.
+    Older,
+    /// Only the other one has.
+    Newer,
+    /// Both have.
+    Diverged,
+}
+
+async fn open(path: &Path) -> Option<(Arc<dyn BlockDevice>, Area)> {
+    let device = block::open(path, block::OpenOptions { read_only: true, io_uring: false }).ok()?;
+    find_area(&device).await.ok().map(|area| (device, area))
+}
+
+/// Whether the device `path` can be read, and holds `durable`.
+pub async fn holds(path: &Path, durable: Durable) -> bool {
+    let Some((device, area)) = open(path).await else { return false };
+    durable.is_on(&*device, &area).await.unwrap_or(false)
+}
+
+/// The device of this host with the latest state of the volume on `path`. A snapshot can be newer than a node's last
+/// write.
+pub async fn latest(path: PathBuf) -> PathBuf {
+    let Some((_, area)) = open(&path).await else { return path };
+    let (twins, mut latest) = (with_uuid(area.header().seal.cluster, &path), (path, area));
+    for twin in twins {
+        if compare(&latest.1, &twin).await == Some(Relation::Newer)
+            && let Some((_, area)) = open(&twin).await
+        {
+            latest = (twin, area);
+        }
+    }
+    latest.0
+}
+
+/// `None` if one of the two cannot be read, or if fsck has reinitialized one of the areas, which erases its history.
+pub async fn compare(area: &Area, other: &Path) -> Option<Relation> {
+    let (_, other) = open(other).await.filter(|(_, other)| other.header().seal.key == area.header().seal.key)?;
+    let (before, theirs, after) = (History::read(area).await, History::read(&other).await, History::read(area).await);
+    let theirs = theirs.ok()?;
+    Some(match (after.ok()?.includes(&theirs), theirs.includes(&before.ok()?)) {
+        (true, true) => Relation::Equal,
+        (true, false) => Relation::Older,
+        (false, true) => Relation::Newer,
+        (false, false) => Relation::Diverged,
+    })
+}
+
+/// A host that has mounted the volume on a disk with later changes than that of `area`.
+pub async fn host_of_original(area: &Area) -> Option<IpAddr> {
+    if let Ok(members::Found::OnAnotherDisk(host)) = members::ask(area).await { Some(host) } else { None }
+}
+
+/// Reading a snapshot is legitimate, but a mount by label may have chosen it by accident.
+async fn warn_if_outdated(area: &Area, path: &Path) {
+    if host_of_original(area).await.is_some() || !path.is_file() && latest(path.to_owned()).await != path {
+        let path = path.display();
+        progress::warn(&format!("{path} is an outdated copy of the volume; '-o single,ro' reads a snapshot as it is"));
+    }
+}
+
+/// The checks of one mount.
+#[non_exhaustive]
+pub struct Check<'a> {
+    path: &'a Path,
+    area: Area,
+    /// The other devices with this UUID.
+    twins: Vec<PathBuf>,
+}
+
+impl<'a> Check<'a> {
+    /// Checks `device`, which was opened from `path`, before the first write. `durable` is that of the mount's previous
+    /// daemon. [`Check::after_joining`] must follow.
+    ///
+    /// # Errors
+    /// The device is outdated, or cannot be read.
+    pub async fn before_joining(
+        device: &Arc<dyn BlockDevice>,
+        path: &'a Path,
+        durable: Option<Durable>,
+        is_writable: bool,
+    ) -> Result<Option<Self>, MountError> {
+        if durable.is_none() && !is_writable {
+            if let Ok(area) = find_area(device).await {
+                warn_if_outdated(&area, path).await;
+            }
+            return Ok(None);
+        }
+        let area = match find_area(device).await {
+            Ok(area) => area,
+            Err(error) => return super::joining::unknown(error).map_or(Ok(None), Err),
+        };
+        let unreadable = |error: DeviceError| MountError::UnknownArea(error.into());
+        if let Some(durable) = durable
+            && !durable.is_on(&**device, &area).await.map_err(unreadable)?
+        {
+            return Err(MountError::failed(format!("{} {ROLLED_BACK}", path.display())));
+        }
+        if !is_writable {
+            return Ok(None);
+        }
+        let mut check = Self { path, area, twins: Vec::new() };
+        match members::ask(&check.area).await.map_err(unreadable)? {
+            members::Found::OnThisDisk => return Ok(None),
+            members::Found::OnAnotherDisk(host) => {
+                return Err(
+                    check.outdated(format_args!("the host {host} has mounted the volume on a disk with later changes"))
+                );
+            }
+            members::Found::None => {}
+        }
+        // The path of an image file names no other file, and a successor has chosen the [`latest`] device.
+        if durable.is_none() && !path.is_file() {
+            let (uuid, own) = (check.area.header().seal.cluster, path.to_owned());
+            check.twins = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await.unwrap_or_default();
+        }
+        check.older_twins().await?;
+        Ok(Some(check))
+    }
+
+    /// Another host may have mounted a twin at the same time.
+    ///
+    /// # Errors
+    /// It has.
+    pub async fn after_joining(&self) -> Result<(), MountError> {
+        for twin in self.older_twins().await? {
+            let (twin, path) = (twin.display(), self.path.display());
+            progress::warn(&format!("mounting {path}, but {twin} has the same UUID; {SEPARATE}"));
+        }
+        Ok(())
+    }
+
+    async fn older_twins(&self) -> Result<Vec<&Path>, MountError> {
+        let mut older = Vec::new();
+        for twin in &self.twins {
+            match compare(&self.area, twin).await {
+                None | Some(Relation::Equal) => {}
+                Some(Relation::Older) => older.push(twin.as_path()),
+                Some(Relation::Newer) => {
+                    return Err(self.outdated(format_args!("{} has the same UUID and later changes", twin.display())));
+                }
+                Some(Relation::Diverged) => {
+                    return Err(MountError::failed(format!(
+                        "{} and {} have the same UUID, and each has changes that the other lacks. Decide which is the \
+                         original; then {SEPARATE}",
+                        self.path.display(),
+                        twin.display()
+                    )));
+                }
+            }
+        }
+        Ok(older)
+    }
+
+    fn outdated(&self, evidence: std::fmt::Arguments<'_>) -> MountError {
+        MountError::failed(format!(
+            "{0} is an outdated copy: {evidence}. Mount that disk instead. To use this one beside it, mount it with \
+             '-o single,ro', or first run: lunfs uuid {0} random --snapshot; lunfs label {0} NAME",
+            self.path.display()
+        ))
+    }
+}
