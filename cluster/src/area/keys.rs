@@ -142,9 +142,9 @@ impl Area {
     /// Writes both header copies, the better one last. The caller excludes other writers.
     ///
     /// # Errors
-    /// A write failed. The old or the new state is valid then.
+    /// A read or a write failed. The old or the new state is valid then.
     pub async fn set_keys(&self, keys: Keys) -> Result<(), DeviceError> {
-        self.write_headers(keys, self.requires_directory_quotas().await.contains(&Some(true))).await
+        self.write_headers(keys, self.has_directory_quotas().await?).await
     }
 
     pub(super) async fn write_headers(&self, keys: Keys, has_directory_quotas: bool) -> Result<(), DeviceError> {
@@ -160,6 +160,8 @@ impl Area {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::area::{Layout, copy};
     use crate::times::Lease;
@@ -184,6 +186,22 @@ mod tests {
         for step in u64::MAX - 2..=u64::MAX {
             assert_eq!(Keys { step: step.into(), ..first }.steps_to([4; 32]), None);
         }
+    }
+
+    #[test]
+    fn a_rotation_that_cannot_read_the_headers_keeps_their_version() {
+        pollster::block_on(async {
+            let disk = Arc::new(block::mem::MemDevice::new(128 << 20));
+            let area = Area::create(disk, SEAL, Lease::MIN, &[]).await.unwrap();
+            area.require_directory_quotas(true).await.unwrap();
+            let unreadable = area.clone().wrap_device(|disk| {
+                let faulty = block::faulty::FaultyDevice::new(disk);
+                faulty.fail_from(block::device::Operation::Read, 0);
+                Arc::new(faulty)
+            });
+            assert!(unreadable.set_keys(Keys::default()).await.is_err());
+            assert_eq!(area.requires_directory_quotas().await, [Some(true); 2]);
+        });
     }
 
     #[test]

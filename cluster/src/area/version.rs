@@ -2,6 +2,8 @@
 //!
 //! It differs from version 2 in one byte. All other records keep version 2.
 
+use block::device::DeviceError;
+
 use super::keys::KEYS_END;
 use super::layout::SECTOR_BYTES;
 use super::seal::{FEATURE_AT, Kind};
@@ -13,10 +15,24 @@ const _: () = assert!(KEYS_END <= FEATURE_AT);
 impl Area {
     /// Whether each valid copy of the header has version 3.
     pub async fn requires_directory_quotas(&self) -> [Option<bool>; 2] {
+        self.versions().await.map(|copy| copy.ok().flatten())
+    }
+
+    /// Whether a copy of the header that can be read has version 3.
+    ///
+    /// # Errors
+    /// No copy is valid, and one cannot be read.
+    pub async fn has_directory_quotas(&self) -> Result<bool, DeviceError> {
+        match self.versions().await {
+            [Err(error), Err(_) | Ok(None)] | [Ok(None), Err(error)] => Err(error),
+            copies => Ok(copies.iter().any(|copy| matches!(copy, Ok(Some(true))))),
+        }
+    }
+
+    async fn versions(&self) -> [Result<Option<bool>, DeviceError>; 2] {
         let at = async |place| {
-            let record = self.read_range(place, SECTOR_BYTES).await.ok()?;
-            self.header().seal.open(Kind::Header, place, &record).ok()?;
-            Some(record.get(FEATURE_AT) == Some(&1))
+            let record = self.read_range(place, SECTOR_BYTES).await?;
+            Ok(self.header().seal.open(Kind::Header, place, &record).ok().map(|_| record.get(FEATURE_AT) == Some(&1)))
         };
         [at(0).await, at(self.header().layout.header_b).await]
     }

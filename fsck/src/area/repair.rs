@@ -31,7 +31,8 @@ pub(crate) fn repair(
     if let Some(area) = found.area().filter(has_room).filter(|_| found.is_joinable()) {
         for at in &found.corrupt_headers {
             let keys = block_on(area.keys()).map_err(|error| Error::Undecided(error.to_string()))?;
-            let has_directory_quotas = block_on(area.requires_directory_quotas()).contains(&Some(true));
+            let has_directory_quotas =
+                block_on(area.has_directory_quotas()).map_err(|error| Error::Undecided(error.to_string()))?;
             write(area.extent().offset_bytes + at, &keys.encode_as(area.header(), *at, has_directory_quotas))?;
         }
         let action =

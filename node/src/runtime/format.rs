@@ -37,7 +37,8 @@ pub(super) fn require_directory_quotas(
 impl Neighbourhood {
     async fn require_directory_quotas(&self, is_required: bool) -> Result<(), FsError> {
         let area = self.area();
-        if area.requires_directory_quotas().await.contains(&Some(!is_required)) {
+        let copies = area.requires_directory_quotas().await;
+        if copies.contains(&Some(!is_required)) || is_required && copies.contains(&None) {
             if is_required {
                 self.refuse_older_members().await?;
             }
