@@ -178,6 +178,14 @@ impl CheckedAgents {
         self.of_target(target)?.fence(target)
     }
 
+    /// Whether the agent reports that the machine of `target` is on. A saved or suspended guest counts as off.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_on(&self, target: &Target) -> bool {
+        let status = self.of_target(target).and_then(|agent| agent.run("status", Some(&agent.plug_of(target))));
+        status.is_ok_and(|finished| finished.status.success())
+    }
+
     /// Powers on the machine of `target`.
     ///
     /// # Errors

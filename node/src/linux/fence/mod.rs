@@ -79,6 +79,8 @@ pub(super) struct Ladder {
     drill: Drill,
     /// The methods that are probed once per incarnation.
     findings: Mutex<Vec<Finding>>,
+    /// The victims whose machines were on until the agent ran.
+    powered_off: Mutex<BTreeSet<NodeId>>,
     /// Why fencing has failed. It is tried again and again, and each reason said once.
     failures: Mutex<BTreeSet<String>>,
 }
@@ -101,6 +103,7 @@ impl Ladder {
             watchdog: Mutex::default(),
             drill: Drill::default(),
             findings: Mutex::default(),
+            powered_off: Mutex::default(),
             failures: Mutex::default(),
             area,
             options,
@@ -184,7 +187,11 @@ impl Ladder {
         if target.person.name == self.name {
             return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
         }
-        self.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?.fence(target)
+        let agent = self.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?;
+        let was_on = agent.is_on(target);
+        agent.fence(target)?;
+        self.powered_off.lock().extend(was_on.then_some(target.node));
+        Ok(())
     }
 
     /// Ends the process of a neighbour, if it has not ended by itself.
@@ -232,6 +239,13 @@ impl Ladder {
     /// Lets a machine come back that an agent has switched off.
     pub(super) async fn switch_on(self: Arc<Self>, target: Target) {
         let Some(agent) = self.agent() else { return };
+        if !self.powered_off.lock().remove(&target.node) {
+            return tracing::warn!(
+                node = %target.person.name,
+                "a fenced machine stays off, because the agent had not reported it as on. If it is a saved or \
+                 suspended guest, discard that state before starting it: resuming it can corrupt the volume"
+            );
+        }
         let done = tokio::task::spawn_blocking(move || agent.switch_on(&target).map_err(|error| in_words(&error)));
         if let Ok(Err(why)) = done.await {
             tracing::warn!(error = %why, "cannot power a fenced node back on; power it on manually");
