@@ -273,7 +273,7 @@ fn doctor_passes_a_healthy_mount_and_refuses_other_files() {
     for check in ["network", "disk", "identity", "clock"] {
         report.assert_has("ok", check, &[]);
     }
-    report.assert_has("ok", "fencing", &["silence"]);
+    report.assert_has("warning", "fencing", &["silence", "unsafe"]);
     report.assert_has("ok", "kernel", &["FUSE 7."]);
     let text = lunfs_tests::refusal::without_io_uring(|| doctor(&[mount.dir()])).ok().stdout;
     assert!(text.contains("WARNING  kernel    io_uring is unavailable"), "{text}");

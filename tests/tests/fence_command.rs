@@ -157,6 +157,44 @@ fn an_agent_is_added_without_a_remount_and_really_fences() {
     machines.volume.assert_clean();
 }
 
+/// Starting a saved guest would resume its writes.
+#[test]
+fn a_machine_that_was_already_off_is_fenced_and_stays_off() {
+    let _watchdog = Watchdog::minutes("fencing a saved guest", 5);
+    let machines = Machines::new("fence-saved", 2);
+    let (_, agent) = install_agent(&machines.scratch);
+    let [survivor, mut victim] = [0, 1].map(|node| machines.mount_in_foreground(node, "lease=1"));
+    (0..2).for_each(|node| drop(machines.fence(node, "set", &[&agent]).ok()));
+    machines.wait_for_coverage(0, 2, "fence agent");
+    write_synced(&machines.file(1, "file"), "synced");
+    std::fs::write(machines.scratch.path("vm1.off"), "").unwrap();
+    victim.kill();
+    assert_eq!(std::fs::read_to_string(machines.file(0, "file")).unwrap(), "synced");
+    survivor.wait_for("a fenced machine stays off");
+    machines.unmount(0);
+    assert!(!calls(&machines.scratch).contains("on vm1"));
+}
+
+#[test]
+fn status_and_doctor_of_every_node_call_a_virtual_watchdog_unsafe_unless_it_is_trusted() {
+    if !std::fs::read_to_string("/proc/cpuinfo").unwrap().contains(" hypervisor") {
+        need::skip("needs a virtual machine");
+    }
+    let _watchdog = Watchdog::minutes("an unsafe watchdog", 5);
+    let machines = Machines::new("fence-virtual", 2);
+    assert_eq!(machines.mount(0, "rw").0, 0);
+    for (prefix, is_unsafe) in [("", true), ("trusted:", false)] {
+        assert_eq!(machines.mount(1, &format!("watchdog={prefix}{}", machines.watchdog.path.display())).0, 0);
+        machines.wait_for_coverage(0, 1, "watchdog");
+        for (node, command) in [(0, "status"), (1, "status"), (0, "doctor")] {
+            let says_unsafe = || machines.lunfs(node, &[command, &machines.dir()]).stdout.contains("unsafe");
+            until(&format!("{command} of node{node} is right"), PATIENCE, || says_unsafe() == is_unsafe);
+        }
+        machines.unmount(1);
+    }
+    machines.unmount(0);
+}
+
 #[test]
 fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
     let _watchdog = Watchdog::minutes("a fencing test that fails", 5);

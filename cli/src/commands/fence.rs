@@ -81,7 +81,8 @@ scsi-pr, nvme      reserve the disk even if that blocks its other users
 agent[=FILE]       a fence agent powers the machine off; FILE is copied to
                    this host's fencing file
 watchdog[=DEVICE]  a watchdog resets a machine that hangs for 90 seconds;
-                   DEVICE is written to this host's fencing file
+                   DEVICE is written to this host's fencing file; UNSAFE in
+                   a virtual machine, and with softdog
 silence            assume that a node is dead after a minute without
                    heartbeats; UNSAFE: a node that was only paused can
                    corrupt the volume";

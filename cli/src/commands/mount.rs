@@ -101,7 +101,8 @@ Cluster:
                      heartbeats; UNSAFE: a node that was only paused can
                      corrupt the volume
   watchdog=DEVICE    arm this watchdog; it resets the machine if the node
-                     hangs for 90 seconds, and peers then take over
+                     hangs for 90 seconds, and peers then take over; UNSAFE
+                     in a virtual machine, and with softdog
 
 Filesystem:
   ro, rw             read-only or read-write (default: rw)

@@ -64,6 +64,9 @@ impl Fences {
     pub const AGENT: Self = Self(2);
     /// Its process may be killed by another node of its host; see [`Host`].
     pub const SAME_HOST: Self = Self(4);
+    /// Its watchdog may not stop its writes, and the operator has not accepted that risk. Only reports use this.
+    #[doc(hidden)]
+    pub const UNSAFE_WATCHDOG: Self = Self(8);
 
     /// Whether all of `other` are in it.
     #[must_use]

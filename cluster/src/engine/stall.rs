@@ -144,14 +144,19 @@ impl Engine {
             StallInput::Reclaimed(false) => self.fail_resume(),
             StallInput::Received { from, probe } => self.probe_received(from, probe, now),
             StallInput::FencingChanged { has_agent, trusts_silence, watchdog } => {
-                let person = &mut self.config.person;
-                let agent = Fences::AGENT.0;
-                person.fences.0 = if has_agent { person.fences.0 | agent } else { person.fences.0 & !agent };
-                person.watchdog = watchdog;
+                self.announce(Fences::AGENT, has_agent);
+                self.config.person.watchdog = watchdog;
                 (self.config.has_agent, self.config.trusts_silence) = (has_agent, trusts_silence);
             }
         }
         self.handle(super::io::Input::DeadlinePassed, now);
+    }
+
+    /// Adds `fences` to the following heartbeats, or removes them.
+    #[doc(hidden)]
+    pub const fn announce(&mut self, fences: Fences, is_set: bool) {
+        let own = &mut self.config.person.fences.0;
+        *own = if is_set { *own | fences.0 } else { *own & !fences.0 };
     }
 
     /// Whether [`StallInput::Enable`] was given.

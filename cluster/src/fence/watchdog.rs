@@ -18,6 +18,9 @@ const WDIOC_KEEPALIVE: libc::c_ulong = 0x8004_5705;
 const WDIOC_SETTIMEOUT: libc::c_ulong = 0xc004_5706;
 /// The option that says that closing after a 'V' disarms it.
 const MAGIC_CLOSE: u32 = 0x0100;
+/// The identities of the devices that are known to reset at their first expiry. Intel's `iTCO_wdt` waits for the
+/// second.
+const EXACT: [&str; 2] = ["i6300ESB timer", "Software Watchdog"];
 
 /// `struct watchdog_info` of `<linux/watchdog.h>`.
 #[repr(C)]
@@ -34,6 +37,8 @@ const _: () = assert!(size_of::<Info>() == 40);
 pub struct Watchdog {
     device: File,
     timeout_s: u32,
+    /// The most expiries until the reset.
+    expiries: u32,
 }
 
 /// Whether a watchdog with this name may be counted on. `is_guest`: this machine is a virtual one, whose devices may stop
@@ -45,7 +50,9 @@ pub fn may_be_trusted(identity: &str, is_guest: bool, is_told: bool) -> Result<(
     let reason = match (identity, is_guest) {
         _ if is_told => return Ok(()),
         ("Software Watchdog", _) => "softdog is a software timer and cannot reset a hung kernel",
-        (_, true) => "the watchdog of a virtual machine stops while the machine is paused",
+        (_, true) => {
+            "the watchdog of a virtual machine stops while it is paused, and cancels no write that waits in its host"
+        }
         _ => return Ok(()),
     };
     Err(FenceError::Unusable { method: NAME, reason: reason.to_owned() })
@@ -143,7 +150,8 @@ impl Watchdog {
             device.write_all(b"V").map_err(failed("cannot disarm the device"))?;
             return Err(failed("cannot set the timeout")(source));
         }
-        Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX) })
+        let expiries = if EXACT.contains(&&*identity) { 1 } else { 2 };
+        Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX), expiries })
     }
 
     /// When it fires after it was petted last, as it says itself.
@@ -156,7 +164,7 @@ impl Watchdog {
     /// of their own, up to a second long; an i6300ESB that says 6 s takes 6.1.
     #[must_use]
     pub const fn fires_within_ms(&self) -> u32 {
-        self.timeout_s.saturating_add(1).saturating_mul(1000)
+        self.timeout_s.saturating_add(1).saturating_mul(1000 * self.expiries)
     }
 
     /// Puts the reset off.

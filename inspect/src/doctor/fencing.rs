@@ -6,9 +6,11 @@ use cluster::area::Area;
 use cluster::area::person::Fences;
 use cluster::id::Span;
 use fuse_mount::control::client::Daemon;
+use node::linux::fence::methods::{SILENCE_WARNING, watchdog_warning};
 
 use super::{Finding, label, text};
 use crate::presence::Node;
+use crate::text::escape;
 
 const CHECK: &str = "fencing";
 
@@ -40,11 +42,16 @@ pub(super) async fn check(
             ("silence", trusts_silence),
         ];
         let methods: Vec<&str> = methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect();
+        if let Some(risk) = watchdog_warning(person).or_else(|| trusts_silence.then(|| SILENCE_WARNING.to_owned())) {
+            let detail = format!("Node {name} is covered by: {}. {}", methods.join(", "), escape(risk.as_bytes()));
+            let remedy = format!("Use reservations or a fence agent instead: lunfs fence set {} METHOD...", text(path));
+            return Finding::warning(CHECK, detail, remedy);
+        }
         if !methods.is_empty() {
             return Finding::ok(CHECK, format!("Node {name} is covered by: {}.", methods.join(", ")));
         }
         let detail = format!("No other machine can fence node {name}, so its failure would need an operator.");
-        let remedy = format!("Set up a fence agent or a watchdog: lunfs fence set {} METHOD...", text(path));
+        let remedy = format!("Set up a fence agent or a hardware watchdog: lunfs fence set {} METHOD...", text(path));
         if remote.is_empty() {
             Finding::warning(CHECK, detail, remedy)
         } else {

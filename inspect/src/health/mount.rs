@@ -79,7 +79,15 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
         }
         _ => "single-node mode".to_owned(),
     };
-    (problems, healthy)
+    let remark = if unsafe_fencing(fencing).is_empty() { "" } else { "; fencing is unsafe" };
+    (problems, healthy + remark)
+}
+
+/// The warnings about methods that can corrupt the volume, escaped. The operator has chosen them, so they leave the
+/// health as it is.
+pub fn unsafe_fencing(fencing: &FenceReport) -> Vec<String> {
+    let warnings = fencing.warnings.iter().filter(|warning| warning.contains(node::linux::fence::methods::IS_UNSAFE));
+    warnings.map(|warning| escape(warning.as_bytes())).collect()
 }
 
 pub fn hung() -> Problem {

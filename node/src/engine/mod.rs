@@ -138,6 +138,11 @@ impl Node {
         self.membership.verify_continuity(inherited, is_writer);
     }
 
+    /// See [`Engine::announce`].
+    pub(crate) const fn announce(&mut self, fences: cluster::area::person::Fences, is_set: bool) {
+        self.membership.announce(fences, is_set);
+    }
+
     /// See [`Engine::poll_steady_read`].
     pub const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
         self.membership.poll_steady_read()

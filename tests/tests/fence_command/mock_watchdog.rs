@@ -33,8 +33,9 @@ impl State {
         self.armed.is_some()
     }
 
+    /// Like Intel's watchdog, it would reset the machine only at its second expiry.
     pub(crate) fn has_expired(&self) -> bool {
-        self.armed.is_some_and(|at| at.elapsed() > Duration::from_secs(self.timeout_s.into()))
+        self.armed.is_some_and(|at| at.elapsed() > 2 * Duration::from_secs(self.timeout_s.into()))
     }
 }
 

@@ -10,7 +10,7 @@ use fuse_mount::control::roster::{Offline, Roster};
 use fuse_mount::control::{Fencing, Nodes};
 use inspect::cluster_area;
 use inspect::health::disk::DiskStatus;
-use inspect::health::mount::{Replies, assess, state_words};
+use inspect::health::mount::{Replies, assess, state_words, unsafe_fencing};
 use inspect::health::{Problem, summarize};
 use inspect::presence::Presence;
 use inspect::text::date;
@@ -29,6 +29,10 @@ pub(super) fn show_mount(
     let place = escape(mounted_on.as_os_str().as_encoded_bytes());
     let (problems, healthy) = assess(&place, device, replies);
     headline(out, &place, &problems, &healthy)?;
+    let warnings = unsafe_fencing(fencing);
+    if !warnings.is_empty() || out.is_json() {
+        out.lines("warnings", warnings.into_iter())?;
+    }
     faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
     match report {

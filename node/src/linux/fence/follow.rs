@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use block::device::DeviceError;
 use cluster::area::beat::Beat;
 use cluster::area::layout::SECTOR_BYTES;
+use cluster::area::person::Fences;
 use cluster::area::policy::Policy;
 use cluster::area::register::Record;
 use cluster::engine::io::Piece;
@@ -145,6 +146,10 @@ impl FencedMember {
 
     /// Tells the engine the current methods.
     fn announce(&self) {
+        let choice = self.ladder.setup.lock().watchdog_choice.clone();
+        if let Choice::Chosen(choice) = choice {
+            self.announce_fences(Fences::UNSAFE_WATCHDOG, choice.risk().is_some());
+        }
         self.tell_stall(self.methods_with(self.ladder.watchdog().as_deref()));
     }
 

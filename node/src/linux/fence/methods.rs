@@ -1,10 +1,27 @@
 //! The words by which `lunfs fence` names the methods of a policy.
 
+use cluster::area::person::{Fences, Person};
 use cluster::area::policy::{Policy, Reserve};
+use cluster::id::Span;
 
 /// The risk of the method `silence`.
-pub const SILENCE_WARNING: &str = "Silence counts as fencing: a node that is paused for more than a minute, or a write that \
-                               is delayed that long, can corrupt the volume.";
+pub const SILENCE_WARNING: &str = "Silence counts as fencing, which is unsafe: a node that is paused for more than a \
+                                   minute, or a write that is delayed that long, can corrupt the volume.";
+/// Part of each warning about a method that can corrupt the volume.
+#[doc(hidden)]
+pub const IS_UNSAFE: &str = "is unsafe";
+
+/// The warning about a node that announces a watchdog which may not stop its writes.
+#[doc(hidden)]
+#[must_use]
+pub fn watchdog_warning(node: &Person) -> Option<String> {
+    (node.watchdog > Span(0) && node.fences.has(Fences::UNSAFE_WATCHDOG)).then(|| {
+        format!(
+            "The watchdog of node {} {IS_UNSAFE}: it is virtual or softdog, so the node can write after a takeover.",
+            node.name
+        )
+    })
+}
 
 const RESERVE_WORDS: [(&str, Reserve); 4] = [
     ("reservation", Reserve::Auto),

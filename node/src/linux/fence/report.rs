@@ -89,6 +89,9 @@ impl FencedMember {
             Choice::Chosen(choice) => choice.warnings(self.bounds()),
             _ => Vec::new(),
         };
+        let (members, own) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
+        let peers = members.iter().filter(|member| member.node.nonce != own);
+        warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.person)));
         warnings.extend(ladder.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
         if setup.agent.is_some_and(|agent| !agent.has_metadata()) {
             warnings.push(
@@ -145,8 +148,8 @@ impl FencedMember {
         let single = if is_first { " If no other machine will mount the volume, mount it with -o single." } else { "" };
         let problem = format!(
             "No fencing method covers {}. If such a node fails, other machines cannot take over until it returns or an \
-             operator runs lunfs evict.{single} On every node, run: lunfs fence set {place} agent=FILE (or \
-             watchdog=/dev/watchdog; see lunfs fence set --help)",
+             operator runs lunfs evict.{single} On every node, run: lunfs fence set {place} agent=FILE (or, on \
+             a physical machine, watchdog=/dev/watchdog; see lunfs fence set --help)",
             exposed.join(", ")
         );
         (nodes, vec![problem])

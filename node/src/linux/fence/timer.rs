@@ -13,6 +13,7 @@ use cluster::id::Span;
 use cluster::times::{DeadAfter, Lease};
 use parking_lot::Mutex;
 
+use super::methods::IS_UNSAFE;
 use super::setting::Timer;
 use super::{WATCHDOG, unusable};
 
@@ -75,16 +76,23 @@ impl WatchdogChoice {
         unusable(WATCHDOG, format!("{}: {reason}{hint}", self.timer.path.display()))
     }
 
+    /// Why the watchdog may not stop the machine's writes, unless the operator has accepted that.
+    pub(super) fn risk(&self) -> Option<String> {
+        let identity = watchdog::inspect(&self.timer.path).ok().flatten().unwrap_or_default();
+        match watchdog::may_be_trusted(&identity, *IS_GUEST, self.timer.is_trusted) {
+            Err(FenceError::Unusable { reason, .. }) => Some(reason),
+            _ => None,
+        }
+    }
+
     /// The risks that the operator has to know.
     pub(super) fn warnings(&self, bounds: Bounds) -> Vec<String> {
         let (mut warnings, path) = (Vec::new(), self.timer.path.display());
-        let identity = watchdog::inspect(&self.timer.path).ok().flatten().unwrap_or_default();
-        if let Err(FenceError::Unusable { reason, .. }) =
-            watchdog::may_be_trusted(&identity, *IS_GUEST, self.timer.is_trusted)
-        {
+        if let Some(reason) = self.risk() {
             warnings.push(format!(
-                "Watchdog {path}: {reason}. A machine that is paused or hangs past the timeout and then resumes can \
-                 corrupt the volume. To accept this risk, write the device as trusted:{path}"
+                "Watchdog {path} {IS_UNSAFE}: {reason}. A machine that is paused, hangs or has a write delayed past \
+                 the timeout can corrupt the volume. Use a fence agent instead, or accept this risk by writing the \
+                 device as trusted:{path}"
             ));
         }
         let timeout_s = self.timeout_s(bounds);

@@ -361,6 +361,11 @@ impl Member {
         self.0.fencer.boot_grace()
     }
 
+    /// See [`Engine::announce`].
+    pub(crate) fn announce_fences(&self, fences: Fences, is_set: bool) {
+        self.0.state.lock().node.announce(fences, is_set);
+    }
+
     /// Tells the event log which journal was replayed for `victim`.
     pub(crate) fn note_journal(&self, victim: cluster::id::NodeId, journal: u32) {
         self.0.state.lock().node.note_journal(victim, journal);
