@@ -123,3 +123,26 @@ fn a_target_that_requires_all_tg_pt_gets_it() {
     one.give_up().unwrap();
     assert!(disk.unit().registered.is_empty());
 }
+
+#[test]
+fn gateways_with_separate_reservations_never_count_as_fencing() {
+    let assert_refused = |error: FenceError| assert!(error.to_string().contains("separate reservations"), "{error}");
+    let both = |gateways: &[Disk; 2]| gateways.iter().flat_map(|gateway| gateway.paths(&[1])).collect();
+    let gateways: [Disk; 2] = Default::default();
+    let mut joining = gateways[0].node(&[], 11);
+    joining.use_paths(both(&gateways));
+    assert_refused(joining.register(11).unwrap_err());
+
+    // The second path appears later, without a reservation or with one that admits the victim.
+    for is_reserved in [false, true] {
+        let gateways: [Disk; 2] = Default::default();
+        let (mut one, _two) = (gateways[0].join(&[1], 11), gateways[0].join(&[2], 22));
+        one.use_paths(both(&gateways));
+        if is_reserved {
+            gateways[1].join(&[2], 22);
+        } else {
+            assert_refused(one.audit(&[member(11), member(22)]).unwrap_err());
+        }
+        assert_refused(one.fence(&target(22)).unwrap_err());
+    }
+}

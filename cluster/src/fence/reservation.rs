@@ -13,6 +13,8 @@ use crate::times::Lease;
 
 const NAME: &str = "reservation";
 const NO_PATH: &str = "no working path to the disk";
+const SEPARATE: &str = "the paths to the disk keep separate reservations, as iSCSI gateways of Ceph do, so a fenced \
+                        node could write through one of them. Use a fence agent";
 
 /// One path to a disk that knows reservations.
 pub trait Reservations {
@@ -188,13 +190,15 @@ pub struct ReservationFence<R> {
     /// Keys of this machine that the next registration removes from all paths.
     earlier: BTreeSet<u64>,
     drain: Duration,
+    /// A path has not shown a registration that was made through another one.
+    has_separate_paths: bool,
 }
 
 impl<R: Reservations> ReservationFence<R> {
     /// For a node whose nonce is `key`.
     pub fn new(paths: Vec<R>, key: u64) -> Self {
         let drain = Duration::from_micros(Lease::DEFAULT.times().drain().0);
-        Self { paths, key, verified: BTreeSet::new(), earlier: BTreeSet::new(), drain }
+        Self { paths, key, verified: BTreeSet::new(), earlier: BTreeSet::new(), drain, has_separate_paths: false }
     }
 
     /// Sets how long [`FenceMethod::fence`] waits for writes that the target did not abort.
@@ -244,8 +248,14 @@ impl<R: Reservations> ReservationFence<R> {
     /// No path works, or the disk cannot fence. The key may be registered all the same.
     pub fn register(&mut self, key: u64) -> Result<(), FenceError> {
         self.keys()?;
-        each(&mut self.paths, |path| path.register(key))?;
+        let mut is_registered = false;
+        self.has_separate_paths = false;
+        each(&mut self.paths, |path| {
+            self.has_separate_paths |= is_registered && lists(path, key) == Some(false);
+            path.register(key).inspect(|()| is_registered |= lists(path, key) == Some(true))
+        })?;
         self.earlier.insert(std::mem::replace(&mut self.key, key));
+        self.require_common_state()?;
         let keys = self.keys()?;
         if !keys.contains(&key) {
             return Err(unusable("the disk accepted this node's registration but does not list its key"));
@@ -272,6 +282,28 @@ impl<R: Reservations> ReservationFence<R> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the paths are known to keep separate reservations. The disk can then fence neither this node nor its
+    /// peers.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_separate_paths(&self) -> bool {
+        self.has_separate_paths
+    }
+
+    fn require_common_state(&self) -> Result<(), FenceError> {
+        if self.has_separate_paths { Err(unusable(SEPARATE)) } else { Ok(()) }
+    }
+
+    /// The first path has shown the reservation. Verifies that each other working path does, and lacks the key
+    /// `fenced`.
+    fn verify_other_paths(&mut self, fenced: Option<u64>) -> Result<(), FenceError> {
+        self.require_common_state()?;
+        let admits = |path: &mut R| {
+            matches!(path.is_reserved(), Ok(false)) || fenced.is_some_and(|key| lists(path, key) == Some(true))
+        };
+        if self.paths.iter_mut().skip(1).any(admits) { Err(unusable(SEPARATE)) } else { Ok(()) }
     }
 
     /// Creates the reservation if there is none, and reads it back.
@@ -322,6 +354,7 @@ impl<R: Reservations> ReservationFence<R> {
         if !keys.contains(&self.key) {
             return Ok(if is_reserved { Audit::Preempted } else { Audit::KeysLost });
         }
+        self.require_common_state()?;
         if !is_reserved {
             let blocked = without_registration(members, &keys);
             if !blocked.is_empty() && !mutant!(ReservedWithoutAllKeys) {
@@ -329,6 +362,7 @@ impl<R: Reservations> ReservationFence<R> {
             }
             self.reserve()?;
         }
+        self.verify_other_paths(None)?;
         let missing =
             members.iter().filter(|(key, person)| person.fences.has(Fences::RESERVATION) && !keys.contains(key));
         let missing: Vec<u64> = missing.map(|(key, _)| *key).collect();
@@ -368,6 +402,9 @@ impl<R: Reservations> ReservationFence<R> {
         if is_preempted && !mutant!(PreemptedNodeRegisters) || !is_member() {
             return Ok(Restored::Fenced);
         }
+        // In this order, because the key can only disappear meanwhile.
+        let mut shows = |is_listed| self.paths.iter_mut().any(|path| lists(path, key) == Some(is_listed));
+        self.has_separate_paths |= shows(false) && shows(true);
         let chosen = self.paths.iter_mut().enumerate().filter(|(index, _)| paths.contains(index));
         let mut chosen: Vec<&mut R> = chosen.map(|(_, path)| path).collect();
         for path in &mut chosen {
@@ -428,6 +465,7 @@ impl<R: Reservations> ReservationFence<R> {
         if victim == key || victim == 0 {
             return Err(unusable("the victim uses the same key as this node"));
         }
+        self.require_common_state()?;
         let mut is_aborted = false;
         if self.keys()?.contains(&victim) {
             match any(&mut self.paths, |path| path.preempt_and_abort(key, victim).map(|()| path.aborts_writes())) {
@@ -460,7 +498,7 @@ impl<R: Reservations> ReservationFence<R> {
         if (!keys.contains(&self.key) || !self.is_reserved()?) && !mutant!(LostReservationCounts) {
             return Err(not_proven("this node's registration or the reservation was lost"));
         }
-        Ok(())
+        if mutant!(LostReservationCounts) { Ok(()) } else { self.verify_other_paths(Some(victim)) }
     }
 }
 
@@ -499,6 +537,11 @@ fn unusable(reason: &str) -> FenceError {
 
 fn not_proven(reason: &str) -> FenceError {
     FenceError::NotProven { method: NAME, reason: reason.to_owned() }
+}
+
+/// Whether the path lists `key`; `None` if it does not work.
+fn lists(path: &mut impl Reservations, key: u64) -> Option<bool> {
+    path.keys().ok().map(|keys| keys.contains(&key))
 }
 
 /// The one of `peers` with which the path is registered.

@@ -183,8 +183,9 @@ impl Reserver {
                     .note_earlier_keys(&earlier, &roster.peers(&own))
                     .and_then(|()| fence.register(key))
                     .and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
-                // Another node may have reserved the disk meanwhile.
-                let keeps_key = answer.is_ok() || !matches!(fence.is_reserved(), Ok(false));
+                // Another node may have reserved the disk meanwhile, or one of the other paths.
+                let keeps_key =
+                    answer.is_ok() || fence.has_separate_paths() || !matches!(fence.is_reserved(), Ok(false));
                 if !keeps_key {
                     fence.give_up().ok();
                 }

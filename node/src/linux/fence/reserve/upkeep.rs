@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cluster::area::person::Person;
+use cluster::area::person::{Fences, Person};
 use cluster::engine::standing::Part;
 use cluster::fence::FenceError;
 use cluster::fence::reservation::{Audit, Restored};
@@ -70,10 +70,16 @@ pub(in crate::linux) async fn watch(member: FencedMember) {
             verified = Instant::now();
             reserver.repair(None).await;
         }
-        if nodes != known || audited.elapsed() >= AUDIT_INTERVAL || reserver.fault().is_some() {
+        if has_new_paths || nodes != known || audited.elapsed() >= AUDIT_INTERVAL || reserver.fault().is_some() {
             audited = Instant::now();
             if reserver.check(&nodes).await {
                 member.report(Output::ReservationLost);
+            }
+            // A peer may see only one of the paths.
+            if reserver.fault().is_some()
+                && reserver.at_disk(|it| Ok(it.fence.has_separate_paths())).await.unwrap_or(false)
+            {
+                member.announce_fences(Fences::RESERVATION, false);
             }
             known = nodes;
         }
