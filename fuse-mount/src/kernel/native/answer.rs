@@ -60,8 +60,8 @@ impl Reply {
     }
 
     /// Passes a reference to the kernel.
-    pub(super) fn bind(&self, entry: &Entry) -> Entry {
-        self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry))
+    pub(super) fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
+        self.tracked.as_ref().map_or(*entry, |tracked| tracked.bind(entry, listed))
     }
 
     fn open(&self, created: Option<NodeId>, handle: u64) -> u64 {
@@ -97,7 +97,7 @@ impl Reply {
     }
 
     pub(super) fn entry(self, entry: &Entry) {
-        let entry = self.bind(entry);
+        let entry = self.bind(entry, None);
         self.value(&entry_out(&entry));
     }
 
@@ -157,7 +157,7 @@ impl Reply {
     }
 
     pub(super) fn created(mut self, entry: &Entry, opened: Opened) {
-        let entry = self.bind(entry);
+        let entry = self.bind(entry, None);
         let opened = Opened { handle: self.open(Some(entry.node), opened.handle), ..opened };
         self.send(0, &[entry_out(&entry).as_bytes(), open_out(opened).as_bytes()]);
     }

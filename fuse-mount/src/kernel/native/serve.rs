@@ -298,8 +298,8 @@ async fn list<S: Service>(service: &S, header: &Header, request: &Request, len_m
         Request::Readdirplus(request) => {
             let mut listing = listing(request);
             let count_max = listing.count_max();
-            let mut add = |name: &_, entry: &_| {
-                listing.has_room_for(name) && listing.add_with_attributes(name, &reply.bind(entry))
+            let mut add = |name: &fs_core::attr::DirEntry, entry: &_| {
+                listing.has_room_for(name) && listing.add_with_attributes(name, &reply.bind(entry, Some(&name.name)))
             };
             let listed = service.readdirplus(header.node, request.after, count_max, &mut add).await;
             reply.result(listed, |reply, ()| reply.bytes(listing.bytes()));

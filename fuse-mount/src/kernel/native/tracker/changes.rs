@@ -9,7 +9,7 @@ use rustix::process::{Pid, test_kill_process};
 use super::super::super::NodeId;
 use super::super::super::takeover::Unsynced;
 use super::super::ledger::{Ledger, Record, Table};
-use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, PENDING, Subject, hash};
+use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, PENDING, Subject, UNREPORTED, hash};
 use super::users::Author;
 
 /// An inode that never comes to rest drops its exited authors from this number on.
@@ -37,7 +37,7 @@ impl Changes {
     /// Loads what the previous daemon has left. [`Changes::pending`] is then what it has lost.
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
         let mut of = HashMap::<_, Recorded>::default();
-        for subject in Subject::all(&ledger).filter(|subject| !subject.has(LOST_CHANGES | LOST_LOCKS)) {
+        for subject in Subject::all(&ledger).filter(|subject| !subject.has(LOST_CHANGES | LOST_LOCKS | UNREPORTED)) {
             let recorded = of.entry(subject.node()).or_default();
             if subject.has(ENTRY) {
                 recorded.entries.insert(subject.detail(), (subject, 0));
@@ -72,7 +72,7 @@ impl Changes {
     /// A change of an inode is complete with its dirty data and `transaction`.
     pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, author: Author, path: impl FnOnce() -> Vec<u8>) {
         let recorded = self.of.entry(id).or_default();
-        recorded.add_author(&self.ledger, author);
+        recorded.add_author(&self.ledger, id, author);
         recorded.transaction = recorded.transaction.max(transaction);
         match recorded.file {
             Some(file) if file.has(PENDING) => {}
@@ -94,7 +94,7 @@ impl Changes {
         path_of_dir: impl FnOnce() -> Vec<u8>,
     ) {
         let recorded = self.of.entry(dir).or_default();
-        recorded.add_author(&self.ledger, author);
+        recorded.add_author(&self.ledger, dir, author);
         match recorded.entries.entry(hash(name)) {
             Entry::Occupied(mut entry) => entry.get_mut().1 = transaction,
             Entry::Vacant(entry) => {
@@ -140,7 +140,7 @@ impl Recorded {
         !self.entries.is_empty() || self.file.is_some_and(|file| file.has(PENDING))
     }
 
-    fn add_author(&mut self, ledger: &Ledger, author: Author) {
+    fn add_author(&mut self, ledger: &Ledger, id: NodeId, author: Author) {
         if author.pid() == 0 || self.authors.contains_key(&author.pid()) {
             return;
         }
@@ -150,6 +150,6 @@ impl Recorded {
             let exited = self.authors.extract_if(|pid, _| has_exited(*pid));
             exited.for_each(|(_, record)| ledger.free(Table::Processes, record));
         }
-        self.authors.insert(author.pid(), author.record(ledger));
+        self.authors.insert(author.pid(), author.record(ledger, id));
     }
 }

@@ -20,6 +20,7 @@ use super::users::Author;
 
 mod inheritance;
 pub(super) mod inventory;
+mod sync_errors;
 
 /// The bits of a node ID that hold the inode number. No disk has more blocks.
 const NUMBER_BITS: u32 = 55;
@@ -47,6 +48,8 @@ const OWES_ERROR: u64 = 16;
 const IS_DIRECTORY: u64 = 32;
 /// Flag of an inode: a guardian has failed a write whose data is in the page cache.
 const UNWRITTEN: u64 = 64;
+/// Flag of an inode that owes an error: a program that made the changes was running at their loss.
+const AUTHOR_KNOWS: u64 = 128;
 /// Flags of a handle: it is open for writing,
 const WRITABLE: u64 = 1;
 /// may hold a file lock,
@@ -192,6 +195,7 @@ pub(super) struct Inodes {
     aliases: HashMap<NodeId, NodeId>,
     unsynced: HashSet<NodeId>,
     locks: Locks,
+    sync_errors: sync_errors::SyncErrors,
     pub(super) changes: Changes,
     pub(super) losses: Losses,
 }
@@ -397,26 +401,6 @@ impl Inodes {
 
     pub(super) fn is_revoked(&self, handle: u64) -> bool {
         self.handles.get(&handle).is_some_and(|handle| handle.has(REVOKED))
-    }
-
-    /// Whether an fsync has to report lost changes. As with `errseq_t`, each description that was open at the time
-    /// does so once, and a later one only if none has.
-    pub(super) fn take_error(&mut self, id: NodeId, handle: u64) -> bool {
-        let handles = self.handles.get(&handle).map(|handle| handle.record);
-        let owing = handles.into_iter().chain(self.inodes.get(&id).map(|inode| inode.record));
-        let owing = owing.filter(|record| record.get(FLAGS) & OWES_ERROR != 0);
-        owing.map(|record| record.mark(FLAGS, OWES_ERROR, false)).count() > 0
-    }
-
-    /// No later description reports the lost changes by fsync.
-    pub(super) fn waive_errors(&mut self) {
-        let owing = self.inodes.iter().filter(|(_, inode)| inode.has(OWES_ERROR)).map(|(id, _)| *id);
-        for id in owing.collect::<Vec<_>>() {
-            self.mark(id, OWES_ERROR, false);
-            if !self.unsynced.contains(&id) {
-                self.remove_if_forgotten(id);
-            }
-        }
     }
 
     /// A request begins to change the inode. Returns whether all inodes were synced until now.

@@ -44,7 +44,7 @@ fn synced_changes_revoke_nothing() {
     inodes.review(FILE, |_| SYNCED);
     let mut next = crash(&inodes);
     assert_eq!(next.count_handles(), (2, 0));
-    assert!(!next.take_error(FILE, WRITER));
+    assert!(!next.take_error(FILE, WRITER, 1));
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn lost_changes_revoke_writers_for_good_and_fail_one_fsync_of_readers() {
     inodes.review(FILE, |_| Unsynced { transaction: 10, ..SYNCED });
     let mut next = crash(&crash(&inodes));
     assert!(next.is_revoked(WRITER) && !next.is_revoked(READER) && next.is_lost(FILE));
-    assert!(next.take_error(FILE, READER) && !next.take_error(FILE, READER));
+    assert!(next.take_error(FILE, READER, 1) && !next.take_error(FILE, READER, 1));
     assert_eq!(lost_paths(&mut next), ["/file"]);
     next.losses.end_refusal();
     assert!(next.is_uncached(FILE) && next.release(WRITER) && !next.is_uncached(FILE));
@@ -131,7 +131,7 @@ fn the_loss_is_reported_after_the_kernel_has_evicted_the_inode() {
     next.forget(FILE, 1);
     let mut next = crash(&next);
     assert_eq!(next.bind(FILE, 1, None), FILE);
-    assert!(next.take_error(FILE, 24) && !next.take_error(FILE, 24));
+    assert!(next.take_error(FILE, 24, 1) && !next.take_error(FILE, 24, 1));
 }
 
 #[test]

@@ -71,7 +71,8 @@ impl Tracker {
         let (tracker, (done, is_done)) = (Arc::clone(self), mpsc::channel());
         let search = move || {
             tracker.users.search(device);
-            let has_users = tracker.users.are_running();
+            let authors = tracker.inodes.lock().take_lost_authors().into_iter();
+            let informed = authors.filter(|(_, pid)| tracker.users.contains(*pid)).map(|(id, _)| id).collect();
             let mapped = tracker.host.processes.all_shared_mappings(device);
             tracker.update(|inodes| {
                 if inodes.losses.is_refusing() {
@@ -79,10 +80,7 @@ impl Tracker {
                     inodes.revoke_old_writers(&mapped);
                     tracker.ledger.set(Field::Refusal, FOUND);
                 }
-                // Without users, an fsync is the only way to report the loss.
-                if has_users {
-                    inodes.waive_errors();
-                }
+                inodes.note_informed(Some(informed));
             });
             done.send(()).ok();
         };
@@ -115,7 +113,7 @@ impl Tracker {
         let loss = self.loss()?;
         self.update(|inodes| {
             inodes.losses.clear();
-            inodes.waive_errors();
+            inodes.note_informed(None);
             self.ledger.set(Field::OwesSyncError, 0);
         })?;
         self.users.clear();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fs_core::attr::{FileKind, SetAttr};
 
-use super::super::super::{Entry, Errno, Lock, LockKind, NodeId};
+use super::super::super::{Entry, Errno, Lock, LockKind, NodeId, processes};
 use super::super::abi::opcode::Opcode;
 use super::super::ledger::{Field, Slot};
 use super::super::request::{Header, Request, Setattr};
@@ -35,6 +35,8 @@ enum Effect {
     Syncs,
     /// A SETATTR of the timestamps only.
     Touches,
+    /// A truncation to 0.
+    Empties,
 }
 
 /// Whose request runs.
@@ -45,6 +47,10 @@ enum Clearance {
     Exempt,
     /// None, during a refusal.
     Nobody,
+}
+
+fn is_in_sync(thread: u32) -> bool {
+    processes::text(thread, "syscall").is_some_and(|call| call.starts_with(&format!("{} ", libc::SYS_sync)))
 }
 
 /// A request of a connection that has a ledger.
@@ -62,9 +68,11 @@ pub(in super::super) struct Tracked {
     /// The reply must not let the kernel cache attributes, or the directory's entries.
     is_uncached: bool,
     clearance: Clearance,
-    /// The requesting process, if the request changes something or opens a file for reading and writing.
+    /// The requesting process, if the request changes something, syncs a directory or opens a file `O_RDWR`.
     author: Author,
     opening: OnceLock<Opening>,
+    /// The name of a LOOKUP, if a lost change may concern it.
+    looked_up: Option<Vec<u8>>,
 }
 
 impl Tracked {
@@ -87,15 +95,22 @@ impl Tracked {
             clearance: Clearance::Anyone,
             author: Author::default(),
             opening: OnceLock::new(),
+            looked_up: None,
         };
         if let Some(request) = request {
             tracked.usage = Usage::extract(header, request);
             let can_map =
                 matches!(request, Request::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
-            if can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback() {
+            let is_writer = can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback();
+            if is_writer || header.opcode == Opcode::FSYNCDIR {
                 tracked.author = Author::running(tracker.process_of(header.pid));
             }
-            tracker.update(|inodes| tracked.admission = tracked.check(inodes, request));
+            tracker.update(|inodes| {
+                if is_writer && inodes.has_lost() {
+                    inodes.note_writer(tracked.author.pid());
+                }
+                tracked.admission = tracked.check(inodes, request);
+            });
         }
         tracked
     }
@@ -112,6 +127,7 @@ impl Tracked {
         };
         match *request {
             Request::Lookup { ref name } if name == b"." => self.effect = Effect::ByHandle,
+            Request::Lookup { ref name } if inodes.has_unreported_entries() => self.looked_up = Some(name.clone()),
             Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
                 self.effect = Effect::Opens { is_writable: flags.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY };
             }
@@ -133,9 +149,12 @@ impl Tracked {
                 change: SetAttr { permissions: None, uid: None, gid: None, size_bytes: None, .. },
                 ..
             }) => self.effect = Effect::Touches,
+            Request::Setattr(Setattr { change: SetAttr { size_bytes: Some(0), .. }, .. }) => {
+                self.effect = Effect::Empties
+            }
             Request::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
             Request::Release { handle, .. } => self.released = Some(handle),
-            Request::Fsync { handle, .. } if inodes.take_error(id, handle) => return Err(Errno::IO),
+            Request::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid()) => return Err(Errno::IO),
             Request::Fsync { .. } | Request::Syncfs => self.effect = Effect::Syncs,
             Request::Flush { handle, owner } => {
                 inodes.flush(handle, owner);
@@ -250,7 +269,8 @@ impl Tracked {
     }
 
     /// Records a reference that the reply passes to the kernel, and returns the entry as the kernel is to see it.
-    pub(in super::super) fn bind(&self, entry: &Entry) -> Entry {
+    /// `listed` is its name in a READDIRPLUS.
+    pub(in super::super) fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
         let is_creation =
             matches!(self.opcode, Opcode::CREATE | Opcode::MKDIR | Opcode::MKNOD | Opcode::SYMLINK | Opcode::TMPFILE);
         let wanted = matches!(self.effect, Effect::ByHandle).then_some(self.id());
@@ -261,6 +281,9 @@ impl Tracked {
             }
             if entry.attr.kind == FileKind::Directory {
                 inodes.set_directory(id);
+            }
+            if let Some(name) = listed.or(self.looked_up.as_deref()) {
+                inodes.resolve_entry(self.id(), name, Some((id, entry.attr.kind)));
             }
             if is_creation {
                 let transaction = self.tracker.service.unsynced(entry.node).transaction;
@@ -304,6 +327,7 @@ impl Tracked {
         for (id, entry) in self.usage.changes.into_iter().zip(&self.usage.entries) {
             // The source of a link keeps its content.
             let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
+            entry.iter().for_each(|name| inodes.resolve_entry(id, name, None));
             let (found, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
             let is_listing = matches!(self.effect, Effect::Touches) && inodes.is_directory(id);
             // A write in place loses at most its timestamps, as after fdatasync(2).
@@ -349,8 +373,13 @@ impl Tracked {
                 inodes.changes.locate(self.id(), || self.path(self.id()));
                 inodes.lock(handle, lock);
             }
+            Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
             Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
                 errno = if tracker.take_sync_error() { Errno::IO.0 } else { 0 };
+                // sync(2) discards the error, which the next syncfs(2) is still to get.
+                if errno != 0 && is_in_sync(self.slot.pid()) {
+                    tracker.ledger.set(Field::OwesSyncError, 1);
+                }
             }
             Effect::Syncs if errno == 0 => tracker.review_synced(self.id()),
             _ => {}

@@ -18,6 +18,8 @@ pub(super) const LOST_CHANGES: u64 = 4;
 pub(super) const LOST_LOCKS: u64 = 8;
 /// The subject of the loss fails with EIO.
 pub(super) const ENFORCED: u64 = 16;
+/// A change of the entry was lost, and an fsync of its file is to report that. Older daemons discard such a subject.
+pub(super) const UNREPORTED: u64 = 32;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Subject(Record);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::super::super::NodeId;
 use super::super::super::loss::{Loss, Process};
 use super::super::super::processes::{self, Device, Processes, Running};
 use super::super::ledger::{Field, Ledger, Record, Table};
@@ -16,6 +17,8 @@ const PID: usize = 0;
 const ROLE: usize = 1;
 /// The process was running at this time.
 const RUNNING_AT: usize = 2;
+/// The inode that an author has changed. Older daemons leave it 0.
+const NODE: usize = 3;
 
 /// The process has a pending change.
 const AUTHOR: u64 = 1;
@@ -42,16 +45,24 @@ impl Author {
     }
 
     /// Records that the process has a pending change.
-    pub(super) fn record(self, ledger: &Ledger) -> Record {
-        ledger.insert(Table::Processes, &[self.pid().into(), AUTHOR, self.0 >> Self::PID_BITS])
+    pub(super) fn record(self, ledger: &Ledger, id: NodeId) -> Record {
+        ledger.insert(Table::Processes, &[self.pid().into(), AUTHOR, self.0 >> Self::PID_BITS, id.0])
     }
 }
 
-/// Ends the authorship of the previous daemon's changes. If those `are_lost`, the authors become users.
-pub(super) fn settle_authors(ledger: &Ledger, are_lost: bool) {
+/// Ends the authorship of the previous daemon's changes. If those `are_lost`, the authors become users, and are
+/// returned with their inodes.
+pub(super) fn settle_authors(ledger: &Ledger, are_lost: bool) -> Vec<(NodeId, u32)> {
+    let mut authors = Vec::new();
     for record in ledger.records(Table::Processes).into_iter().filter(|record| record.get(ROLE) == AUTHOR) {
-        if are_lost { record.set(ROLE, USER) } else { ledger.free(Table::Processes, record) }
+        if are_lost {
+            authors.push((NodeId(record.get(NODE)), u32::try_from(record.get(PID)).unwrap_or(0)));
+            record.set(ROLE, USER);
+        } else {
+            ledger.free(Table::Processes, record);
+        }
     }
+    authors
 }
 
 #[derive(Debug)]
@@ -154,7 +165,7 @@ impl Users {
         std::iter::from_fn(first).any(|pid| self.is_running(pid))
     }
 
-    fn contains(&self, pid: u32) -> bool {
+    pub(super) fn contains(&self, pid: u32) -> bool {
         self.state.lock().members.contains_key(&pid)
     }
 

@@ -12,6 +12,7 @@ use super::super::locks::Locks;
 use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
 use super::super::users::settle_authors;
+use super::sync_errors::SyncErrors;
 use super::{
     FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, NEW, OWES_ERROR, STALE, UNSYNCED, WRITABLE, untagged,
 };
@@ -21,8 +22,8 @@ impl Inodes {
     pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
         let (inodes, handles, aliases, unsynced) = Default::default();
         let (locks, changes) = (Locks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
-        let losses = Losses::load(Arc::clone(&ledger));
-        let mut all = Self { ledger, inodes, handles, aliases, unsynced, locks, changes, losses };
+        let (losses, sync_errors) = (Losses::load(Arc::clone(&ledger)), SyncErrors::load(&ledger));
+        let mut all = Self { ledger, inodes, handles, aliases, unsynced, locks, sync_errors, changes, losses };
         for record in all.ledger.records(Table::Inodes) {
             let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
             if !is_synced && record.get(FLAGS) & NEW != 0 {
@@ -50,7 +51,7 @@ impl Inodes {
             if subject.has(ENTRY) {
                 self.losses.begin_refusal();
                 self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
-                self.owe_errors(id);
+                self.owe_error_of_entry(id, subject.detail());
             } else {
                 self.lose_changes(id);
             }
@@ -70,7 +71,7 @@ impl Inodes {
             }
         }
         self.ledger.set(Field::IsDiskInDoubt, 0);
-        settle_authors(&self.ledger, !pending.is_empty());
+        self.sync_errors.authors = settle_authors(&self.ledger, !pending.is_empty());
         self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
     }
 
@@ -92,12 +93,6 @@ impl Inodes {
         let writers = self.handles.values().filter(|it| it.has(WRITABLE) && numbers.contains(&untagged(it.node()).0));
         let old: Vec<u64> = writers.map(|it| it.record.get(ID)).filter(|number| self.is_old(*number)).collect();
         old.into_iter().for_each(|number| self.revoke_handle(number));
-    }
-
-    fn owe_errors(&self, id: NodeId) {
-        self.ledger.set(Field::OwesSyncError, 1);
-        self.mark(id, OWES_ERROR, true);
-        self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, OWES_ERROR, true));
     }
 
     fn record_loss(&mut self, id: NodeId, what: u64) {
