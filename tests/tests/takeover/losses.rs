@@ -182,6 +182,56 @@ fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
 }
 
 #[test]
+fn the_sync_of_a_lost_copy_fails_although_another_program_has_noticed_the_loss() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-copy");
+    let [overwritten, replaced, _] = ["overwritten", "replaced", "log"].map(|name| pair.file(name, "original"));
+    let mut bystander = Program::on(pair.node.dir());
+    bystander.succeeds(&["os.write(fd('log'), b'x')"]);
+    bash(r#"echo new >"$1"; echo new >"$2.tmp"; mv "$2.tmp" "$2""#, [&overwritten, &replaced]).ok();
+    pair.node.crash();
+    bystander.gets("EIO", &["os.write(fd('log'), b'x')"]);
+    drop(bystander);
+    pair.loss(|loss| loss["is_refusing"] == false);
+    for path in [overwritten, replaced] {
+        assert_eq!(fs::read(&path).unwrap(), b"original");
+        run("sync", [&path]).status_is(&[1]);
+        bash(r#"echo again >"$1"; sync "$1""#, [&path]).ok();
+    }
+    pair.end();
+}
+
+#[test]
+fn the_sync_of_an_old_file_fails_if_the_replacement_of_its_directory_was_lost() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-path");
+    let shell = |dir: &Path, script| bash(&format!(r#"cd "$1"; {script}"#), [dir]);
+    shell(pair.peer.dir(), "mkdir old new; touch old/file new/file; ln -s old link; sync .").ok();
+    for (change, check) in [("ln -sfn new link", "sync link/file"), ("mv old gone; mv new old", "sync old/file")] {
+        shell(pair.node.dir(), change).ok();
+        pair.node.crash();
+        pair.loss(|loss| loss["is_refusing"] == false);
+        shell(pair.node.dir(), check).status_is(&[1]);
+    }
+    pair.end();
+}
+
+/// An SQLite reader locks a mark in the index, and then reads only the database.
+#[test]
+fn a_process_that_loses_a_lock_cannot_read_the_other_files_that_it_has_locked() {
+    let pair = Pair::new("loss-dependants");
+    for name in ["database", "index"] {
+        pair.file(name, "original");
+    }
+    let (mut reader, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));
+    reader.succeeds(&["lock('database', fcntl.F_RDLCK, 0, 1)", "lock('index', fcntl.F_RDLCK, 0, 1)"]);
+    pair.without_daemon(|| peer.succeeds(&["lock('index', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]));
+    reader.gets("EIO", &["os.pread(fd('database'), 8, 0)"]);
+    drop((reader, peer));
+    pair.end();
+}
+
+#[test]
 fn locks_that_no_peer_has_contested_and_completed_writes_survive_without_an_error() {
     let pair = Pair::new("loss-none");
     for name in ["flock", "ranges", "ofd", "closed", "image", "probe", "elsewhere"] {

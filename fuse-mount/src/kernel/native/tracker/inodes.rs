@@ -528,8 +528,17 @@ impl Inodes {
     pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<u64> {
         let holders = self.revoke_holders(id).into_iter();
         let sharers: Vec<u64> = holders.filter(|number| !self.locks.is_exclusive(id, *number)).collect();
+        // One lock marks an idle user. Further ones protect work in progress.
+        let is_busy = |number: &u64| self.locks.handles(id).filter(|through| through == number).count() > 1;
+        self.revoke_dependants(&sharers.iter().copied().filter(is_busy).collect());
         sharers.iter().for_each(|number| self.unlock_released(*number));
         sharers
+    }
+
+    /// `handles` are about to lose their locks, which may protect the other files that their processes have locked. An
+    /// SQLite query in progress would go on reading a database that a checkpoint is changing.
+    fn revoke_dependants(&mut self, handles: &HashSet<u64>) {
+        self.locks.handles_of_owners(handles).into_iter().for_each(|number| self.revoke_handle(number));
     }
 
     fn end_locks(&mut self, id: NodeId) {

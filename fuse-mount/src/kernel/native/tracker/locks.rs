@@ -3,7 +3,7 @@
 //! A lock is recorded before its reply and removed before its release is executed. A crash in between leaves the
 //! request to the next daemon, which repeats it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::super::super::{Lock, LockKind, NodeId};
@@ -57,6 +57,14 @@ impl Locks {
     /// The handles through which an inode is locked, with repetitions.
     pub(super) fn handles(&self, id: NodeId) -> impl Iterator<Item = u64> {
         self.of.get(&id).into_iter().flatten().map(|record| record.get(HANDLE))
+    }
+
+    /// The handles, on any file, with a byte-range lock of a process that has one through `handles`.
+    pub(super) fn handles_of_owners(&self, handles: &HashSet<u64>) -> Vec<u64> {
+        let ranges = || self.of.values().flatten().filter(|record| record.get(FLAGS) & FLOCK == 0);
+        let owners: HashSet<u64> =
+            ranges().filter(|it| handles.contains(&it.get(HANDLE))).map(|it| it.get(OWNER)).collect();
+        ranges().filter(|record| owners.contains(&record.get(OWNER))).map(|record| record.get(HANDLE)).collect()
     }
 
     pub(super) fn is_exclusive(&self, id: NodeId, handle: u64) -> bool {

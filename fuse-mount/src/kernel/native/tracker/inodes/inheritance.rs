@@ -114,6 +114,7 @@ impl Inodes {
         let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.locks.handles(handle.node()).next().is_some();
         let locked: HashSet<NodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
         let lost: BTreeSet<NodeId> = locked.difference(&kept).copied().collect();
+        self.revoke_dependants(&lost.iter().flat_map(|id| self.locks.handles(*id)).collect());
         for id in lost.iter().copied() {
             self.losses.begin_refusal();
             self.record_loss(id, LOST_LOCKS);
