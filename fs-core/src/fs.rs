@@ -208,6 +208,10 @@ impl Fs {
             }
             self.end_freezing();
             self.stopped.send_replace(true);
+            if self.is_shared() && !self.volume.is_read_only() {
+                // The remaining steps can wait for peers until those evict this node. They also report an error.
+                self.note(&self.commit().await);
+            }
             // Commands are not requests of the kernel, and nobody has waited for them.
             self.volume.gate.all_have_ended().await;
             // Who goes on working when the locks are given back keeps one of them for ever.

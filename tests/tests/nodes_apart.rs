@@ -204,3 +204,19 @@ fn who_can_only_read_the_disk_shows_nothing_old_when_others_write() {
     drop((device, hosts));
     volume.assert_clean();
 }
+
+#[test]
+fn an_unmount_without_a_network_keeps_unsynced_changes() {
+    let _watchdog = Watchdog::minutes("an unmount without a network", 5);
+    let Some(mut nodes) = Mounts::apart("apart-unmount", 2) else { return };
+    nodes.mounts.remove(1).umount();
+    let (leaving, other) = (nodes.mount_with(1, "commit=600"), &nodes.mounts[0]);
+    std::fs::create_dir(other.path("tree")).unwrap();
+    std::fs::write(leaving.path("tree/file"), "written").unwrap();
+    nodes.hosts().cut(Cut::Node(1));
+    rustix::mount::unmount(leaving.dir(), rustix::mount::UnmountFlags::empty()).unwrap();
+    assert_eq!(std::fs::read_to_string(other.path("tree/file")).unwrap(), "written");
+    nodes.hosts().heal_all();
+    drop(leaving);
+    nodes.end();
+}

@@ -27,6 +27,15 @@ impl Fs {
         })
     }
 
+    /// Makes this node's changes durable. Unlike [`Fs::sync`], it needs no peer.
+    ///
+    /// # Errors
+    /// Device errors, `Withdrawn`.
+    #[doc(hidden)]
+    pub fn commit(&self) -> OpFuture<'_, ()> {
+        boxed(move || self.volume.journal.sync())
+    }
+
     /// Makes the peers' changes of `ino` durable: a peer does that before it demotes its glock.
     pub(super) async fn sync_peers(&self, ino: InodeNo) -> Result<(), FsError> {
         let lock = Name::inode(ino);

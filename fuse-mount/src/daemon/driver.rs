@@ -164,6 +164,7 @@ impl Driver<'_> {
         });
         if !self.is_handed_over() {
             tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
+            runtime.block_on(commit_while_leased(&self.volume));
         }
         let ended = ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked")));
         Ok(DestroyReply::new(ended.map_err(MountError::system("serving the kernel's requests"))?, !options.single))
@@ -248,6 +249,17 @@ impl Driver<'_> {
             mount.registration.as_mut().map(|registration| registration.set_state(state));
         }
         self.volume.corruption.record(self.volume.fs.withdrawn().as_ref()).await;
+    }
+}
+
+/// Precedes every step of an unmount that needs a peer, and the time limit of umount(2).
+async fn commit_while_leased(volume: &Volume) {
+    let Some(sharing) = volume.sharing.as_ref().filter(|_| volume.mode.is_shared()) else { return };
+    let (fs, lease) = (Arc::clone(&volume.fs), sharing.has_alone());
+    tokio::select! {
+        // A task, because a commit must not be dropped. Closing the volume reports its error.
+        _ = tokio::spawn(async move { fs.commit().await }) => {}
+        () = lease.lapsed() => {}
     }
 }
 
