@@ -251,3 +251,30 @@ fn a_device_that_drops_flushes_is_mounted_only_for_reading() {
         "#,
     );
 }
+
+#[test]
+fn sync_of_the_whole_machine_includes_dirty_mmap_pages() {
+    if std::env::var_os("LUNFS_IN_GUEST").is_none() {
+        need::skip("needs a guest, because sync(2) would disturb other tests");
+    }
+    need::linux_at_least((6, 18), "SYNCFS");
+    scenario(
+        "sync-mapped",
+        r#"
+        node a "$device"
+        python3 -c 'import mmap, os, sys
+maps, daemon = [], int(sys.argv[1])
+for name in range(40):
+    file = os.open(f"a/{name}", os.O_RDWR | os.O_CREAT)
+    os.write(file, bytes(32768))
+    maps.append(mmap.mmap(file, 0))
+os.sync()
+for pages in maps:
+    pages[:] = b"x" * len(pages)
+os.sync()
+os.kill(daemon, 9)' "$(daemon a)"
+        test "$(cat a/* | tr -cd x | wc -c)" = $((40 * 32768))
+        umount.lunfs a
+        "#,
+    );
+}

@@ -182,7 +182,10 @@ impl Coherence {
 
     /// RELEASE and RELEASEDIR.
     pub(crate) fn close(&self, node: NodeId, handle: u64) {
-        let Some(cache) = self.shared() else { return };
+        let cache = match &self.policy {
+            Policy::Unshared(unshared) => return unshared.close(node, handle),
+            Policy::Shared(cache) => cache,
+        };
         match kind_of(handle) {
             LISTING => cache.table.lock().close_listing(node),
             kind @ (READER | WRITER | MAPPER) => cache.close(node, kind != READER, kind == MAPPER),
@@ -266,6 +269,15 @@ impl Coherence {
         }
         cache.end_disturbed_read();
         Ok(data)
+    }
+
+    /// Has the stores to all mappings written back. sync(2) may only have started that.
+    pub(crate) async fn collect_all_stores(&self) {
+        match (&self.policy, self.kernel.get()) {
+            (Policy::Shared(cache), _) => cache.collect_all_stores().await,
+            (Policy::Unshared(unshared), Some(kernel)) => unshared.collect_all_stores(&**kernel).await,
+            (Policy::Unshared(_), None) => {}
+        }
     }
 
     /// Whether a mapping has changed the file. msync(2) arrives as fdatasync(2), and must make the new mtime durable.

@@ -1,7 +1,7 @@
 //! The policy of a mount without peers. The kernel itself drops what its own requests change, so the daemon keeps no
 //! record of its caches.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,8 +9,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Mode;
+use super::files::MAPPER;
 use super::kernel::Kernel;
+use super::pages::ALL;
 use super::replies::{FOREVER, SHORT};
+use crate::kernel::requester::{self, Access};
 use crate::kernel::{Inventory, NodeId, Opened};
 
 #[derive(Debug)]
@@ -21,6 +24,8 @@ pub(super) struct Unshared {
     pub(super) inventory: OnceLock<Inventory>,
     /// The files of which the kernel has written back a mapping.
     pub(super) written_back: Mutex<HashSet<NodeId>>,
+    /// The number of descriptions of each file that can be mapped for writing.
+    mappers: Mutex<HashMap<NodeId, usize>>,
     /// Files with an invalidation in progress, once for each.
     invalidating: Arc<Mutex<Vec<NodeId>>>,
 }
@@ -32,7 +37,8 @@ impl Unshared {
             Mode::Unseen => SHORT,
             Mode::Strict | Mode::Cached => Duration::ZERO,
         };
-        Self { timeout, inventory: OnceLock::new(), written_back: Mutex::default(), invalidating: Arc::default() }
+        let (inventory, written_back, mappers, invalidating) = Default::default();
+        Self { timeout, inventory, written_back, mappers, invalidating }
     }
 
     /// A reply is about to give the kernel a reference to `node`.
@@ -47,7 +53,29 @@ impl Unshared {
 
     /// An open that could overtake an invalidation drops the pages itself.
     pub(super) fn open(&self, node: NodeId) -> Opened {
-        Opened { keep_cache: !self.invalidating.lock().contains(&node), direct: false, handle: 0 }
+        let can_map = matches!(requester::intent().access, Access::ReadWrite | Access::ReadAppend);
+        if can_map {
+            *self.mappers.lock().entry(node).or_default() += 1;
+        }
+        let handle = if can_map { MAPPER } else { 0 };
+        Opened { keep_cache: !self.invalidating.lock().contains(&node), direct: false, handle }
+    }
+
+    pub(super) fn close(&self, node: NodeId, handle: u64) {
+        let mut mappers = self.mappers.lock();
+        match mappers.get_mut(&node).filter(|_| handle == MAPPER) {
+            Some(1) => _ = mappers.remove(&node),
+            Some(count) => *count -= 1,
+            None => {}
+        }
+    }
+
+    /// Has the stores to all mappings written back.
+    pub(super) async fn collect_all_stores(&self, kernel: &dyn Kernel) {
+        let nodes = Vec::from_iter(self.mappers.lock().keys().copied());
+        for node in nodes {
+            kernel.invalidate_pages(node, ALL).await;
+        }
     }
 
     /// A cached write is about to fail, and Linux 7.3 would keep showing its data. The invalidation completes when the

@@ -64,6 +64,7 @@ pub(crate) struct Socket {
 /// What the daemon knows of its mount.
 pub(crate) struct Served {
     pub(crate) fs: Arc<Fs>,
+    pub(crate) cache: Arc<crate::coherence::KernelCache>,
     pub(crate) requests: Arc<UnderWay>,
     pub(crate) following: Arc<Following>,
     pub(crate) settings: Settings,
@@ -298,6 +299,7 @@ impl Served {
                 reply(self.until_unmounting(Grown::with(&self.fs, unreported)).await?)
             }
             ExtendedCommand::Sync => {
+                self.cache.collect_all_stores().await;
                 self.wait_for_writeback(client).await;
                 self.until_unmounting(self.fs.sync()).await?;
                 if self.tracker.as_ref().is_some_and(|tracker| tracker.take_sync_error()) {

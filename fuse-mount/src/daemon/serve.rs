@@ -86,6 +86,7 @@ impl Mount {
         let socket = registration.as_ref().and_then(|registration| {
             let served = Served {
                 fs: Arc::clone(&volume.fs),
+                cache: Arc::clone(&volume.host.cache),
                 requests: attached.session.under_way(),
                 following: Arc::clone(&following),
                 settings: settings::of(&plan.options),

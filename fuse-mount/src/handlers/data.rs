@@ -63,6 +63,7 @@ impl Handlers {
 
     /// SYNCFS.
     pub async fn syncfs(&self) -> Result<(), Errno> {
+        self.coherence.collect_all_stores().await;
         self.fs.sync().await.map_err(refused)
     }
 }

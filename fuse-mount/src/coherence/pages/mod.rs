@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::interrupt;
-use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join_all};
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 
 use super::KernelCache;
@@ -44,6 +44,7 @@ const STUCK_AFTER_MAX: Duration = Duration::from_secs(1);
 const YIELD_MAX: Duration = Duration::from_millis(50);
 /// A holder of the inode lock that takes longer, and truncates nothing, waits for a peer and holds back no writeback.
 const SYNC_MAX: Duration = Duration::from_secs(1);
+const COLLECTED_AT_ONCE: usize = 8;
 
 /// The pages that contain `range`.
 fn pages_of(range: &Range<u64>) -> Range<u64> {
@@ -221,6 +222,13 @@ impl KernelCache {
             recall.passes_inode_lock = true;
             recall.invalidate().await;
         }
+    }
+
+    /// The same for all files.
+    pub(crate) async fn collect_all_stores(self: &Arc<Self>) {
+        let nodes = self.table.lock().select(|inode| inode.file.as_ref().is_some_and(|file| file.mappers > 0));
+        let collect = |node| self.collect_stores(node, &ALL);
+        futures_util::stream::iter(nodes).for_each_concurrent(COLLECTED_AT_ONCE, collect).await;
     }
 
     /// A description is being opened.
