@@ -12,11 +12,16 @@ use super::thread::system_call;
 use crate::coherence::kernel::Destination;
 use crate::kernel::processes::text;
 
-/// The plain call, the one with a position, and the vectored ones.
-const READS: [libc::c_long; 5] =
-    [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2];
-const WRITES: [libc::c_long; 5] =
-    [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2];
+/// The plain call, the one with a position, and the vectored ones: with native numbers, and with those of i386.
+type Calls = [[libc::c_long; 5]; 2];
+const READS: Calls = [
+    [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2],
+    [3, 180, 145, 333, 378],
+];
+const WRITES: Calls = [
+    [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2],
+    [4, 181, 146, 334, 379],
+];
 /// `UIO_MAXIOV`.
 const VECTORS_MAX: u64 = 1024;
 
@@ -93,12 +98,18 @@ impl Transfer {
     }
 
     /// The buffers of the running call, and the position in the file at which it began.
-    fn call(&self, calls: [libc::c_long; 5]) -> Option<(Vec<Range<u64>>, u64)> {
+    fn call(&self, [native, i386]: Calls) -> Option<(Vec<Range<u64>>, u64)> {
         let call = system_call(self.thread)?;
         let mut words = call.split_ascii_whitespace();
         let number: libc::c_long = words.next()?.parse().ok()?;
         let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
         let (fd, address, count, position) = (argument()? & u64::from(u32::MAX), argument()?, argument()?, argument()?);
+        // No native call with one of these numbers sleeps with a descriptor of the file as its first argument.
+        let (calls, position, word_bytes) = if cfg!(target_arch = "x86_64") && i386.contains(&number) {
+            (i386, argument()? << 32 | position, 4)
+        } else {
+            (native, position, 8)
+        };
         let (is_vector, has_position) = match calls.iter().position(|call| *call == number)? {
             0 => (false, false),
             1 => (false, true),
@@ -112,14 +123,17 @@ impl Transfer {
         }
         let file_position =
             || text(self.thread, &format!("fdinfo/{fd}"))?.strip_prefix("pos:")?.lines().next()?.trim().parse().ok();
-        let buffers = if is_vector { self.vectors(address, count)? } else { vec![span(address, count)] };
+        let buffers = if is_vector { self.vectors(address, count, word_bytes)? } else { vec![span(address, count)] };
         Some((buffers, if has_position { position } else { file_position()? }))
     }
 
     /// Reads an array of `struct iovec`.
-    fn vectors(&self, address: u64, count: u64) -> Option<Vec<Range<u64>>> {
-        let bytes = self.copy(address, count.min(VECTORS_MAX) * 16)?;
-        let words: Vec<_> = bytes.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect();
+    fn vectors(&self, address: u64, count: u64, word_bytes: u64) -> Option<Vec<Range<u64>>> {
+        let bytes = self.copy(address, count.min(VECTORS_MAX) * 2 * word_bytes)?;
+        let words: Vec<u64> = match word_bytes {
+            4 => bytes.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word).into()).collect(),
+            _ => bytes.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect(),
+        };
         Some(words.as_chunks().0.iter().map(|[start, len]| span(*start, *len)).collect())
     }
 }

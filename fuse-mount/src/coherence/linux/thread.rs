@@ -26,6 +26,21 @@ const DIRECTORY_LOCKERS: &[&str] = &[
     "dirop",
     "iterate_dir",
 ];
+/// Beginnings of the names of the kernel functions that refresh attributes after they have used their last dentry.
+const USE_NO_DENTRY: &[&str] = &[
+    "may_create",
+    "may_delete",
+    "may_o_create",
+    "may_open",
+    "may_setattr",
+    "lookup_open",
+    "open_last_lookups",
+    "path_openat",
+    "vfs_",
+    "__vfs_",
+    "notify_change",
+    "iterate_dir",
+];
 /// The kernel function that checks the permissions of each directory in a path.
 const PATH_WALK: &str = "link_path_walk";
 
@@ -81,15 +96,23 @@ fn functions(stack: &str) -> impl Iterator<Item = &str> {
 }
 
 pub(super) fn truncates_in_write(thread: u32) -> Option<bool> {
-    use libc::{SYS_io_submit, SYS_io_uring_enter, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
-    let calls = [SYS_io_submit, SYS_io_uring_enter, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
-    let is_writing = match system_call(thread)?.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-        // An io_uring worker has no user stack. It can also run a real truncation.
-        [.., "0x0", "0x0"] => true,
-        [number, ..] => number.parse().is_ok_and(|number| calls.contains(&number)),
-        [] => false,
-    };
-    Some(is_writing && !functions(&text(thread, "stack").unwrap_or_default()).any(|name| name == "do_truncate"))
+    is_write(&system_call(thread)?, &text(thread, "stack").unwrap_or_default())
+}
+
+/// `None` unless the stack or the number proves it. 32-bit calls have other numbers, and io_uring can do either.
+fn is_write(call: &str, stack: &str) -> Option<bool> {
+    use libc::{SYS_io_submit, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
+    let writes = [SYS_io_submit, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
+    let truncations = [libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2];
+    match call.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+        _ if functions(stack).any(|name| name == "do_truncate") => Some(false),
+        // An io_uring worker has no user stack, and the number of the thread that has started it.
+        [] | [.., "0x0", "0x0"] => None,
+        [number, ..] => {
+            let number = number.parse().ok()?;
+            (writes.contains(&number) || truncations.contains(&number)).then(|| writes.contains(&number))
+        }
+    }
 }
 
 pub(super) fn origin(thread: u32) -> Option<Origin> {
@@ -108,7 +131,9 @@ fn classify(stack: &str) -> Option<Origin> {
         // The stack is incomplete, or that of a server in the kernel.
         None
     } else if !has(&["lookup", "walk", "revalidate"]) {
-        Some(Origin::Other)
+        let is_below_caller = |name: &&str| ["fuse_", "permission", "wait", "sched"].iter().any(|it| name.contains(it));
+        let caller = functions(stack).find(|name| !is_below_caller(name))?;
+        USE_NO_DENTRY.iter().any(|start| caller.starts_with(start)).then_some(Origin::Other)
     } else if has(&["rename"]) {
         Some(Origin::Rename { is_revalidation: has(&["revalidate"]) })
     } else {
@@ -137,8 +162,21 @@ mod tests {
             ("fuse_lookup do_renameat2 __x64_sys_rename", rename(false)),
             ("fuse_dentry_revalidate do_renameat2 __x64_sys_rename", rename(true)),
             ("fuse_permission inode_permission", None),
+            ("fuse_permission inode_permission resolve_component vfs_statx __x64_sys_statx", None),
         ] {
             assert_eq!(classify(&stack(functions)), origin, "{functions}");
+        }
+    }
+
+    #[test]
+    fn only_a_known_call_counts_as_a_write_or_a_truncation() {
+        let call = |number: libc::c_long| format!("{number} 0x3 0x0 0x0 0x0 0x0 0x0 0x7ffd 0x7f00");
+        assert_eq!(is_write(&call(libc::SYS_io_submit), ""), Some(true));
+        assert_eq!(is_write(&call(libc::SYS_ftruncate), ""), Some(false));
+        // The first is io_submit(2) on i386.
+        for number in [248, libc::SYS_io_uring_enter, 9999] {
+            assert_eq!(is_write(&call(number), &stack("fuse_do_setattr")), None);
+            assert_eq!(is_write(&call(number), &stack("fuse_do_setattr do_truncate")), Some(false));
         }
     }
 
