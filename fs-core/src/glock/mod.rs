@@ -357,6 +357,9 @@ impl Glocks {
             state.begin_work();
         }
         drop(state);
+        if mode == Mode::Exclusive && self.is_shared {
+            self.demands.granted_exclusively(glock.name);
+        }
         Ok(Some(guard))
     }
 
@@ -590,6 +593,16 @@ mod tests {
         }
 
         fn release(&self, _: Name, _: Mode) {}
+    }
+
+    /// The demotion would wait for a truncation, and the truncation for the demotion.
+    #[tokio::test]
+    async fn an_operation_with_a_refused_conversion_uses_the_grant_of_another() {
+        let glocks = Glocks { is_shared: true, ..local() };
+        let mut refused = Box::pin(glocks.demands.let_go(name(1)));
+        assert!(futures_util::poll!(&mut refused).is_pending());
+        drop(glocks.lock_for_node(name(1)).await.unwrap());
+        assert!(futures_util::poll!(&mut refused).is_ready());
     }
 
     /// It may have what the other node needs first.

@@ -247,7 +247,7 @@ impl Demands {
         self.wish(name, Mode::Unlocked, None);
     }
 
-    /// Returns when the node has let go of `name`.
+    /// Returns when the node has let go of `name`, or has been granted it exclusively.
     ///
     /// # Errors
     /// `Withdrawn`: it has withdrawn, and keeps what it has.
@@ -255,6 +255,13 @@ impl Demands {
         let (sender, done) = oneshot::channel();
         self.wish(name, Mode::Unlocked, Some(sender));
         done.await.map_err(|_| FsError::Withdrawn)
+    }
+
+    /// Ends the waits in [`Demands::let_go`]. The demotion of an exclusive grant can wait for those operations.
+    pub(super) fn granted_exclusively(&self, name: Name) {
+        let Demanded { wanted, under_way } = &mut *self.state.lock();
+        let lists = wanted.get_mut(&name).map(|wish| &mut wish.waiting).into_iter().chain(under_way.get_mut(&name));
+        lists.flat_map(std::mem::take).for_each(|waiting| _ = waiting.send(()));
     }
 
     /// This node has made `ino`, and goes on making inodes, perhaps: those that follow will need locks.
