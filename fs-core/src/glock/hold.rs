@@ -229,6 +229,10 @@ impl Glocks {
             let settle = |credit: u32| if has_paid { CREDIT_MAX } else { credit.saturating_sub(DEFERRAL) };
             self.holds.update(name, |history| history.credit = history.credit.map(settle));
         }
+        // The changes go on. A lookup before the next one would wait for one turn of the peer, and that for another.
+        if has_paid && self.has_for_changes(name) && self.next_pause(name, slept, true).is_none() {
+            self.holds.update(name, |history| history.upgrades = history.upgrades.max(UPGRADES_MIN));
+        }
     }
 
     /// Lets the change begin for which a read has requested the glock exclusively.
