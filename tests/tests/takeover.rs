@@ -116,6 +116,25 @@ fn waits_for_the_mount(child: &Child) -> bool {
 }
 
 #[test]
+fn a_cached_symlink_is_followed_after_a_restart_and_after_a_crash() {
+    let pair = Pair::new("takeover-symlink");
+    pair.file("file", "text");
+    for name in ["restart", "crash"] {
+        std::os::unix::fs::symlink("file", pair.node.path(name)).unwrap();
+        File::open(pair.node.dir()).unwrap().sync_all().unwrap();
+        let link = rustix::fs::open(pair.node.path(name), OFlags::PATH | OFlags::NOFOLLOW, Mode::empty()).unwrap();
+        if name == "crash" {
+            pair.node.crash()
+        } else {
+            drop(pair.restart())
+        }
+        assert_eq!(rustix::fs::readlinkat(link, "", []).unwrap().as_bytes(), b"file");
+        assert_eq!(fs::read(pair.node.path(name)).unwrap(), b"text");
+    }
+    pair.end();
+}
+
+#[test]
 fn references_survive_a_crash_and_show_the_changes_of_peers() {
     let pair = Pair::new("takeover-references");
     fs::create_dir(pair.peer.path("dir")).unwrap();

@@ -58,8 +58,9 @@ impl Coherence {
         let kinds = || inherited.handles.iter().map(|handle| kind_of(*handle));
         if attr.kind == FileKind::Directory {
             cache.table.lock().inherit_listing(node, kinds().filter(|kind| *kind == LISTING).count());
-        } else if !inherited.is_open {
-            // The guardian or the previous daemon has invalidated the open files.
+        } else if attr.kind == FileKind::Regular && !inherited.is_open {
+            // The guardian or the previous daemon has invalidated the open files. The target of a symlink never
+            // changes, and a READLINK holds its page.
             self.drop_inherited_pages(node).await;
         }
         self.invalidate_attributes(node);
