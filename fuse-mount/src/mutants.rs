@@ -55,6 +55,8 @@ mutant::declare! {
         RefuseEarlyWriteback,
         /// A lookup returns a file that the thread holds under its name from before a peer's rename.
         IgnoreOldName,
+        /// The same happens after a failed revalidation of the new name.
+        ForgetOldName,
         /// The old attributes stay cached until the kernel has applied the reply to a local change.
         KeepAttributesInUpdate,
         /// The guardian confirms that it has invalidated the attributes without doing so.
@@ -71,6 +73,12 @@ mutant::declare! {
         ExemptPathWalk,
         /// A write-through stores the zeroes that a new size has put into its page.
         TrustZeroedWrite,
+        /// The last page stays cached during a write-through that extends it.
+        KeepExtendedPage,
+        /// Writeback stores the zeroes that a local resize has put over a peer's append.
+        TrustExposedPages,
+        /// A read fails if a local resize waits for it, after a peer has resized the file.
+        FailReadBesideResize,
         /// A write-through fails while its pages may be dirty.
         RereadFailedWrite,
         /// msync(2) does not make the new mtime durable.

@@ -129,6 +129,12 @@ fn a_write_through_of_zeroes_succeeds_after_a_truncation() {
 }
 
 #[test]
+fn a_mapped_tail_keeps_the_append_of_a_peer() {
+    assert_needed("appended", "", &[]);
+    assert_needed("appended", "CacheReadWrite", &[]);
+}
+
+#[test]
 fn a_listing_is_invalidated_although_the_mtime_is_restored() {
     assert_needed("listing", "", &["KeepListing"]);
 }

@@ -29,6 +29,8 @@ const HOLD_MAX: Duration = Duration::from_millis(250);
 /// Probes fail for as long as a local truncate, fallocate or copy runs. After a few, the barrier pauses between them.
 const EAGER_PROBES: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(2);
+/// A kernel that discards this many sizes over this time has a local resize in progress, which may wait for a read.
+const DISCARDS_MAX: (u32, Duration) = (8, Duration::from_millis(100));
 /// A read that waits longer for the size to change is itself in the way.
 const READ_MAX: Duration = Duration::from_secs(1);
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -319,8 +321,8 @@ impl KernelCache {
     /// right where the file has grown since, because a write to those pages waits for the read.
     ///
     /// # Errors
-    /// `EINTR` if `i_size` does not drop, which frees the pages. The kernel repeats a readahead, and the process a read.
-    pub(super) async fn short_read(&self, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
+    /// As [`KernelCache::hold_read`].
+    pub(super) async fn short_read(self: &Arc<Self>, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
         let node = NodeId(ino.get());
         let is_in_doubt = self.with_held(node, |held| {
             held.size.short_read(end);
@@ -330,48 +332,48 @@ impl KernelCache {
         if is_in_doubt != Some(true) || mutant!(SkipShortRead) {
             return Ok(());
         }
-        self.hold_read(fs, ino, end, |held, size| held > size).await
+        if !self.hold_read(fs, ino, end, |held, size| held > size).await? {
+            // As on a local filesystem, a read beside a resize can return zeroes in place of the end of the file.
+            self.invalidate_tail(node, end);
+        }
+        Ok(())
     }
 
-    /// A read fills writable pages up to `end`. Returns when `i_size` includes them: writeback would zero the data beyond
-    /// it, and store the zeroes once the kernel has learned the size.
+    /// Refreshes `i_size` for as long as it `contradicts` both the `end` of a read and the size of the file. Returns
+    /// false if a local resize prevents that.
     ///
     /// # Errors
-    /// As [`KernelCache::short_read`].
-    pub(super) async fn writable_read(&self, fs: &Fs, ino: InodeNo, end: u64) -> Result<(), Errno> {
-        let node = NodeId(ino.get());
-        let is_in_doubt = self.with_held(node, |held| held.size.may_be_below(end).then(|| held.latest = None));
-        if is_in_doubt.flatten().is_none() || mutant!(KeepStaleTail) {
-            return Ok(());
-        }
-        // The invalidation of a stale tail withholds the size until these pages are gone again.
-        self.hold_read(fs, ino, end, |held, size| held < size && !self.has_stale_tail(node)).await
-    }
-
-    /// Refreshes `i_size` for as long as it `contradicts` both the `end` of a read and the size of the file.
-    async fn hold_read(
+    /// `EINTR` if the probes stall, which frees the pages. The kernel repeats a readahead, and the process a read.
+    pub(super) async fn hold_read(
         &self,
         fs: &Fs,
         ino: InodeNo,
         end: u64,
         contradicts: impl Fn(u64, u64) -> bool,
-    ) -> Result<(), Errno> {
+    ) -> Result<bool, Errno> {
         let node = NodeId(ino.get());
+        self.with_held(node, |held| held.latest = None);
         let held_size = async || Ok::<_, Errno>(self.probe(node, Action::Nothing).await?.map_or(end, |it| it.0.size));
         if !contradicts(held_size().await?, end) {
-            return Ok(());
+            return Ok(true);
         }
         // A refresh that changes the size then waits for this read's pages, so a second probe has to watch.
         let refresh = async {
-            while self.probe_from(held_size().await?, node, Action::Refresh).await?.is_some() {}
-            Ok(())
+            let (mut discards, until) = (0, self.now() + DISCARDS_MAX.1);
+            while self.probe_from(held_size().await?, node, Action::Refresh).await?.is_some() {
+                discards += 1;
+                if discards >= DISCARDS_MAX.0 && self.now() >= until && !mutant!(FailReadBesideResize) {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
         };
         let watch = async {
             while let held = held_size().await?
                 && contradicts(held, end)
                 && contradicts(held, fs.getattr(ino).await?.size_bytes)
             {}
-            Ok(())
+            Ok(true)
         };
         tokio::select! {
             biased;

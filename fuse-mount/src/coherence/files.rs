@@ -9,7 +9,7 @@ use fs_core::attr::{Attr, Caller, OpenFlags, WriteFlags};
 use fs_core::fs::ReadData;
 
 use super::attributes::Updating;
-use super::generations::{Mappings, zeroes_beyond_size};
+use super::generations::Mappings;
 use super::kernel::Destination;
 use super::metadata::ListingUse;
 use super::pages::{ALL, Recall};
@@ -132,7 +132,7 @@ impl Coherence {
                 // A writer's pages need the exclusive glock, so a peer that only reads would take them too.
                 let is_wanted = cache.table.lock().is_wanted_by_peer(node, cache.now());
                 // The daemon could not restore the data that a writeback zeroes under this thread's write.
-                let is_hidden = requester::thread() == 0 && zeroes_beyond_size(kernel.protocol());
+                let is_hidden = requester::thread() == 0;
                 self.caches_read_write
                     && !(is_wanted
                         || is_hidden
@@ -231,9 +231,8 @@ impl Coherence {
         if (data.len() as u64) < u64::from(len) {
             cache.short_read(&self.fs, ino, end).await?;
         }
-        if reading.is_writable && !data.is_empty() && cache.kernel().is_some_and(|it| zeroes_beyond_size(it.protocol()))
-        {
-            cache.writable_read(&self.fs, ino, end).await?;
+        if reading.is_writable {
+            cache.writable_read(&self.fs, ino, (offset, &data), self.may_write_through()).await?;
         }
         Ok(data)
     }
@@ -378,8 +377,9 @@ impl Coherence {
         caller: Caller,
     ) -> Result<u32, Errno> {
         let node = NodeId(ino.get());
-        let was_zeroed = !flags.append && cache.restore_zeroed(node, offset, &mut data).await?;
-        let mut through = cache.begin_write_through(node, offset, &data).await;
+        let beyond_size = cache.cached_beyond_size(node, &(offset..offset.saturating_add(data.len() as u64))).await?;
+        let mut through = cache.begin_write_through(node, offset, &data, beyond_size.as_ref()).await;
+        let was_zeroed = cache.restore_zeroed(node, offset, &mut data, beyond_size, flags.append).await?;
         // If O_APPEND was set after the open, the kernel's `i_size` may be outdated.
         if flags.append || was_zeroed {
             through.doubt();
@@ -397,7 +397,7 @@ impl Coherence {
         &self,
         ino: InodeNo,
         range: Range<u64>,
-        data: Vec<u8>,
+        mut data: Vec<u8>,
         flags: WriteFlags,
     ) -> Result<u32, Errno> {
         let node = NodeId(ino.get());
@@ -419,15 +419,16 @@ impl Coherence {
             tracing::warn!(inode = ino.get(), "mmap writeback arrived after glock demotion; data not written (EIO)");
             return Err(Errno::IO);
         }
+        let is_complete = cache.restore_writeback(&self.fs, ino, range.start, &mut data).await?;
         let written = self.fs.write_back(ino, range.start, data, flags).await?;
         // Writeback ends inside a page only at the kernel's `i_size`. The kernel zeroes the rest of that page, where a
-        // peer has appended or a write-through is about to.
+        // peer has appended.
         if !range.end.is_multiple_of(rustix::param::page_size() as u64)
-            && (range.end < written.size_bytes || self.may_write_through() && cache.may_zero_write(node, range.end))
+            && range.end < written.size_bytes
             && !mutant!(KeepStaleTail)
         {
             cache.invalidate_tail(node, range.end - 1);
         }
-        Ok(written.len)
+        if is_complete { Ok(written.len) } else { Err(Errno::IO) }
     }
 }

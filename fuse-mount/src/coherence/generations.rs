@@ -1,30 +1,27 @@
 //! The differences between kernels that coherence depends on.
 //!
-//! | Linux | FUSE | Behaviour | Consequence |
+//! Distributions backport behaviours without a new version of FUSE. So the guards against these apply on every kernel:
+//!
+//! | Mainline | Behaviour | Guard |
+//! | --- | --- | --- |
+//! | before 6.15 | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
+//! | from 6.17 | Writeback zeroes a folio beyond `i_size` | `pages::zeroing` |
+//! | from 7.3 | A call that raises `i_size` zeroes the pages from the old size on | `pages::zeroing` |
+//! | from 7.3 | A failed cached write stays visible | `Unshared::write_failed`, `KernelCache::discard_unwritten` |
+//! | from 7.3 | An aborted connection accepts no notification | The guardian invalidates before it aborts |
+//!
+//! A version only enables a feature or a shortcut. A backport of these goes unused:
+//!
+//! | Mainline | Evidence | Feature | Without it |
 //! | --- | --- | --- | --- |
-//! | before 5.14 | < 7.34 | A cached write keeps all its pages locked | No write-through, so no writable `MAP_SHARED` |
-//! | before 6.12 | < 7.41 | A direct open cannot be mapped shared | `O_RDONLY` and `O_RDWR` always use the page cache |
-//! | before 6.12 | < 7.41 | A direct read may ignore dirty pages | `KernelCache::collect_stores` |
-//! | before 6.15 | | SETATTR replies override an invalidation; LINK replies always do | They get no timeout |
-//! | before 6.16 | < 7.44 | Invalidation does not wait for writeback | `Recall::await_writeback` |
-//! | before 6.16 | < 7.44 | No `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
-//! | from 6.17 | | Writeback zeroes the page beyond `i_size` | `KernelCache::writable_read`, `invalidate_tail` |
-//! | before 6.18 | < 7.45 | No `PRUNE` | `Kernel::prune` evicts all unused inodes |
-//! | 7.3 | | A failed cached write stays visible | `Unshared::write_failed`, `KernelCache::discard_unwritten` |
-//! | 7.3 | | An aborted connection accepts no notification | The guardian invalidates before it aborts |
+//! | 5.14 | FUSE 7.34 | A cached write unlocks its pages | No write-through, so no writable `MAP_SHARED` |
+//! | 6.12 | FUSE 7.41 and its flag | A direct open can be mapped | The page cache, `KernelCache::collect_stores` |
+//! | 6.16 | FUSE 7.44 and `/proc/vmstat` | Invalidation waits for writeback | `Recall::await_writeback` |
+//! | 6.16 | The reply | `INC_EPOCH` | A `single` mount keeps negative dentries after a lease loss |
+//! | 6.18 | The reply | `PRUNE` | `Kernel::prune` evicts all unused inodes |
 
 use crate::kernel::requester::{Access, Intent};
 use crate::kernel::{MINOR_WRITES_THROUGH, Protocol};
-
-/// Linux 6.16 has the same version of FUSE as 6.17.
-pub(super) const fn zeroes_beyond_size(protocol: Protocol) -> bool {
-    protocol.minor >= 44
-}
-
-/// Seen on Linux 7.3, and assumed from 6.18.
-pub(super) const fn keeps_failed_writes(protocol: Protocol) -> bool {
-    protocol.minor >= 45
-}
 
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

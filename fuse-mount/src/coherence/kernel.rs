@@ -45,7 +45,7 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// What the write call of `thread` has in its buffer for `range` of the file.
     fn write_source(&self, thread: u32, node: NodeId, range: Range<u64>) -> Call<Option<Vec<u8>>>;
     /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call. `None`: the daemon
-    /// cannot see the thread.
+    /// cannot see the thread, or does not know its call.
     fn truncates_in_write(&self, thread: u32) -> Call<Option<bool>>;
     /// Where the request of `thread` comes from, if the daemon can see that.
     fn origin(&self, thread: u32) -> Call<Option<Origin>>;

@@ -16,6 +16,9 @@ use super::table::Time;
 /// A probe confirms an update this long after its reply, if no earlier event proves that it is applied.
 const CONFIRM_AFTER: Duration = Duration::from_secs(10);
 
+/// Beyond this many former sizes, only the smallest are kept.
+const FORMER_MAX: usize = 8;
+
 /// What an update does to `i_size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
@@ -55,12 +58,23 @@ pub(super) struct SizeState {
     sequence: u64,
     /// The largest size that a report has lowered since the file was last closed.
     shrunk_from: u64,
+    /// Sizes that the kernel may still hold, or that the holder of the inode lock may have read. In ascending order.
+    former: Vec<u64>,
 }
 
 impl SizeState {
     /// The state of an inode that the kernel instantiates with `size`.
     pub(super) const fn new(size: u64) -> Self {
-        Self { size, is_exact: true, version: 0, update: None, updates: 0, sequence: 0, shrunk_from: 0 }
+        Self {
+            size,
+            is_exact: true,
+            version: 0,
+            update: None,
+            updates: 0,
+            sequence: 0,
+            shrunk_from: 0,
+            former: Vec::new(),
+        }
     }
 
     /// Whether the kernel holds the size that was last reported, and will keep it.
@@ -93,9 +107,38 @@ impl SizeState {
         !self.is_exact && self.size < self.shrunk_from
     }
 
-    /// Whether `i_size` can be below `end`, now or after the pending update.
-    pub(super) fn may_be_below(&self, end: u64) -> bool {
-        !self.is_exact || self.size < end || self.is_replacing() && self.pending_change().is_some()
+    /// The values of `i_size` below `end` that a thread may act on.
+    pub(super) fn below(&self, end: u64) -> Vec<u64> {
+        let sizes = self.former.iter().copied().chain([self.size]).chain(self.pending_size());
+        sizes.filter(|size| *size < end).collect()
+    }
+
+    fn pending_size(&self) -> Option<u64> {
+        match self.update?.effect {
+            Effect::AtLeast(end) => (end > self.former.first().copied().unwrap_or(self.size)).then_some(end),
+            Effect::Exactly(size) => Some(size),
+            Effect::Unknown => None,
+        }
+    }
+
+    /// The kernel may hold `size`, or has held it.
+    pub(super) fn note_former(&mut self, size: u64) {
+        if let Err(index) = self.former.binary_search(&size) {
+            self.former.insert(index, size);
+            self.former.truncate(FORMER_MAX);
+        }
+    }
+
+    /// The kernel has held `size` since `version`, and the calls that had read an earlier size have ended.
+    pub(super) fn drop_former(&mut self, version: u64, size: u64) {
+        if self.version == version && self.size == size && self.is_settled() {
+            self.former = Vec::new();
+        }
+    }
+
+    /// The pending update, and whether it has its reply.
+    pub(super) fn pending(&self) -> Option<(u64, bool)> {
+        self.update.map(|update| (update.id, update.replied.is_some()))
     }
 
     /// `i_size` before the pending update, if it is certain.
@@ -135,6 +178,7 @@ impl SizeState {
     /// The file has no open description left, so no write is in progress.
     pub(super) fn closed(&mut self) {
         self.apply_if(|update| matches!(update.effect, Effect::AtLeast(_)));
+        self.drop_former(self.version, self.size);
         self.shrunk_from = 0;
     }
 
@@ -154,6 +198,7 @@ impl SizeState {
             if size < before {
                 self.shrunk_from = self.shrunk_from.max(before);
             }
+            self.note_former(self.size);
             self.size = size;
             self.doubt();
         }
@@ -162,6 +207,7 @@ impl SizeState {
     /// A page cache read returns fewer bytes than requested, ending at `end`. The kernel may lower `i_size` to that.
     pub(super) fn short_read(&mut self, end: u64) {
         if end < self.size || self.pending_change().is_some() {
+            self.note_former(end);
             self.doubt();
         }
     }
@@ -175,6 +221,7 @@ impl SizeState {
         }
         self.sequence = sequence;
         self.apply_if(|_| true);
+        self.drop_former(self.version, self.size);
         let is_optional = matches!(effect, Effect::AtLeast(end) if end <= self.shrunk_from);
         let version = self.version;
         self.update = Some(Update { id: self.updates, thread, effect, version, is_optional, replied: None });
@@ -202,7 +249,7 @@ impl SizeState {
     }
 
     fn apply_if(&mut self, is_applied: impl FnOnce(&Update) -> bool) {
-        let changes = self.pending_change().is_some();
+        let (changes, size) = (self.pending_change().is_some(), self.pending_size());
         let Some(update) = self.update.take_if(|update| is_applied(update)) else { return };
         // After a report in between, the order in which the kernel applied the two is unknown.
         let is_ordered = update.version == self.version && !update.is_optional;
@@ -210,6 +257,9 @@ impl SizeState {
             Effect::Exactly(size) if is_ordered => (self.size, self.is_exact) = (size, true),
             Effect::AtLeast(end) if is_ordered => self.size = self.size.max(end),
             _ => self.is_exact &= !changes,
+        }
+        if let Some(size) = size.filter(|_| !self.is_exact) {
+            self.note_former(size);
         }
         self.version += u64::from(changes);
     }

@@ -387,6 +387,27 @@ def failed_write(local, peer):
     return all(kept) and all(content[end - 4 : end] == b"data" for end in ends)
 
 
+def appended(local, peer):
+    """Some kernels zero the last page from their outdated size on, in each of these calls."""
+    calls = [
+        os.utime,
+        lambda fd: os.ftruncate(fd, 3000),
+        lambda fd: os.posix_fallocate(fd, 2 * PAGE, PAGE),
+        lambda fd: os.pwrite(fd, b"c", 3000),
+        os.fsync,
+    ]
+    for name, call in enumerate(calls):
+        with open(f"{peer}/{name}", "ab", buffering=0) as log:
+            log.write(b"head")
+            fd, memory = mapped(f"{local}/{name}", os.O_RDWR)
+            log.write(b"tail")
+        memory[0:1] = b"H"
+        call(fd)
+        memory[1:2] = b"E"
+        memory.flush()
+    return all(read(f"{peer}/{name}").startswith(b"HEadtail") for name in range(len(calls)))
+
+
 def main():
     scenario, local, peer = sys.argv[1:4]
     # The peer prepares a new directory, which the local node therefore does not count as contended.

@@ -1,5 +1,6 @@
 //! The pages that the kernel may have cached for one file. A state machine without I/O.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use tokio::sync::oneshot;
@@ -8,6 +9,7 @@ use super::{Reading, pages_of};
 
 /// A file with more separate ranges is tracked as one range.
 const RANGES_MAX: usize = 256;
+const FOLIO_MAX_BYTES: u64 = 2 << 20;
 
 pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start.max(other.start) < one.end.min(other.end)
@@ -102,7 +104,12 @@ pub(in super::super) struct File {
     /// Tasks that are invalidating pages. GETATTR waits for them, so that readers wait without holding a page.
     pub(super) invalidators: usize,
     pub(super) refills: Refills,
-    /// The parts of pages that the kernel zeroes when it applies a smaller size.
+    /// The pages that READs may have brought up to date for a writer.
+    pub(super) filled: Ranges,
+    /// The offsets from which the kernel may zero data in cached pages, and the tasks that will invalidate those.
+    pub(super) zeroable: BTreeSet<u64>,
+    pub(super) exposures: usize,
+    /// The parts of folios that the kernel zeroes when it applies a smaller size.
     pub(super) cuts: Ranges,
     /// The pages of a write-through that is being executed. No READ of them is admitted.
     pub(super) writing: Option<Range<u64>>,
@@ -117,16 +124,23 @@ impl File {
         !self.has_pages()
             && self.reading.is_empty()
             && self.parked.is_empty()
-            && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators == 0
+            && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators + self.exposures == 0
     }
 
     pub(super) const fn admits_reads(&self, is_frozen: bool) -> bool {
         self.recalls == 0 && !(is_frozen && self.mappers > 0)
     }
 
+    /// What lies beyond `size` in its folio. A folio of several pages is filled by one READ.
+    pub(super) fn rest_of_folio(&self, size: u64) -> Range<u64> {
+        let around = size.saturating_sub(1)..size.min(super::ALL.end).next_multiple_of(FOLIO_MAX_BYTES);
+        let filled = self.filled.within(&around).find(|part| part.start == around.start);
+        size..filled.map_or(pages_of(&(size..size)).end, |part| part.end)
+    }
+
     /// A reply may lower `i_size` to `size`, or a writeback has ended there.
     pub(in super::super) fn note_shrinking(&mut self, size: u64) {
-        let rest = size..pages_of(&(size..size)).end;
+        let rest = self.rest_of_folio(size);
         if self.mappers > 0 && !rest.is_empty() {
             self.cuts.insert(rest);
         }
@@ -160,6 +174,7 @@ impl File {
             let is_only_reader = self.refills.ranges.is_empty() || self.refills.thread == thread;
             self.refills.thread = if is_only_reader { thread } else { 0 };
             self.refills.ranges.insert(range.clone());
+            self.filled.insert(range.clone());
         }
         self.reading.push(range);
     }

@@ -14,6 +14,7 @@ mod file;
 #[cfg(test)]
 mod tests;
 mod write_through;
+mod zeroing;
 
 use std::ops::Range;
 use std::sync::Arc;

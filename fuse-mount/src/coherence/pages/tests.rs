@@ -169,7 +169,7 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     let mut kernel = connect(&pages);
     pages.add_writer(FILE, true).await;
     let refill = pages.begin_read(FILE, PAGE..3 * PAGE).await.unwrap();
-    let mut write = pin!(pages.begin_write_through(FILE, 0, &data));
+    let mut write = pin!(pages.begin_write_through(FILE, 0, &data, None));
     assert!(poll!(&mut write).is_pending(), "the READ may return the old data");
     drop(refill);
     // No timer fires while the runtime has no turn. The write would otherwise wait for a page from the pipe.
@@ -178,14 +178,14 @@ async fn a_write_through_invalidates_the_pages_that_were_refilled_before_it() {
     }
     let ranges = invalidated(&mut kernel);
     assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (PAGE, 2 * PAGE));
-    drop(pages.begin_write_through(FILE, 0, &data).await);
+    drop(pages.begin_write_through(FILE, 0, &data, None).await);
     assert_eq!(invalidated(&mut kernel), [], "nothing was read since");
 }
 
 #[tokio::test]
 async fn writeback_waits_for_the_glock_of_a_write_through() {
     let pages = pages();
-    let write = pages.begin_write_through(FILE, 0, &[1; 10]).await;
+    let write = pages.begin_write_through(FILE, 0, &[1; 10], None).await;
     let mut is_covered = pin!(pages.covers_writeback(FILE, &(0..10)));
     assert!(poll!(&mut is_covered).is_pending());
     pages.cache_pages(FILE, 0..10);
@@ -197,7 +197,7 @@ async fn writeback_waits_for_the_glock_of_a_write_through() {
 async fn a_demotion_admits_no_read_into_a_write_through() {
     let pages = pages();
     pages.add_writer(FILE, true).await;
-    let write = pages.begin_write_through(FILE, 0, &[1; 10]).await;
+    let write = pages.begin_write_through(FILE, 0, &[1; 10], None).await;
     let mut read = pin!(pages.begin_read(FILE, 0..PAGE));
     assert!(poll!(&mut read).is_pending());
     pages.admit_parked(FILE, &ALL);

@@ -7,13 +7,14 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::attr::Timestamp;
 
-use super::super::generations::{Mappings, keeps_failed_writes, zeroes_beyond_size};
+use super::super::generations::Mappings;
 use super::file::{File, Refills, overlap};
 use super::{Invalidator, KernelCache, Recall, STUCK_AFTER, YIELD_MAX, pages_of};
-use crate::kernel::{Errno, NodeId, requester};
+use crate::kernel::{NodeId, requester};
 
 /// Reading this much again costs about as much as one GETATTR.
 const BYTES_PER_REPEAT: u64 = 64 << 10;
@@ -23,7 +24,7 @@ const REPEATS_MAX: u64 = 4096;
 #[derive(Debug)]
 pub(in super::super) struct WriteThrough {
     recall: Recall,
-    /// The last page, if its invalidation may still be in progress.
+    /// The first page whose invalidation may still be in progress.
     doubtful: Option<u64>,
 }
 
@@ -48,32 +49,10 @@ impl KernelCache {
         })?
     }
 
-    /// Whether a writeback that ends at `end` may have zeroed the data of an extending write-through.
-    pub(in super::super) fn may_zero_write(&self, node: NodeId, end: u64) -> bool {
-        self.kernel().is_some_and(|kernel| zeroes_beyond_size(kernel.protocol()))
-            && self.with_held(node, |held| !held.size.is_settled() || held.size.exact() != Some(end)) == Some(true)
-    }
-
-    /// A writeback ends at `end`. If it has zeroed the rest of that page, zeroes in a write there are in doubt.
-    pub(in super::super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
-        if self.kernel().is_some_and(|kernel| zeroes_beyond_size(kernel.protocol())) {
-            self.with(node, |file| file.note_shrinking(end));
-        }
-    }
-
-    /// The part of a write that such a writeback can reach: beyond `i_size`, in a page that has been read.
-    fn exposed_to_writeback(&self, node: NodeId, write: &Range<u64>) -> Option<Range<u64>> {
-        self.kernel().filter(|kernel| zeroes_beyond_size(kernel.protocol()))?;
-        let (size, read_end) = self.with_held(node, |held| (held.size.exact(), held.read_end))?;
-        let size = size.unwrap_or(read_end);
-        let page = pages_of(&(size..size));
-        Some(size.max(write.start)..page.end.min(write.end)).filter(|part| !part.is_empty() && read_end > page.start)
-    }
-
-    /// Drops the pages of a failed write-through, whether or not the glock covers them, on a kernel that would keep
+    /// Drops the pages of a failed write-through, whether or not the glock covers them. Some kernels would keep
     /// showing its data. Cached reads wait for that in their GETATTR.
     pub(in super::super) fn discard_unwritten(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
-        if range.is_empty() || !self.kernel().is_some_and(|kernel| keeps_failed_writes(kernel.protocol())) {
+        if range.is_empty() {
             return;
         }
         self.with(node, |file| file.stale_tails += 1);
@@ -84,49 +63,13 @@ impl KernelCache {
         });
     }
 
-    /// A thread that learns of a peer's truncation zeroes the rest of the new last page, to which the writer may just
-    /// have copied its data. Takes such zeroes from the writer's buffer again, and returns whether that has others.
-    ///
-    /// # Errors
-    /// `EINTR`, once, if the buffer cannot be read.
-    pub(in super::super) async fn restore_zeroed(
-        &self,
-        node: NodeId,
-        offset: u64,
-        data: &mut [u8],
-    ) -> Result<bool, Errno> {
-        let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(false) };
-        let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
-        let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
-        let cuts = self.with(node, |file| file.cuts.within(&range).map(|cut| (cut, true)).collect::<Vec<_>>());
-        let exposed = self.exposed_to_writeback(node, &range).map(|part| (part, false));
-        for (cut, is_truncated) in cuts.into_iter().chain(exposed) {
-            let Some(part) = data.get_mut(index(cut.start)..index(cut.end)).filter(|it| it.contains(&0)) else {
-                continue;
-            };
-            let source = self.while_serving(kernel.write_source(requester::thread(), node, cut.clone())).await;
-            if let Some(source) = source.ok_or(Errno::IO)?.filter(|source| source.len() == part.len()) {
-                for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
-                    (*byte, was_zeroed) = (copied, true);
-                }
-            } else if is_truncated && part.iter().all(|byte| *byte == 0) {
-                tracing::warn!(
-                    inode = node.0,
-                    "a truncation or a writeback may have zeroed a write; it fails with EINTR"
-                );
-                self.with(node, |file| file.cuts.remove(&range));
-                return Err(Errno::INTR);
-            }
-        }
-        Ok(was_zeroed)
-    }
-
-    /// Returns when `data` may be written at `offset`.
+    /// Returns when `data` may be written at `offset`. The pages of `beyond_size` go like refilled ones.
     pub(in super::super) async fn begin_write_through(
         self: &Arc<Self>,
         node: NodeId,
         offset: u64,
         data: &[u8],
+        beyond_size: Option<&Range<u64>>,
     ) -> WriteThrough {
         if mutant!(SlowWriteThrough) {
             self.clock.sleep(STUCK_AFTER * 100).await;
@@ -138,6 +81,7 @@ impl KernelCache {
         let mut write = WriteThrough { recall: self.recall(node, pages.clone(), false), doubtful: None };
         let is_reading = |file: &File| file.reading.iter().any(|read| overlap(read, &pages));
         let (thread, mut stuck_after, mut invalidator) = (requester::thread(), STUCK_AFTER, None);
+        let mut zeroable = beyond_size.map(pages_of);
         loop {
             let next = self.with(node, |file| {
                 // The writer's own READs precede its copy.
@@ -146,11 +90,16 @@ impl KernelCache {
                 }
                 let is_reading = is_reading(file);
                 let refills = &mut file.refills.ranges;
+                if let Some(range) = zeroable.take() {
+                    refills.insert(range);
+                    file.refills.thread = 0;
+                }
                 let refilled = refills.within(&(pages.start..last.start)).chain(refills.within(&last)).next();
                 match refilled {
                     _ if is_reading => Next::AwaitReads,
                     Some(range) => {
                         refills.remove(&range);
+                        file.filled.remove(&range);
                         Next::Invalidate(range)
                     }
                     None => {
@@ -168,21 +117,23 @@ impl KernelCache {
                 Next::Invalidate(range) => range,
             };
             invalidator.get_or_insert_with(|| Invalidator::new(self, node));
-            let start = offset.max(last.start);
-            let in_last = data.get(usize::try_from(start - offset).unwrap_or(usize::MAX)..).unwrap_or_default();
+            let index = |at: u64| usize::try_from(at.clamp(offset, end) - offset).unwrap_or(usize::MAX);
+            let part = data.get(index(range.start)..index(range.end)).unwrap_or_default();
+            // The locked folio can also contain earlier pages.
+            let patience = if overlap(&range, &last) { STUCK_AFTER } else { YIELD_MAX };
             tokio::select! {
                 biased;
                 () = write.recall.notify(range.clone(), &mut stuck_after) => {}
-                () = self.until_no_old_data(node, start, in_last), if overlap(&range, &last) => {
-                    write.doubtful = Some(last.start);
+                () = self.until_no_old_data(node, offset.max(range.start), part, patience) => {
+                    write.doubtful = Some(write.doubtful.unwrap_or(u64::MAX).min(range.start));
                 }
             }
         }
     }
 
     /// The write-through of `range` is about to fail. The kernel then reads those pages again, even over the stores to
-    /// a mapping, so they are written back first. If that is blocked, as it is by a page that the writer holds, their
-    /// READs fail until it has ended.
+    /// a mapping, so they are written back first. If that is blocked, as it is by a page that the writer holds, the
+    /// READs of those that the kernel still has fail until it has ended.
     pub(in super::super) async fn save_stores(self: &Arc<Self>, node: NodeId, range: Range<u64>) {
         let pages = pages_of(&range);
         let may_be_dirty = |file: &File| file.is_writable && file.mappers > 0 && file.has_cached(&pages);
@@ -191,7 +142,14 @@ impl KernelCache {
         }
         self.invalidate_tail(node, range.start);
         self.clock.timeout(YIELD_MAX, self.wait_while(node, |file| file.stale_tails > 0)).await;
-        self.with(node, |file| (file.stale_tails > 0).then(|| file.unsaved.insert(pages)));
+        let Some(kernel) = self.kernel() else { return };
+        for start in pages.step_by(rustix::param::page_size()).take_while(|_| self.has_stale_tail(node)) {
+            if !kernel.retrieve(node, start..start + 1).await.is_empty() {
+                self.with(node, |file| {
+                    (file.stale_tails > 0).then(|| file.unsaved.insert(pages_of(&(start..start + 1))))
+                });
+            }
+        }
     }
 
     /// Whether the node holds the glock for a writeback of `range`. A mapping can dirty the pages of a write-through
@@ -215,10 +173,10 @@ impl KernelCache {
 
     /// Returns when neither the page at `offset` nor a writeback of it contradicts `data`. The kernel returns the page
     /// without locking it, but only up to `i_size`; it writes back no further either.
-    async fn until_no_old_data(&self, node: NodeId, offset: u64, data: &[u8]) {
+    async fn until_no_old_data(&self, node: NodeId, offset: u64, data: &[u8], interval: Duration) {
         let (Some(kernel), range) = (self.kernel(), offset..offset + data.len() as u64) else { return };
         loop {
-            self.clock.sleep(STUCK_AFTER).await;
+            self.clock.sleep(interval).await;
             let cached = kernel.retrieve(node, range.clone()).await;
             if let Some(writeback) = kernel.await_writeback(node, range.clone()) {
                 writeback.await;
@@ -243,7 +201,8 @@ impl Drop for WriteThrough {
         cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
         // A freeze that began meanwhile has missed these pages.
         let is_frozen = cache.table.lock().is_frozen;
-        if let Some(offset) = is_frozen.then_some(range.start).or(self.doubtful) {
+        let zeroable = cache.with(*node, |file| file.zeroable.first().copied());
+        if let Some(offset) = [is_frozen.then_some(range.start), self.doubtful, zeroable].into_iter().flatten().min() {
             cache.invalidate_tail(*node, offset);
         }
     }

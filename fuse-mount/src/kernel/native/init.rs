@@ -39,7 +39,7 @@ const ALONE: u64 = init::CACHE_SYMLINKS | init::EXPLICIT_INVAL_DATA;
 
 /// From this version on (Linux 6.16), a mapped page that is being written back counts as such until that has arrived. Before, the kernel forgot it
 /// at once when another node wanted it, and what it had sent of it came later: see [`super::late_writes`].
-pub(super) const MINOR_WAITS_FOR_PAGES: u32 = 44;
+const MINOR_WAITS_FOR_PAGES: u32 = 44;
 /// The oldest version (Linux 6.12) with which mappings of direct opens have been tested.
 const MINOR_MAPS_DIRECT: u32 = 41;
 
@@ -143,7 +143,13 @@ pub fn supports_shared_mappings(minor: u32) -> bool {
 }
 
 fn orders_writeback(minor: u32) -> bool {
-    minor >= MINOR_WAITS_FOR_PAGES || Readers::can_be_known()
+    waits_for_pages(minor) || Readers::can_be_known()
+}
+
+/// A kernel that writes back copies of pages counts them in /proc/vmstat, whatever its version of FUSE.
+pub(super) fn waits_for_pages(minor: u32) -> bool {
+    let has_no_copies = |counters: String| !counters.contains("nr_writeback_temp");
+    minor >= MINOR_WAITS_FOR_PAGES && std::fs::read_to_string("/proc/vmstat").is_ok_and(has_no_copies)
 }
 
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {

@@ -137,7 +137,7 @@ impl<S: Service> NativeSession<S> {
             driver,
             requests: Arc::new(UnderWay::default()),
             retrievals: Arc::default(),
-            late: (options.shared && forms.protocol.minor < init::MINOR_WAITS_FOR_PAGES).then(Arc::default),
+            late: (options.shared && !init::waits_for_pages(forms.protocol.minor)).then(Arc::default),
             readers: (options.shared && Readers::can_be_known()).then(Arc::default),
             writes: Arc::default(),
             appends: options.shared,

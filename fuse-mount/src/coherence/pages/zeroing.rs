@@ -1,0 +1,253 @@
+//! Keeps the zeroes that the kernel puts into cached pages from the disk.
+//!
+//! The kernel assumes that a folio has no data beyond `i_size`. It zeroes that part in writeback, and in a call that
+//! raises `i_size`, from the size that the call has read under the inode lock. Data gets there in two ways:
+//! * A READ returns an append that `i_size` lacks. Its reply waits until `i_size` is current and such calls have ended.
+//!   If one of them waits for the READ, the pages are *exposed* until their invalidation: writeback is checked.
+//! * A write-through extends the file. Its folio is invalidated first, and its data compared with the writer's buffer.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use fs_core::addr::InodeNo;
+use fs_core::fs::Fs;
+
+use super::super::kernel::Action;
+use super::{KernelCache, STUCK_AFTER, YIELD_MAX, pages_of};
+use crate::kernel::{Errno, NodeId, requester};
+
+/// Beyond this many offsets of one file, only the smallest are kept.
+const ZEROABLE_MAX: usize = 64;
+/// Shorter runs of zeroes are taken for stores: those that begin at a former size, and all others.
+const RUN_MIN_BYTES: (usize, usize) = (8, 64);
+
+/// Replaces the runs of zeroes that the kernel may have put into `data` with the `stored` bytes. Returns false if such
+/// a run includes none of the offsets `zeroable`, and so may be a store.
+fn restore(offset: u64, data: &mut [u8], stored: &[u8], zeroable: &BTreeSet<u64>) -> bool {
+    let index = |at: u64| usize::try_from(at.saturating_sub(offset)).unwrap_or(usize::MAX);
+    let (len, mut is_complete) = (data.len().min(stored.len()), true);
+    let mut start = zeroable.first().map_or(len, |first| index(*first));
+    for run in data.get_mut(start..len).unwrap_or_default().split_mut(|byte| *byte != 0) {
+        let end = start + run.len();
+        let has_former_size = zeroable.range(offset + start as u64..offset + end as u64).next().is_some();
+        let is_kernels = has_former_size && (run.len() >= RUN_MIN_BYTES.0 || end == len);
+        if let Some(stored) = stored.get(start..end).filter(|_| is_kernels || run.len() >= RUN_MIN_BYTES.1) {
+            is_complete &= is_kernels || run == stored;
+            run.copy_from_slice(stored);
+        }
+        start = end + 1;
+    }
+    is_complete
+}
+
+impl KernelCache {
+    /// A READ is about to fill writable pages with `data`.
+    ///
+    /// # Errors
+    /// As [`KernelCache::hold_read`].
+    pub(in super::super) async fn writable_read(
+        self: &Arc<Self>,
+        fs: &Fs,
+        ino: InodeNo,
+        (offset, data): (u64, &[u8]),
+        may_write_through: bool,
+    ) -> Result<(), Errno> {
+        let node = NodeId(ino.get());
+        let below = |end| self.with_held(node, |held| held.size.below(end)).unwrap_or_default();
+        if self.with_held(node, |held| held.size.exact()) == Some(None)
+            && let Some((found, _)) = self.probe(node, Action::Nothing).await?
+        {
+            self.with_held(node, |held| held.size.note_former(found.size));
+        }
+        if below(offset + data.len() as u64).is_empty() || mutant!(KeepStaleTail) {
+            return Ok(());
+        }
+        let end = data.iter().rposition(|byte| *byte != 0).map_or(0, |last| offset + last as u64 + 1);
+        let mut sizes = below(end);
+        if sizes.is_empty() {
+            return Ok(());
+        }
+        // The invalidation of a stale tail withholds the size until these pages are gone again.
+        self.hold_read(fs, ino, end, |held, size| held < size && !self.has_stale_tail(node)).await?;
+        let version = self.with_held(node, |held| held.size.version()).unwrap_or(0);
+        let Some((found, _)) = self.probe(node, Action::Nothing).await? else { return Ok(()) };
+        let passed = self.clock.timeout(YIELD_MAX, self.pass_resize(node, may_write_through, found.size));
+        match if found.size < end { Some(found.size) } else { passed.await.transpose()? } {
+            Some(size) if size >= end => _ = self.with_held(node, |held| held.size.drop_former(version, size)),
+            size => {
+                sizes.extend(size.into_iter().chain(below(end)));
+                self.expose(node, sizes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `i_size` when no call acts on a value from before `size`.
+    async fn pass_resize(&self, node: NodeId, may_write_through: bool, size: u64) -> Result<u64, Errno> {
+        let pending = || self.with_held(node, |held| held.size.pending()).flatten();
+        let update = pending();
+        // Only a write-through zeroes pages before it has sent a request.
+        if update.is_none() && !may_write_through {
+            return Ok(size);
+        }
+        // A call that waits for its reply holds the inode lock, and reads `i_size` again afterwards.
+        let is_served = async {
+            while pending().is_none_or(|(_, has_reply)| has_reply) {
+                self.clock.sleep(STUCK_AFTER).await;
+            }
+        };
+        let found = tokio::select! {
+            biased;
+            () = is_served => self.probe(node, Action::Nothing).await?,
+            found = self.probe(node, Action::PassInodeLock) => found?.inspect(|_| {
+                self.with_held(node, |held| update.map(|(id, _)| held.size.unlocked(id)));
+            }),
+        };
+        Ok(found.map_or(size, |(found, _)| found.size))
+    }
+
+    fn expose(self: &Arc<Self>, node: NodeId, sizes: Vec<u64>) {
+        let Some(first) = sizes.iter().min().copied().filter(|_| !mutant!(TrustExposedPages)) else { return };
+        tracing::debug!(inode = node.0, ?sizes, "the kernel may zero cached data");
+        self.with(node, |file| {
+            file.exposures += 1;
+            file.zeroable.extend(sizes);
+            while file.zeroable.len() > ZEROABLE_MAX {
+                file.zeroable.pop_last();
+            }
+        });
+        let cache = Arc::clone(self);
+        self.clock.spawn(async move {
+            cache.probe(node, Action::PassInodeLock).await.ok();
+            cache.begin_tail(node, first, true);
+            cache.wait_while(node, |file| file.stale_tails > 0).await;
+            cache.with(node, |file| {
+                file.exposures -= 1;
+                if file.exposures == 0 {
+                    file.zeroable.clear();
+                }
+            });
+        });
+    }
+
+    /// Takes the zeroes in the writeback of exposed pages from the file. Returns false if a store may be among them.
+    ///
+    /// # Errors
+    /// Those of reading the file.
+    pub(in super::super) async fn restore_writeback(
+        &self,
+        fs: &Fs,
+        ino: InodeNo,
+        offset: u64,
+        data: &mut [u8],
+    ) -> Result<bool, Errno> {
+        let zeroable = self.with(NodeId(ino.get()), |file| file.zeroable.clone());
+        if zeroable.first().is_none_or(|first| *first >= offset + data.len() as u64) {
+            return Ok(true);
+        }
+        let stored = fs.read_pages(ino, offset, u32::try_from(data.len()).unwrap_or(u32::MAX), true).await?;
+        let is_complete = restore(offset, data, &stored, &zeroable);
+        if !is_complete {
+            tracing::warn!(inode = ino.get(), "zeroes stored to a mapping during a resize were not written (EIO)");
+        }
+        Ok(is_complete)
+    }
+
+    /// A writeback ends at `end`. If that is `i_size`, zeroes in a write to the rest of that folio are in doubt.
+    pub(in super::super) fn note_zeroed_tail(&self, node: NodeId, end: u64) {
+        if !pages_of(&(end..end)).is_empty() {
+            self.with(node, |file| file.note_shrinking(end));
+        }
+    }
+
+    /// The part of a write-through that a writeback can zero: beyond `i_size`, in a folio that a mapping can dirty.
+    ///
+    /// # Errors
+    /// That of the probe.
+    pub(in super::super) async fn cached_beyond_size(
+        &self,
+        node: NodeId,
+        write: &Range<u64>,
+    ) -> Result<Option<Range<u64>>, Errno> {
+        let size = match self.with_held(node, |held| (held.size.exact(), held.read_end)) {
+            Some((Some(size), _)) => size,
+            Some((None, read_end)) => self.probe(node, Action::Nothing).await?.map_or(read_end, |it| it.0.size),
+            None => return Ok(None),
+        };
+        Ok(self.with(node, |file| {
+            let (rest, page) = (file.rest_of_folio(size), pages_of(&(size..size)));
+            let part = rest.start.max(write.start)..rest.end.min(write.end);
+            if !part.is_empty() && file.reading.is_empty() && !file.has_cached(&rest) {
+                file.filled.remove(&pages_of(&rest));
+            }
+            let is_up_to_date = file.filled.overlaps(&part) || write.start <= page.start && page.end <= write.end;
+            (!part.is_empty() && is_up_to_date && !mutant!(KeepExtendedPage)).then_some(part)
+        }))
+    }
+
+    /// A writeback, or a thread that learns of a peer's truncation, zeroes the part of a folio to which the writer may
+    /// just have copied its data. Takes such zeroes from the writer's buffer again, and returns whether that has
+    /// others.
+    ///
+    /// # Errors
+    /// `EINTR`, once, if the buffer cannot be read.
+    pub(in super::super) async fn restore_zeroed(
+        &self,
+        node: NodeId,
+        offset: u64,
+        data: &mut [u8],
+        beyond_size: Option<Range<u64>>,
+        is_append: bool,
+    ) -> Result<bool, Errno> {
+        let Some(kernel) = self.kernel().filter(|_| !mutant!(TrustZeroedWrite)) else { return Ok(false) };
+        let (range, mut was_zeroed) = (offset..offset.saturating_add(data.len() as u64), false);
+        let index = |at: u64| usize::try_from(at - offset).unwrap_or(usize::MAX);
+        let cuts = self.with(node, |file| file.cuts.within(&range).map(|cut| (cut, true)).collect::<Vec<_>>());
+        let exposed = beyond_size.map(|part| (part, false));
+        for (cut, is_truncated) in cuts.into_iter().chain(exposed) {
+            let Some(part) = data.get_mut(index(cut.start)..index(cut.end)).filter(|it| it.contains(&0)) else {
+                continue;
+            };
+            // The arguments of an append do not tell its offset.
+            let read = || self.while_serving(kernel.write_source(requester::thread(), node, cut.clone()));
+            let source = if is_append { None } else { read().await.ok_or(Errno::IO)? };
+            if let Some(source) = source.filter(|source| source.len() == part.len()) {
+                for (byte, copied) in part.iter_mut().zip(source).filter(|(byte, copied)| **byte == 0 && *copied != 0) {
+                    (*byte, was_zeroed) = (copied, true);
+                }
+            } else if is_truncated && part.iter().all(|byte| *byte == 0) {
+                tracing::warn!(
+                    inode = node.0,
+                    "a truncation or a writeback may have zeroed a write; it fails with EINTR"
+                );
+                self.with(node, |file| file.cuts.remove(&range));
+                return Err(Errno::INTR);
+            }
+        }
+        Ok(was_zeroed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_runs_of_zeroes_are_restored_and_reported_unless_they_begin_at_a_former_size() {
+        for (zeroes, is_restored, is_complete) in [
+            (100..110, true, true),
+            (299..300, true, true),
+            (104..200, true, false),
+            (0..100, false, true),
+            (100..104, false, true),
+            (120..150, false, true),
+        ] {
+            let mut data = [2; 300];
+            data[zeroes.clone()].fill(0);
+            let mut expected = data;
+            expected[zeroes].fill(is_restored.into());
+            assert_eq!((restore(1000, &mut data, &[1; 300], &[1100, 1299].into()), data), (is_complete, expected));
+        }
+    }
+}
