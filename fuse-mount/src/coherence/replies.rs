@@ -59,16 +59,22 @@ impl KernelCache {
 
     async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
         let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
-        let has_one_name = attr.kind != FileKind::Directory && attr.nlink == 1 && name.1 != b".";
-        let is_repetition = self.table.lock().repeats_rename(thread);
-        if thread == 0 || !has_one_name && !is_repetition || mutant!(IgnoreOldName) {
-            return Verdict::Show;
-        }
-        let is_moved = has_one_name && self.table.lock().may_hold_old_name(thread, name, node, self.now());
-        // The record of a dentry that the thread has used before a long lookup may have ended.
-        let is_late = has_one_name && !is_repetition && self.now() >= began + GRACE / 2;
-        let origin = if is_moved || is_late || is_repetition { self.origin().await } else { None };
-        let is_moved = is_moved || is_late && origin.is_some();
+        let is_file = attr.kind != FileKind::Directory && name.1 != b".";
+        let (is_repetition, is_moved, is_doubtful) = {
+            let (table, now) = (self.table.lock(), self.now());
+            let is_repetition = table.repeats_rename(thread, name);
+            if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
+                return Verdict::Show;
+            }
+            let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
+            // The old name may be another link. The record of a dentry may have ended during a long lookup.
+            let is_doubtful = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
+                || now >= began + GRACE / 2
+                || table.may_continue_call(thread, name, requester::intent().sequence);
+            (is_repetition, has_old_name && attr.nlink == 1, is_doubtful && !is_repetition)
+        };
+        let origin = if is_moved || is_doubtful || is_repetition { self.origin().await } else { None };
+        let is_moved = is_moved || is_doubtful && origin.is_some();
         self.table.lock().judge_lookup((thread, origin), name, (node, is_moved), self.now())
     }
 
@@ -217,7 +223,7 @@ impl Coherence {
 
     /// The reply to a LOOKUP that has found nothing.
     pub(crate) fn not_found(&self, name: Name<'_>, ticket: Ticket) -> Found {
-        self.shared().inspect(|cache| cache.table.lock().end_lookups(requester::thread()));
+        self.shared().inspect(|cache| cache.table.lock().note_missing(requester::thread(), name, cache.now()));
         Found::Nothing { valid: self.dentry_timeout(name, None, ticket) }
     }
 

@@ -2,8 +2,10 @@
 //!
 //! The kernel looks up the old name and then the new one. If a peer renames the file in between, both lead to one inode,
 //! and the kernel reports success without a request, as for two links. So a lookup fails once with ESTALE if it finds a
-//! file with one link that the thread may hold under another name. The kernel then repeats the call with new lookups.
+//! file that the thread may hold under another name. The kernel then repeats the call with new lookups.
 //! It does so only once. If the repetition loses the same race, the new name is hidden, so that the daemon decides.
+//!
+//! If the revalidation of a dentry fails, the kernel looks that name up again. The second lookup replaces the first.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -14,11 +16,13 @@ use crate::kernel::NodeId;
 
 /// Old entries are dropped each time that the table has grown by this many threads.
 const SWEEP_EVERY: usize = 4096;
+/// A call from before the replacement of a daemon continues within this many sequence numbers.
+const FIRST_REQUESTS: u64 = 1024;
 
-/// The last file that each thread has looked up.
+/// The last lookup of each thread, and the one that counts if that is replaced.
 #[derive(Debug, Default)]
 pub(in super::super) struct Lookups {
-    by_thread: HashMap<u32, Lookup>,
+    by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
     hasher: RandomState,
 }
 
@@ -42,8 +46,23 @@ pub(in super::super) enum Verdict {
     Hide,
 }
 
+impl Lookups {
+    /// The lookup that precedes one of `name`.
+    fn before(&self, thread: u32, name: (NodeId, &[u8])) -> Option<Lookup> {
+        let (last, earlier) = self.by_thread.get(&thread)?;
+        if last.name == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
+    }
+
+    fn record(&mut self, thread: u32, lookup: Lookup, earlier: Option<Lookup>) {
+        let threads = &mut self.by_thread;
+        if threads.insert(thread, (lookup, earlier)).is_none() && threads.len().is_multiple_of(SWEEP_EVERY) {
+            threads.retain(|_, (last, _)| lookup.at < last.at + CONTENDED);
+        }
+    }
+}
+
 impl Table {
-    /// Whether `thread`, which has found the only link of the file `node`, may hold it under another name.
+    /// Whether `thread`, which has found the file `node`, may hold it under another name.
     pub(in super::super) fn may_hold_old_name(
         &self,
         thread: u32,
@@ -51,13 +70,19 @@ impl Table {
         node: NodeId,
         now: Time,
     ) -> bool {
-        let last = self.lookups.by_thread.get(&thread);
+        let last = self.lookups.before(thread, name);
         last.is_some_and(|last| last.node == node && last.name != self.lookups.hasher.hash_one(name))
             || last.is_none_or(|last| last.repeated == 0) && self.has_other_dentry(name, node, now)
     }
 
-    pub(in super::super) fn repeats_rename(&self, thread: u32) -> bool {
-        self.lookups.by_thread.get(&thread).is_some_and(|last| last.is_rename && last.repeated > 0)
+    /// Whether an earlier daemon may have served the previous lookup of the thread that sends request `sequence`.
+    pub(in super::super) fn may_continue_call(&self, thread: u32, name: (NodeId, &[u8]), sequence: u64) -> bool {
+        let inherited = self.direct_reads.last_inherited;
+        inherited > 0 && sequence <= inherited + FIRST_REQUESTS && self.lookups.before(thread, name).is_none()
+    }
+
+    pub(in super::super) fn repeats_rename(&self, thread: u32, name: (NodeId, &[u8])) -> bool {
+        self.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
     }
 
     /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`].
@@ -68,26 +93,23 @@ impl Table {
         (node, is_moved): (NodeId, bool),
         now: Time,
     ) -> Verdict {
-        let (name, last) = (self.lookups.hasher.hash_one(name), self.lookups.by_thread.get(&thread).copied());
-        let repetition = last.filter(|_| self.repeats_rename(thread));
+        let last = self.lookups.before(thread, name);
+        let (repetition, name) =
+            (last.filter(|_| self.repeats_rename(thread, name)), self.lookups.hasher.hash_one(name));
         let failure = if repetition.is_some() { Verdict::Hide } else { Verdict::Repeat };
         let (verdict, repeated) = match origin {
             Some(Origin::Path) => return Verdict::Show,
             // The old name.
-            Some(Origin::Rename { .. }) if repetition.is_some_and(|it| it.repeated == 2 || it.name == name) => {
-                (Verdict::Show, 1)
-            }
+            Some(Origin::Rename { .. }) if repetition.is_some_and(|it| it.repeated == 2) => (Verdict::Show, 1),
             Some(Origin::Rename { is_revalidation: true }) if is_moved => return failure,
             Some(Origin::Rename { .. }) if is_moved => (failure, if repetition.is_some() { 0 } else { 2 }),
             Some(_) => (Verdict::Show, 0),
             None if is_moved => (Verdict::Repeat, 2),
             None => (Verdict::Show, last.map_or(0, |last| last.repeated.saturating_sub(1))),
         };
-        let (threads, is_rename) = (&mut self.lookups.by_thread, origin.is_some());
-        let lookup = Lookup { node, name, at: now, repeated, is_rename };
-        if threads.insert(thread, lookup).is_none() && threads.len().is_multiple_of(SWEEP_EVERY) {
-            threads.retain(|_, lookup| now < lookup.at + CONTENDED);
-        }
+        let lookup = Lookup { node, name, at: now, repeated, is_rename: origin.is_some() };
+        let is_final = origin.map_or(is_moved, |origin| origin != Origin::Rename { is_revalidation: true });
+        self.lookups.record(thread, lookup, if is_final { Some(lookup) } else { last });
         verdict
     }
 
@@ -109,9 +131,8 @@ impl Table {
         let is_outdated = taken.any(|(other, it)| **other == *name.1 && !it.is_refuted && it.target != Some(node));
         if is_outdated && thread != 0 {
             let name = self.lookups.hasher.hash_one(name);
-            self.lookups
-                .by_thread
-                .insert(thread, Lookup { node: NodeId(0), name, at: now, repeated: 2, is_rename: true });
+            let lookup = Lookup { node: NodeId(0), name, at: now, repeated: 2, is_rename: true };
+            self.lookups.record(thread, lookup, Some(lookup));
         }
         !is_outdated
     }
@@ -123,7 +144,16 @@ impl Table {
         }
     }
 
-    /// `thread` has found no entry or has begun a change, so its next lookup of a file belongs to another call.
+    /// Records a lookup that has found nothing.
+    pub(in super::super) fn note_missing(&mut self, thread: u32, name: (NodeId, &[u8]), now: Time) {
+        if let Some(earlier) = self.lookups.before(thread, name) {
+            let name = self.lookups.hasher.hash_one(name);
+            let lookup = Lookup { node: NodeId(0), name, at: now, repeated: 0, is_rename: false };
+            self.lookups.record(thread, lookup, Some(earlier));
+        }
+    }
+
+    /// `thread` has begun a change, so its next lookup of a file belongs to another call.
     pub(in super::super) fn end_lookups(&mut self, thread: u32) {
         self.lookups.by_thread.remove(&thread);
     }
