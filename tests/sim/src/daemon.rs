@@ -128,6 +128,11 @@ pub(super) async fn join(process: &Arc<Process>, host: Arc<dyn Host>) -> Result<
         addresses: vec![address_of(process.machine)],
         is_sole: false,
     };
+    if let Some(durable) = host.durable()
+        && !durable.is_on(&*path(false), &settings.area).await.map_err(|error| error.to_string())?
+    {
+        return Err("the disk lacks what the mount has made durable".to_owned());
+    }
     let platform = Platform {
         clock: Arc::clone(&process.clock),
         network: Arc::new(Interface(Arc::clone(process))),

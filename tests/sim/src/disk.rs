@@ -25,6 +25,10 @@ pub(super) struct Disk {
     /// The longest chain of filesystem requests in which each began after the previous one had ended. A durable write
     /// counts as a write and a flush.
     pub(super) serial_requests: AtomicU64,
+    /// When a node last submitted a write.
+    pub(super) written_at: AtomicU64,
+    /// A snapshot to which the disk returns just before the next write.
+    pub(super) next_content: Mutex<Option<ForkDisk>>,
 }
 
 impl Disk {
@@ -33,6 +37,8 @@ impl Disk {
             content: Mutex::new(Arc::new(VolatileDisk::new(content))),
             preempted_keys: Mutex::default(),
             serial_requests: AtomicU64::new(0),
+            written_at: AtomicU64::new(0),
+            next_content: Mutex::default(),
         }
     }
 
@@ -48,6 +54,11 @@ impl Disk {
     pub(super) fn cut_power(&self, rng: &mut Rng) {
         let kept = if rng.chance(50) { self.durable_content() } else { self.content().after_some_power_cut(rng) };
         *self.content.lock() = Arc::new(VolatileDisk::new(&kept));
+    }
+
+    /// Returns to a snapshot. Requests in flight still go to the former content.
+    pub(super) fn roll_back(&self, snapshot: &ForkDisk) {
+        *self.content.lock() = Arc::new(VolatileDisk::new(snapshot));
     }
 
     pub(super) fn preempt(&self, key: u64) {
@@ -80,6 +91,11 @@ impl Path {
         self.geometry().check(operation, offset_bytes, len_bytes)?;
         if self.counts_flushes && matches!(request, Request::Flush | Request::Write(_, Durability::Durable)) {
             self.process.flushes.fetch_add(1, Ordering::Relaxed);
+        }
+        if matches!(request, Request::Write(..)) {
+            let disk = &self.process.world.disk;
+            disk.next_content.lock().take().inspect(|snapshot| disk.roll_back(snapshot));
+            disk.written_at.store(self.process.world.now(), Ordering::Relaxed);
         }
         let weight = 1 + u64::from(matches!(request, Request::Write(_, Durability::Durable)));
         let chain =

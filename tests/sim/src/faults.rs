@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use test_kit::disk::ForkDisk;
+
 use super::daemon;
 use super::executor::{MS, Micros, SECOND};
 use super::world::{Fencing, Scenario, World};
@@ -10,6 +12,9 @@ use super::world::{Fencing, Scenario, World};
 const FAULTS_FOR: Micros = 16 * SECOND;
 /// How long each step after the last fault may take.
 const SETTLE_MAX: Micros = 150 * SECOND;
+/// A heartbeat that has failed or stalled proves nothing for four leases.
+const SNAPSHOT_AGE_MIN: Micros = 5 * SECOND;
+const NOTICE_MAX: Micros = 2 * SECOND;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
@@ -48,7 +53,11 @@ pub(super) async fn direct(world: Arc<World>, daemon: daemon::Daemon) {
     }
     world.sleep_between(SECOND, 3 * SECOND).await;
     let (end, mut repaired_at, mut machine) = (world.now() + FAULTS_FOR, 0, 0);
+    let mut snapshot = None;
     while world.now() < end {
+        if world.plan.rolls_back() && (snapshot.is_none() || world.chance(30)) {
+            snapshot = Some(world.disk.durable_content());
+        }
         world.burst.notify_waiters();
         world.sleep_between(0, 60 * world.plan.disk_latency_max).await;
         // Successive faults often strike one machine.
@@ -81,12 +90,32 @@ pub(super) async fn direct(world: Arc<World>, daemon: daemon::Daemon) {
     })
     .await;
     world.is_ending.store(true, Ordering::Relaxed);
+    if let Some(snapshot) = snapshot {
+        return roll_back(&world, &snapshot).await;
+    }
     for process in world.processes() {
         process.unmount.notify_one();
         world.sleep_between(0, 100 * MS).await;
     }
     settle(&world, "unmount", || world.processes().is_empty()).await;
     world.finish();
+}
+
+/// Ends a run with a rollback of the disk beside another fault. No daemon and no successor may go on writing to it.
+async fn roll_back(world: &Arc<World>, snapshot: &ForkDisk) {
+    world.sleep(SNAPSHOT_AGE_MIN).await;
+    world.history.check().unwrap_or_else(|violation| world.fail(violation));
+    world.burst.notify_waiters();
+    world.sleep_between(0, 60 * world.plan.disk_latency_max).await;
+    let ((fault, duration), machine) = (next_fault(world), world.rng().index(world.plan.machines));
+    let noticed_at = inject(world, fault, machine, duration) + NOTICE_MAX;
+    tracing::info!("FAULT Rollback");
+    world.count("rollbacks");
+    world.is_rolled_back.store(true, Ordering::Relaxed);
+    world.disk.roll_back(snapshot);
+    world.sleep(noticed_at + 20 * SECOND - world.now()).await;
+    let has_stopped = world.disk.written_at.load(Ordering::Relaxed) <= noticed_at;
+    world.end(if has_stopped { Ok(()) } else { Err("a node has gone on writing to the rolled-back disk".to_owned()) });
 }
 
 async fn settle(world: &World, step: &str, is_done: impl Fn() -> bool) {

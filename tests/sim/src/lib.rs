@@ -28,6 +28,7 @@ mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 pub use contention::{Outcome, Workload, contend};
 pub use executor::current_step;
@@ -57,6 +58,9 @@ fn simulate(world: &Arc<World>, daemon: daemon::Daemon) -> Run {
     let simulate = || {
         world.executor.run(|| world.is_over())?;
         world.violation().map_or(Ok(()), Err)?;
+        if world.is_rolled_back.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         world.history.check()?;
         volume::check(world.disk.durable_content())
     };

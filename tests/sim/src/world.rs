@@ -84,6 +84,10 @@ impl Plan {
         }
     }
 
+    pub(super) fn rolls_back(&self) -> bool {
+        !self.is_calm() && (self.bias >> 16).is_multiple_of(5)
+    }
+
     pub(super) fn is_calm(&self) -> bool {
         matches!(self.scenario, Scenario::Calm | Scenario::Steady)
     }
@@ -135,6 +139,8 @@ pub(super) struct World {
     pub(super) recovery: Notify,
     /// No daemon is started any more.
     pub(super) is_ending: AtomicBool,
+    /// The disk has lost its data, so the oracles no longer apply.
+    pub(super) is_rolled_back: AtomicBool,
     rng: Mutex<Rng>,
     outcome: Mutex<Option<Result<(), String>>>,
 }
@@ -169,6 +175,7 @@ impl World {
             burst: Notify::new(),
             recovery: Notify::new(),
             is_ending: AtomicBool::new(false),
+            is_rolled_back: AtomicBool::new(false),
             rng: Mutex::new(rng),
             outcome: Mutex::default(),
             executor,
@@ -241,8 +248,14 @@ impl World {
     }
 
     pub(super) fn fail(&self, violation: String) {
-        tracing::error!("VIOLATION: {violation}");
-        self.outcome.lock().get_or_insert(Err(violation));
+        if !self.is_rolled_back.load(Ordering::Relaxed) {
+            tracing::error!("VIOLATION: {violation}");
+            self.end(Err(violation));
+        }
+    }
+
+    pub(super) fn end(&self, outcome: Result<(), String>) {
+        self.outcome.lock().get_or_insert(outcome);
     }
 
     /// Reports an event that only a fault can excuse.
@@ -253,7 +266,7 @@ impl World {
     }
 
     pub(super) fn finish(&self) {
-        self.outcome.lock().get_or_insert(Ok(()));
+        self.end(Ok(()));
     }
 
     pub(super) fn is_over(&self) -> bool {

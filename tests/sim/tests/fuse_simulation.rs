@@ -61,7 +61,14 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::Kill, "GuardianKeepsAttributes", None),
         (Script::Chmod, "SkipAccessBarrier", None),
         (Script::Truncation, "TrustZeroedWrite", OLD),
-        (Script::Append, "KeepStaleTail", NEW),
+        (Script::Append, "KeepStaleTail", None),
+        (Script::Replace, "ForgetOldName", None),
+        (Script::RenameAcrossDaemons, "IgnoreOldName", None),
+        (Script::Rollback, "KeepOwnMark", None),
+        (Script::Gap, "KeepStaleTail", None),
+        (Script::GapBesideResize, "TrustExposedPages", None),
+        (Script::LateExtension, "CacheReadWrite,KeepExtendedPage", None),
+        (Script::FaultBesideResize, "FailReadBesideResize", None),
         (Script::Blackout, "IgnoreBlockedPages", None),
     ] {
         for generation in GENERATIONS {

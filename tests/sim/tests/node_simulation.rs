@@ -17,7 +17,9 @@ fn no_seed_breaks_a_guarantee() {
     }
     let counts = counts.into_inner();
     println!("{counts}");
-    for event in ["crashes", "pauses", "partitions", "power cuts", "inode demotions", "evictions and withdrawals"] {
+    for event in
+        ["crashes", "pauses", "partitions", "power cuts", "rollbacks", "inode demotions", "evictions and withdrawals"]
+    {
         assert!(counts.0.contains_key(event), "no run had {event}");
     }
 }

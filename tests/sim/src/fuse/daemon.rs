@@ -57,6 +57,7 @@ impl Daemon {
         on_attached: impl FnOnce(),
     ) -> Result<Self, String> {
         let host = Arc::new(Host::new(Arc::clone(&process.clock), Arc::new(Proc(Arc::downgrade(&kernel)))));
+        host.continues(&kernel.ledger);
         process.begin("joining");
         let node = daemon::join(&process, host.for_node()).await?;
         let fs = daemon::mount(&process, &node).await?;

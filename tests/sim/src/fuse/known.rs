@@ -5,12 +5,6 @@ use fuse_mount::kernel::Errno;
 
 use crate::world::World;
 
-/// A cached read fails with EINTR, or a page fault with SIGBUS. A peer has truncated the file, and the kernel
-/// accepts no size while a local truncation or extending write waits for the page that is being read.
-pub(super) const READ_BESIDE_RESIZE: Errno = Errno(libc::EBUSY);
-/// rename(2) succeeds and does nothing, because a peer has made the same rename between the kernel's two lookups,
-/// and the kernel had a dentry of the file that was replaced, or the daemon was replaced in between.
-pub(super) const RENAMED_TWICE: Errno = Errno(libc::EALREADY);
 /// A direct read into a mapping may lose its data. At the reply, the kernel has begun a writeback of the pinned page
 /// that the daemon has yet to see, and then drops the page as clean.
 pub(super) const PIN_DROPPED: Errno = Errno(libc::ENODATA);

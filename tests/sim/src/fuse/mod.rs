@@ -25,8 +25,8 @@ use crate::history::Object;
 use crate::linearize::Action;
 use crate::process::Process;
 use crate::world::{Fencing, Plan, Scenario, World};
-pub use kernel::Generation;
 use kernel::Kernel;
+pub use kernel::{Backports, Generation};
 pub use scripts::{Script, check_script};
 pub use traces::check_traces;
 
@@ -76,6 +76,10 @@ pub struct Setup {
     pub focus: Focus,
     /// The kernel of each machine.
     pub generations: Vec<Generation>,
+    /// What all those kernels have in addition.
+    pub backports: Backports,
+    /// `-o rdwr=cached`.
+    pub caches_read_write: bool,
     /// The faults.
     pub scenario: Scenario,
     fencing: Fencing,
@@ -99,7 +103,7 @@ fn draw(seed: u64) -> (Plan, Setup, Rng) {
     let all = [Generation::WriteThrough, Generation::WriteThrough, Generation::LateWriteback, Generation::Current];
     let (common, is_uniform) = (*rng.pick(&all), rng.chance(70));
     let race = Focus::Race(*rng.pick(&[Race::Rename, Race::Unlink, Race::Lock, Race::Tail, Race::Resize]));
-    let setup = Setup {
+    let mut setup = Setup {
         focus: *rng.pick(&[
             Focus::Names,
             Focus::Attributes,
@@ -112,11 +116,17 @@ fn draw(seed: u64) -> (Plan, Setup, Rng) {
             race,
         ]),
         generations: (0..plan.machines).map(|_| if is_uniform { common } else { *rng.pick(&all) }).collect(),
+        backports: Backports::of(plan.bias),
+        caches_read_write: (plan.bias >> 8).is_multiple_of(3),
         scenario: plan.scenario,
         fencing: plan.fencing,
         late_percent: *rng.pick(&[1, 5, 15, 30]),
         readahead_pages: *rng.pick(&[1, 2, 32]),
     };
+    if setup.focus == Focus::Space {
+        // A larger folio can contain a hole, whose writeback fails on a full volume.
+        setup.backports.folio_pages = setup.backports.folio_pages.min(2);
+    }
     (plan, setup, rng)
 }
 
@@ -177,7 +187,7 @@ pub fn run(seed: u64, mutants: &str) -> Run {
     let (plan, setup, rng) = draw(seed);
     tracing::info!(?setup);
     let world = World::on(layout::volume(plan.has_small_blocks, setup.focus == Focus::Space), plan, rng);
-    mutant::enable(mutants);
+    mutant::enable(&[mutants, if setup.caches_read_write { "CacheReadWrite" } else { "" }].join(","));
     let (cluster, mkfs) = (Cluster::new(setup), world.history.new_process());
     for directory in (0..layout::DIRECTORIES).map(Object::Directory) {
         let created = layout::INITIAL_ENTRIES.map(|(name, stamp)| (directory, Action::Create { name, stamp }));
@@ -203,9 +213,6 @@ async fn check_early(world: Arc<World>) {
 fn judge(process: &Process, call: impl std::fmt::Debug, errno: Errno) {
     let text = format!("{call:?} failed with errno {} in process {}", errno.0, process.pid);
     tracing::debug!("{text}");
-    if errno == known::READ_BESIDE_RESIZE {
-        return known::tolerate(&process.world, "known faults: a read beside a resize");
-    }
     if [Errno::IO, Errno::STALE, Errno::INTR].contains(&errno) {
         process.world.expect_fault(text)
     } else {

@@ -2,6 +2,7 @@
 //! programs rarely reach.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Caller, Capabilities, InodeFlags, NewTime, SetAttr};
@@ -13,7 +14,7 @@ use tokio::sync::oneshot;
 use super::daemon::Daemon;
 use super::kernel::{EACCES, Kernel, PAGE_BYTES, Thread};
 use super::layout::{self, OLD_MTIME, SIZE_MIN, UNCHANGED};
-use super::{Focus, Generation, Setup, draw};
+use super::{Backports, Focus, Generation, Setup, draw};
 use crate::executor::{MS, SECOND};
 use crate::faults::{Fault, inject};
 use crate::process::Process;
@@ -75,6 +76,20 @@ pub enum Script {
     Blackout,
     /// A store is kept, or its loss reported, if the guardian fails a write to its page and a thread then reads that.
     FailedWrite,
+    /// A peer's append survives a store and a later change of the mtime.
+    Gap,
+    /// A peer's append survives a store during a local truncation to a larger size.
+    GapBesideResize,
+    /// An extending write keeps its data through a writeback between its reply and its return.
+    LateExtension,
+    /// A page fault succeeds after a peer's truncation, while a local one is in progress.
+    FaultBesideResize,
+    /// One node wins a rename over a name whose cached file a peer has removed. The file has a second link.
+    Replace,
+    /// One node wins a rename although the other's daemon is replaced between its lookups.
+    RenameAcrossDaemons,
+    /// No daemon goes on after a rollback of the disk that falls just before the write of a heartbeat.
+    Rollback,
 }
 
 impl Script {
@@ -105,6 +120,13 @@ impl Script {
         Self::Move,
         Self::Blackout,
         Self::FailedWrite,
+        Self::Gap,
+        Self::GapBesideResize,
+        Self::LateExtension,
+        Self::FaultBesideResize,
+        Self::Replace,
+        Self::RenameAcrossDaemons,
+        Self::Rollback,
     ];
 }
 
@@ -112,9 +134,10 @@ async fn mount(world: &Arc<World>, machine: usize, setup: &Setup) -> (Thread, Ar
     let (process, (sender, mounted)) = (Process::start(world, machine), oneshot::channel());
     let kernel = Kernel::new(&process, setup);
     Arc::clone(&process.clock).spawn(async move {
-        let daemon = Daemon::start(process, Arc::clone(&kernel), None, || ()).await.unwrap();
+        let daemon = Daemon::start(Arc::clone(&process), Arc::clone(&kernel), None, || ()).await.unwrap();
         sender.send((kernel.new_thread(Caller::default()), Arc::clone(&daemon.fs))).ok();
         daemon.serve().await.ok();
+        process.kill();
     });
     mounted.await.unwrap()
 }
@@ -287,6 +310,64 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
             tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
             Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
         }
+        Script::Gap | Script::GapBesideResize => {
+            let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+            peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, b"peer").await?;
+            let (store, resizer) = (local.store(&mapping, SIZE_MIN - 4, b"data"), local.delayed(0, 500 * MS));
+            if script == Script::Gap {
+                store.await?;
+                local.change(&file, OLD_MTIME).await?;
+            } else {
+                let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 8), ..UNCHANGED });
+                tokio::try_join!(resize, after(world, 50, store))?;
+            }
+            local.sync(&mapping.0, true).await?;
+            Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
+        }
+        Script::LateExtension => {
+            let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(0, 50 * MS));
+            writer.store(&local.map(&open).await?, SIZE_MIN - 4, b"data").await?;
+            let writeback = after(world, 20, local.kernel.write_back_late(&file, 100 * MS));
+            tokio::join!(writer.write(&open, SIZE_MIN, b"more"), writeback).0?;
+            Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datamore")
+        }
+        Script::FaultBesideResize => {
+            let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+            peer.change(&peer.walk(&[b"f0"]).await?, SetAttr { size_bytes: Some(100), ..UNCHANGED }).await?;
+            let resizer = local.delayed(3 * SECOND, 0);
+            let resize = resizer.change(&file, SetAttr { size_bytes: Some(200), ..UNCHANGED });
+            let (resized, loaded) = tokio::join!(resize, after(world, 20, local.load(&mapping, 0..4)));
+            resized.map(|()| loaded.is_ok())
+        }
+        Script::Replace | Script::RenameAcrossDaemons => {
+            let (old, new): (&[&[u8]], &[&[u8]]) = (&[b"d0", b"c"], &[b"d0", b"d"]);
+            // The dentries of a contended directory get no timeout.
+            local.walk(&[b"d0", b"a"]).await.ok();
+            peer.link(old, &[b"d0", b"a"]).await?;
+            let replaced = local.walk(new).await?;
+            peer.unlink(new).await?;
+            let directory = local.walk(&[b"d0"]).await?;
+            let win = async {
+                if script == Script::Replace {
+                    world.until(MS, || !directory.has_dentry(b"d")).await;
+                } else {
+                    world.until(MS, || directory.has_dentry(b"c")).await;
+                    local.kernel.daemon().kill();
+                }
+                peer.rename(old, new).await
+            };
+            let loser = local.delayed(300 * MS, 0);
+            let results = tokio::join!(loser.rename(old, new), win);
+            drop(replaced);
+            Ok(results == (Err(Errno::NOENT), Ok(())))
+        }
+        Script::Rollback => {
+            let snapshot = after(world, 6000, async { world.disk.durable_content() }).await;
+            world.sleep(2 * SECOND).await;
+            *world.disk.next_content.lock() = Some(snapshot);
+            world.sleep(10 * SECOND).await;
+            Ok(world.disk.written_at.load(Ordering::Relaxed) < world.now() - 8 * SECOND)
+        }
         Script::Pause => {
             let open = local.open(&[b"f1"], O_WRONLY).await?;
             local.stat(&open.inode).await?;
@@ -342,15 +423,19 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
     }
 }
 
-/// Runs `script` with the switches `mutants`.
+/// Runs `script` with the switches `mutants`, without backports and with all of them.
 ///
 /// # Errors
 /// The rule is broken.
 pub fn check_script(script: Script, generation: Generation, mutants: &str) -> Result<(), String> {
+    [Backports::NONE, Backports::ALL].into_iter().try_for_each(|it| check_on(script, generation, it, mutants))
+}
+
+fn check_on(script: Script, generation: Generation, backports: Backports, mutants: &str) -> Result<(), String> {
     let (plan, setup, rng) = draw(1);
     let fencing = if script == Script::Blackout { Fencing::Reservation } else { Fencing::SameHost };
     let plan = Plan { scenario: Scenario::Kills, fencing, machines: 2, disk_latency_max: 100, ..plan };
-    let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, ..setup };
+    let setup = Setup { generations: vec![generation; 2], focus: Focus::Mixed, late_percent: 0, backports, ..setup };
     let world = World::on(layout::volume(false, false), plan, rng);
     mutant::enable(mutants);
     let player = Arc::clone(&world);

@@ -91,6 +91,7 @@ pub fn check_traces(generation: Generation) -> Result<(), String> {
         focus: Focus::Mixed,
         late_percent: 0,
         readahead_pages: 32,
+        backports: super::Backports::NONE,
         ..setup
     });
     let world = World::on(layout::volume(false, false), plan, rng);

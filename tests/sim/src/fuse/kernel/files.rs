@@ -146,7 +146,7 @@ impl Thread {
         if kernel.generation.maps_direct_opens() {
             kernel.write_pages(inode, pages_of(bytes)).await;
         }
-        if kernel.generation.writes_back_copies() && inode.is_writing(&pages_of(bytes)) {
+        if !kernel.has.in_place && inode.is_writing(&pages_of(bytes)) {
             let _lock = if holds_lock { None } else { Some(inode.lock.write().await) };
             kernel.sync_writeback(inode).await;
         }
@@ -199,7 +199,7 @@ impl Thread {
         self.kernel.mapped_buffers.lock().remove(&self.id);
         read?;
         if let Some(_lock) = page.lock().await {
-            page.state.lock().is_dirty = true;
+            mapping.0.inode.change_folio(&page, |state| state.is_dirty = true);
         }
         if was_cleaned.load(Ordering::Relaxed) && page.state.lock().is_removed {
             Err(known::PIN_DROPPED)
@@ -223,6 +223,7 @@ impl Thread {
             let data = data.to_vec();
             self.send_write(file, bytes.clone(), move || data).await.map(|next| end = next)
         } else {
+            kernel.zero_gap(inode, inode.size()..offset).await;
             let extends = bytes.end > inode.size();
             inode.state.lock().is_resizing |= extends;
             let mut result = Ok(());
@@ -260,16 +261,19 @@ impl Thread {
         self.kernel.write_buffers.lock().insert(self.id, (offset, data.to_vec()));
         while !data.is_empty() && last_lock.is_none() {
             let (page, lock) = lock_or_add(inode, end / PAGE_BYTES).await;
-            let (part, rest) = data.split_at(data.len().min((PAGE_BYTES - end % PAGE_BYTES) as usize));
-            let range = within_page(&(end..end + part.len() as u64));
-            let mut state = page.state.lock();
-            state.data[range.clone()].copy_from_slice(part);
-            state.is_uptodate |= part.len() as u64 == PAGE_BYTES;
-            last_lock = (!state.is_uptodate).then_some(lock);
-            drop(state);
+            let (start, folio) = (end, page.folio.clone());
+            for page in inode.pages(page.index..folio.end.min((end + data.len() as u64).div_ceil(PAGE_BYTES))) {
+                let (part, rest) = data.split_at(data.len().min((PAGE_BYTES - end % PAGE_BYTES) as usize));
+                let range = within_page(&(end..end + part.len() as u64));
+                page.state.lock().data[range.clone()].copy_from_slice(part);
+                (end, data) = (end + part.len() as u64, rest);
+                parts.push((page, range));
+            }
+            inode.change_folio(&page, |state| {
+                state.is_uptodate |= end - start == (folio.end - folio.start) * PAGE_BYTES
+            });
+            last_lock = (!page.state.lock().is_uptodate).then_some(lock);
             tracing::trace!(inode = inode.node.0, index = page.index, is_locked = last_lock.is_some(), "write copied");
-            (end, data) = (end + part.len() as u64, rest);
-            parts.push((page, range));
         }
         inode.await_writeback(pages_of(&(offset..end))).await;
         let sent = parts.clone();
@@ -278,7 +282,9 @@ impl Thread {
         let result = self.send_write(file, offset..end, gather).await;
         let written = result.unwrap_or(offset);
         let unwritten = parts.iter().filter(|(page, range)| page.index * PAGE_BYTES + range.end as u64 > written);
-        unwritten.for_each(|(page, _)| page.state.lock().is_uptodate = false);
+        for (page, _) in unwritten.filter(|_| !self.kernel.has.keeps_failed) {
+            inode.change_folio(page, |state| state.is_uptodate = false);
+        }
         *position = result?;
         if written < end { Err(ENOSPC) } else { Ok(()) }
     }
@@ -324,8 +330,8 @@ impl Thread {
             if is_store {
                 inode.await_writeback(index..index + 1).await;
             }
-            let mut state = page.state.lock();
-            (state.is_mapped, state.is_dirty) = (true, state.is_dirty || is_store);
+            page.state.lock().is_mapped = true;
+            inode.change_folio(&page, |state| state.is_dirty |= is_store);
         }
     }
 
@@ -343,7 +349,7 @@ impl Thread {
 
 async fn lock_or_add(inode: &Inode, index: u64) -> (Arc<Page>, PageLock) {
     loop {
-        if let Some(added) = inode.add_page(index) {
+        if let Some(added) = inode.add_folio(index..index + 1) {
             return added;
         }
         if let Some(page) = inode.page(index)

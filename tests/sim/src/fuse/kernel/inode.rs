@@ -130,7 +130,7 @@ impl Kernel {
         };
         if reply.attr.is_regular && (is_resized || is_modified) {
             if is_resized {
-                self.truncate_pages(inode, reply.attr.size_bytes).await;
+                self.truncate_pages(inode, reply.attr.size_bytes..u64::MAX).await;
             }
             self.invalidate_pages(inode, ALL_PAGES).await;
         }
@@ -210,7 +210,7 @@ impl Thread {
         if let Ok(mut reply) = reply {
             let state = &mut *inode.state.lock();
             // Older kernels keep even the timeout of a reply that an invalidation has overtaken.
-            if !kernel.generation.writes_back_copies() && state.version > issued {
+            if kernel.generation == super::Generation::Current && state.version > issued {
                 reply.valid = Duration::ZERO;
             }
             kernel.store(inode, state, reply);
@@ -222,7 +222,8 @@ impl Thread {
             && attr.is_regular
             && attr.size_bytes != old_size
         {
-            kernel.truncate_pages(inode, attr.size_bytes).await;
+            kernel.zero_gap(inode, old_size..attr.size_bytes).await;
+            kernel.truncate_pages(inode, attr.size_bytes..u64::MAX).await;
             kernel.invalidate_pages(inode, ALL_PAGES).await;
         }
         inode.state.lock().is_resizing = false;

@@ -60,9 +60,43 @@ impl Generation {
     const fn maps_direct_opens(self) -> bool {
         !matches!(self, Self::WriteThrough)
     }
+}
 
-    const fn writes_back_copies(self) -> bool {
-        !matches!(self, Self::Current)
+/// Behaviours of later kernels that the version of FUSE does not reveal. Distributions backport them in any
+/// combination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backports {
+    /// Writeback sends the pages themselves, and invalidation waits for it.
+    in_place: bool,
+    /// Writeback zeroes a folio beyond `i_size`.
+    zeroes_tail: bool,
+    /// A SETATTR that raises `i_size`, and a cached write beyond it, zero the pages from the old size on.
+    zeroes_gap: bool,
+    /// The pages of a failed cached write stay up to date.
+    keeps_failed: bool,
+    /// Readahead allocates folios of up to this many pages, as Linux 7.4 does.
+    pub(super) folio_pages: u64,
+}
+
+impl Backports {
+    /// Only the behaviours of the generation.
+    pub const NONE: Self = Self::of(0);
+    /// All of them.
+    pub const ALL: Self = Self::of(u64::MAX);
+
+    pub(super) const fn of(bits: u64) -> Self {
+        Self {
+            in_place: bits & 3 == 3,
+            zeroes_tail: bits & 4 != 0,
+            zeroes_gap: bits & 8 != 0,
+            keeps_failed: bits & 16 != 0,
+            folio_pages: [1, 1, 2, 4][(bits >> 5) as usize % 4],
+        }
+    }
+
+    const fn on(self, generation: Generation) -> Self {
+        let is_current = matches!(generation, Generation::Current);
+        Self { in_place: self.in_place || is_current, zeroes_tail: self.zeroes_tail || is_current, ..self }
     }
 }
 
@@ -70,6 +104,7 @@ pub(super) struct Kernel {
     /// Runs the tasks of the kernel, the programs, the guardians and the proxies.
     pub(super) process: Arc<Process>,
     pub(super) generation: Generation,
+    has: Backports,
     pub(super) ledger: State,
     /// The latest one that has attached, which may be dead.
     daemon: Mutex<(Arc<Process>, Weak<Host>)>,
@@ -113,6 +148,7 @@ impl Kernel {
     pub(super) fn new(daemon: &Arc<Process>, setup: &Setup) -> Arc<Self> {
         Arc::new(Self {
             generation: setup.generations[daemon.machine],
+            has: setup.backports.on(setup.generations[daemon.machine]),
             process: Process::new(&daemon.world, daemon.machine),
             ledger: State::new().unwrap(),
             daemon: Mutex::new((Arc::clone(daemon), Weak::new())),

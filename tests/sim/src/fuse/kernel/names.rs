@@ -8,7 +8,6 @@ use cluster::id::Tick;
 use fuse_mount::kernel::{Errno, NodeId};
 use fuse_mount::simulation::Origin;
 
-use super::super::known;
 use super::files::File;
 use super::inode::{Inode, fields};
 use super::wire::{Entry, Request};
@@ -36,6 +35,10 @@ impl Inode {
         let mut state = self.state.lock();
         state.dentries.retain(|_, dentry| !dentry.is_dropped.load(Ordering::Relaxed));
         state.dentries.get(name).cloned()
+    }
+
+    pub(in super::super) fn has_dentry(&self, name: &[u8]) -> bool {
+        self.dentry(name).is_some()
     }
 
     /// Returns whether the cache had the name.
@@ -332,15 +335,14 @@ impl Thread {
         let _rename = if is_move { Some(self.kernel.rename_lock.lock().await) } else { None };
         let _source = source.lock.write().await;
         let _target = if is_move { Some(target.lock.write().await) } else { None };
-        let daemon = self.kernel.daemon().pid;
         let renamer = self.at(Origin::Rename { is_revalidation: false });
         let moved = renamer.look_up_locked((&source, old), false).await?;
         let inode = moved.target.as_ref().ok_or(Errno::NOENT)?;
-        let has_existed = target.dentry(new).is_some_and(|dentry| dentry.target.is_some());
         let replaced = renamer.look_up_locked((&target, new), true).await?;
         // The kernel takes the names for two links of one file, and returns 0 without a request.
         if replaced.target.as_ref().is_some_and(|other| other.node == inode.node) {
-            return if has_existed || daemon != self.kernel.daemon().pid { Err(known::RENAMED_TWICE) } else { Ok(()) };
+            tracing::debug!(thread = self.id, "both names lead to one file");
+            return Ok(());
         }
         self.check_access(&source).await?;
         self.check_access(&target).await?;

@@ -127,7 +127,7 @@ impl simulation::Kernel for Connection {
             kernel.pass_queue().await;
             inode.await_sent_writeback(pages_of(&bytes)).await;
         };
-        self.generation.writes_back_copies().then(|| or_default(self.call(node, wait)))
+        (self.generation != Generation::Current).then(|| or_default(self.call(node, wait)))
     }
 
     fn await_queued(&self, nodes: Vec<NodeId>) -> Call<()> {

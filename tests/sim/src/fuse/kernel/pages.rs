@@ -9,11 +9,11 @@ use fuse_mount::kernel::Errno;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use super::super::known;
 use super::files::File;
 use super::inode::{Inode, fields};
 use super::wire::FROM_CACHE;
 use super::{Kernel, Thread};
+use crate::executor::Micros;
 
 pub(in super::super) const PAGE_BYTES: u64 = 4096;
 pub(super) const ALL_PAGES: Range<u64> = 0..u64::MAX;
@@ -25,6 +25,8 @@ pub(super) const fn pages_of(bytes: &Range<u64>) -> Range<u64> {
 
 pub(super) struct Page {
     pub(super) index: u64,
+    /// The pages of a folio share the lock, and are read, written back and removed together.
+    pub(super) folio: Range<u64>,
     lock: Arc<tokio::sync::Mutex<()>>,
     pub(super) state: Mutex<PageState>,
 }
@@ -53,9 +55,11 @@ impl Page {
         self.lock.try_lock().is_err()
     }
 
-    fn zero_from(&self, size: u64) {
-        let start = size.saturating_sub(self.index * PAGE_BYTES).min(PAGE_BYTES);
-        self.state.lock().data[start as usize..].fill(0);
+    fn zero(&self, bytes: &Range<u64>) {
+        let [start, end] =
+            [bytes.start, bytes.end].map(|at| at.saturating_sub(self.index * PAGE_BYTES).min(PAGE_BYTES));
+        tracing::trace!(index = self.index, start, end, "zeroed");
+        self.state.lock().data[start as usize..end as usize].fill(0);
     }
 }
 
@@ -68,7 +72,7 @@ pub(super) struct PageCache {
     writing: BTreeSet<u64>,
     sent: BTreeSet<u64>,
     /// The others, which wait for the end of a truncation or an fsync(2).
-    held: Vec<(u64, Vec<u8>, Arc<File>)>,
+    held: Vec<(Range<u64>, Vec<u8>, Arc<File>)>,
     is_holding: bool,
     /// Counts failed writebacks.
     pub(super) errors: u64,
@@ -84,28 +88,34 @@ impl Inode {
         files.into_iter().find(|file| file.can_write())
     }
 
-    fn pages(&self, indices: Range<u64>) -> Vec<Arc<Page>> {
+    pub(super) fn pages(&self, indices: Range<u64>) -> Vec<Arc<Page>> {
         self.state.lock().cache.pages.range(indices).map(|(_, page)| Arc::clone(page)).collect()
     }
 
-    /// Adds a locked, empty page. `None`: the cache has one.
-    pub(super) fn add_page(&self, index: u64) -> Option<(Arc<Page>, PageLock)> {
-        let pages = &mut self.state.lock().cache.pages;
-        if pages.contains_key(&index) {
+    /// Adds a locked, empty folio, and returns its first page. `None`: the cache has one of the pages.
+    pub(super) fn add_folio(&self, folio: Range<u64>) -> Option<(Arc<Page>, PageLock)> {
+        let (pages, lock) = (&mut self.state.lock().cache.pages, Arc::default());
+        if pages.range(folio.clone()).next().is_some() {
             return None;
         }
-        let state = Mutex::new(PageState { data: vec![0; PAGE_BYTES as usize], ..PageState::default() });
-        let page = Arc::new(Page { index, lock: Arc::default(), state });
-        pages.insert(index, Arc::clone(&page));
-        let lock = Arc::clone(&page.lock).try_lock_owned().unwrap();
-        Some((page, lock))
+        for index in folio.clone() {
+            let state = Mutex::new(PageState { data: vec![0; PAGE_BYTES as usize], ..PageState::default() });
+            pages.insert(index, Arc::new(Page { index, folio: folio.clone(), lock: Arc::clone(&lock), state }));
+        }
+        Some((Arc::clone(&pages[&folio.start]), lock.try_lock_owned().unwrap()))
     }
 
-    fn remove_page(&self, page: &Page) {
-        tracing::trace!(inode = self.node.0, index = page.index, "page removed");
-        self.state.lock().cache.pages.remove(&page.index);
-        let mut state = page.state.lock();
-        (state.is_removed, state.is_mapped, state.is_dirty) = (true, false, false);
+    /// Changes each page in the folio of `page`, if that is in the cache.
+    pub(super) fn change_folio(&self, page: &Page, mut change: impl FnMut(&mut PageState)) {
+        if !page.state.lock().is_removed {
+            self.pages(page.folio.clone()).iter().for_each(|page| change(&mut page.state.lock()));
+        }
+    }
+
+    fn remove_folio(&self, page: &Page) {
+        tracing::trace!(inode = self.node.0, pages = ?page.folio, "folio removed");
+        self.change_folio(page, |state| (state.is_removed, state.is_mapped, state.is_dirty) = (true, false, false));
+        self.state.lock().cache.pages.retain(|index, _| !page.folio.contains(index));
     }
 
     async fn wait_while(&self, condition: impl Fn(&PageCache) -> bool) {
@@ -139,11 +149,11 @@ impl Inode {
 
     /// Memory pressure evicts the clean pages.
     pub(in super::super) fn shrink_pages(&self) {
-        for page in self.pages(ALL_PAGES) {
+        for folio in self.pages(ALL_PAGES).chunk_by(|one, next| one.folio == next.folio) {
             // The cache and this loop have a reference each.
-            let is_unused = Arc::strong_count(&page) == 2 && !page.is_locked();
-            if is_unused && !page.state.lock().is_dirty && !self.is_writing(&(page.index..page.index + 1)) {
-                self.remove_page(&page);
+            let (is_unused, page) = (folio.iter().all(|page| Arc::strong_count(page) == 2), &folio[0]);
+            if is_unused && !page.is_locked() && !page.state.lock().is_dirty && !self.is_writing(&page.folio) {
+                self.remove_folio(page);
             }
         }
     }
@@ -155,21 +165,22 @@ impl Kernel {
         if !page.state.lock().is_dirty {
             return false;
         }
-        inode.await_writeback(page.index..page.index + 1).await;
-        if !self.generation.writes_back_copies() {
-            page.zero_from(inode.size());
+        inode.await_writeback(page.folio.clone()).await;
+        if self.has.zeroes_tail {
+            inode.pages(page.folio.clone()).iter().for_each(|page| page.zero(&(inode.size()..u64::MAX)));
         }
-        let data = {
-            let mut state = page.state.lock();
+        let mut data = Vec::new();
+        inode.change_folio(page, |state| {
             state.is_dirty = false;
-            state.data.clone()
-        };
+            data.extend(&state.data);
+        });
         let file = inode.writable_mapping().expect("a dirty page has outlived its mappings");
-        {
-            let cache = &mut inode.state.lock().cache;
-            cache.writing.insert(page.index);
-            cache.held.push((page.index, data, file));
+        inode.state.lock().cache.writing.extend(page.folio.clone());
+        if self.has.zeroes_tail && self.has.in_place {
+            // A write can raise `i_size` over the zeroes meanwhile.
+            self.schedule().await;
         }
+        inode.state.lock().cache.held.push((page.folio.clone(), data, file));
         self.send_writeback(inode);
         true
     }
@@ -185,10 +196,10 @@ impl Kernel {
             let cache = &mut inode.state.lock().cache;
             if cache.is_holding { Vec::new() } else { std::mem::take(&mut cache.held) }
         };
-        for (index, mut data, file) in ready {
-            let (offset, node) = (index * PAGE_BYTES, inode.node);
+        for (folio, mut data, file) in ready {
+            let (offset, node) = (folio.start * PAGE_BYTES, inode.node);
             data.truncate(inode.size().saturating_sub(offset) as usize);
-            inode.state.lock().cache.sent.insert(index);
+            inode.state.lock().cache.sent.extend(folio.clone());
             tracing::trace!(inode = node.0, offset, len = data.len(), "writeback");
             let reply = (!data.is_empty()).then(|| {
                 self.world().count("writebacks");
@@ -203,8 +214,8 @@ impl Kernel {
                 let mut state = file.inode.state.lock();
                 state.invalid |= fields::MTIME | fields::OTHERS;
                 state.cache.errors += u64::from(error.is_some());
-                state.cache.writing.remove(&index);
-                state.cache.sent.remove(&index);
+                state.cache.writing.retain(|index| !folio.contains(index));
+                state.cache.sent.retain(|index| !folio.contains(index));
                 file.inode.written.notify_waiters();
             });
         }
@@ -221,10 +232,18 @@ impl Kernel {
         }
     }
 
-    /// The same, and waits for it unless writeback sends copies: the page then counts as written at once.
+    /// The same for a flusher that is preempted for `delay` before it sends its requests.
+    pub(in super::super) async fn write_back_late(self: &Arc<Self>, inode: &Arc<Inode>, delay: Micros) {
+        inode.state.lock().cache.is_holding = true;
+        self.begin_writeback(inode, ALL_PAGES).await;
+        self.world().sleep(delay).await;
+        self.resume_writeback(inode);
+    }
+
+    /// Begins the writeback, and waits for it unless writeback sends copies: the page then counts as written at once.
     pub(super) async fn write_pages(self: &Arc<Self>, inode: &Arc<Inode>, indices: Range<u64>) {
         self.begin_writeback(inode, indices.clone()).await;
-        if !self.generation.writes_back_copies() {
+        if self.has.in_place {
             inode.await_writeback(indices).await;
         }
     }
@@ -232,8 +251,8 @@ impl Kernel {
     /// Locks a page for its removal.
     async fn lock_idle(&self, inode: &Inode, page: &Page) -> Option<PageLock> {
         let lock = page.lock().await?;
-        if !self.generation.writes_back_copies() {
-            inode.await_writeback(page.index..page.index + 1).await;
+        if self.has.in_place {
+            inode.await_writeback(page.folio.clone()).await;
         }
         Some(lock)
     }
@@ -244,43 +263,54 @@ impl Kernel {
         while let pages @ [.., last] = inode.pages(indices.clone()).as_slice() {
             for page in pages {
                 let Some(_lock) = self.lock_idle(inode, page).await else { continue };
-                page.state.lock().is_mapped = false;
+                inode.change_folio(page, |state| state.is_mapped = false);
                 if self.clean(inode, page).await {
-                    inode.await_writeback(page.index..page.index + 1).await;
+                    inode.await_writeback(page.folio.clone()).await;
                 }
-                inode.remove_page(page);
+                inode.remove_folio(page);
             }
             indices.start = last.index + 1;
         }
     }
 
-    /// Discards everything beyond `size`, also if it is dirty.
-    pub(super) async fn truncate_pages(&self, inode: &Inode, size: u64) {
-        let beyond = size.div_ceil(PAGE_BYTES)..u64::MAX;
-        inode.pages(beyond.clone()).iter().for_each(|page| page.state.lock().is_mapped = false);
-        if let Some(page) = inode.page(size / PAGE_BYTES).filter(|_| !size.is_multiple_of(PAGE_BYTES))
-            && let Some(_lock) = self.lock_idle(inode, &page).await
-        {
-            page.zero_from(size);
-        }
-        while let Some(page) = inode.pages(beyond.clone()).first() {
+    /// Discards `bytes`, also if they are dirty. A folio that reaches beyond them is zeroed there, and not split.
+    pub(super) async fn truncate_pages(&self, inode: &Inode, bytes: Range<u64>) {
+        let whole = bytes.start.div_ceil(PAGE_BYTES)..bytes.end / PAGE_BYTES;
+        let is_whole = |page: &Arc<Page>| whole.start <= page.folio.start && page.folio.end <= whole.end;
+        let mut touched = inode.pages(pages_of(&bytes));
+        touched.iter().filter(|page| whole.contains(&page.index)).for_each(|page| page.state.lock().is_mapped = false);
+        touched.dedup_by_key(|page| page.folio.start);
+        for page in touched.iter().filter(|page| !is_whole(page)) {
             if let Some(_lock) = self.lock_idle(inode, page).await {
-                inode.remove_page(page);
+                inode.pages(page.folio.clone()).iter().for_each(|page| page.zero(&bytes));
+            }
+        }
+        while let Some(page) = inode.pages(pages_of(&bytes)).into_iter().find(is_whole) {
+            if let Some(_lock) = self.lock_idle(inode, &page).await {
+                inode.remove_folio(&page);
             }
         }
     }
 
+    /// `gap` begins at the `i_size` that the caller has seen.
+    pub(super) async fn zero_gap(&self, inode: &Inode, gap: Range<u64>) {
+        if self.has.zeroes_gap && !gap.is_empty() {
+            self.schedule().await;
+            self.truncate_pages(inode, gap).await;
+        }
+    }
+
     /// Applies the reply to a READ of `pages`. A short one lowers `i_size`, unless the inode has changed meanwhile.
-    fn fill(&self, inode: &Inode, pages: &[(Arc<Page>, PageLock)], data: &[u8], issued: u64) {
-        let end = pages[0].0.index * PAGE_BYTES + data.len() as u64;
+    fn fill(&self, inode: &Inode, pages: &[Arc<Page>], data: &[u8], issued: u64) {
+        let end = pages[0].index * PAGE_BYTES + data.len() as u64;
         let mut chunks = data.chunks(PAGE_BYTES as usize);
-        for (page, _) in pages {
+        for page in pages {
             let mut state = page.state.lock();
             state.data = chunks.next().unwrap_or_default().to_vec();
             state.data.resize(PAGE_BYTES as usize, 0);
             state.is_uptodate = true;
         }
-        tracing::trace!(inode = inode.node.0, first = pages[0].0.index, count = pages.len(), end, "pages filled");
+        tracing::trace!(inode = inode.node.0, first = pages[0].index, count = pages.len(), end, "pages filled");
         let mut state = inode.state.lock();
         let is_short = data.len() < pages.len() * PAGE_BYTES as usize;
         if is_short && end < state.size && state.version <= issued && !state.is_resizing {
@@ -291,22 +321,21 @@ impl Kernel {
 }
 
 impl Thread {
-    /// Sends the READ for consecutive locked pages. The result applies the reply and unlocks them.
+    /// Sends the READ for consecutive locked folios. The result applies the reply and unlocks them.
     async fn send_read(
         &self,
         file: &Arc<File>,
-        pages: Vec<(Arc<Page>, PageLock)>,
+        folios: Vec<(Arc<Page>, PageLock)>,
         is_background: bool,
     ) -> impl Future<Output = Result<(), Errno>> + use<> {
-        let (first, count) = (pages[0].0.index, pages.len() as u64);
+        let pages = Vec::from_iter(folios.iter().flat_map(|(page, _)| file.inode.pages(page.folio.clone())));
+        let (first, count) = (pages[0].index, pages.len() as u64);
         file.inode.await_writeback(first..first + count).await;
         let (kernel, file, issued) = (Arc::clone(&self.kernel), Arc::clone(file), self.kernel.attribute_version());
         let reply =
             kernel.submit(self.id, self.caller, file.io("READ", first * PAGE_BYTES..(first + count) * PAGE_BYTES, 0));
         async move {
-            let is_known = |errno| errno == Errno::INTR && file.inode.state.lock().is_resizing;
-            let data =
-                reply.await.0.map_err(|errno| if is_known(errno) { known::READ_BESIDE_RESIZE } else { errno })?;
+            let (_locks, data) = (folios, reply.await.0?);
             if !is_background {
                 kernel.schedule().await;
             }
@@ -321,8 +350,16 @@ impl Thread {
         loop {
             let Some(page) = inode.page(index) else {
                 let end = (index + self.kernel.readahead_pages).min(inode.size().div_ceil(PAGE_BYTES)).max(index + 1);
-                let pages = (index..end).map_while(|index| inode.add_page(index)).collect();
-                let readahead = self.send_read(file, pages, true).await;
+                let mut next = index;
+                let add = || {
+                    let fits = |count: &u64| next.is_multiple_of(*count) && next + count <= end;
+                    let mut sizes =
+                        [4, 2, 1].into_iter().filter(|count| *count <= self.kernel.has.folio_pages).filter(fits);
+                    sizes
+                        .find_map(|count| inode.add_folio(next..next + count))
+                        .inspect(|(page, _)| next = page.folio.end)
+                };
+                let readahead = self.send_read(file, std::iter::from_fn(add).collect(), true).await;
                 self.kernel.process.clock.spawn(async { _ = readahead.await });
                 continue;
             };

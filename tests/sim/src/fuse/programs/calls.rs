@@ -328,11 +328,7 @@ impl Program {
             vec![(Object::Directory(source), Action::Remove(from)), (Object::Directory(target), Action::MoveIn(to))]
         };
         let (call, old, new) = (self.invoke(&changes), entry_name(from), entry_name(to));
-        let mut result = self.thread.rename(&[&directory_name(source), &old], &[&directory_name(target), &new]).await;
-        if result == Err(known::RENAMED_TWICE) {
-            known::tolerate(self.world(), "known faults: a rename with two winners");
-            result = Err(Errno::NOENT);
-        }
+        let result = self.thread.rename(&[&directory_name(source), &old], &[&directory_name(target), &new]).await;
         self.complete_removal(call, changes, from, result)
     }
 
