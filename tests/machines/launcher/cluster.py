@@ -18,7 +18,7 @@ PARTITION_START = 1 << 20
 class Cluster:
     """Boots `nodes`, named node1, node2 and so on. A node that boots again sees the disk, but has not mounted it."""
 
-    def __init__(self, lab: Lab, count: int, disk: Literal["virtio", "lio", "tgt"] = "virtio", *,
+    def __init__(self, lab: Lab, count: int, disk: Literal["virtio", "lio", "gateways", "tgt"] = "virtio", *,
                  partition: bool = False, multipath: bool = False, watchdog: bool = False) -> None:
         if multipath and disk == "virtio":
             raise ValueError("multipath needs an iSCSI disk")

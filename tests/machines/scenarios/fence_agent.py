@@ -70,12 +70,7 @@ def check_refusals(lab: Lab, cluster: Cluster, node: Guest) -> None:
         lab.check(reason in output and "status 32" in output, f"mount(8) refuses {agent}: {reason}")
 
 
-def run(lab: Lab) -> None:
-    controller = Controller(lab)
-    address, port = lab.serve(controller)
-    cluster = Cluster(lab, 2, "virtio")
-    one, two = cluster.nodes
-    controller.guests = {node.name: node for node in cluster.nodes}
+def write_configuration(lab: Lab, address: str, port: int) -> None:
     (lab.share / "agent.toml").write_text(f"""
         [agent]
         program = "fence_redfish"
@@ -87,6 +82,15 @@ def run(lab: Lab) -> None:
         nodes.node1.systems_uri = "/node1"
         nodes.node2.systems_uri = "/node2"
     """)
+
+
+def run(lab: Lab) -> None:
+    controller = Controller(lab)
+    address, port = lab.serve(controller)
+    cluster = Cluster(lab, 2, "virtio")
+    one, two = cluster.nodes
+    controller.guests = {node.name: node for node in cluster.nodes}
+    write_configuration(lab, address, port)
     cluster.format()
     check_refusals(lab, cluster, one)
     for node in cluster.nodes:
