@@ -52,7 +52,7 @@ impl KernelCache {
     /// Drops the pages of a failed write-through, whether or not the glock covers them. Some kernels would keep
     /// showing its data. Cached reads wait for that in their GETATTR.
     pub(in super::super) fn discard_unwritten(self: &Arc<Self>, node: NodeId, range: &Range<u64>) {
-        if range.is_empty() {
+        if range.is_empty() || mutant!(RereadFailedWrite) {
             return;
         }
         self.with(node, |file| file.stale_tails += 1);
