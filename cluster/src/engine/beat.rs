@@ -295,7 +295,7 @@ impl Engine {
             return self.read_all(now);
         }
         let mut pieces: Vec<Piece> = Vec::new();
-        if self.rank() == Some(0) {
+        if self.rank() == Some(0) || self.unproven().next().is_some() {
             pieces.push(Piece::Claims);
         }
         let victims = self.epoch.victims.iter().map(|victim| victim.node.slot);

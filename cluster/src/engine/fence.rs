@@ -6,7 +6,7 @@ use super::io::{Output, Rung};
 use super::{Engine, Phase};
 use crate::area::person::{Fences as Known, Person};
 use crate::epoch::Proof;
-use crate::id::{NodeId, Tick};
+use crate::id::{NodeId, Span, Tick};
 
 #[derive(Debug, Default)]
 struct Attempt {
@@ -14,6 +14,8 @@ struct Attempt {
     tried: usize,
     in_flight: Option<Rung>,
     not_before: Tick,
+    /// When this node first had its turn.
+    since: Option<Tick>,
     /// Each rung has failed once.
     has_failed: bool,
     /// It has succeeded, and counts from then on: what the victim had sent before may still land.
@@ -55,6 +57,7 @@ impl Engine {
         let victims: Vec<NodeId> = self.unproven().collect();
         for node in victims {
             let fenced = self.fences.attempts.get(&node).and_then(|attempt| attempt.proven);
+            fenced.iter().filter(|(_, from)| now < *from).for_each(|(_, from)| self.beat.hurry(*from));
             let fenced = fenced.filter(|(proof, from)| match proof {
                 Proof::Reservation => {
                     self.view.read_began >= *from && self.has_no_lease(node) || mutant!(FencedWithLease)
@@ -116,6 +119,24 @@ impl Engine {
         rungs
     }
 
+    /// Whether the victim's machine may have reported that its writes have stopped, or is likely to do so soon: the
+    /// victim has only just ended its heartbeats, or a successor runs there.
+    fn may_confirm_itself(&self, victim: NodeId, its: &Person, waited: Span) -> bool {
+        let dead_after = self.dead_after_of(victim).unwrap_or(self.epoch.lease.into()).span();
+        // A successor that has just been admitted has withdrawn its join request, and has no heartbeats yet.
+        let members = self.epoch.members.iter().filter_map(|it| self.view.person(it.nonce));
+        let is_running = self.view.stale(victim.slot) < dead_after
+            || self.living().chain(members).any(|it| it.host.same_boot(&its.host));
+        self.view.read_began < self.epoch_since || is_running && waited < self.times().single_evidence().max(dead_after)
+    }
+
+    /// Whether this node has seen a heartbeat in the slot of `node` change.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn has_seen_alive(&self, node: NodeId) -> bool {
+        self.view.slot(node.slot).is_some_and(|view| view.moved_at().is_some())
+    }
+
     pub(super) fn go_on_fencing(&mut self, now: Tick) {
         if !matches!(self.phase, Phase::Member { .. }) || self.frozen {
             return;
@@ -132,11 +153,13 @@ impl Engine {
         for victim in victims {
             let Some(person) = self.view.person_of(victim).cloned() else { continue };
             let rungs = self.rungs(victim, &person);
+            let since = *self.fences.attempts.entry(victim).or_default().since.get_or_insert(now);
+            let spares_machine = self.may_confirm_itself(victim, &person, now.since(since));
             let attempt = self.fences.attempts.entry(victim).or_default();
             if attempt.in_flight.is_some() || attempt.proven.is_some() || now < attempt.not_before {
                 continue;
             }
-            if let Some(rung) = rungs.get(attempt.tried) {
+            if let Some(rung) = rungs.get(attempt.tried).filter(|rung| **rung != Rung::Agent || !spares_machine) {
                 attempt.in_flight = Some(*rung);
                 self.out.push_back(Output::Fence { victim, rung: *rung, person });
             }

@@ -495,8 +495,7 @@ impl Engine {
             _ => {}
         }
         // What is known of them is a proof from the next look on.
-        let is_seen = self.unproven().any(|node| self.past.has_exited(node));
-        if is_seen {
+        if self.unproven().next().is_some() {
             self.beat.hurry(now);
         }
     }

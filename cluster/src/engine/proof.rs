@@ -76,7 +76,7 @@ impl Engine {
     }
 
     /// What those say about themselves who are seen to live, this node first.
-    fn living(&self) -> impl Iterator<Item = &Person> {
+    pub(super) fn living(&self) -> impl Iterator<Item = &Person> {
         let within = self.times().disk_silent();
         let claims =
             self.view.claims().filter_map(move |(_, view)| view.live(&self.view, within)).map(|claim| &claim.person);

@@ -53,7 +53,8 @@ impl FencedMember {
 
     /// An agent would switch off machines that are just starting: they are given the time to say so. Whether it is still needed.
     async fn is_due(&self, victim: NodeId) -> bool {
-        while self.others_come_within().is_some() && self.is_unproven(victim) {
+        let may_be_booting = !self.look(|node| node.membership().has_seen_alive(victim));
+        while may_be_booting && self.others_come_within().is_some() && self.is_unproven(victim) {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
         self.is_unproven(victim)
