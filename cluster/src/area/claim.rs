@@ -5,6 +5,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::layout::SECTOR_BYTES;
 use super::person::{Person, RawPerson};
+use super::reboot::Ended;
 use super::release::Version;
 use super::seal::{Flaw, Kind, Seal, record_of};
 use crate::id::{Generation, NodeId, Nonce, SlotNo, SlotSet, Span};
@@ -65,11 +66,11 @@ impl Claim {
     /// The sector, for `place`.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
-        self.encode_as(None, seal, place)
+        self.encode_as(None, &[], seal, place)
     }
 
-    /// The same for a node that may state its version.
-    pub(crate) fn encode_as(&self, version: Option<Version>, seal: &Seal, place: u64) -> Vec<u8> {
+    /// The same for a node that may state its version and a reboot.
+    pub(crate) fn encode_as(&self, version: Option<Version>, ended: &[Ended], seal: &Seal, place: u64) -> Vec<u8> {
         let none = RawNode { slot: 0, pad: [0; 3], generation: 0.into(), nonce: 0.into() };
         let mut drained = [none; DRAINED_COUNT_MAX];
         for (raw, node) in drained.iter_mut().zip(&self.drained) {
@@ -99,6 +100,7 @@ impl Claim {
         };
         let mut record = record_of(SECTOR_BYTES, &raw);
         version.into_iter().for_each(|version| version.stamp(&mut record));
+        Ended::write(ended, &mut record);
         seal.close(Kind::Claim, place, &mut record);
         record
     }

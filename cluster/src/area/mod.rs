@@ -18,6 +18,7 @@ pub mod lineage;
 pub mod person;
 pub mod pointer;
 pub mod policy;
+pub(crate) mod reboot;
 pub mod register;
 #[doc(hidden)]
 pub mod release;

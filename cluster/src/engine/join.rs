@@ -34,8 +34,10 @@ impl Engine {
 
     fn choose_sector(&mut self, now: Tick) {
         let within = self.times().disk_silent();
-        let free: Vec<u16> =
-            self.view.claims().filter(|(_, view)| view.is_free(&self.view, within)).map(|(index, _)| index).collect();
+        let (needed, free): (Vec<_>, Vec<_>) =
+            (self.view.claims().filter(|(_, view)| view.is_free(&self.view, within)))
+                .partition(|(_, view)| self.possible_writers().any(|node| view.states(self.view.ended(node))));
+        let free: Vec<u16> = if free.is_empty() { needed } else { free }.into_iter().map(|(index, _)| index).collect();
         let Ok(count) = u64::try_from(free.len()) else { return };
         if let Some(choice) = self.random.next_u64().checked_rem(count)
             && let Some(sector) = usize::try_from(choice).ok().and_then(|choice| free.get(choice))
@@ -48,7 +50,7 @@ impl Engine {
 
     /// Whether somebody may be alive in a slot. Who lives says so there before it has a lease: a slot whose last owner has said good-bye,
     /// or that never had one, needs no watching.
-    fn may_live(&self, slot: SlotNo, now: Tick) -> bool {
+    pub(super) fn may_live(&self, slot: SlotNo, now: Tick) -> bool {
         let Some(view) = self.view.slot(slot) else { return false };
         let lease = match &view.beat {
             Ok(beat) if !is_open(beat.state) => return false,
@@ -93,9 +95,7 @@ impl Engine {
             self.desire.ready_since = None;
             return;
         }
-        let old: Vec<NodeId> = self.epoch.members.clone();
-        let waiting = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node);
-        let concerned: Vec<NodeId> = old.iter().copied().chain(waiting).collect();
+        let concerned: Vec<NodeId> = self.possible_writers().collect();
         self.ask_for_neighbours(&concerned);
         self.look_elsewhere(&concerned, now);
         let unprovable: Vec<NodeId> = concerned.into_iter().filter(|node| !self.is_provable(*node, now)).collect();

@@ -6,6 +6,7 @@ use super::Engine;
 use super::view::SlotView;
 use crate::area::beat::State;
 use crate::area::person::{Host, Person};
+use crate::area::reboot::Ended;
 use crate::epoch::Proof;
 use crate::id::{Generation, NodeId, SlotNo, Span, Tick};
 use crate::times::{Lease, Times};
@@ -173,6 +174,10 @@ impl Engine {
     /// Somebody who lives runs on another boot of this node's machine: since when that is a proof. What the machine had sent
     /// may take a while to land. If the node moved while the other one lived, they are two machines with one identity.
     pub(super) fn booted_again(&self, node: NodeId, host: &Host) -> Option<Tick> {
+        let ended = self.view.ended(node);
+        if self.view.claims().any(|(_, claim)| claim.states(ended)) {
+            return Some(Tick(0));
+        }
         let drain = self.times().drain();
         let moved_at = self.view.slot(node.slot).and_then(SlotView::moved_at);
         self.living()
@@ -182,6 +187,22 @@ impl Engine {
             // Its last beat may have landed late, and was seen later still.
             .filter(|since| moved_at.is_none_or(|moved| moved <= since.after(drain)) || mutant!(TwinTakenForBoot))
             .min()
+    }
+
+    /// The members, and the victims that are not fenced.
+    pub(super) fn possible_writers(&self) -> impl Iterator<Item = NodeId> {
+        let unfenced = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none());
+        self.epoch.members.iter().copied().chain(unfenced.map(|victim| victim.node))
+    }
+
+    /// Those of them that belong to an earlier boot of this machine.
+    pub(super) fn ended_by_reboot(&self, now: Tick) -> Vec<Ended> {
+        let has_ended = |node: &NodeId| {
+            let earlier = self.view.person_of(*node).filter(|its| its.host.rebooted(&self.config.person.host));
+            earlier.and_then(|its| self.booted_again(*node, &its.host)).is_some_and(|since| now >= since)
+                && !self.may_live(node.slot, now)
+        };
+        self.possible_writers().filter(has_ended).map(|node| self.view.ended(node)).collect()
     }
 
     /// Whether the last owner of a slot is known to write nothing any more, though no epoch says so.

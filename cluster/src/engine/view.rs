@@ -9,6 +9,7 @@ use crate::area::claim::Claim;
 use crate::area::layout::SECTOR_BYTES;
 use crate::area::lineage::Lineage;
 use crate::area::person::Person;
+use crate::area::reboot::Ended;
 use crate::area::register::Record;
 use crate::area::release::Version;
 use crate::area::seal::Flaw;
@@ -282,6 +283,11 @@ impl View {
         (beat.generation == generation).then_some(beat.sequence)
     }
 
+    /// The statement that `node` has ended with the heartbeat that was read last.
+    pub(crate) fn ended(&self, node: NodeId) -> Ended {
+        Ended::new(node.nonce, self.sequence(node.slot, node.generation).unwrap_or(0))
+    }
+
     /// What exactly this node says about itself, in its beat or else in its register.
     pub(crate) fn person_of(&self, node: NodeId) -> Option<&Person> {
         let register = self.slot(node.slot)?.register.as_ref().ok();
@@ -367,6 +373,10 @@ impl ClaimView {
             Ok(claim) => claim.withdrawn || view.read_began.since(self.changed_at) >= within,
             Err(_) => true,
         }
+    }
+
+    pub(crate) fn states(&self, ended: Ended) -> bool {
+        self.claim.is_ok() && ended.is_in(&self.bytes)
     }
 
     pub(crate) fn is_of(&self, nonce: Nonce) -> bool {

@@ -1,0 +1,40 @@
+//! The part of a join request in which a machine names the mounts that its reboot has ended. It stays on the disk after
+//! the mount attempt. Releases up to 0.2.0 write zeroes there and ignore it.
+
+use zerocopy::byteorder::big_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use crate::id::Nonce;
+
+const ENDED_AT: usize = 1024;
+const ENDED_MAX: usize = 128;
+
+/// An incarnation with its last heartbeat. A later heartbeat voids the statement, because it reveals a second machine
+/// with the same identity.
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct Ended {
+    nonce: U64,
+    sequence: U64,
+}
+
+impl Ended {
+    pub(crate) fn new(nonce: Nonce, sequence: u64) -> Self {
+        Self { nonce: nonce.0.into(), sequence: sequence.into() }
+    }
+
+    /// Writes the list to a sector that is not sealed yet.
+    pub(super) fn write(all: &[Self], sector: &mut [u8]) {
+        let entries = sector.get_mut(ENDED_AT..).unwrap_or_default().chunks_exact_mut(size_of::<Self>());
+        entries.zip(all).take(ENDED_MAX).for_each(|(entry, ended)| entry.copy_from_slice(ended.as_bytes()));
+    }
+
+    /// Whether a valid join request lists it.
+    pub(crate) fn is_in(self, sector: &[u8]) -> bool {
+        let entries = sector.get(ENDED_AT..).unwrap_or_default().chunks_exact(size_of::<Self>());
+        entries
+            .take(ENDED_MAX)
+            .take_while(|entry| *entry != [0; size_of::<Self>()])
+            .any(|entry| entry == self.as_bytes())
+    }
+}
