@@ -11,8 +11,8 @@ use crate::text::escape;
 
 const CHECK: &str = "fstab";
 const TIMEOUT_OPTION: &str = "x-systemd.mount-timeout=";
-/// A fence agent may take 300 s to switch a node off, and as long to confirm it.
-const TIMEOUT_MIN_S: f64 = 600.0;
+/// A mount at boot waits this long for its peers.
+const TIMEOUT_MIN_S: f64 = 870.0;
 /// The units of systemd.time(7), in seconds.
 const UNITS: [(&[&str], f64); 9] = [
     (&["us", "usec", "µs"], 1e-6),
@@ -64,7 +64,7 @@ fn judge(target: &str, options: &str) -> Vec<Finding> {
         Finding::warning(
             CHECK,
             format!(
-                "systemd aborts the mount and the unmount of {target} after {limit}. Fencing a failed node, or \
+                "systemd aborts the mount and the unmount of {target} after {limit}. A late peer, fencing or \
                  stopping the services, can take longer."
             ),
             format!("Set {TIMEOUT_OPTION}900 in its options, and run: systemctl daemon-reload"),
@@ -101,10 +101,10 @@ mod tests {
     #[test]
     fn the_timeout_is_read_as_systemd_reads_it() {
         let verdict = |span| judge("/a", &format!("_netdev,{TIMEOUT_OPTION}{span}"))[0].verdict;
-        for span in ["600", "10min", "9m60s", "0.5h", "0", "infinity", "5,x-systemd.mount-timeout=1d"] {
+        for span in ["870", "15min", "14m30s", "0.5h", "0", "infinity", "5,x-systemd.mount-timeout=1d"] {
             assert_eq!(verdict(span), Verdict::Ok, "{span}");
         }
-        for span in ["599", "900ms", "9min", "", "long", "-900", "1.2.3h", "900ä", "1d,x-systemd.mount-timeout=5"] {
+        for span in ["869", "900ms", "9min", "", "long", "-900", "1.2.3h", "900ä", "1d,x-systemd.mount-timeout=5"] {
             assert_eq!(verdict(span), Verdict::Warning, "{span}");
         }
         assert_eq!(judge("/a", "single")[0].verdict, Verdict::Ok);

@@ -6,7 +6,10 @@ use std::time::Duration;
 const UPTIME: &str = "/proc/uptime";
 /// A machine that has been running for less than that may not be the only one that has just started.
 const RECENT: Duration = Duration::from_secs(300);
-/// How long a node waits for the others, from when it began to join. Less than a mount may take for systemd, which gives up after 90 seconds.
+/// How long a mount on such a machine waits for peers and networks. The manual's fstab line allows 900 s.
+pub(crate) const MOUNT_WAIT: Duration = Duration::from_secs(870);
+
+/// How long it leaves its peers to boot before it runs a fence agent.
 pub(crate) const OTHERS_COME_WITHIN: Duration = Duration::from_secs(60);
 
 /// Whether this machine has just started.

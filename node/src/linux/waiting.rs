@@ -33,13 +33,6 @@ pub(super) fn report(member: &Member, core: &Arc<Core>) -> Reporting {
 
 fn reason(member: &Member, core: &Arc<Core>) -> String {
     let phase = core.phase();
-    if let Phase::Blocked(nodes) = &phase {
-        let (nodes, remedy) = (nodes.join(", "), "lunfs evict DEVICE NODE... --confirm-dead");
-        return format!(
-            "up to a minute for {nodes} to boot and mount again: not unmounted and cannot be fenced. \
-             If powered off for good, run: {remedy}"
-        );
-    }
     let (peers, lease) = member.look(|node| {
         let membership = node.membership();
         let mut peers = membership.standings(now());
@@ -47,6 +40,15 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
         (peers, membership.epoch().lease)
     });
     let stopped_after = lease.times().gap();
+    // A peer that has returned may have bootstrapped the cluster meanwhile.
+    if let Phase::Blocked(nodes) = &phase
+        && (core.is_admitted() || peers.iter().all(|peer| peer.silent >= stopped_after))
+    {
+        let (nodes, remedy) = (nodes.join(", "), "lunfs evict DEVICE NODE... --confirm-dead");
+        return format!(
+            "for {nodes} to boot and mount again: not unmounted and cannot be fenced. If powered off for good, run: {remedy}"
+        );
+    }
     if !core.is_admitted() {
         return for_admission(&peers, stopped_after);
     }
@@ -71,7 +73,10 @@ fn for_admission(peers: &[Standing], stopped_after: Span) -> String {
     let unreachable: Vec<String> =
         peers.iter().filter(|peer| is_live(peer) && !peer.is_heard).map(with_addresses).collect();
     if !unreachable.is_empty() {
-        return format!("for a reply from {}. Check the firewall for TCP and UDP", unreachable.join(", "));
+        return format!(
+            "for a reply from {}. Check the network, and the firewall for TCP and UDP",
+            unreachable.join(", ")
+        );
     }
     if let Some(nodes) = names(peers, |peer| is_member(peer) && !is_live(peer)) {
         return format!("to see whether the disk heartbeats of {nodes} have stopped");

@@ -53,20 +53,24 @@ impl Sharing {
     }
 
     async fn outcome(&self) -> Option<Phase> {
-        if matches!(self.reply().await?, Phase::Blocked(_)) {
+        let (clock, began) = (&self.core.clock, self.core.clock.now());
+        let boot_wait = self.member.fencer().boot_wait().filter(|_| !self.core.is_sole);
+        let mut phase = self.reply().await;
+        if matches!(phase, Some(Phase::Blocked(_))) {
             self.confirm_predecessors().await;
+            phase = self.reply().await;
         }
-        let phase = self.reply().await?;
-        // After a power cut the unfenced nodes are about to join, which confirms the end of their old incarnations.
-        let grace = self.member.others_come_within().filter(|_| !self.core.is_sole);
-        let (Phase::Blocked(nodes), Some(grace)) = (&phase, grace) else { return Some(phase) };
+        // After a power cut, peers and switches may take minutes longer than this machine.
+        let (None | Some(Phase::Blocked(_)), Some(limit)) = (&phase, boot_wait) else { return phase };
         tracing::warn!(
-            nodes = %nodes.join(", "),
-            timeout_s = grace.as_secs(),
-            "a peer had the volume mounted when this host went down; waiting for it to restart"
+            timeout_s = limit.as_secs(),
+            "this host has just booted, and a peer is down or unreachable; waiting for it"
         );
-        self.core.clock.timeout(grace, self.core.until_phase(|phase| !phase.is_joining())).await;
-        self.reply().await
+        clock.timeout(limit.saturating_sub(clock.elapsed(began)), self.core.until_phase(|it| !it.is_joining())).await;
+        match self.core.phase() {
+            Phase::Joining if !self.core.is_admitted() => None,
+            _ => self.reply().await,
+        }
     }
 
     /// Stays until the cluster has recorded the end of this machine's failed nodes. Otherwise two machines with a

@@ -186,6 +186,8 @@ impl Lifecycle {
             (Event::Unfenced(nodes), phase) if phase.is_joining() => {
                 self.enter(if nodes.is_empty() { Phase::Joining } else { Phase::Blocked(nodes) }, [])
             }
+            // That member is normally `lunfs evict`, which is about to end the wait.
+            (Event::Refused(Obstacle::Occupied(_)), Phase::Blocked(_)) => Vec::new(),
             (Event::Refused(obstacle), phase) if phase.is_joining() => self.enter(Phase::Refused(obstacle), []),
             (Event::LeaseUntil(until), _) => self.on_lease(until),
             (Event::LeaseExpired, phase) if phase.is_serving() => {

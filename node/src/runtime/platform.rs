@@ -151,6 +151,12 @@ pub trait Fencer: Any + Send + Sync {
     /// If this host has just booted: how much longer its peers may take to boot as well.
     fn boot_grace(&self) -> Option<Duration>;
 
+    /// If this host has just booted: how long a mount that begins now waits for late peers and networks.
+    #[doc(hidden)]
+    fn boot_wait(&self) -> Option<Duration> {
+        self.boot_grace()
+    }
+
     /// Whether this node simulates a hang for a fencing test.
     fn is_hanging(&self) -> bool {
         false

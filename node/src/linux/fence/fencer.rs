@@ -178,6 +178,10 @@ impl Fencer for Ladder {
         boot::OTHERS_COME_WITHIN.checked_sub(self.began.elapsed()).filter(|_| boot::is_recent())
     }
 
+    fn boot_wait(&self) -> Option<Duration> {
+        boot::is_recent().then_some(boot::MOUNT_WAIT)
+    }
+
     fn is_hanging(&self) -> bool {
         self.drill.is_hanging()
     }
