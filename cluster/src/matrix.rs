@@ -13,6 +13,11 @@ const STEPS_MAX: u32 = 20_000;
 /// slot. `hears(a)` is whom `a` hears; a link counts only both ways.
 #[must_use]
 pub fn survivors(alive: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
+    survivors_preferring(alive, alive, hears)
+}
+
+/// As [`survivors`], but of equally large groups that with more `fit` members stays.
+pub(crate) fn survivors_preferring(alive: SlotSet, fit: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
     let slots: Vec<SlotNo> = alive.iter().collect();
     let heard: Vec<SlotSet> = slots.iter().map(|slot| hears(*slot).and(alive)).collect();
     let mut links = vec![SlotSet::default(); 128];
@@ -27,13 +32,14 @@ pub fn survivors(alive: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
             }
         }
     }
-    let mut search = Search { links, best: SlotSet::default(), steps: 0 };
+    let mut search = Search { links, fit, best: SlotSet::default(), steps: 0 };
     search.extend(SlotSet::default(), alive, SlotSet::default());
     search.best
 }
 
 struct Search {
     links: Vec<SlotSet>,
+    fit: SlotSet,
     best: SlotSet,
     steps: u32,
 }
@@ -47,7 +53,7 @@ impl Search {
     fn extend(&mut self, chosen: SlotSet, mut open: SlotSet, mut done: SlotSet) {
         self.steps += 1;
         if open.is_empty() && done.is_empty() {
-            if is_better(chosen, self.best) {
+            if rank(chosen, self.fit) > rank(self.best, self.fit) {
                 self.best = chosen;
             }
             return;
@@ -69,9 +75,8 @@ impl Search {
     }
 }
 
-/// Larger, or equally large with the lower slot where they differ.
-fn is_better(one: SlotSet, other: SlotSet) -> bool {
-    (one.len(), one.0.reverse_bits()) > (other.len(), other.0.reverse_bits())
+const fn rank(group: SlotSet, fit: SlotSet) -> (u32, u32, u128) {
+    (group.len(), group.and(fit).len(), group.0.reverse_bits())
 }
 
 #[cfg(test)]
@@ -126,7 +131,7 @@ mod tests {
             let is_clique = |set: SlotSet| set.iter().all(|a| set.iter().all(|b| a == b || linked(a.0, b.0)));
             prop_assert!(is_clique(best));
             for bits in 0_u128..512 {
-                prop_assert!(!is_clique(SlotSet(bits)) || !is_better(SlotSet(bits), best));
+                prop_assert!(!is_clique(SlotSet(bits)) || rank(SlotSet(bits), SlotSet(0)) <= rank(best, SlotSet(0)));
             }
         }
     }

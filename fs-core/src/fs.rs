@@ -148,7 +148,7 @@ impl Fs {
 
     /// An operation that changes the volume has `done` what it should: that is durable on return, where the mount is so.
     async fn settled<T>(&self, done: T) -> Result<T, FsError> {
-        if self.volume.options.synchronous == Synchronous::Everything {
+        if self.volume.options.synchronous == Synchronous::Everything || self.volume.glocks.is_cut_off() {
             self.volume.journal.sync().await?;
         }
         Ok(done)

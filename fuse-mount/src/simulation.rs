@@ -94,6 +94,7 @@ impl Host {
         }
         handlers.connect(Arc::new(kernel.clone()));
         watch_peers(host, &tracker, FS);
+        host.tracker.set(Arc::downgrade(&tracker)).ok();
         let session = Session::new(handlers, Arc::clone(&tracker), kernel.protocol(), Box::new(kernel))?;
         let locks = host.locks().ok_or(io::ErrorKind::Unsupported)?;
         Ok((session, Box::pin(async move { start_tracking(&fs, &tracker, &locks, inheritance.as_ref()).await })))

@@ -7,7 +7,7 @@ use super::layout::SECTOR_BYTES;
 use super::lineage::Stamp;
 use super::person::{Person, RawPerson};
 use super::release::Version;
-use super::seal::{Flaw, Kind, Seal, record_of};
+use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, record_of};
 use super::tolerance::{RawTolerance, Tolerance};
 use crate::id::{Generation, Nonce, SlotSet, Span};
 use crate::times::Lease;
@@ -29,6 +29,21 @@ pub enum State {
     Drained = 5,
     /// The same, but a write of its register failed, and may land late: the slot stays as it is.
     DrainedInDoubt = 6,
+}
+
+/// Why a node should lose a tie in a partition. Releases up to 0.2.0 write zeroes and ignore it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Condition {
+    pub(crate) lacks_link: bool,
+    pub(crate) is_unmounting: bool,
+}
+
+impl Condition {
+    pub(crate) fn of_sector(sector: &[u8]) -> Self {
+        let is_set =
+            |index: usize| sector.get(SEAL_BYTES + std::mem::offset_of!(RawBeat, condition) + index) == Some(&1);
+        Self { lacks_link: is_set(0), is_unmounting: is_set(1) }
+    }
 }
 
 /// A beat.
@@ -65,7 +80,8 @@ struct RawBeat {
     lease_ms: U32,
     latency_us: U32,
     state: u8,
-    pad: [u8; 3],
+    condition: [u8; 2],
+    pad: u8,
     person: RawPerson,
     tolerance: RawTolerance,
 }
@@ -82,7 +98,7 @@ impl Beat {
     /// The same for a node that states a tolerance.
     #[must_use]
     pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, place: u64) -> Vec<u8> {
-        self.encode_as(None, tolerance, None, seal, place)
+        self.encode_as(None, tolerance, Condition::default(), None, seal, place)
     }
 
     /// The same for a node that may state its version and its lineage.
@@ -90,6 +106,7 @@ impl Beat {
         &self,
         version: Option<Version>,
         tolerance: Option<Tolerance>,
+        condition: Condition,
         stamp: Option<&Stamp>,
         seal: &Seal,
         place: u64,
@@ -103,7 +120,8 @@ impl Beat {
             lease_ms: self.lease.as_ms().into(),
             latency_us: U32::new(u32::try_from(self.latency.0).unwrap_or(u32::MAX)),
             state: self.state as u8,
-            pad: [0; 3],
+            condition: [condition.lacks_link, condition.is_unmounting].map(u8::from),
+            pad: 0,
             person: self.person.to_raw(),
             tolerance: RawTolerance::encode(tolerance),
         };

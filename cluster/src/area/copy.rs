@@ -10,7 +10,7 @@
 
 use zerocopy::FromBytes;
 
-use super::beat::{Beat, State};
+use super::beat::{Beat, Condition, State};
 use super::claim::Claim;
 use super::header::{FIELDS_END, Header};
 use super::keys::KEYS_END;
@@ -77,11 +77,11 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
                 beat.state = State::Drained;
             }
             beat.person.host = Host::default();
-            beat.encode_as(version, None, None, seal, offset)
+            beat.encode_as(version, None, Condition::default(), None, seal, offset)
         }),
         Kind::Claim => Claim::decode(seal, offset, record).ok().map(|mut claim| {
             claim.person.host = Host::default();
-            claim.encode_as(version, seal, offset)
+            claim.encode_as(version, &[], seal, offset)
         }),
         Kind::Register => Record::decode(seal, offset, record).ok().map(|mut register| {
             register.person.host = Host::default();
@@ -145,7 +145,7 @@ mod tests {
         put(0, &header.encode(0));
         put(1000, b"torn");
         put(layout.header_b, &header.encode(layout.header_b));
-        put(slot(0), &beat.encode_as(Some(Version::own()), None, None, &seal, slot(0)));
+        put(slot(0), &beat.encode_as(Some(Version::own()), None, Default::default(), None, &seal, slot(0)));
         put(slot(1), &beat.encode(&seal, slot(0)));
         put(slot(2), &beat.encode(&Seal { key: [2; 32], ..seal.clone() }, slot(2)));
         put(slot(3), &header.encode(slot(3)));

@@ -47,7 +47,7 @@ impl Slot {
             person: Person::nobody(),
         };
         let stamp = (role != 0).then(|| Stamp::new(&self.lineage(), sequence, role == WRITER));
-        Self { beat: beat.encode_as(None, None, stamp.as_ref(), &SEAL, 0), register }
+        Self { beat: beat.encode_as(None, None, Default::default(), stamp.as_ref(), &SEAL, 0), register }
     }
 }
 

@@ -256,7 +256,8 @@ impl Engine {
         };
         let place = self.config.layout.slot(node.slot);
         let (tolerance, stamp) = (self.state_tolerance(), self.stamp(node, beat.sequence, now));
-        let sector = beat.encode_as(Some(Version::own()), tolerance, stamp.as_ref(), &self.config.seal, place);
+        let sector =
+            beat.encode_as(Some(Version::own()), tolerance, self.condition, stamp.as_ref(), &self.config.seal, place);
         let token = self.ask_write(place, sector);
         self.beat.doing = Doing::Writing { token };
     }

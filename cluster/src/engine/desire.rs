@@ -5,7 +5,6 @@ use crate::area::beat::State;
 use crate::area::person::Protocols;
 use crate::epoch::{Epoch, MEMBER_COUNT_MAX, Proof, Victim};
 use crate::id::{NodeId, SlotNo, SlotSet, Span, Tick};
-use crate::matrix;
 use crate::times::DeadAfter;
 
 /// Since when things are as they are.
@@ -13,8 +12,6 @@ use crate::times::DeadAfter;
 pub(super) struct Clock {
     /// Since when this node wants a change that any member could propose.
     wanted_since: Option<Tick>,
-    /// Who has been outside the largest group that hears itself at each look, and since when.
-    outside: Option<(Tick, SlotSet)>,
     /// Since when this node could found the cluster.
     pub(super) ready_since: Option<Tick>,
     /// Whom the last look found to be evicted.
@@ -158,43 +155,8 @@ impl Engine {
             }
         }
         suspects.extend(self.squatters());
-        suspects.extend(self.cut_off(me, alive, heard, now));
+        suspects.extend(self.judge_partition(me, alive, now));
         suspects
-    }
-
-    /// Those who do not belong to the largest group that hears itself, if that does not pass: a switch that starts again is no reason to
-    /// throw anybody out whose beats arrive.
-    fn cut_off(&mut self, me: NodeId, mut alive: SlotSet, heard: SlotSet, now: Tick) -> Vec<NodeId> {
-        let times = self.times();
-        alive.insert(me.slot);
-        let fresh: SlotSet = self
-            .member_since
-            .iter()
-            .filter(|(node, since)| now.since(**since) < times.single_evidence() && **node != me)
-            .map(|(node, _)| node.slot)
-            .collect();
-        let hears = |slot: SlotNo| {
-            if slot == me.slot {
-                return SlotSet(heard.0 | fresh.0);
-            }
-            // Who has just come has not been heard by everybody yet.
-            if fresh.contains(slot) {
-                return alive;
-            }
-            let beat = self.epoch.member(slot).and_then(|node| self.view.beat_of(node));
-            SlotSet(beat.map_or(0, |beat| beat.hears.0) | fresh.0)
-        };
-        let outside = alive.without(matrix::survivors(alive, hears));
-        // Who is not heard for a moment does not go with somebody who is cut off.
-        let before = self.desire.outside.filter(|(since, _)| *since >= self.view.anew_at);
-        let before = before.map(|(since, before)| (since, before.and(outside)));
-        let (since, outside) = before.filter(|(_, still)| !still.is_empty()).unwrap_or((now, outside));
-        self.desire.outside = Some((since, outside));
-        let dead_after = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
-        if now.since(since) < times.single_evidence().max(dead_after) || outside.contains(me.slot) {
-            return Vec::new();
-        }
-        outside.iter().filter_map(|slot| self.epoch.member(slot)).collect()
     }
 
     /// Founders that never became members, and have gone.

@@ -13,7 +13,7 @@
 //! of it; `past` is what this node knows to be over. `network` is about who hears whom, [`stall`] about
 //! how long a silent node is tolerated. `recorder` keeps a record of it for
 //! people, and [`standing`] tells them how things are. [`steady`] shortens the reads while nothing happens.
-//! `continuity` notices a disk that was rolled back.
+//! `continuity` notices a disk that was rolled back, and `partition` decides which members survive a network failure.
 
 mod agree;
 mod beat;
@@ -25,6 +25,8 @@ mod join;
 mod network;
 #[doc(hidden)]
 pub mod notice;
+#[doc(hidden)]
+pub mod partition;
 mod past;
 mod proof;
 mod recorder;
@@ -41,6 +43,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use view::View;
 
+use crate::area::beat::Condition;
 use crate::area::person::Person;
 use crate::epoch::Epoch;
 use crate::id::{NodeId, Nonce, Span, Tick};
@@ -126,6 +129,8 @@ pub struct Engine {
     /// [`Output::Occupied`] or [`Output::OtherVersion`] was said.
     is_occupied: bool,
     desire: desire::Clock,
+    partition: partition::Partition,
+    condition: Condition,
     recorder: recorder::Recorder,
     stall: stall::Stall,
     resume: resume::Resume,
@@ -169,6 +174,8 @@ impl Engine {
             full: None,
             is_occupied: false,
             desire: desire::Clock::default(),
+            partition: partition::Partition::default(),
+            condition: Condition::default(),
             recorder: recorder::Recorder::default(),
             stall: stall::Stall::default(),
             resume: resume::Resume::None,
@@ -339,6 +346,7 @@ impl Engine {
         self.recorder.begin_generation();
         self.stall.begin_generation();
         self.fences = fence::Fences::default();
+        self.partition = partition::Partition::default();
         self.recovering.clear();
         self.recovered.clear();
         (self.frozen, self.is_joined, self.is_occupied) = (true, false, false);

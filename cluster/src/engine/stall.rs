@@ -46,6 +46,12 @@ pub enum StallInput {
     SetDeadAfter(DeadAfter),
     /// Whether this node runs services. They get more than the lease from the next heartbeat on.
     RunsServices(bool),
+    /// Whether a network interface through which this node has reached its peers is up.
+    #[doc(hidden)]
+    HasLink(bool),
+    /// The node is about to leave.
+    #[doc(hidden)]
+    Unmounting,
     /// Instead of `Drained`, under the same conditions, if [`Engine::may_resume`]: see [`resume`](super::resume).
     Resume,
     /// The lock manager has reclaimed the predecessor's locks, or has failed to.
@@ -139,6 +145,8 @@ impl Engine {
                 }
                 self.stall.runs_services = runs;
             }
+            StallInput::HasLink(has_link) => self.condition.lacks_link = !has_link,
+            StallInput::Unmounting => self.condition.is_unmounting = true,
             StallInput::Resume => self.begin_resume(now),
             StallInput::Reclaimed(true) => self.reclaimed(now),
             StallInput::Reclaimed(false) => self.fail_resume(),

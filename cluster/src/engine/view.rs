@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::io::{Config, Piece};
-use crate::area::beat::{Beat, State};
+use crate::area::beat::{Beat, Condition, State};
 use crate::area::claim::Claim;
 use crate::area::layout::SECTOR_BYTES;
 use crate::area::lineage::Lineage;
@@ -275,6 +275,10 @@ impl View {
     pub(crate) fn version_of(&self, node: NodeId) -> Option<Version> {
         let beat = self.beat_of(node).and(self.slot(node.slot)).map(|view| view.version);
         beat.or_else(|| Some(Version::of_sector(&self.claims.iter().find(|view| view.is_of(node.nonce))?.bytes)))
+    }
+
+    pub(crate) fn condition(&self, slot: SlotNo) -> Condition {
+        self.slot(slot).map(|view| Condition::of_sector(&view.bytes)).unwrap_or_default()
     }
 
     /// Number of the last beat of this generation.

@@ -74,6 +74,10 @@ impl Glocks {
         self.service.is_held_by_live_peer(name).await
     }
 
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.service.is_cut_off()
+    }
+
     /// See [`LockService::is_in_force`].
     #[must_use]
     pub fn is_in_force(&self) -> bool {

@@ -107,6 +107,12 @@ pub trait LockService: Send + Sync + 'static {
         Box::pin(std::future::ready(true))
     }
 
+    /// Whether peers may be about to evict this node. Each change is then committed before it completes.
+    #[doc(hidden)]
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
     /// What this node has locked it has: nobody else can have been given it meanwhile.
     fn is_in_force(&self) -> bool {
         true

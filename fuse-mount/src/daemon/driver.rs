@@ -164,6 +164,7 @@ impl Driver<'_> {
         });
         if !self.is_handed_over() {
             tracing::info!(device = %places.device.display(), "unmounted; writing back dirty data");
+            self.volume.sharing.iter().for_each(Sharing::begin_unmount);
             runtime.block_on(commit_while_leased(&self.volume));
         }
         let ended = ended.unwrap_or_else(|_| Err(io::Error::other("the FUSE session thread panicked")));
@@ -191,6 +192,7 @@ impl Driver<'_> {
             // On `fuseblk`, umount(2) returns only after the session's end, so this runs as a task.
             Action::Unmount => {
                 let (fs, services) = mount.map(|mount| (mount.fs, Arc::clone(&mount.services)))?;
+                self.volume.sharing.iter().for_each(Sharing::begin_unmount);
                 let has_lease = self.volume.alone.as_ref().is_none_or(LockService::is_in_force);
                 let cache = Arc::clone(&self.volume.host.cache);
                 tokio::spawn(async move {

@@ -77,6 +77,7 @@ impl Mount {
                 note: Mutex::default(),
             }))
         });
+        restart.iter().for_each(|restart| _ = volume.host.tracker.set(Arc::downgrade(&restart.tracker)));
         volume.sharing.iter().for_each(|sharing| services.start(sharing, &volume.fs, fs, plan));
         let (filesystem, device) = (Arc::clone(&volume.fs), Arc::clone(&volume.device));
         let sources = Sources { fs: filesystem, device, nodes: volume.nodes(), tracker: tracker.clone() };

@@ -7,7 +7,7 @@ mod node_locks;
 mod witness;
 
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use cluster::epoch::Epoch;
 use cluster::id::NodeId;
@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache, Uptime};
 use crate::kernel::processes::Proc;
-use crate::kernel::{Ledger, takeover};
+use crate::kernel::{Ledger, Tracker, takeover};
 pub(crate) use file_locks::{FileLocks, HeldLock};
 pub(crate) use grace::Protection;
 pub(crate) use witness::{Census, Witness};
@@ -32,6 +32,8 @@ pub(crate) struct KernelHost {
     pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
     /// Called before this node is granted a lock of a peer that has failed. Must not block.
     pub(crate) on_peer_failed: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Set if a new daemon would take over the connection.
+    pub(crate) tracker: OnceLock<Weak<Tracker>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
     is_writable: bool,
     /// The latest, and the ledger that keeps it for the next daemon.
@@ -54,6 +56,7 @@ impl KernelHost {
             machine,
             file_locks: Mutex::default(),
             on_peer_failed: OnceLock::new(),
+            tracker: OnceLock::new(),
             epoch: Mutex::default(),
             is_writable: true,
             durable: Mutex::default(),
@@ -124,6 +127,18 @@ impl Host for KernelHost {
 
     fn freeze(&self) -> Done<'_> {
         Box::pin(self.cache.freeze())
+    }
+
+    fn write_back(&self) -> Done<'_> {
+        Box::pin(self.cache.collect_all_stores())
+    }
+
+    fn on_synchronous(&self, is_synchronous: bool) {
+        self.tracker.get().and_then(Weak::upgrade).inspect(|tracker| tracker.set_synchronous(is_synchronous));
+    }
+
+    fn pause(&self) {
+        self.tracker.get().and_then(Weak::upgrade).inspect(|tracker| tracker.pause());
     }
 
     fn thaw(&self) {

@@ -80,6 +80,7 @@ impl Core {
                 });
                 self.gate.set_limits(member.drain_time(), Duration::from_micros(stall.0));
                 member.look(|node| node.membership().mark()).inspect(|mark| self.durable.note_heartbeat(*mark));
+                self.follow_isolation(member);
                 Event::LeaseUntil(until)
             }
             membership::Output::Frozen => Event::LeaseExpired,
@@ -142,7 +143,7 @@ impl Core {
         names
     }
 
-    fn fs(&self) -> Option<Arc<Fs>> {
+    pub(super) fn fs(&self) -> Option<Arc<Fs>> {
         self.fs.get()?.upgrade()
     }
 
@@ -305,6 +306,11 @@ fn log_stop(cause: Cause) {
         Cause::PagesBlocked => "it cannot write back its cached pages before peers may evict it".to_owned(),
         Cause::DeviceRemoved => "the device was removed".to_owned(),
         Cause::DeviceFailing => "the device has failed for the whole disk stall limit".to_owned(),
+        Cause::CutOff => {
+            return tracing::warn!(
+                "this node cannot reach its peers; it has committed its changes and left the cluster. Check the network"
+            );
+        }
         Cause::RolledBack => return tracing::error!("this node has stopped, because the device {ROLLED_BACK}"),
         Cause::Withdrawn { remounts: true } => {
             return tracing::info!(

@@ -48,6 +48,20 @@ pub trait Host: Send + Sync + 'static {
     fn freeze(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
+    /// Ready when the pages that are dirty now are written back.
+    #[doc(hidden)]
+    fn write_back(&self) -> Done<'_> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Whether all completed changes are durable, and each further one will be when it completes.
+    #[doc(hidden)]
+    fn on_synchronous(&self, _is_synchronous: bool) {}
+
+    /// The node is about to stop. New requests should wait for its successor.
+    #[doc(hidden)]
+    fn pause(&self) {}
+
     /// Ends a freeze.
     fn thaw(&self) {}
     /// Invalidates all attributes and dentries, because peers may get the node's glocks before its lease ends.

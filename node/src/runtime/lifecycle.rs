@@ -67,6 +67,8 @@ pub(crate) enum Obstacle {
 pub(super) enum Cause {
     Evicted(ExpelReason),
     StreamLost(dlm::NodeId),
+    /// The node steps aside in a partition.
+    CutOff,
     DeviceRemoved,
     /// Heartbeats have failed for the disk stall limit.
     DeviceFailing,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
 pub(crate) struct Locks {
     member: OnceLock<WeakMember>,
     pub(super) format: OnceLock<Format>,
+    pub(super) is_cut_off: AtomicBool,
     demands: OnceLock<Arc<Demands>>,
     table: Mutex<Table>,
     questions: Questions,
@@ -83,6 +85,7 @@ impl Locks {
         Self {
             member,
             format: OnceLock::new(),
+            is_cut_off: AtomicBool::new(false),
             demands,
             table: Mutex::default(),
             questions: Questions::default(),
@@ -360,6 +363,10 @@ impl LockService for Locks {
             let standings = member.look(|node| node.membership().standings(member.now()));
             standings.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
         })
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::SeqCst)
     }
 
     fn is_in_force(&self) -> bool {

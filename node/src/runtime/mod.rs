@@ -19,6 +19,7 @@ mod events;
 mod format;
 mod gate;
 mod host;
+mod isolation;
 pub(crate) mod lifecycle;
 mod locks;
 pub mod member;
@@ -236,6 +237,12 @@ impl Sharing {
                 () = removed => core.handle(&member, Event::Failed(Cause::DeviceRemoved)),
             }
         });
+    }
+
+    /// Tells the peers that the node is about to leave, so that it loses a tie in a partition.
+    #[doc(hidden)]
+    pub fn begin_unmount(&self) {
+        self.member.tell_stall(StallInput::Unmounting);
     }
 
     /// Leaves the cluster, after the filesystem has ended. Unless its journal is `clean`, a peer recovers it.

@@ -21,7 +21,7 @@ use super::answer::{Listing, Reply};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms, Refused, Unusable};
 use super::late_writes::LateWrites;
-use super::ledger::{Slot, state};
+use super::ledger::{state, Slot, state};
 use super::notify::{Pages, Retrievals};
 use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request, Write};

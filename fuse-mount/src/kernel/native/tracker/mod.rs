@@ -77,6 +77,8 @@ pub(crate) struct Tracker {
     resuming: Mutex<()>,
     /// Whether some file may have an alias or share its number with a stale inode.
     has_aliases: AtomicBool,
+    /// No acknowledged change depends on the cache of the disk.
+    is_synchronous: AtomicBool,
     doubts: Doubts,
     threads: Mutex<Threads>,
     users: Users,
@@ -140,6 +142,7 @@ impl Tracker {
             replay: OnceLock::new(),
             resuming: Mutex::new(()),
             has_aliases: AtomicBool::new(false),
+            is_synchronous: AtomicBool::new(false),
             doubts: Doubts::default(),
             threads: Mutex::default(),
             unused_since: Mutex::default(),
@@ -348,7 +351,14 @@ impl Tracker {
 
     /// Records whether the disk may have lost its cache.
     pub(crate) fn doubt_disk(&self, is_in_doubt: bool) {
+        let is_in_doubt = is_in_doubt && !self.is_synchronous.load(Ordering::SeqCst);
         self.update(|_| self.ledger.set(Field::IsDiskInDoubt, is_in_doubt.into()));
+    }
+
+    /// See [`node::runtime::Host::on_synchronous`].
+    pub(crate) fn set_synchronous(&self, is_synchronous: bool) {
+        self.review_all();
+        self.is_synchronous.store(is_synchronous, Ordering::SeqCst);
     }
 
     /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
@@ -356,7 +366,7 @@ impl Tracker {
         let mut intake = self.intake.write();
         // A withdrawal or an eviction can have the disk as its cause. A restart flushes everything.
         if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
-            self.ledger.set(Field::IsDiskInDoubt, 1);
+            self.ledger.set(Field::IsDiskInDoubt, (!self.is_synchronous.load(Ordering::SeqCst)).into());
         }
         // Before a request can end without its reply, and take that for sent.
         self.service.handed_over();

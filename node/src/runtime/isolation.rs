@@ -1,0 +1,57 @@
+//! A node that is [cut off](cluster::engine::partition) keeps no change in memory, and steps aside if that lasts.
+
+use std::sync::atomic::Ordering;
+
+use cluster::engine::partition::Isolation;
+use fs_core::fs::Fs;
+
+use super::Core;
+use super::lifecycle::{Cause, Event};
+use super::member::Member;
+
+impl Core {
+    /// To be called at each renewal of the lease.
+    pub(super) fn follow_isolation(&self, member: &Member) {
+        if isolation(member) != Isolation::Connected
+            && let Some((core, fs)) = self.this.upgrade().zip(self.fs())
+            && !self.locks.is_cut_off.swap(true, Ordering::SeqCst)
+        {
+            let member = member.clone();
+            self.clock.spawn(async move { core.while_cut_off(&member, &fs).await });
+        }
+    }
+
+    async fn while_cut_off(&self, member: &Member, fs: &Fs) {
+        let times = member.look(|node| node.membership().epoch().lease.times());
+        let step = std::time::Duration::from_micros(times.keepalive().0);
+        // Operations commit their own changes from now on. Stores to mappings have to be collected.
+        while self.phase().is_serving() && fs.commit().await.is_ok() {
+            self.host.on_synchronous(true);
+            match isolation(member) {
+                Isolation::Connected => {
+                    self.host.on_synchronous(false);
+                    return self.locks.is_cut_off.store(false, Ordering::SeqCst);
+                }
+                Isolation::CutOff => {
+                    // A page may be locked by a read that waits for a peer.
+                    self.clock.timeout(step, self.host.write_back()).await;
+                    self.clock.sleep(step).await;
+                }
+                _ => {
+                    self.host.pause();
+                    self.clock.timeout(step * 2, self.host.freeze()).await;
+                    // Lets the running operations commit and reply.
+                    self.clock.sleep(step / 2).await;
+                    self.host.on_synchronous(fs.commit().await.is_ok());
+                    if self.phase().is_serving() {
+                        self.handle(member, Event::Failed(Cause::CutOff));
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn isolation(member: &Member) -> Isolation {
+    member.look(|node| node.membership().isolation())
+}
