@@ -111,15 +111,30 @@ impl Engine {
     }
 
     fn tell_claimants(&mut self, message: Message) {
-        let claimants: Vec<Nonce> = self
-            .view
-            .claims()
-            .filter_map(|(_, view)| view.live(&self.view, self.times().disk_silent()))
-            .map(|claim| claim.nonce)
-            .filter(|nonce| *nonce != self.nonce && self.epoch.member_called(*nonce).is_none())
-            .collect();
-        for to in claimants {
+        for to in self.joining_peers() {
             self.out.push_back(Output::Send { to, message });
         }
+    }
+
+    fn joining_peers(&self) -> Vec<Nonce> {
+        let claims = self.view.claims().filter_map(|(_, view)| view.live(&self.view, self.times().disk_silent()));
+        claims
+            .map(|claim| claim.nonce)
+            .filter(|it| *it != self.nonce && self.epoch.member_called(*it).is_none())
+            .collect()
+    }
+
+    /// The other members and joining nodes, and whether each of them answers.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn contacts(&self, now: Tick) -> Vec<(Nonce, bool)> {
+        let members = self.epoch.members.iter().map(|node| node.nonce).filter(|nonce| *nonce != self.nonce);
+        members.chain(self.joining_peers()).map(|nonce| (nonce, self.answers(nonce, now))).collect()
+    }
+
+    /// Replaces the addresses in the following heartbeats and join requests.
+    #[doc(hidden)]
+    pub fn publish(&mut self, addresses: Vec<std::net::SocketAddrV6>) {
+        self.config.person.addresses = addresses;
     }
 }

@@ -143,6 +143,11 @@ impl Node {
         self.membership.announce(fences, is_set);
     }
 
+    /// See [`Engine::publish`].
+    pub(crate) fn publish(&mut self, addresses: Vec<SocketAddrV6>) {
+        self.membership.publish(addresses);
+    }
+
     /// See [`Engine::poll_steady_read`].
     pub const fn poll_steady_read(&mut self) -> Option<SteadyRead> {
         self.membership.poll_steady_read()

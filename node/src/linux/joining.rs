@@ -10,6 +10,7 @@ use cluster::area::{Area, AreaError, Extent};
 use cluster::times::Lease;
 use tokio::sync::watch;
 
+use super::addresses::{self, Interfaces};
 use super::disk_gone::Listed;
 use super::fence::Fencing;
 use super::fence::reserve::ConflictRetry;
@@ -143,7 +144,7 @@ impl Sharing {
         let addresses = match &identity.addresses {
             // Nobody will come.
             _ if is_sole => Vec::new(),
-            none if none.is_empty() => own_addresses(),
+            none if none.is_empty() => Interfaces::read().choice(0),
             given => given.clone(),
         };
         let name = identity.name.clone().unwrap_or_else(host_name);
@@ -155,6 +156,9 @@ impl Sharing {
         sharing.member.use_keys(keys);
         tokio::spawn(sharing.member.clone().follow_keys());
         ladder.maintain(&sharing.member);
+        if !is_sole {
+            tokio::spawn(addresses::follow(sharing.member.clone(), identity.addresses.is_empty()));
+        }
         let _reporting = waiting::report(&sharing.member, &sharing.core);
         let older = || sharing.member.look(|node| node.membership().older_members());
         match sharing.admitted(identity.until_ended()).await {
@@ -215,23 +219,6 @@ pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
 
 fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
-/// Where this host can be reached: by all its addresses except floating ones, or from itself if it has no network.
-fn own_addresses() -> Vec<IpAddr> {
-    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    let (loopback, outside): (Vec<_>, Vec<_>) = interfaces.into_iter().partition(|interface| interface.is_loopback());
-    // Addresses of one link mean nothing without saying which.
-    let reachable = outside.iter().filter(|interface| !interface.is_link_local());
-    let addresses: Vec<IpAddr> =
-        reachable.map(if_addrs::Interface::ip).filter(|ip| !service::is_floating(*ip)).collect();
-    if !addresses.is_empty() {
-        return addresses;
-    }
-    tracing::warn!(
-        "this host has no network address, so nodes on other hosts cannot join; mount after the network is up (_netdev in fstab)"
-    );
-    loopback.iter().map(if_addrs::Interface::ip).collect()
 }
 
 #[cfg(test)]

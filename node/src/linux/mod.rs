@@ -1,6 +1,7 @@
 //! A node on a Linux host: clock, sockets, fencing methods, and the steps of joining that depend on the host.
 
 mod address_space;
+mod addresses;
 mod boot;
 mod bystander;
 pub mod clock;

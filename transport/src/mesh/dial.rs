@@ -4,9 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::connection::Connection;
 use crate::secure::{ANSWER_BYTES, Credentials, Initiator, SecureError};
@@ -26,25 +27,26 @@ pub(super) enum DialError {
     Refused { address: SocketAddr, source: SecureError },
 }
 
-/// Tries one address after the other, each for `limit`.
+/// The lead of each address over the next, which keeps a dead one from delaying the others for long.
+const STAGGER: Duration = Duration::from_millis(100);
+
+/// Tries each address for `limit`, and returns the first connection.
 pub(super) async fn dial(
     credentials: &Credentials,
     slot: u16,
     addresses: &[SocketAddr],
     limit: Duration,
 ) -> Result<Connection, DialError> {
-    let mut last = None;
-    for address in addresses {
-        match timeout(limit, dial_one(credentials, slot, *address)).await {
-            Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => last = Some(error),
-            Err(_) => last = Some(DialError::Silent(*address)),
-        }
+    if addresses.is_empty() {
+        return std::future::pending().await;
     }
-    match last {
-        Some(error) => Err(error),
-        None => std::future::pending().await,
-    }
+    let attempts = (0..).zip(addresses.iter().copied()).map(|(index, address)| {
+        Box::pin(async move {
+            sleep(STAGGER * index).await;
+            timeout(limit, dial_one(credentials, slot, address)).await.unwrap_or(Err(DialError::Silent(address)))
+        })
+    });
+    select_ok(attempts).await.map(|(connection, _)| connection)
 }
 
 async fn dial_one(credentials: &Credentials, slot: u16, address: SocketAddr) -> Result<Connection, DialError> {

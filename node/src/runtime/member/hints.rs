@@ -1,7 +1,7 @@
 //! Hints of the membership, on their way out and in.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::{SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 
 use cluster::engine::io::{self as membership, Message};
 use cluster::id::{Nonce, Tick};
@@ -67,6 +67,21 @@ impl State {
             tracing::error!(node = %member, "peer is reachable by UDP but not by TCP; open its port for both");
         }
         is_down
+    }
+}
+
+impl Member {
+    /// The source addresses of the peers that answer, and whether another one does not.
+    pub(crate) fn sources_of_peers(&self) -> (Vec<SocketAddr>, bool) {
+        let state = self.0.state.lock();
+        let contacts = state.node.membership().contacts(self.now());
+        let sources = contacts.iter().filter(|(_, answers)| *answers).filter_map(|(peer, _)| state.hints.origin(*peer));
+        (sources.map(|source| super::address(&source)).collect(), contacts.iter().any(|(_, answers)| !answers))
+    }
+
+    pub(crate) fn publish(&self, addresses: &[IpAddr]) {
+        let addresses = addresses.iter().map(|address| published(*address, self.port())).collect();
+        self.0.state.lock().node.publish(addresses);
     }
 }
 

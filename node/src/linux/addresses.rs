@@ -1,0 +1,112 @@
+//! Keeps the addresses that a node publishes, and the state of its link, in step with the host.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use cluster::area::person::ADDRESS_COUNT_MAX;
+use cluster::engine::stall::StallInput;
+use if_addrs::Interface;
+
+use crate::runtime::member::Member;
+
+/// The interval while a peer is unreachable.
+const POLL: Duration = Duration::from_millis(500);
+
+/// Otherwise the host is inspected once in this many intervals. It is also how long a choice of addresses stands.
+const POLLS_PER_TURN: usize = 4;
+
+/// The network interfaces of this host, with one entry for each address.
+#[derive(Default)]
+pub(super) struct Interfaces {
+    all: Vec<Interface>,
+    /// Those that a peer on another host could use.
+    usable: Vec<Interface>,
+    /// The names of the interfaces through which such a peer has been reached,
+    links: BTreeSet<String>,
+    /// and the source addresses.
+    proven: BTreeSet<IpAddr>,
+}
+
+impl Interfaces {
+    pub(super) fn read() -> Self {
+        Self::default().refreshed(&[])
+    }
+
+    /// `peers`: the addresses from which datagrams are arriving. Blocks.
+    fn refreshed(mut self, peers: &[SocketAddr]) -> Self {
+        if let Some(all) = if_addrs::get_if_addrs().ok().filter(|all| *all != self.all) {
+            // A link-local address means nothing without its interface.
+            let is_usable =
+                |it: &&Interface| !it.is_loopback() && !it.is_link_local() && !service::is_floating(it.ip());
+            (self.usable, self.all) = (all.iter().filter(is_usable).cloned().collect(), all);
+        }
+        let remote = peers.iter().filter(|peer| self.all.iter().all(|own| own.ip() != peer.ip()));
+        self.proven.extend(remote.filter_map(source_towards));
+        self.proven.retain(|ip| self.usable.iter().any(|it| it.ip() == *ip));
+        self.links.extend(self.usable.iter().filter(|it| self.proven.contains(&it.ip())).map(|it| it.name.clone()));
+        self
+    }
+
+    fn has_link(&self) -> bool {
+        self.links.is_empty() || self.usable.iter().any(|it| it.is_oper_up() && self.links.contains(&it.name))
+    }
+
+    /// The addresses to publish. A host without a network is reachable only from itself.
+    pub(super) fn choice(&self, turn: usize) -> Vec<IpAddr> {
+        if self.usable.is_empty() {
+            return self.all.iter().filter(|it| it.is_loopback()).map(Interface::ip).collect();
+        }
+        choose(self.usable.iter().map(Interface::ip).collect(), &self.proven, turn)
+    }
+}
+
+/// If not all addresses fit, the proven ones stay and the others take turns.
+fn choose(all: Vec<IpAddr>, proven: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAddr> {
+    if all.len() <= ADDRESS_COUNT_MAX {
+        return all;
+    }
+    let kept: Vec<IpAddr> = proven.iter().copied().take(ADDRESS_COUNT_MAX / 2).collect();
+    let (others, room) = (all.iter().filter(|ip| !kept.contains(ip)), ADDRESS_COUNT_MAX - kept.len());
+    let first = turn.wrapping_mul(room) % (all.len() - kept.len());
+    kept.iter().chain(others.cycle().skip(first).take(room)).copied().collect()
+}
+
+/// Asks the routing table; sends nothing.
+fn source_towards(peer: &SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+}
+
+/// Runs until the node has left. `publishes`: the operator has not named the addresses.
+pub(super) async fn follow(member: Member, publishes: bool) {
+    let (mut interfaces, mut searches, mut heard) = (Interfaces::default(), 0, 0);
+    for poll in (0..POLLS_PER_TURN).cycle().take_while(|_| !member.is_over()) {
+        let (peers, misses_peer) = member.sources_of_peers();
+        let is_new = std::mem::replace(&mut heard, peers.len()) != peers.len();
+        if poll == 0 || is_new || misses_peer {
+            searches += usize::from(misses_peer);
+            let Ok(found) = tokio::task::spawn_blocking(move || interfaces.refreshed(&peers)).await else { return };
+            interfaces = found;
+            member.tell_stall(StallInput::HasLink(interfaces.has_link()));
+            if publishes {
+                member.publish(&interfaces.choice(searches / POLLS_PER_TURN));
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_of_many_addresses_gets_its_turn_and_a_proven_one_stays() {
+        let all: Vec<IpAddr> = (0..80).map(|network| IpAddr::from([10, network, 0, 1])).collect();
+        let choices: Vec<_> = (0..12).map(|turn| choose(all.clone(), &BTreeSet::from([all[50]]), turn)).collect();
+        assert!(choices.iter().all(|choice| choice.len() == ADDRESS_COUNT_MAX && choice[0] == all[50]));
+        assert_eq!(BTreeSet::from_iter(choices.concat()), BTreeSet::from_iter(all));
+    }
+}
