@@ -19,6 +19,10 @@ use crate::error::FsError;
 pub trait Interrupt: Send + Sync {
     /// Ready when that is so.
     fn came(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
+
+    /// The operation is about to change the volume.
+    #[doc(hidden)]
+    fn on_change(&self) {}
 }
 
 /// Ends each wait after some time.
@@ -39,6 +43,8 @@ impl Interrupt for Box<dyn Interrupt> {
 struct Running<I: ?Sized = dyn Interrupt> {
     /// Something has been changed.
     is_bound: AtomicBool,
+    /// The operation of which this one is a part.
+    outer: Option<Arc<Running>>,
     interrupt: I,
 }
 
@@ -75,7 +81,8 @@ pub fn interruptible_by<F: Future + Unpin>(
     interrupt: impl Interrupt + 'static,
     mut operation: F,
 ) -> impl Future<Output = F::Output> {
-    let running: Arc<Running> = Arc::new(Running { interrupt, is_bound: AtomicBool::new(false) });
+    let outer = NOW.with_borrow(Clone::clone);
+    let running: Arc<Running> = Arc::new(Running { interrupt, outer, is_bound: AtomicBool::new(false) });
     std::future::poll_fn(move |context| {
         let _before = Before(NOW.replace(Some(Arc::clone(&running))));
         Pin::new(&mut operation).poll(context)
@@ -101,6 +108,9 @@ pub(crate) async fn patiently<T>(
 /// The running operation is about to change something.
 pub(crate) fn bind() {
     set_bound(true);
+    NOW.with_borrow(|now| {
+        std::iter::successors(now.as_ref(), |running| running.outer.as_ref()).for_each(|it| it.interrupt.on_change());
+    });
 }
 
 fn set_bound(is_bound: bool) {

@@ -255,8 +255,11 @@ impl Core {
     }
 
     fn stop(&self, cause: Cause) {
-        self.lost.send_replace(cause.remounts());
-        self.gate.end();
+        // One step for observers: a request that is left to the next daemon must not reach the disk afterwards.
+        self.lost.send_modify(|lost| {
+            *lost = cause.remounts();
+            self.gate.end();
+        });
         log_stop(cause);
         if !mutant!(AttributesSurviveStop) {
             self.host.invalidate_all_attributes();

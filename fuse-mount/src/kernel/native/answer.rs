@@ -17,6 +17,7 @@ use super::abi::answers::{
 use super::abi::flags::open;
 use super::abi::requests::FileLock;
 use super::channel::Channel;
+use super::ledger::Slot;
 use super::tracker::Tracked;
 
 const NSEC_MAX: u32 = 999_999_999;
@@ -53,6 +54,10 @@ impl Reply {
             return None;
         }
         Some(self)
+    }
+
+    pub(super) fn slot(&self) -> Option<Slot> {
+        self.tracked.as_deref().map(Tracked::slot)
     }
 
     pub(super) const fn is_tracked(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::attr::{Caller, Capabilities, SetXattr, Setgid};
-use fs_core::interrupt::interruptible_by;
+use fs_core::interrupt::{Interrupt, interruptible_by};
 use fs_core::types::fast::boxed;
 use futures_util::future::{BoxFuture, Either};
 
@@ -237,6 +237,7 @@ impl<S: Service> Shared<S> {
             ..Intent::default()
         };
         let data = running.hold(data);
+        let slot = reply.slot();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             let written = match running.admit(data).await {
@@ -247,7 +248,7 @@ impl<S: Service> Shared<S> {
             reply.result(written, Reply::written);
             drop(late);
         });
-        self.drive(header, intent, operation);
+        self.drive(header, intent, slot, operation);
     }
 
     fn answer(&self, header: Header, request: Request, reply: Reply) {
@@ -261,6 +262,7 @@ impl<S: Service> Shared<S> {
             Request::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
+        let slot = reply.slot();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             match request {
@@ -271,18 +273,35 @@ impl<S: Service> Shared<S> {
                 request => answer(&*service, &header, request, interruption, reply).await,
             }
         });
-        self.drive(&header, intent, operation);
+        self.drive(&header, intent, slot, operation);
     }
 
     /// Starts an operation. If it waits for long, its process can be killed.
-    fn drive(&self, header: &Header, intent: Intent, operation: BoxFuture<'static, ()>) {
+    fn drive(&self, header: &Header, intent: Intent, slot: Option<Slot>, operation: BoxFuture<'static, ()>) {
         let operation = if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
-            Either::Left(interruptible_by(waiting, operation))
+            let slot = slot.filter(|slot| slot.is_staged()).inspect(|slot| slot.mark(state::UNAPPLIED, true));
+            Either::Left(interruptible_by(Progress { waiting, slot }, operation))
         } else {
             Either::Right(operation)
         };
         self.driver.start(requester::scope(header.pid, Intent { sequence: header.unique, ..intent }, operation));
+    }
+}
+
+/// Records when a request begins to change the volume. Until then, the next daemon can repeat it.
+struct Progress {
+    waiting: Waiting,
+    slot: Option<Slot>,
+}
+
+impl Interrupt for Progress {
+    fn came(&self) -> BoxFuture<'_, ()> {
+        self.waiting.came()
+    }
+
+    fn on_change(&self) {
+        self.slot.inspect(|slot| slot.mark(state::UNAPPLIED, false));
     }
 }
 

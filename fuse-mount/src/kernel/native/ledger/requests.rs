@@ -31,6 +31,10 @@ pub(in super::super) mod state {
     pub(in super::super::super) const FAILED: u64 = 4;
     /// The requester has received a signal.
     pub(in super::super::super) const INTERRUPTED: u64 = 8;
+    /// The request is running, and has changed nothing so far.
+    pub(in super::super::super) const UNAPPLIED: u64 = 16;
+    /// Its daemon has ended in order, so the request has not crashed it.
+    pub(in super::super::super) const ABANDONED: u64 = 32;
 }
 
 /// The record of one request.
@@ -80,7 +84,7 @@ impl Slot {
 
     /// A deferred request is about to be executed, and leaves the spill file.
     pub(in super::super) fn start(self) {
-        self.mark(state::DEFERRED, false);
+        self.mark(state::DEFERRED | state::UNAPPLIED | state::ABANDONED, false);
         self.0.set(SPILLED, 0);
     }
 

@@ -115,6 +115,10 @@ impl Tracked {
         tracked
     }
 
+    pub(in super::super) const fn slot(&self) -> Slot {
+        self.slot
+    }
+
     fn id(&self) -> NodeId {
         self.usage.nodes[0].unwrap_or(NodeId::ROOT)
     }

@@ -93,9 +93,18 @@ const fn is_change(opcode: Opcode) -> bool {
 }
 
 impl Slot {
-    /// Whether the next daemon may execute the request. A change that has been started may have taken effect.
+    /// Whether the next daemon may execute the request. A change that has been applied may be on the disk.
     pub(in super::super) fn is_repeatable(self) -> bool {
-        self.has(state::DEFERRED) || self.is_complete() && !is_change(self.opcode())
+        self.has(state::DEFERRED) || self.is_complete() && (!is_change(self.opcode()) || self.has(state::UNAPPLIED))
+    }
+
+    /// Whether the request leaves no trace, in the daemon or the kernel's pages, until its own task changes the volume.
+    pub(in super::super) fn is_staged(self) -> bool {
+        is_change(self.opcode())
+            && self.opcode() != Opcode::IOCTL
+            && !self.locks_pages()
+            && !self.is_writeback()
+            && !self.is_direct_write()
     }
 
     /// The flags of a WRITE or READ, whose arguments have the same layout.
