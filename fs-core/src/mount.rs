@@ -116,6 +116,7 @@ pub async fn mount(
     let cache = Arc::new(Cache::new(Arc::clone(&disk), options.cache_bytes).keeping_dinode_headers(inodes_max));
     let refs = Refs::default();
     let (root, subscribe) = (superblock.root, refs.subscriber());
+    let mounts_frozen = locks.mounts_frozen();
     let glocks = Glocks::new(locks, Arc::clone(cache.ages())).receiving_into(Arc::clone(&cache));
     let glocks = Arc::new(glocks.retaining(inodes_max, move |ino| ino == root || subscribe(ino)));
     disk.meter.attach(&env);
@@ -133,7 +134,7 @@ pub async fn mount(
     let (journals, recovered, own) = journals::take(&early, &superblock, &glocks, (&*env, &options, &others)).await?;
     disk.set_checksums(recovered.checksums);
     let jid = u32::try_from(own).unwrap_or(u32::MAX);
-    let not_frozen = lock_own_node(&env, &glocks, jid).await?;
+    let not_frozen = lock_own_node(&env, &glocks, jid, mounts_frozen).await?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
     let files = SystemFiles::find(&cache, &superblock, (own, count), options.quota).await?;
     let places = groups::read(&*cache, &files.rindex, &disk).await?;
@@ -211,6 +212,12 @@ pub async fn mount(
         frozen_journals: Mutex::new(0),
         asked: tokio::sync::Notify::new(),
     };
+    if not_frozen.is_none() {
+        volume.gate.close().await?.keep()?;
+        glocks.freeze().await.keep();
+        volume.frozen_elsewhere.send_replace(true);
+        volume.asked.notify_one();
+    }
     // fsck.gfs2 sets the master right and leaves what stands in the change files of the nodes.
     let is_foreign = recovered.foreign && is_leftover;
     // What several nodes have left may add up to nothing, and has to be taken away all the same.
@@ -219,7 +226,12 @@ pub async fn mount(
     let (done, ended) = tokio::sync::oneshot::channel::<()>();
     let completed = async {
         let mut completed = complete(&volume, &files, local, own, recount, recovered.follows_kernel).await;
-        if completed.is_ok() && own_head.leaves_orphans && glocks.is_shared() && !volume.options.read_only {
+        if completed.is_ok()
+            && own_head.leaves_orphans
+            && glocks.is_shared()
+            && !volume.options.read_only
+            && !volume.is_frozen()
+        {
             // This node will scan. While the flag names the journal's last writer, each join makes its peers scan too.
             completed = volume.journal.tell_of_orphans().await;
         }
@@ -260,12 +272,22 @@ async fn lock_mounting<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks) -> Result<Glo
 }
 
 /// Takes the per-node glock of journal `jid`. A node that has frozen the volume holds it; a recovery only delays it.
-async fn lock_own_node<'a>(env: &Arc<dyn Env>, glocks: &'a Glocks, jid: u32) -> Result<GlockGuard<'a>, FsError> {
-    for _ in 0..MOUNTING_MAX.as_secs() / THAW_MAX.as_secs() {
-        if let Some(lock) = patiently(env, THAW_MAX, glocks.lock(Name::node(jid), Mode::Exclusive)).await? {
-            return Ok(lock);
+/// `None`: the volume is frozen.
+async fn lock_own_node<'a>(
+    env: &Arc<dyn Env>,
+    glocks: &'a Glocks,
+    jid: u32,
+    mounts_frozen: bool,
+) -> Result<Option<GlockGuard<'a>>, FsError> {
+    let waits = std::iter::repeat_n(THAW_MAX, (MOUNTING_MAX.as_secs() / THAW_MAX.as_secs()).try_into().unwrap_or(0));
+    for wait in mounts_frozen.then_some(THAW_MAX / 10).into_iter().chain(waits) {
+        if let Some(lock) = patiently(env, wait, glocks.lock(Name::node(jid), Mode::Exclusive)).await? {
+            return Ok(Some(lock));
         }
         if glocks.is_held_by_live_peer(Name::node(jid)).await {
+            if mounts_frozen {
+                return Ok(None);
+            }
             return Err(FsError::NotMountable("another node has frozen it; run 'lunfs thaw' on that node".into()));
         }
         tracing::warn!("the mount waits until a failed node is recovered; see 'lunfs status' on a mounted node");
@@ -286,6 +308,7 @@ async fn complete(
     if !volume.options.read_only {
         match recount {
             Some(recount) => counts::settle(volume, local, files, own, recount).await?,
+            None if volume.is_frozen() => counts::look(volume).await?,
             None => {
                 counts::fold(volume).await?;
                 counts::look(volume).await?;

@@ -107,6 +107,12 @@ pub trait LockService: Send + Sync + 'static {
         Box::pin(std::future::ready(true))
     }
 
+    /// Whether a mount joins the freeze of a peer instead of failing.
+    #[doc(hidden)]
+    fn mounts_frozen(&self) -> bool {
+        false
+    }
+
     /// Whether peers may be about to evict this node. Each change is then committed before it completes.
     #[doc(hidden)]
     fn is_cut_off(&self) -> bool {

@@ -99,14 +99,17 @@ pub(crate) async fn settle(volume: &Volume, files: &[InodeNo]) -> Result<(), FsE
                 let image = volume.cache.meta(*addr, BlockKind::QUOTA_CHANGE).await?;
                 let found: Vec<Leftover> = records(&image).filter(|left| volume.quotas.keeps(left.id)).collect();
                 let strange = adopt(volume, number == 0, at, found).await?;
-                if !strange.is_empty() && !take_over_in_time(volume, *ino, *addr, &strange).await? {
+                if !strange.is_empty()
+                    && !volume.is_frozen()
+                    && !take_over_in_time(volume, *ino, *addr, &strange).await?
+                {
                     tracing::warn!("no space to merge other nodes' quota changes; the next mount retries");
                     return Ok(());
                 }
             }
         }
     }
-    if volume.options.read_only { Ok(()) } else { fold::fold(volume).await }
+    if volume.options.read_only || volume.is_frozen() { Ok(()) } else { fold::fold(volume).await }
 }
 
 /// Moves the changes in `file` into this node's change file, and requests a fold. The caller holds the glock of the

@@ -350,6 +350,7 @@ impl Served {
             };
             return Err(refusal(Errno::INVAL, message));
         }
+        self.nodes.iter().for_each(|nodes| nodes.log_event("thawed the volume"));
         self.following.look_again();
         Ok(())
     }
@@ -378,6 +379,7 @@ impl Served {
             Command::Freeze => {
                 self.fs.freeze().await?;
                 client.has_frozen.store(true, Ordering::Relaxed);
+                self.nodes.iter().for_each(|nodes| nodes.log_event("froze the volume"));
             }
             Command::ReadOnly { read_only } => {
                 let _turn = self.following.turn().await;

@@ -45,6 +45,7 @@ pub(crate) struct Locks {
     member: OnceLock<WeakMember>,
     pub(super) format: OnceLock<Format>,
     pub(super) is_cut_off: AtomicBool,
+    mounts_frozen: bool,
     demands: OnceLock<Arc<Demands>>,
     table: Mutex<Table>,
     questions: Questions,
@@ -80,12 +81,13 @@ impl Asked {
 
 impl Locks {
     /// Nobody asks for a lock before [`Locks::are_of`].
-    pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>, clock: Arc<dyn Clock>, mounts_frozen: bool) -> Self {
         let (member, demands) = (OnceLock::new(), OnceLock::new());
         Self {
             member,
             format: OnceLock::new(),
             is_cut_off: AtomicBool::new(false),
+            mounts_frozen,
             demands,
             table: Mutex::default(),
             questions: Questions::default(),
@@ -363,6 +365,10 @@ impl LockService for Locks {
             let standings = member.look(|node| node.membership().standings(member.now()));
             standings.iter().any(|peer| peer.is_heard && holders.contains(&crate::engine::lock_node(peer.node)))
         })
+    }
+
+    fn mounts_frozen(&self) -> bool {
+        self.mounts_frozen
     }
 
     fn is_cut_off(&self) -> bool {

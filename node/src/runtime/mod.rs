@@ -134,10 +134,12 @@ impl Sharing {
         let gate = Arc::new(Gate::new(Arc::clone(&clock)));
         let host = terms.host.unwrap_or_else(|| Arc::new(NoHost));
         let durable = Arc::new(durable::Recorder::new(Arc::clone(&host)));
+        // Programs wait for a successor, and no operator would repeat a mount at boot.
+        let mounts_frozen = host.durable().is_some() || platform.fencer.boot_wait().is_some();
         let core = Arc::new_cyclic(|this| Core {
             this: Weak::clone(this),
             device: Arc::new(Retrying::new(device, Arc::clone(&gate), Arc::clone(&clock), Arc::clone(&durable))),
-            locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host), Arc::clone(&clock))),
+            locks: Arc::new(Locks::new(Arc::clone(&gate), Arc::clone(&host), Arc::clone(&clock), mounts_frozen)),
             clock,
             gate,
             host,
