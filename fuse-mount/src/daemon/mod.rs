@@ -148,6 +148,9 @@ fn replace(
         tracing::info!(%mount_point, "automatic remount cancelled: the volume has been unmounted");
         return Ok(());
     }
+    if let Some(fs) = takeover.as_ref().map(|takeover| takeover.description.fs()) {
+        progress::observe(move |reason| registry::StandbySign::note_obstacle(fs, &format!("It is waiting {reason}")));
+    }
     match driver::run(request, takeover.as_ref().map_or(Role::Remount, Role::Successor), reporter) {
         Err(MountError::Interrupted) => {
             takeover.iter().for_each(Takeover::stop);
@@ -164,7 +167,8 @@ fn replace(
                 tracing::warn!(%mount_point, "{failure}, will retry: {}", one_line(&error));
             }
             if let Some(takeover) = &takeover {
-                registry::StandbySign::note_obstacle(takeover.description.fs(), &one_line(&error));
+                let obstacle = format!("The last attempt failed: {}", one_line(&error));
+                registry::StandbySign::note_obstacle(takeover.description.fs(), &obstacle);
             } else {
                 std::thread::sleep(Duration::from_micros(backoff.after_failure().delay().0));
                 successor::remount(&folder, backoff.after_failure(), Role::Remount.durable());

@@ -109,10 +109,8 @@ pub fn no_daemon(place: &str, mount: &Mount) -> Problem {
     if !fuse_mount::daemon::registry::awaits_daemon(mount.fs) {
         return failure(place, "the daemon has died, or has exited after an eviction");
     }
-    let cause = fuse_mount::daemon::registry::obstacle(mount.fs).map_or_else(
-        || "The log says what delays that (journalctl -t lunfs)".to_owned(),
-        |reason| format!("The last attempt failed: {}", escape(&reason)),
-    );
+    let cause = fuse_mount::daemon::registry::obstacle(mount.fs)
+        .map_or_else(|| "The log says what delays that (journalctl -t lunfs)".to_owned(), |reason| escape(&reason));
     let detail = format!(
         "The daemon has died, was evicted or is restarting, and programs that use {place} wait until a new one has \
          joined the cluster. {cause}. To make the programs fail instead, run: umount -f {place}"

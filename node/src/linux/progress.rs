@@ -17,11 +17,20 @@ const SILENT_FOR: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 static TERMINAL: OnceLock<Instant> = OnceLock::new();
+type Observer = Box<dyn Fn(&str) + Send + Sync>;
+
+static OBSERVER: OnceLock<Observer> = OnceLock::new();
 static LAST_REASON: Mutex<String> = Mutex::new(String::new());
 
 /// Sends messages to standard error as well as to the log. The mount is considered to begin now.
 pub fn use_terminal() {
     TERMINAL.get_or_init(Instant::now);
+}
+
+/// Passes each reason to `observer` as well as to the log.
+#[doc(hidden)]
+pub fn observe(observer: impl Fn(&str) + Send + Sync + 'static) {
+    OBSERVER.set(Box::new(observer)).ok();
 }
 
 fn print(message: &str) {
@@ -58,6 +67,7 @@ pub fn report(reason: impl Fn() -> Option<String> + Send + 'static) -> Reporting
             {
                 tracing::info!("waiting {text}");
                 print(&format!("waiting {text}"));
+                OBSERVER.get().inspect(|observer| observer(text));
             }
             previous = current;
         }
