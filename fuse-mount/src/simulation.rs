@@ -93,7 +93,7 @@ impl Host {
             if is_enabled("ContinueOnLoss") { tracker.end_refusal() } else { tracker.enforce((FS.major, FS.minor)) }
         }
         handlers.connect(Arc::new(kernel.clone()));
-        watch_peers(host, &tracker, FS);
+        watch_peers(node, host, &tracker, FS);
         host.tracker.set(Arc::downgrade(&tracker)).ok();
         let session = Session::new(handlers, Arc::clone(&tracker), kernel.protocol(), Box::new(kernel))?;
         let locks = host.locks().ok_or(io::ErrorKind::Unsupported)?;

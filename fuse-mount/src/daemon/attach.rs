@@ -12,6 +12,7 @@ use fs_core::fs::Fs;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use node::linux::clock::now;
+use node::runtime::Sharing;
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -34,6 +35,9 @@ use crate::system::syscall::{self, FsType};
 
 /// How many lost files, and how many processes, the log names.
 const LOGGED_MAX: usize = 10;
+
+/// How long the master of a glock may take to tell whether a failed node held it.
+const MASTER_MAX: Duration = Duration::from_secs(1);
 
 /// A volume that is attached to its mount point.
 pub(super) struct Attached {
@@ -190,19 +194,22 @@ pub(crate) async fn start_tracking(
 }
 
 /// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their shared locks.
-pub(crate) fn watch_peers(host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
+pub(crate) fn watch_peers(node: &Sharing, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
     let (clock, tracker) = (Arc::clone(&tracker.host.clock), Arc::downgrade(tracker));
     let locks = host.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
-    let on_failure = move || {
+    let intact_since = node.intact_since();
+    let on_failure = move |epoch| {
         let Some((tracker, locks)) = tracker.upgrade().zip(locks.upgrade()) else { return };
         let files = tracker.doubt_mappings();
-        if !files.is_empty() {
+        let queries: Vec<_> = files.iter().map(|(_, inode)| intact_since(*inode)).collect();
+        clock.spawn(async move {
+            let replies = join_all(queries.into_iter().map(|it| tracker.host.clock.timeout(MASTER_MAX, it))).await;
+            let are_intact = replies.into_iter().map(|since| since.flatten().is_some_and(|since| since <= epoch));
+            let files: Vec<_> = files.into_iter().map(|(id, _)| id).zip(are_intact).collect();
             let locked = tracker.inspect(move |tracker| tracker.revoke_mappings(&files, (fs.major, fs.minor)));
-            clock.spawn(async move {
-                let locked = locked.await.unwrap_or_default();
-                join_all(locked.into_iter().map(|(node, handle)| locks.released(node, handle))).await;
-            });
-        }
+            let locked = locked.await.unwrap_or_default();
+            join_all(locked.into_iter().map(|(node, handle)| locks.released(node, handle))).await;
+        });
     };
     host.on_peer_failed.set(Box::new(on_failure)).ok();
 }

@@ -57,7 +57,7 @@ impl Mount {
             takeover.commit();
         }
         if let Some((tracker, locks)) = tracker.as_ref().zip(volume.host.locks()) {
-            watch_peers(&volume.host, tracker, fs);
+            volume.sharing.iter().for_each(|node| watch_peers(node, &volume.host, tracker, fs));
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
         }
         let _entered = runtime.enter();

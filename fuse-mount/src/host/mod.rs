@@ -30,8 +30,9 @@ pub(crate) struct KernelHost {
     pub(crate) machine: takeover::Host,
     /// Set when the node has joined. They refer to the node, which refers to this host.
     pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
-    /// Called before this node is granted a lock of a peer that has failed. Must not block.
-    pub(crate) on_peer_failed: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// Called before this node is granted a lock of a peer that has failed, with the last epoch before that.
+    /// Must not block.
+    pub(crate) on_peer_failed: OnceLock<Box<dyn Fn(u64) + Send + Sync>>,
     /// Set if a new daemon would take over the connection.
     pub(crate) tracker: OnceLock<Weak<Tracker>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
@@ -91,7 +92,7 @@ impl Host for KernelHost {
             |node: NodeId| is_next && before.leaving.contains(node.slot) && epoch.victim(node.slot).is_none();
         let has_failed = |node: &NodeId| !epoch.has(*node) && !has_left(*node) && Some(*node) != predecessor;
         if before.members.iter().any(has_failed) {
-            self.on_peer_failed.get().inspect(|notify| notify());
+            self.on_peer_failed.get().inspect(|notify| notify(before.number));
         }
     }
 
@@ -162,6 +163,10 @@ impl Host for KernelHost {
 
     fn on_lock_event(&self, event: &dlm::Output) -> bool {
         self.locks().is_some_and(|locks| locks.witness.on_event(event) || locks.hear(event))
+    }
+
+    fn has_file_lock(&self, inode: u64) -> bool {
+        self.locks().is_some_and(|locks| locks.has(self.cache.node_of(inode)))
     }
 
     fn file_locks(&self) -> Vec<node::status::FileLock> {

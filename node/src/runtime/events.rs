@@ -45,7 +45,7 @@ impl Client for Core {
         let device = || Arc::clone(&self.device);
         match event {
             Output::Membership(event) => self.on_membership(member, event),
-            Output::Locks(event) if self.host.on_lock_event(&event) => {}
+            Output::Locks(event) if self.host.on_lock_event(&event) || self.locks.custody.on_event(member, &event) => {}
             Output::Locks(event) => self.locks.hear(event),
             Output::Scan { victim } if is_predecessor(victim) => self.handle(member, Event::RecoversPredecessor),
             Output::Replay { victim } if is_predecessor(victim) => {}
@@ -81,6 +81,11 @@ impl Core {
                 self.gate.set_limits(member.drain_time(), Duration::from_micros(stall.0));
                 member.look(|node| node.membership().mark()).inspect(|mark| self.durable.note_heartbeat(*mark));
                 self.follow_isolation(member);
+                if !self.locks.custody.is_empty() {
+                    // A task, because the caller may hold the host's mutexes.
+                    let (locks, host, member) = (Arc::clone(&self.locks), Arc::clone(&self.host), member.clone());
+                    self.clock.spawn(async move { locks.custody.retain(&member, |inode| host.has_file_lock(inode)) });
+                }
                 Event::LeaseUntil(until)
             }
             membership::Output::Frozen => Event::LeaseExpired,

@@ -78,6 +78,12 @@ pub trait Host: Send + Sync + 'static {
     fn on_lock_event(&self, _event: &dlm::Output) -> bool {
         false
     }
+    /// Whether a program here may hold a file lock on an inode.
+    #[doc(hidden)]
+    fn has_file_lock(&self, _inode: u64) -> bool {
+        false
+    }
+
     /// The file locks that this node knows.
     fn file_locks(&self) -> Vec<FileLock> {
         Vec::new()

@@ -22,6 +22,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::custody::Custody;
 use super::format::{self, Format};
 use super::gate::Gate;
 use super::host::Host;
@@ -46,6 +47,7 @@ pub(crate) struct Locks {
     pub(super) format: OnceLock<Format>,
     pub(super) is_cut_off: AtomicBool,
     mounts_frozen: bool,
+    pub(super) custody: Custody,
     demands: OnceLock<Arc<Demands>>,
     table: Mutex<Table>,
     questions: Questions,
@@ -64,6 +66,8 @@ struct Table {
 struct Held {
     lock: LockId,
     asked: Option<Asked>,
+    /// The lock is exclusive, and came without a valid value.
+    lacks_value: bool,
 }
 
 /// A wish that the lock manager has not answered.
@@ -87,6 +91,7 @@ impl Locks {
             member,
             format: OnceLock::new(),
             is_cut_off: AtomicBool::new(false),
+            custody: Custody::default(),
             mounts_frozen,
             demands,
             table: Mutex::default(),
@@ -126,7 +131,8 @@ impl Locks {
         self.clock.timeout(CANCEL_MAX, join_all(requests.into_iter().map(cancel))).await;
         let mut names: Vec<Name> = self.table.lock().held.keys().copied().collect();
         names.sort_unstable();
-        names.into_iter().for_each(|name| self.unlock(name, None));
+        names.into_iter().for_each(|name| self.unlock(name, None, None));
+        self.member().iter().for_each(|member| self.custody.retain(member, |_| false));
     }
 
     /// All locks are void. Whoever waits for one gets an error.
@@ -176,7 +182,9 @@ impl Locks {
     /// What the lock manager has to say.
     pub(super) fn hear(&self, news: dlm::Output) {
         match news {
-            dlm::Output::Granted { lock, .. } => self.answer(lock, Ok(())),
+            dlm::Output::Granted { lock, mode, value } => {
+                self.answer(lock, Ok(mode == dlm::Mode::Exclusive && !value.is_some_and(|it| it.valid)))
+            }
             dlm::Output::Refused { lock, reason, held: Some(_) } => self.answer(lock, Err(reason)),
             dlm::Output::Refused { lock, reason, held: None } => {
                 // Forgotten first: who hears of it may ask again at once, under the same name.
@@ -212,14 +220,16 @@ impl Locks {
         }
     }
 
-    fn answer(&self, lock: LockId, answer: Result<(), Refusal>) {
+    /// A grant carries [`Held::lacks_value`].
+    fn answer(&self, lock: LockId, answer: Result<bool, Refusal>) {
         let mut table = self.table.lock();
         let name = table.names.get(&lock).copied();
         tracing::trace!(lock = name.map(tracing::field::display), granted = answer.is_ok(), "lock reply");
-        let asked = name.and_then(|name| table.held.get_mut(&name)).and_then(|held| held.asked.take());
-        if let Some(asked) = asked {
+        let Some(held) = name.and_then(|name| table.held.get_mut(&name)) else { return };
+        if let Some(asked) = held.asked.take() {
+            held.lacks_value = answer == Ok(true);
             // Who asked may be gone, with the whole volume.
-            asked.answer.send(answer).ok();
+            asked.answer.send(answer.map(drop)).ok();
         }
     }
 
@@ -239,7 +249,9 @@ impl Locks {
         let asked = self.member()?.new_lock(|lock| {
             let mut table = self.table.lock();
             table.names.insert(lock, name);
-            table.held.insert(name, Held { lock, asked: Asked::at(self.clock.now(), mode, sender) });
+            table
+                .held
+                .insert(name, Held { lock, asked: Asked::at(self.clock.now(), mode, sender), lacks_value: false });
             dlm::Input::Request { lock, name: bridge::resource(name), mode, manner }
         });
         asked.map_err(outside)?;
@@ -295,7 +307,7 @@ impl Locks {
         }
     }
 
-    fn unlock(&self, name: Name, payload: Option<Payload>) {
+    fn unlock(&self, name: Name, value: Option<Vec<u8>>, payload: Option<Payload>) {
         let lock = {
             let mut table = self.table.lock();
             // `give_all_back` cancels the request first.
@@ -306,7 +318,7 @@ impl Locks {
             table.names.remove(&held.lock);
             held.lock
         };
-        self.tell_with(dlm::Input::Unlock { lock, value: None }, payload);
+        self.tell_with(dlm::Input::Unlock { lock, value }, payload);
     }
 
     fn tell(&self, input: dlm::Input) {
@@ -434,10 +446,13 @@ impl LockService for Locks {
     fn release_with(&self, name: Name, keep: Mode, payload: Option<&[u8]>) {
         let payload = payload.and_then(Payload::new);
         tracing::trace!(lock = %name, %keep, "lock demoted");
-        let Some(mode) = bridge::mode(keep) else { return self.unlock(name, payload) };
+        let lacks_value = self.table.lock().held.get_mut(&name).is_some_and(|it| std::mem::take(&mut it.lacks_value));
+        let watcher = self.member().ok().filter(|_| name.kind == Kind::Inode && self.host.has_file_lock(name.number));
+        let value = watcher.map(|member| self.custody.watch(&member, name.number)).filter(|_| lacks_value);
+        let Some(mode) = bridge::mode(keep) else { return self.unlock(name, value, payload) };
         let lock = self.table.lock().held.get(&name).map(|held| held.lock);
         if let Some(lock) = lock {
-            self.tell_with(dlm::Input::Convert { lock, mode, manner: Manner::default(), value: None }, payload);
+            self.tell_with(dlm::Input::Convert { lock, mode, manner: Manner::default(), value }, payload);
         }
     }
 

@@ -14,6 +14,7 @@
 
 mod admission;
 mod alone;
+mod custody;
 mod durable;
 mod events;
 mod format;
@@ -44,6 +45,7 @@ use cluster::id::Tick;
 use cluster::times::{DeadAfter, Lease};
 use fs_core::fs::Fs;
 use fs_core::glock::service::LockService;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::engine::io::Input;
@@ -192,6 +194,17 @@ impl Sharing {
     pub fn is_degraded(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
         let member = self.member.clone();
         Box::new(move || member.look(|node| node.membership().is_degraded()))
+    }
+
+    /// Returns a function that tells after which epoch no node has failed with the glock of an inode in exclusive mode.
+    /// That is known for a file which has been locked here since this node last changed it.
+    #[doc(hidden)]
+    pub fn intact_since(&self) -> impl Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync + use<> {
+        let (member, locks) = (self.member.downgrade(), Arc::downgrade(&self.core.locks));
+        move |inode| {
+            let (member, locks) = (member.upgrade(), locks.upgrade());
+            Box::pin(async move { locks?.custody.intact_since(&member?, inode).await })
+        }
     }
 
     /// Changes the volume's lease and `dead_after`.

@@ -168,6 +168,11 @@ impl FileLocks {
         drop((files, replies));
     }
 
+    /// Whether a program here holds or requests a lock of the file.
+    pub(super) fn has(&self, file: NodeId) -> bool {
+        self.table.lock().files.contains_key(&file.0)
+    }
+
     /// What programs of this node hold or wait for, and what others hold of files that are looked after here.
     pub(super) fn list(&self) -> Vec<FileLock> {
         let files: Vec<_> = self.table.lock().files.iter().map(|(number, file)| (*number, Arc::clone(file))).collect();

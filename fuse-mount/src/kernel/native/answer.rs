@@ -56,6 +56,14 @@ impl Reply {
         Some(self)
     }
 
+    /// Replies to a READ.
+    pub(super) async fn data(self, data: &[u8]) {
+        match &self.tracked {
+            Some(tracked) if !tracked.may_deliver().await => self.error(Errno::IO),
+            _ => self.bytes(data),
+        }
+    }
+
     pub(super) fn slot(&self) -> Option<Slot> {
         self.tracked.as_deref().map(Tracked::slot)
     }

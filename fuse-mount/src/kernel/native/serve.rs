@@ -21,7 +21,7 @@ use super::answer::{Listing, Reply};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms, Refused, Unusable};
 use super::late_writes::LateWrites;
-use super::ledger::{state, Slot, state};
+use super::ledger::{Slot, state};
 use super::notify::{Pages, Retrievals};
 use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request, Write};
@@ -375,8 +375,10 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
         Request::Read { offset_bytes, len_bytes, owner, .. } => {
             // Only who reads for a process says whose locks he has.
             let reader = if owner.is_some() { Reader::Process } else { Reader::PageCache };
-            let data = service.read(node, offset_bytes, len_bytes, reader).await;
-            reply.result(data, |reply, data| reply.bytes(&data));
+            match service.read(node, offset_bytes, len_bytes, reader).await {
+                Ok(data) => reply.data(&data).await,
+                Err(errno) => reply.error(errno),
+            }
         }
         Request::Statfs => reply.result(service.statfs_of(node).await, |reply, statfs| reply.statfs(&statfs)),
         Request::Release { handle, flock_unlock, .. } => {

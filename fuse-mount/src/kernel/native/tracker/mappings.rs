@@ -2,14 +2,12 @@
 //!
 //! The peer's last stores may be lost although its synced writes are not. SQLite would then overwrite committed WAL
 //! frames, because it rebuilds its index only when no process has a lock on that file. So if a file is locked and mapped
-//! for writing here, and the peer may have held its glock, its descriptions are revoked, and those that hold only
-//! shared locks release them. An exclusive lock stays until it is unlocked, because its holder may write other files.
+//! for writing here, and the peer may have held its glock exclusively, its descriptions are revoked, and those with
+//! only shared locks release them. An exclusive lock stays until it is unlocked, because its holder may write other files.
 
-use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use tokio::sync::watch;
 
 use super::super::super::NodeId;
 use super::super::super::processes::Device;
@@ -19,31 +17,24 @@ use super::inodes::untagged;
 /// How long a READ waits for `/proc`, which may in turn wait for that READ.
 const DECIDE_MAX: Duration = Duration::from_secs(3);
 
-/// The files of which it is not yet known whether they are mapped.
-#[derive(Debug, Default)]
-pub(super) struct Doubts {
-    files: Mutex<HashSet<NodeId>>,
-    decided: Condvar,
-    /// There has been one.
-    have_arisen: AtomicBool,
-}
+/// The files that await a decision, once for each failure.
+pub(super) type Doubts = watch::Sender<Vec<NodeId>>;
 
 impl Tracker {
-    /// A peer has failed, and none of its glocks has been granted yet. Returns the files for
+    /// A peer has failed, and none of its glocks has been granted yet. Returns the files and their numbers for
     /// [`Tracker::revoke_mappings`], and holds back their READs until then.
-    pub(crate) fn doubt_mappings(&self) -> Vec<NodeId> {
+    pub(crate) fn doubt_mappings(&self) -> Vec<(NodeId, u64)> {
         let mut files = self.inodes.lock().locked_and_writable();
         files.retain(|id| !self.service.holds_glock(untagged(*id)));
-        self.doubts.have_arisen.fetch_or(!files.is_empty(), Ordering::SeqCst);
-        self.doubts.files.lock().extend(&files);
-        files
+        self.doubts.send_modify(|doubts| doubts.extend(&files));
+        files.into_iter().map(|id| (id, untagged(id).0)).collect()
     }
 
-    /// Revokes those of `files` that are mapped for writing. Returns the handles that are to be unlocked. Blocks.
-    pub(crate) fn revoke_mappings(&self, files: &[NodeId], device: Device) -> Vec<(NodeId, u64)> {
-        let mapped = self.host.processes.all_shared_mappings(device);
+    /// Revokes the `files` that are mapped for writing and not marked as intact. Returns the handles to unlock. Blocks.
+    pub(crate) fn revoke_mappings(&self, files: &[(NodeId, bool)], device: Device) -> Vec<(NodeId, u64)> {
+        let mapped = std::cell::LazyCell::new(|| self.host.processes.all_shared_mappings(device));
         let mut locked = Vec::new();
-        for id in files.iter().copied().filter(|id| mapped.contains(&untagged(*id).0)) {
+        for (id, _) in files.iter().copied().filter(|(id, is_intact)| !is_intact && mapped.contains(&untagged(*id).0)) {
             let path = String::from_utf8_lossy(&self.service.path(untagged(id))).into_owned();
             tracing::error!(
                 inode = untagged(id).0, path = %path.escape_debug(),
@@ -52,19 +43,18 @@ impl Tracker {
             let handles = self.update(|inodes| inodes.end_shared_locks(id)).unwrap_or_default();
             locked.extend(handles.into_iter().map(|handle| (untagged(id), handle)));
         }
-        self.doubts.files.lock().retain(|id| !files.contains(id));
-        self.doubts.decided.notify_all();
+        self.doubts.send_modify(|doubts| {
+            for (id, _) in files {
+                doubts.iter().position(|doubted| doubted == id).map(|index| doubts.swap_remove(index));
+            }
+        });
         locked.sort_unstable();
         locked
     }
 
-    /// Whether the reply to a READ may bring pages into the kernel. Blocks while that is in doubt.
-    pub(super) fn may_fill_pages(&self, id: NodeId, handle: u64) -> bool {
-        if !self.doubts.have_arisen.load(Ordering::SeqCst) {
-            return true;
-        }
-        let is_doubted = |files: &mut HashSet<NodeId>| files.contains(&id);
-        let waited = self.doubts.decided.wait_while_for(&mut self.doubts.files.lock(), is_doubted, DECIDE_MAX);
-        !waited.timed_out() && !self.inodes.lock().is_revoked(handle)
+    /// Whether the reply to a READ may bring pages into the kernel. Waits while that is in doubt.
+    pub(super) async fn may_fill_pages(&self, id: NodeId, handle: u64) -> bool {
+        let decided = async { self.doubts.subscribe().wait_for(|doubts| !doubts.contains(&id)).await.is_ok() };
+        self.host.clock.timeout(DECIDE_MAX, decided).await.is_some() && !self.inodes.lock().is_revoked(handle)
     }
 }

@@ -349,16 +349,15 @@ impl Tracked {
         }
     }
 
+    /// Whether the data that a READ has found may reach the kernel.
+    pub(in super::super) async fn may_deliver(&self) -> bool {
+        !self.slot.locks_pages() || self.tracker.may_fill_pages(self.id(), self.slot.io().fh).await
+    }
+
     /// Calls `send` with the error number of the reply, unless the request is left to the next daemon.
     pub(in super::super) fn reply(self, mut errno: i32, send: impl FnOnce(i32)) {
         let tracker = &*self.tracker;
-        if errno == 0
-            && self.opcode == Opcode::READ
-            && self.slot.locks_pages()
-            && !tracker.may_fill_pages(self.id(), self.slot.io().fh)
-        {
-            errno = Errno::IO.0;
-        }
+
         let intake = tracker.intake.read_recursive();
         // The guardian fails a write through the page cache itself, because it has to know of the pages.
         let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages();

@@ -1,0 +1,84 @@
+//! Tells whether a failed node held the glock of a file exclusively, for files that programs have locked here.
+//!
+//! Before a node gives up such a glock, it takes a null lock that keeps the lock value block (LVB) alive. It sets the
+//! LVB to the current epoch unless that is valid already. The lock manager invalidates an LVB when a node may have
+//! failed with an exclusive lock, so a valid one proves that none has since that epoch.
+
+use std::collections::BTreeMap;
+
+use dlm::{Input, LockId, Manner, Mode, Output, Value};
+use fs_core::glock::service::{Kind, Name};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::member::Member;
+use crate::engine::bridge;
+
+#[derive(Default)]
+pub(super) struct Custody {
+    /// The null lock of each inode.
+    anchors: Mutex<BTreeMap<u64, LockId>>,
+    /// The requests in flight, and the receivers of those that only read the LVB.
+    requests: Mutex<BTreeMap<LockId, Option<oneshot::Sender<Option<Value>>>>>,
+}
+
+impl Custody {
+    fn request(&self, member: &Member, number: u64, reader: Option<oneshot::Sender<Option<Value>>>) {
+        let request = |lock| {
+            if reader.is_none() {
+                self.anchors.lock().insert(number, lock);
+            }
+            self.requests.lock().insert(lock, reader);
+            let name = bridge::resource(Name { kind: Kind::Inode, number });
+            Input::Request { lock, name, mode: Mode::Null, manner: Manner { try_only: true, alternate: None } }
+        };
+        member.new_lock(request).ok();
+    }
+
+    /// The node is about to demote the glock. Returns the LVB for the case that it has to set one.
+    pub(super) fn watch(&self, member: &Member, inode: u64) -> Vec<u8> {
+        if !self.anchors.lock().contains_key(&inode) {
+            self.request(member, inode, None);
+        }
+        member.look(|node| node.membership().epoch().number).to_le_bytes().into()
+    }
+
+    /// The epoch after which no exclusive holder of the glock has failed, if that is known.
+    pub(super) async fn intact_since(&self, member: &Member, inode: u64) -> Option<u64> {
+        let (reader, value) = oneshot::channel();
+        self.request(member, inode, Some(reader));
+        let value = value.await.ok()?.filter(|value| value.valid)?;
+        (*value.bytes).try_into().ok().map(u64::from_le_bytes)
+    }
+
+    /// Handles an event of the lock manager, and returns whether it concerned one of these locks.
+    pub(super) fn on_event(&self, member: &Member, event: &Output) -> bool {
+        let (Output::Granted { lock, .. } | Output::Refused { lock, .. }) = *event else { return false };
+        let Some(reader) = self.requests.lock().remove(&lock) else { return false };
+        match (event, reader) {
+            (Output::Granted { value, .. }, Some(reader)) => {
+                reader.send(value.clone()).ok();
+                member.lock(Input::Unlock { lock, value: None }).ok();
+            }
+            (Output::Granted { .. }, None) => {}
+            _ => self.anchors.lock().retain(|_, anchor| *anchor != lock),
+        }
+        true
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.anchors.lock().is_empty()
+    }
+
+    /// Releases the null locks of all other inodes.
+    pub(super) fn retain(&self, member: &Member, is_needed: impl Fn(u64) -> bool) {
+        let inodes: Vec<u64> = self.anchors.lock().keys().copied().collect();
+        for inode in inodes.into_iter().filter(|inode| !is_needed(*inode)) {
+            let Some(lock) = self.anchors.lock().remove(&inode) else { continue };
+            // A request in flight becomes a read, whose grant is released.
+            if self.requests.lock().get_mut(&lock).map(|reader| *reader = Some(oneshot::channel().0)).is_none() {
+                member.lock(Input::Unlock { lock, value: None }).ok();
+            }
+        }
+    }
+}
