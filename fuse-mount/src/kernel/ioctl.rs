@@ -102,6 +102,14 @@ pub struct Asker {
     pub capabilities: Capabilities,
 }
 
+/// Whether an ioctl changes the volume. Its direction does not tell, because queries have an input too.
+pub(super) fn is_change(command: u32, data: &[u8]) -> bool {
+    match command {
+        quota::directory::COMMAND => number(data, 0) == Ok(quota::directory::SET),
+        _ => matches!(command, SETFLAGS | SETFLAGS_32 | FSSETXATTR | SETFSLABEL | quota::command::SET),
+    }
+}
+
 impl Ioctl {
     /// The ioctl `command` with the bytes that came with it.
     ///

@@ -333,7 +333,8 @@ impl Tracked {
             let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
             entry.iter().for_each(|name| inodes.resolve_entry(id, name, None));
             let (found, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
-            let is_listing = matches!(self.effect, Effect::Touches) && inodes.is_directory(id);
+            let is_listing =
+                (matches!(self.effect, Effect::Touches) || self.opcode == Opcode::IOCTL) && inodes.is_directory(id);
             // A write in place loses at most its timestamps, as after fdatasync(2).
             let transaction = if self.opcode == Opcode::WRITE { found.content } else { found.transaction };
             match entry.as_deref().or(is_listing.then_some(b"")) {

@@ -1,15 +1,13 @@
 //! What a request uses and changes.
 
 use super::super::super::NodeId;
+use super::super::super::ioctl::is_change as is_change_ioctl;
 use super::super::abi::flags::write;
 use super::super::abi::opcode::Opcode;
 use super::super::abi::requests::WriteIn;
 use super::super::ledger::{Slot, state};
 use super::super::request::{Header, Request};
 use super::inodes::untagged;
-
-/// The bit of an ioctl number that says that the argument is an input.
-const IOCTL_WRITES: u32 = rustix::ioctl::opcode::write::<()>(0, 0);
 
 /// The inodes and descriptions of a request.
 #[derive(Debug, Default)]
@@ -48,7 +46,7 @@ impl Usage {
         let nodes = [Some(strip(&mut header.node)), other.map(strip)];
         let changes = match request {
             Request::CopyFileRange(_) => [nodes[1], None],
-            Request::Ioctl { command, .. } if *command & IOCTL_WRITES != 0 => nodes,
+            Request::Ioctl { command, data, .. } if is_change_ioctl(*command, data) => nodes,
             Request::Ioctl { .. } | Request::Tmpfile { .. } => [None; 2],
             _ if is_change(header.opcode) => nodes,
             _ => [None; 2],
