@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 pub struct Loss {
     /// When the latest loss was found, in seconds since 1970.
     pub time_s: u64,
-    /// The node refuses changes, and the lost files fail with EIO.
+    /// The programs that have lost something get EIO for changes and for the lost files.
     pub is_refusing: bool,
     /// The first [`Loss::LISTED_MAX`] lost files.
     pub files: Vec<LostFile>,
     /// The number of all lost files.
     pub file_count: usize,
-    /// The first [`Loss::LISTED_MAX`] processes that were using the mount at the failure and still run.
+    /// The first [`Loss::LISTED_MAX`] processes of those programs that have to exit.
     pub processes: Vec<Process>,
     /// The number of all those processes.
     pub process_count: usize,

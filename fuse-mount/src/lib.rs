@@ -26,6 +26,7 @@ pub mod log;
 pub mod mount;
 #[doc(hidden)]
 pub mod mutants;
+mod programs;
 mod proxy;
 pub mod quota;
 #[doc(hidden)]

@@ -22,9 +22,9 @@ use crate::daemon::volume::is_superseded;
 use crate::handlers::Handlers;
 use crate::host::KernelHost;
 pub use crate::kernel::Protocol;
-pub use crate::kernel::processes::{Device, Processes, Running};
 pub use crate::kernel::stepped::{Replies, Standby, State};
 use crate::kernel::{Tracker, stepped, takeover};
+pub use crate::programs::processes::{Device, Family, Processes, Running};
 use crate::system::mountinfo::FsId;
 
 pub mod guardian {

@@ -1,6 +1,6 @@
 //! After a loss of state, kills this node's pods that have a volume of the pool, so that the kubelet restarts them.
 //!
-//! The node refuses changes until every process that used the pool has exited, and a program that only logs its errors
+//! The node refuses a program that has lost something until it has exited, and a program that only logs its errors
 //! never does. Whole pods are killed, with their sandbox, because none may go on over the lost writes of a command or
 //! an init container that has exited.
 

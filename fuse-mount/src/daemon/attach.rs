@@ -171,7 +171,7 @@ pub(crate) async fn start_tracking(
     let (clock, (protected, is_protected)) = (&tracker.host.clock, oneshot::channel());
     clock.spawn(follow_epochs(Arc::clone(tracker), Arc::clone(&locks.witness)));
     clock.spawn(Arc::clone(&locks.witness).testify().map(drop));
-    clock.spawn(Arc::clone(tracker).follow_users());
+    clock.spawn(Arc::clone(tracker).follow_refusal());
     let (fs, locks, tracker, commits) = (Arc::clone(fs), Arc::clone(locks), Arc::clone(tracker), Arc::clone(tracker));
     clock.spawn(async move { commits.follow_commits().await });
     let orphans_until = inheritance.map(|inheritance| inheritance.orphans_until);
@@ -221,7 +221,8 @@ pub(super) fn log_start(plan: &Plan<'_>, fs: FsId, inheritance: Option<&Inherita
             let files: Vec<String> = loss.files.iter().take(LOGGED_MAX).map(|file| file.path.clone()).collect();
             let processes = loss.processes.iter().take(LOGGED_MAX).map(|it| format!("{}[{}]", it.name, it.pid));
             let next = if loss.process_count > 0 {
-                "the node refuses changes until the processes that were using the mount have exited. Stop them all, then start them again; see 'lunfs status'"
+                "the node refuses changes from the programs that lost them. Stop the listed processes, then \
+                 start them again; see 'lunfs status'"
             } else {
                 "see 'lunfs status'"
             };

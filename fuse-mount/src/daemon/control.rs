@@ -89,6 +89,8 @@ struct Client {
     /// Nothing can follow: nobody waits for the answer.
     is_gone: AtomicBool,
     has_frozen: AtomicBool,
+    /// 0 if it is unknown.
+    pid: u32,
 }
 
 impl Socket {
@@ -150,6 +152,7 @@ impl Drop for Socket {
 impl Served {
     /// Answers a client until it has no more requests.
     async fn converse(&self, stream: UnixStream, is_root: bool) -> io::Result<()> {
+        let pid = stream.peer_cred()?.pid().map_or(0, i32::unsigned_abs);
         let (reader, mut writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         loop {
@@ -165,7 +168,7 @@ impl Served {
                 return Ok(());
             }
             let is_whole = line.ends_with(b"\n");
-            let client = Client::default();
+            let client = Client { pid, ..Client::default() };
             let answer = pin!(self.answer(&line, is_root, &client));
             // Nobody waits for the answer any more, if nothing can follow.
             let hung_up = pin!(async {
@@ -302,7 +305,9 @@ impl Served {
                 self.cache.collect_all_stores().await;
                 self.wait_for_writeback(client).await;
                 self.until_unmounting(self.fs.sync()).await?;
-                if self.tracker.as_ref().is_some_and(|tracker| tracker.take_sync_error()) {
+                if let Some(tracker) = &self.tracker
+                    && (tracker.take_sync_error() || tracker.refuses(client.pid).await)
+                {
                     let lost = "the previous daemon has failed, and changes that it had not committed are lost";
                     return Err(refusal(Errno::IO, lost.to_owned()));
                 }

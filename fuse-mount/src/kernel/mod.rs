@@ -19,8 +19,6 @@ mod linux;
 mod lock;
 mod native;
 mod patience;
-#[doc(hidden)]
-pub(crate) mod processes;
 pub(crate) mod requester;
 mod service;
 mod session;

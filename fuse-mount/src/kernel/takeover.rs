@@ -6,8 +6,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 
-use super::processes::Processes;
 use super::{Errno, Lock, NodeId};
+use crate::programs::processes::Processes;
 
 /// The machine of a mount.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::thread::system_call;
 use crate::coherence::kernel::Destination;
-use crate::kernel::processes::text;
+use crate::programs::processes::text;
 
 /// The plain call, the one with a position, and the vectored ones: with native numbers, and with those of i386.
 type Calls = [[libc::c_long; 5]; 2];

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use crate::coherence::cache::POLL;
 use crate::coherence::kernel::Origin;
-use crate::kernel::processes::text;
+use crate::programs::processes::text;
 
 /// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
 const BUSY_TICKS: u64 = 3;

@@ -72,7 +72,7 @@ pub(crate) enum Field {
     LostUnlisted,
     /// Nonzero while the node refuses changes.
     Refusal,
-    /// The highest ID of a control group that had a process at the loss; 0 until it is known.
+    /// Release 0.2.0 exempts the control groups above this ID from a refusal, unless it is 0.
     NewestGroup,
     /// Nonzero: the disk may have lost its cache, so even completed writes count as lost unless they were flushed.
     IsDiskInDoubt,

@@ -9,10 +9,11 @@ use rustix::process::{Pid, test_kill_process};
 use super::super::super::NodeId;
 use super::super::super::takeover::Unsynced;
 use super::super::ledger::{Ledger, Record, Table};
+use super::authors;
 use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, PENDING, Subject, UNREPORTED, hash};
-use super::users::Author;
+use crate::programs::Author;
 
-/// An inode that never comes to rest drops its exited authors from this number on.
+/// An inode that never comes to rest replaces its exited authors from this number on.
 const AUTHORS_PRUNED_FROM: usize = 64;
 
 /// What is recorded of one inode.
@@ -24,7 +25,8 @@ struct Recorded {
     transaction: u64,
     /// The changed entries of a directory by the hash of their name, each with its transaction.
     entries: HashMap<u64, (Subject, u64)>,
-    authors: HashMap<u32, Record>,
+    /// By PID, each with its last transaction.
+    authors: HashMap<u32, (Record, u64)>,
 }
 
 #[derive(Debug)]
@@ -72,7 +74,7 @@ impl Changes {
     /// A change of an inode is complete with its dirty data and `transaction`.
     pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, author: Author, path: impl FnOnce() -> Vec<u8>) {
         let recorded = self.of.entry(id).or_default();
-        recorded.add_author(&self.ledger, id, author);
+        recorded.add_author(&self.ledger, id, author, transaction);
         recorded.transaction = recorded.transaction.max(transaction);
         match recorded.file {
             Some(file) if file.has(PENDING) => {}
@@ -94,7 +96,7 @@ impl Changes {
         path_of_dir: impl FnOnce() -> Vec<u8>,
     ) {
         let recorded = self.of.entry(dir).or_default();
-        recorded.add_author(&self.ledger, dir, author);
+        recorded.add_author(&self.ledger, dir, author, transaction);
         match recorded.entries.entry(hash(name)) {
             Entry::Occupied(mut entry) => entry.get_mut().1 = transaction,
             Entry::Vacant(entry) => {
@@ -119,9 +121,9 @@ impl Changes {
         if !found.has_data && is_durable(recorded.transaction) {
             recorded.file.inspect(|file| file.mark(PENDING, false));
         }
-        if !recorded.is_pending() {
-            recorded.authors.drain().for_each(|(_, record)| self.ledger.free(Table::Processes, record));
-        }
+        let is_pending = recorded.is_pending();
+        let done = recorded.authors.extract_if(|_, (_, last)| !is_pending || !found.has_data && is_durable(*last));
+        done.for_each(|(_, (record, _))| self.ledger.free(Table::Processes, record));
         if !is_open {
             self.closed(id);
         }
@@ -140,16 +142,24 @@ impl Recorded {
         !self.entries.is_empty() || self.file.is_some_and(|file| file.has(PENDING))
     }
 
-    fn add_author(&mut self, ledger: &Ledger, id: NodeId, author: Author) {
-        if author.pid() == 0 || self.authors.contains_key(&author.pid()) {
-            return;
+    fn add_author(&mut self, ledger: &Ledger, id: NodeId, author: Author, transaction: u64) {
+        let count = self.authors.len();
+        if count >= AUTHORS_PRUNED_FROM && count.is_power_of_two() && !self.authors.contains_key(&author.pid) {
+            let is_running =
+                |pid: u32| Pid::from_raw(pid.cast_signed()).is_some_and(|it| test_kill_process(it).is_ok());
+            let exited: Vec<_> = self.authors.extract_if(|pid, _| !is_running(*pid)).collect();
+            for (_, (record, last)) in exited {
+                self.insert_author(ledger, id, authors::read(record).survivor(is_running).unwrap_or_default(), last);
+                ledger.free(Table::Processes, record);
+            }
         }
-        if self.authors.len() >= AUTHORS_PRUNED_FROM && self.authors.len().is_power_of_two() {
-            let has_exited =
-                |pid: u32| Pid::from_raw(pid.cast_signed()).is_none_or(|it| test_kill_process(it).is_err());
-            let exited = self.authors.extract_if(|pid, _| has_exited(*pid));
-            exited.for_each(|(_, record)| ledger.free(Table::Processes, record));
+        self.insert_author(ledger, id, author, transaction);
+    }
+
+    fn insert_author(&mut self, ledger: &Ledger, id: NodeId, author: Author, transaction: u64) {
+        if author.pid != 0 {
+            let (_, last) = self.authors.entry(author.pid).or_insert_with(|| (authors::record(ledger, author, id), 0));
+            *last = transaction.max(*last);
         }
-        self.authors.insert(author.pid(), author.record(ledger, id));
     }
 }

@@ -12,12 +12,14 @@ use fs_core::types::fast::HashMap;
 use super::super::super::takeover::{Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
 use super::super::ledger::{Field, Ledger, Record, Slot, Table, state};
+use super::authors;
 use super::changes::Changes;
 use super::locks::{self, Locks};
 use super::losses::Losses;
 use super::subject::{PENDING, Subject};
-use super::users::Author;
+use crate::programs::Author;
 
+mod barred;
 mod inheritance;
 pub(super) mod inventory;
 mod sync_errors;
@@ -60,6 +62,10 @@ const REVOKED: u64 = 4;
 const UNCONFIRMED: u64 = 8;
 /// Its last direct write was refused.
 const REFUSED: u64 = 32;
+/// During a refusal: it was open when its file lost changes or locks,
+const AT_LOSS: u64 = 64;
+/// or no refused program has its file open for writing. Release 0.2.0 never sets this.
+const CLEARED: u64 = 128;
 
 /// The node ID by which the service knows the inode.
 pub(super) const fn untagged(id: NodeId) -> NodeId {
@@ -98,6 +104,7 @@ impl Inode {
 #[derive(Debug)]
 struct Handle {
     record: Record,
+    mapper: Author,
 }
 
 /// A handle whose reply is about to be sent.
@@ -105,10 +112,6 @@ struct Handle {
 pub(super) struct Opening(Record);
 
 impl Opening {
-    pub(super) fn set_mapper(self, mapper: Author) {
-        self.0.set(MAPPER, mapper.0);
-    }
-
     pub(super) fn confirm(self) {
         self.0.mark(FLAGS, UNCONFIRMED, false);
     }
@@ -226,7 +229,7 @@ impl Inodes {
 
     /// The processes that may have stored to a mapping of the file. A writeback does not name them.
     pub(super) fn mappers(&self, id: NodeId) -> Vec<Author> {
-        self.handles_of(id).map(|handle| Author(handle.record.get(MAPPER))).filter(|it| it.pid() != 0).collect()
+        self.handles_of(id).map(|handle| handle.mapper).filter(|it| it.pid != 0).collect()
     }
 
     /// The number of open files, and of those that are revoked.
@@ -367,24 +370,6 @@ impl Inodes {
         self.ledger.get(Field::LostBefore) != 0
     }
 
-    /// Whether a handle was opened before the latest loss.
-    pub(super) fn is_old(&self, handle: u64) -> bool {
-        super::incarnation_of(handle) < self.ledger.get(Field::LostBefore)
-    }
-
-    fn is_held_from_before(&self, handle: &Handle) -> bool {
-        self.is_old(handle.record.get(ID)) && !handle.has(UNCONFIRMED)
-    }
-
-    pub(super) fn has_old_handles(&self) -> bool {
-        self.handles.values().any(|handle| self.is_held_from_before(handle))
-    }
-
-    /// Whether a process from before the loss may have a writable mapping of the file.
-    pub(super) fn has_old_writer(&self, id: NodeId) -> bool {
-        self.handles_of(id).any(|handle| handle.has(WRITABLE) && self.is_held_from_before(handle))
-    }
-
     /// Records whether the last direct write of a handle was refused. Returns the previous state.
     pub(super) fn set_refused(&self, handle: u64, is_refused: bool) -> bool {
         let changed = self.handles.get(&handle).filter(|handle| handle.has(REFUSED) != is_refused);
@@ -459,10 +444,10 @@ impl Inodes {
         }
     }
 
-    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool) -> Opening {
+    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool, mapper: Author) -> Opening {
         let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
-        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, 0]);
-        self.insert_handle(Handle { record });
+        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, authors::to_word(mapper)]);
+        self.insert_handle(Handle { record, mapper });
         Opening(record)
     }
 

@@ -10,8 +10,8 @@ const WRITER: u64 = 16;
 fn with_open_file() -> Inodes {
     let mut inodes = Inodes::load(Arc::new(Ledger::create().unwrap()), true);
     assert_eq!(inodes.bind(FILE, 1, None), FILE);
-    inodes.open(FILE, READER, false);
-    inodes.open(FILE, WRITER, true);
+    inodes.open(FILE, READER, false, Author::default());
+    inodes.open(FILE, WRITER, true, Author::default());
     inodes
 }
 
@@ -108,7 +108,7 @@ fn a_handle_whose_reply_may_not_have_been_sent_keeps_no_refusal_in_force() {
     let mut inodes = with_open_file();
     change(&mut inodes);
     assert!(!crash(&inodes).has_old_handles());
-    inodes.open(FILE, 24, false).confirm();
+    inodes.open(FILE, 24, false, Author::default()).confirm();
     assert!(crash(&inodes).has_old_handles());
 }
 

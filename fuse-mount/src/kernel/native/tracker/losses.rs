@@ -9,7 +9,7 @@ use super::super::super::loss::{Loss, LostFile};
 use super::super::ledger::{Field, Ledger};
 use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, Subject, hash};
 
-/// Values of [`Field::Refusal`]: the processes that use the mount have yet to be found,
+/// Values of [`Field::Refusal`]: the refused programs have yet to be found,
 pub(super) const SEARCHING: u64 = 1;
 /// or are in the ledger.
 pub(super) const FOUND: u64 = 2;
@@ -21,6 +21,10 @@ pub(super) struct Losses {
     subjects: HashMap<(NodeId, u64, bool), Subject>,
     /// The directories of enforced entries.
     listings: HashSet<NodeId>,
+    /// An earlier daemon has left a loss on record.
+    is_inherited: bool,
+    /// The record ends with the refusal.
+    is_transient: bool,
     /// The first files and the number of all, until the next change.
     listed: Option<(Vec<LostFile>, usize)>,
 }
@@ -37,7 +41,14 @@ impl Losses {
         let lost = Subject::all(&ledger).filter(|subject| subject.has(LOST_CHANGES | LOST_LOCKS));
         let subjects: HashMap<_, _> = lost.map(|it| ((it.node(), it.detail(), it.has(ENTRY)), it)).collect();
         let listings = subjects.values().filter(|it| it.has(ENTRY) && it.has(ENFORCED)).map(|it| it.node()).collect();
-        Self { ledger, subjects, listings, listed: None }
+        Self {
+            is_inherited: ledger.get(Field::LostAt) != 0,
+            is_transient: false,
+            ledger,
+            subjects,
+            listings,
+            listed: None,
+        }
     }
 
     /// Records a loss of the current refusal. `node` has no tag, and `flags` are those of a [`Subject`].
@@ -46,7 +57,7 @@ impl Losses {
         let new = || Subject::new(&self.ledger, node, flags, detail, path);
         self.subjects.entry((node, detail, is_entry)).or_insert_with(new).mark(flags, true);
         self.listings.extend(is_entry.then_some(node));
-        self.listed = None;
+        (self.listed, self.is_transient) = (None, false);
     }
 
     pub(super) fn begin_refusal(&self) {
@@ -94,8 +105,17 @@ impl Losses {
         Some(Loss { time_s, is_refusing: self.is_refusing(), files, file_count, ..Loss::default() })
     }
 
+    /// Only services have changed `nodes`. They recover as after a power cut, so their losses need no operator.
+    pub(super) fn excuse(&mut self, nodes: &HashSet<NodeId>) {
+        self.is_transient =
+            !self.is_inherited && !nodes.is_empty() && self.subjects.values().all(|it| nodes.contains(&it.node()));
+    }
+
     /// Keeps only what the report shows.
     pub(super) fn end_refusal(&mut self) {
+        if self.is_transient {
+            return self.clear();
+        }
         self.ledger.set(Field::Refusal, 0);
         let Some(loss) = self.report() else { return };
         self.ledger.set(Field::LostUnlisted, (loss.file_count - loss.files.len()) as u64);

@@ -3,16 +3,17 @@
 //! The peer's last stores may be lost although its synced writes are not. SQLite would then overwrite committed WAL
 //! frames, because it rebuilds its index only when no process has a lock on that file. So if a file is locked and mapped
 //! for writing here, and the peer may have held its glock exclusively, its descriptions are revoked, and those with
-//! only shared locks release them. An exclusive lock stays until it is unlocked, because its holder may write other files.
+//! only shared locks release them. An exclusive lock stays until it is unlocked, because its holder may write other
+//! files.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use super::super::super::NodeId;
-use super::super::super::processes::Device;
 use super::Tracker;
 use super::inodes::untagged;
+use crate::programs::processes::Device;
 
 /// How long a READ waits for `/proc`, which may in turn wait for that READ.
 const DECIDE_MAX: Duration = Duration::from_secs(3);
@@ -55,6 +56,8 @@ impl Tracker {
     /// Whether the reply to a READ may bring pages into the kernel. Waits while that is in doubt.
     pub(super) async fn may_fill_pages(&self, id: NodeId, handle: u64) -> bool {
         let decided = async { self.doubts.subscribe().wait_for(|doubts| !doubts.contains(&id)).await.is_ok() };
-        self.host.clock.timeout(DECIDE_MAX, decided).await.is_some() && !self.inodes.lock().is_revoked(handle)
+        let is_doubted = self.doubts.borrow().contains(&id);
+        (!is_doubted || self.host.clock.timeout(DECIDE_MAX, decided).await.is_some())
+            && !self.inodes.lock().is_revoked(handle)
     }
 }

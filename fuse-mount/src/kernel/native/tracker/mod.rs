@@ -1,5 +1,6 @@
 //! Keeps the [ledger](super::ledger) up to date with each request, and continues from an inherited one.
 
+mod authors;
 mod changes;
 mod inodes;
 mod locks;
@@ -9,7 +10,6 @@ mod refusal;
 mod request;
 mod subject;
 mod usage;
-mod users;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,9 +29,9 @@ use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
 pub(crate) use inodes::{inventory::Inventory, listed};
 use mappings::Doubts;
-use refusal::Threads;
+
+use crate::programs::{Authors, Recent, Refused};
 pub(super) use request::Tracked;
-use users::Users;
 
 /// The handles of one daemon differ from those of all others in the bits from this one on.
 const INCARNATION_SHIFT: u32 = 43;
@@ -80,10 +80,10 @@ pub(crate) struct Tracker {
     /// No acknowledged change depends on the cache of the disk.
     is_synchronous: AtomicBool,
     doubts: Doubts,
-    threads: Mutex<Threads>,
-    users: Users,
-    /// Since when no user has been running.
-    unused_since: Mutex<Option<Duration>>,
+    authors: Authors,
+    refused: Refused<authors::Members>,
+    /// The threads that are known not to be refused.
+    permitted: Recent<()>,
     refusal_ended: watch::Sender<()>,
 }
 
@@ -109,7 +109,8 @@ impl Tracker {
                 let mut inodes = tracker.inodes.lock();
                 if slot.is_writeback() {
                     inodes.lose_changes(slot.node());
-                    inodes.mappers(slot.node()).into_iter().for_each(|author| tracker.users.add_author(author));
+                    let mappers = inodes.mappers(slot.node()).into_iter();
+                    mappers.for_each(|it| authors::record_lost(&tracker.ledger, it, slot.node()));
                 } else {
                     inodes.revoke_handle(slot.io().fh)
                 }
@@ -131,7 +132,8 @@ impl Tracker {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
-            users: Users::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
+            authors: Authors::new(Arc::clone(&host.processes)),
+            refused: Refused::load(authors::Members(Arc::clone(&ledger)), Arc::clone(&host.processes)),
             host,
             ledger,
             service,
@@ -144,8 +146,7 @@ impl Tracker {
             has_aliases: AtomicBool::new(false),
             is_synchronous: AtomicBool::new(false),
             doubts: Doubts::default(),
-            threads: Mutex::default(),
-            unused_since: Mutex::default(),
+            permitted: Recent::default(),
             refusal_ended: watch::Sender::default(),
         }
     }
@@ -163,12 +164,12 @@ impl Tracker {
         &self.ledger
     }
 
-    /// To be called after a sync. Whether changes were lost since the previous call, or the node still refuses changes.
+    /// To be called after a sync. Whether changes were lost since the previous call.
     pub(crate) fn take_sync_error(&self) -> bool {
         self.review_all();
         let is_owed = self.ledger.get(Field::OwesSyncError) != 0;
         self.ledger.set(Field::OwesSyncError, 0);
-        is_owed || self.is_refusing()
+        is_owed
     }
 
     /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
@@ -367,6 +368,7 @@ impl Tracker {
         // A withdrawal or an eviction can have the disk as its cause. A restart flushes everything.
         if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
             self.ledger.set(Field::IsDiskInDoubt, (!self.is_synchronous.load(Ordering::SeqCst)).into());
+            self.ledger.requests().into_iter().for_each(|slot| slot.mark(state::ABANDONED, true));
         }
         // Before a request can end without its reply, and take that for sent.
         self.service.handed_over();

@@ -1,36 +1,29 @@
-//! The *refusal*: after a loss, the lost files fail with EIO and the node accepts no change, until the
-//! [users](super::users) have exited or an operator clears the loss.
+//! The *refusal*: a [program](crate::programs) that has lost something gets EIO for the lost files and for every
+//! change, until it has exited or an operator clears the loss.
 //!
 //! Revoking descriptors is not enough, because a program can open the rolled-back files again by name.
 
+use std::collections::HashMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use fs_core::types::fast::HashMap;
 use tokio::sync::oneshot;
 
+use super::super::super::NodeId;
 use super::super::super::loss::Loss;
-use super::super::super::processes::Device;
 use super::super::ledger::Field;
+use super::inodes::{Inodes, untagged};
 use super::losses::{FOUND, SEARCHING};
-use super::{Intake, Tracker};
+use super::{Intake, Tracker, authors};
+use crate::programs::processes::Device;
 
 /// How long requests wait for `/proc`. Afterwards they are refused.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
-/// How often the users are checked for exits and new children.
+/// How often the refused programs are checked for exits and new children.
 const REFRESH_EVERY: Duration = Duration::from_millis(200);
 /// The kernel releases the files of a process shortly after its exit.
-const RELEASE_MAX: Duration = Duration::from_secs(1);
+const RELEASE_MAX: Duration = Duration::from_millis(250);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
-/// Thread IDs are not reused within this time.
-const THREADS_VALID: Duration = Duration::from_secs(1);
-
-/// The processes of the threads that have made changes recently.
-#[derive(Debug, Default)]
-pub(super) struct Threads {
-    since: Duration,
-    processes: HashMap<u32, u32>,
-}
 
 impl Tracker {
     /// Starts `work`, which reads `/proc`.
@@ -43,18 +36,6 @@ impl Tracker {
         result
     }
 
-    /// The process of a thread; 0 if it is unknown.
-    pub(super) fn process_of(&self, thread: u32) -> u32 {
-        let mut threads = self.threads.lock();
-        if self.now() > threads.since + THREADS_VALID {
-            *threads = Threads { since: self.now(), ..Threads::default() };
-        }
-        *threads
-            .processes
-            .entry(thread)
-            .or_insert_with(|| self.host.processes.family(thread).map_or(0, |(process, _)| process))
-    }
-
     /// The previous daemon has left no record of what it has lost.
     pub(crate) fn assume_loss(&self) {
         self.inodes.lock().losses.begin_refusal();
@@ -65,35 +46,50 @@ impl Tracker {
         self.ledger.get(Field::Refusal) == SEARCHING
     }
 
-    /// Finds the processes that use `device`. Blocks.
+    /// Finds the programs that have lost something on `device`. Blocks.
     pub(crate) fn enforce(self: &Arc<Self>, device: Device) {
         self.ledger.set(Field::NewestGroup, 0);
         let (tracker, (done, is_done)) = (Arc::clone(self), mpsc::channel());
         let search = move || {
-            tracker.users.search(device);
-            let authors = tracker.inodes.lock().take_lost_authors().into_iter();
-            let informed = authors.filter(|(_, pid)| tracker.users.contains(*pid)).map(|(id, _)| id).collect();
-            let mapped = tracker.host.processes.all_shared_mappings(device);
-            tracker.update(|inodes| {
-                if inodes.losses.is_refusing() {
-                    // A store cannot be refused, but the page fault before it can.
-                    inodes.revoke_old_writers(&mapped);
-                    tracker.ledger.set(Field::Refusal, FOUND);
-                }
-                inodes.note_informed(Some(informed));
-            });
+            tracker.search(device);
             done.send(()).ok();
         };
-        if let Err(error) = std::thread::Builder::new().name("lunfs-users".to_owned()).spawn(search) {
-            tracing::error!(%error, "cannot find the processes that use the mount; it refuses changes until 'lunfs clear'");
+        if let Err(error) = std::thread::Builder::new().name("lunfs-programs".to_owned()).spawn(search) {
+            tracing::error!(%error, "cannot find the programs with losses; all are refused until 'lunfs clear'");
         }
         is_done.recv_timeout(SEARCH_MAX).ok();
     }
 
+    fn search(&self, device: Device) {
+        let (lost, mut found) = (authors::lost(&self.ledger), HashMap::new());
+        let mut informed = lost.clone();
+        informed.retain(|(_, it)| {
+            *found.entry((it.pid, it.running_at)).or_insert_with(|| self.refused.add_author(*it)) || it.is_service
+        });
+        // A new mount knows nothing of what the dead one has lost.
+        let is_unknown = self.ledger.get(Field::Incarnation) == 0 || lost.iter().any(|(_, author)| author.pid == 0);
+        let open = self.inodes.lock().open_since_loss();
+        let files = self.refused.search(device, |inode| is_unknown || open.contains(&inode));
+        let is_of_services = lost.iter().all(|(_, author)| author.is_service) && !self.refused.has_running_member();
+        self.update(|inodes| {
+            if inodes.losses.is_refusing() {
+                inodes.bar(|inode| files.writable.contains(&inode) || self.refused.has_unseen_member(), &files.mapped);
+                inodes.losses.excuse(&lost.iter().filter(|_| is_of_services).map(|(id, _)| untagged(*id)).collect());
+                self.ledger.set(Field::Refusal, FOUND);
+                authors::forget_lost(&self.ledger);
+            }
+            inodes.note_informed(Some(informed.into_iter().map(|(id, _)| id).collect()));
+        });
+    }
+
     /// Lets programs go on over what was lost. The loss stays on record.
     pub(crate) fn end_refusal(&self) {
-        self.update(|inodes| inodes.losses.end_refusal());
-        self.users.clear();
+        self.update(|inodes| self.lift(inodes));
+    }
+
+    fn lift(&self, inodes: &mut Inodes) {
+        inodes.end_refusal();
+        self.refused.clear();
         self.refusal_ended.send_replace(());
     }
 
@@ -104,7 +100,7 @@ impl Tracker {
     /// What this mount has lost.
     pub(crate) fn loss(&self) -> Option<Loss> {
         let loss = self.inodes.lock().losses.report()?;
-        let (processes, process_count) = self.users.report();
+        let (processes, process_count) = self.refused.report();
         Some(Loss { processes, process_count, ..loss })
     }
 
@@ -112,22 +108,21 @@ impl Tracker {
     pub(crate) fn clear_loss(&self) -> Option<Loss> {
         let loss = self.loss()?;
         self.update(|inodes| {
+            self.lift(inodes);
             inodes.losses.clear();
             inodes.note_informed(None);
             self.ledger.set(Field::OwesSyncError, 0);
         })?;
-        self.users.clear();
-        self.refusal_ended.send_replace(());
         tracing::warn!(files = loss.file_count, processes = loss.process_count, "an operator has cleared the loss");
         Some(loss)
     }
 
     /// Returns when the refusal has ended.
-    pub(crate) async fn follow_users(self: Arc<Self>) {
+    pub(crate) async fn follow_refusal(self: Arc<Self>) {
         let mut ended = self.refusal_ended.subscribe();
         while self.is_refusing() && !self.is_closed() {
             let refresh = |tracker: &Self| {
-                tracker.users.refresh();
+                tracker.refused.refresh();
                 tracker.end_if_unused();
             };
             self.inspect(refresh).await.ok();
@@ -137,39 +132,43 @@ impl Tracker {
         }
     }
 
-    /// Returns whether a user is known to run. Blocks.
-    fn end_if_unused(&self) -> bool {
-        if self.ledger.get(Field::Refusal) != FOUND || self.users.are_running() {
-            return true;
+    /// Blocks.
+    fn end_if_unused(&self) {
+        if self.ledger.get(Field::Refusal) != FOUND || self.refused.has_running_member() {
+            return;
         }
-        self.unused_since.lock().get_or_insert(self.now());
-        // These also cover the kernel's own users, and processes that /proc does not show.
         let intake = self.intake.read_recursive();
         let mut inodes = self.inodes.lock();
-        if *intake != Intake::Closed && self.is_refusing() && !inodes.has_old_handles() {
-            inodes.losses.end_refusal();
-            self.refusal_ended.send_replace(());
-            tracing::info!("the processes that used the mount at the loss have exited; the node accepts changes again");
+        // Only their descriptions tell of the kernel's own users, and of processes that /proc does not show.
+        let is_used =
+            !inodes.open_since_loss().is_empty() || self.refused.has_unseen_member() && inodes.has_old_handles();
+        if *intake != Intake::Closed && self.is_refusing() && !is_used {
+            self.lift(&mut inodes);
+            tracing::info!("the programs that lost changes or locks have exited");
         }
-        false
     }
 
-    /// Whether a request that the refusal covers may run. `may_be_exempt`: the refusal depends on the requester.
-    pub(super) async fn permits(self: &Arc<Self>, thread: u32, may_be_exempt: bool) -> bool {
-        let decide = async {
-            loop {
-                let check =
-                    move |tracker: &Self| (may_be_exempt && tracker.users.is_exempt(thread), tracker.end_if_unused());
-                let (is_exempt, has_users) = self.inspect(check).await.unwrap_or((false, true));
-                if is_exempt || !self.is_refusing() {
-                    return true;
-                }
-                if has_users || self.unused_since.lock().is_some_and(|since| self.now() > since + RELEASE_MAX) {
-                    return false;
-                }
+    /// Whether the refusal covers a thread.
+    pub(crate) async fn refuses(self: &Arc<Self>, thread: u32) -> bool {
+        if !self.is_refusing() || self.permitted.get(thread, self.now()).is_some() {
+            return false;
+        }
+        let covers = self.inspect(move |tracker| {
+            tracker.end_if_unused();
+            tracker.has_new_loss() || tracker.refused.covers(thread)
+        });
+        let is_permitted = self.host.clock.timeout(SEARCH_MAX, covers).await == Some(Ok(false));
+        is_permitted.then(|| self.permitted.insert(thread, ()));
+        !is_permitted && self.is_refusing()
+    }
+
+    /// Whether no refused program can have these files mapped. Waits for the descriptions of one that has just exited.
+    pub(super) async fn are_released(&self, files: [Option<NodeId>; 2]) -> bool {
+        let released = async {
+            while files.into_iter().flatten().any(|id| self.inodes.lock().is_unusable(id)) {
                 self.host.clock.sleep(RELEASE_POLL).await;
             }
         };
-        self.host.clock.timeout(SEARCH_MAX, decide).await.unwrap_or(false)
+        self.host.clock.timeout(RELEASE_MAX, released).await.is_some()
     }
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use fs_core::attr::{FileKind, SetAttr};
 
-use super::super::super::{Entry, Errno, Lock, LockKind, NodeId, processes};
+use super::super::super::{Entry, Errno, Lock, LockKind, NodeId};
 use super::super::abi::opcode::Opcode;
 use super::super::ledger::{Field, Slot};
 use super::super::request::{Header, Request, Setattr};
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::usage::Usage;
-use super::users::Author;
 use super::{Intake, Tracker};
+use crate::programs::{Author, processes};
 
 /// What the ledger records if the request succeeds.
 #[derive(Debug, Clone, Copy)]
@@ -43,9 +43,9 @@ enum Effect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Clearance {
     Anyone,
-    /// During a refusal, only that of a program which was started after the loss.
+    /// During a refusal, only that of a program which has lost nothing.
     Exempt,
-    /// None, during a refusal.
+    /// None: the writeback of a file that a refused program may have mapped.
     Nobody,
 }
 
@@ -68,6 +68,7 @@ pub(in super::super) struct Tracked {
     /// The reply must not let the kernel cache attributes, or the directory's entries.
     is_uncached: bool,
     clearance: Clearance,
+    is_refused: bool,
     /// The requesting process, if the request changes something, syncs a directory or opens a file `O_RDWR`.
     author: Author,
     opening: OnceLock<Opening>,
@@ -93,6 +94,7 @@ impl Tracked {
             released: None,
             is_uncached: false,
             clearance: Clearance::Anyone,
+            is_refused: false,
             author: Author::default(),
             opening: OnceLock::new(),
             looked_up: None,
@@ -103,11 +105,11 @@ impl Tracked {
                 matches!(request, Request::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
             let is_writer = can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback();
             if is_writer || header.opcode == Opcode::FSYNCDIR {
-                tracked.author = Author::running(tracker.process_of(header.pid));
+                tracked.author = tracker.authors.of(header.pid, tracker.now());
             }
             tracker.update(|inodes| {
                 if is_writer && inodes.has_lost() {
-                    inodes.note_writer(tracked.author.pid());
+                    inodes.note_writer(tracked.author.pid);
                 }
                 tracked.admission = tracked.check(inodes, request);
             });
@@ -158,7 +160,7 @@ impl Tracked {
             }
             Request::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
             Request::Release { handle, .. } => self.released = Some(handle),
-            Request::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid()) => return Err(Errno::IO),
+            Request::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid) => return Err(Errno::IO),
             Request::Fsync { .. } | Request::Syncfs => self.effect = Effect::Syncs,
             Request::Flush { handle, owner } => {
                 inodes.flush(handle, owner);
@@ -179,8 +181,9 @@ impl Tracked {
         if inodes.losses.is_refusing() {
             self.clearance = self.clearance(inodes, request);
             // The kernel drops the page, so the mapping would return to its previous content without an error.
-            if self.clearance == Clearance::Nobody && self.slot.is_writeback() {
+            if self.clearance == Clearance::Nobody {
                 inodes.lose_stores(id);
+                inodes.mappers(id).into_iter().for_each(|it| self.tracker.refused.add(it.pid, it.running_at));
             }
         }
         for id in changes.into_iter().flatten() {
@@ -194,41 +197,44 @@ impl Tracked {
     /// What the refusal demands of a request.
     fn clearance(&self, inodes: &Inodes, request: &Request) -> Clearance {
         let (id, dir) = (self.id(), untagged(self.id()));
-        let lost = || self.usage.nodes.into_iter().flatten().filter(|id| inodes.is_lost(*id));
         // Only an exempt process can have opened a file for writing, or a lost file, since the loss.
         let is_opened_by_exempt = self.usage.handles[0].is_some_and(|handle| !inodes.is_old(handle));
         let is_covered = match request {
-            Request::Release { .. } | Request::Statfs | Request::Syncfs | Request::Destroy => {
+            Request::Release { .. } | Request::Statfs | Request::Destroy => {
                 return Clearance::Anyone;
             }
             // The page may have been dirtied through any mapping of the file.
             Request::Write(_) if self.slot.is_writeback() => {
-                return if inodes.has_old_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
+                return if inodes.has_barred_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
             }
             Request::Read { .. } | Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt => {
                 return Clearance::Anyone;
             }
+            Request::Syncfs => true,
             Request::Lookup { name } => inodes.losses.has_entry(dir, name),
             Request::Opendir { .. } | Request::Readdir(_) | Request::Readdirplus(_) | Request::Fsync { .. } => {
                 inodes.losses.has_listing(dir)
             }
             _ => self.usage.changes[0].is_some() || matches!(self.effect, Effect::Opens { is_writable: true }),
         };
-        match lost().map(|id| inodes.has_old_writer(id)).max() {
-            // An old mapping would share the pages of a new program.
-            Some(true) => Clearance::Nobody,
-            None if !is_covered => Clearance::Anyone,
-            _ => Clearance::Exempt,
+        if is_covered || self.usage.nodes.into_iter().flatten().any(|id| inodes.is_lost(id)) {
+            Clearance::Exempt
+        } else {
+            Clearance::Anyone
         }
     }
 
-    async fn clear(&self) -> Result<(), Errno> {
-        let (clearance, thread) = (self.clearance, self.slot.pid());
-        // A writeback carries the ID of the thread that has caused it, which is the daemon's in a demotion.
-        if clearance == Clearance::Anyone
-            || self.tracker.host.processes.is_own(thread) && !self.slot.is_writeback()
-            || self.tracker.permits(thread, clearance == Clearance::Exempt).await
-        {
+    async fn clear(&mut self) -> Result<(), Errno> {
+        let (tracker, thread) = (&self.tracker, self.slot.pid());
+        let is_cleared = match self.clearance {
+            Clearance::Anyone => true,
+            Clearance::Exempt if tracker.host.processes.is_own(thread) => true,
+            Clearance::Exempt => !tracker.refuses(thread).await && tracker.are_released(self.usage.nodes).await,
+            Clearance::Nobody => false,
+        };
+        // The changes of other programs are synced before the error.
+        if is_cleared || self.opcode == Opcode::SYNCFS {
+            self.is_refused = !is_cleared;
             return Ok(());
         }
         if self.slot.is_direct_write() {
@@ -317,7 +323,7 @@ impl Tracked {
             if is_writable {
                 inodes.changes.locate(id, || self.path(id));
             }
-            self.opening.get_or_init(|| inodes.open(id, handle, is_writable)).set_mapper(self.author);
+            self.opening.get_or_init(|| inodes.open(id, handle, is_writable, self.author));
         });
         handle
     }
@@ -358,7 +364,6 @@ impl Tracked {
     /// Calls `send` with the error number of the reply, unless the request is left to the next daemon.
     pub(in super::super) fn reply(self, mut errno: i32, send: impl FnOnce(i32)) {
         let tracker = &*self.tracker;
-
         let intake = tracker.intake.read_recursive();
         // The guardian fails a write through the page cache itself, because it has to know of the pages.
         let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages();
@@ -379,7 +384,7 @@ impl Tracked {
             }
             Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
             Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
-                errno = if tracker.take_sync_error() { Errno::IO.0 } else { 0 };
+                errno = if tracker.take_sync_error() || self.is_refused { Errno::IO.0 } else { 0 };
                 // sync(2) discards the error, which the next syncfs(2) is still to get.
                 if errno != 0 && is_in_sync(self.slot.pid()) {
                     tracker.ledger.set(Field::OwesSyncError, 1);

@@ -1,10 +1,9 @@
 //! What `/proc` shows. A machine runs one program at a time, with several threads.
 
-use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use fuse_mount::simulation::{Device, Processes, Running};
+use fuse_mount::simulation::{Device, Family, Processes, Running};
 
 use super::Kernel;
 
@@ -36,23 +35,25 @@ impl Processes for Proc {
         self.all().contains(&pid).then(|| Running { pid, parent: INIT, started: 0, name: "program".to_owned() })
     }
 
-    fn family(&self, thread: u32) -> Option<(u32, u32)> {
-        self.all().pop().filter(|_| thread & OF_PROGRAM != 0).map(|pid| (pid, INIT))
+    fn family(&self, thread: u32) -> Option<Family> {
+        self.all().pop().filter(|_| thread & OF_PROGRAM != 0).map(|process| Family {
+            process,
+            parent: INIT,
+            ..Family::default()
+        })
     }
 
-    fn has_open(&self, _: u32, _: Device) -> bool {
-        self.0.upgrade().is_some_and(|kernel| Arc::strong_count(&kernel.open_files) > 1)
+    /// The program counts as using every file while it has one open.
+    fn open_files(&self, _: u32, _: Device) -> Vec<(u64, bool)> {
+        let kernel = self.0.upgrade().filter(|kernel| Arc::strong_count(&kernel.open_files) > 1);
+        let inodes = kernel.map(|kernel| kernel.inodes.lock().clone()).unwrap_or_default();
+        inodes.values().filter_map(|inode| Some((inode.upgrade()?.attributes()?.ino, true))).collect()
     }
 
-    /// The program keeps its mapped files open.
-    fn has_mapped(&self, _: u32, _: Device) -> bool {
-        false
-    }
-
-    fn all_shared_mappings(&self, _: Device) -> HashSet<u64> {
+    fn mappings(&self, _: u32, _: Device) -> Vec<(u64, bool)> {
         let inodes = self.0.upgrade().map(|kernel| kernel.inodes.lock().clone()).unwrap_or_default();
         let mapped = inodes.values().filter_map(Weak::upgrade).filter(|inode| inode.writable_mapping().is_some());
-        mapped.filter_map(|inode| Some(inode.attributes()?.ino)).collect()
+        mapped.filter_map(|inode| Some((inode.attributes()?.ino, true))).collect()
     }
 
     fn control_group(&self, _: u32) -> Option<u64> {

@@ -7,15 +7,17 @@ use std::sync::Arc;
 
 use super::super::super::super::{Lock, NodeId};
 use super::super::super::ledger::{Field, Ledger, Table};
+use super::super::authors;
 use super::super::changes::Changes;
 use super::super::locks::Locks;
 use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
-use super::super::users::settle_authors;
 use super::sync_errors::SyncErrors;
 use super::{
-    FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, NEW, OWES_ERROR, STALE, UNSYNCED, WRITABLE, untagged,
+    AT_LOSS, FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, MAPPER, NEW, OWES_ERROR, STALE, UNSYNCED,
+    WRITABLE, untagged,
 };
+use crate::programs::Author;
 
 impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
@@ -35,7 +37,7 @@ impl Inodes {
             all.inodes.insert(id, Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) });
         }
         for record in all.ledger.records(Table::Handles) {
-            all.insert_handle(Handle { record });
+            all.insert_handle(Handle { record, mapper: authors::from_word(record.get(MAPPER)) });
         }
         all.settle_changes(is_synced);
         if !all.inodes.contains_key(&NodeId::ROOT) {
@@ -60,6 +62,11 @@ impl Inodes {
         for id in self.inodes.keys().copied().collect::<Vec<_>>() {
             let is_unsynced = self.inodes.get(&id).is_some_and(|inode| inode.has(UNSYNCED));
             if is_disk_in_doubt && is_unsynced && !self.is_directory(id) {
+                // A completed overwrite has no author on record.
+                let is_closed = self.inodes.get(&id).is_some_and(|inode| inode.handles.is_empty() && !inode.has(NEW));
+                if is_closed && !self.is_lost(id) {
+                    authors::record_lost(&self.ledger, Author::default(), id);
+                }
                 self.lose_changes(id);
             }
             if !is_synced && self.inodes.get(&id).is_some_and(|inode| inode.has(NEW)) {
@@ -71,7 +78,7 @@ impl Inodes {
             }
         }
         self.ledger.set(Field::IsDiskInDoubt, 0);
-        self.sync_errors.authors = settle_authors(&self.ledger, !pending.is_empty());
+        authors::settle(&self.ledger, !pending.is_empty());
         self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
     }
 
@@ -88,14 +95,8 @@ impl Inodes {
         self.revoke(id, WRITABLE);
     }
 
-    /// Revokes the writable descriptions from before the loss of the inodes with these numbers.
-    pub(in super::super) fn revoke_old_writers(&mut self, numbers: &HashSet<u64>) {
-        let writers = self.handles.values().filter(|it| it.has(WRITABLE) && numbers.contains(&untagged(it.node()).0));
-        let old: Vec<u64> = writers.map(|it| it.record.get(ID)).filter(|number| self.is_old(*number)).collect();
-        old.into_iter().for_each(|number| self.revoke_handle(number));
-    }
-
     fn record_loss(&mut self, id: NodeId, what: u64) {
+        self.handles_of(id).filter(|_| id != NodeId::ROOT).for_each(|handle| handle.record.mark(FLAGS, AT_LOSS, true));
         let path = self.changes.path(id);
         match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
             // Every path leads through the root, including that of `lunfs clear`.
@@ -118,6 +119,10 @@ impl Inodes {
         for id in lost.iter().copied() {
             self.losses.begin_refusal();
             self.record_loss(id, LOST_LOCKS);
+            self.mappers(id)
+                .into_iter()
+                .filter(Author::is_hidden)
+                .for_each(|it| authors::record_lost(&self.ledger, it, id));
             self.end_locks(id);
         }
         if !is_recorded {

@@ -26,8 +26,6 @@ const ANY_PATH: (NodeId, u64) = (NodeId::ROOT, 0);
 pub(super) struct SyncErrors {
     /// The lost changes of entries that the kernel has not looked up since, by directory and hash of the name.
     entries: HashMap<(NodeId, u64), Subject>,
-    /// The authors of the changes that this daemon has found to be lost.
-    pub(super) authors: Vec<(NodeId, u32)>,
     /// The processes that have recently requested a change, or opened a file for one.
     writers: HashSet<u32>,
 }
@@ -86,10 +84,6 @@ impl Inodes {
             self.sync_errors.writers.clear();
         }
         self.sync_errors.writers.insert(process);
-    }
-
-    pub(in super::super) fn take_lost_authors(&mut self) -> Vec<(NodeId, u32)> {
-        std::mem::take(&mut self.sync_errors.authors)
     }
 
     /// The programs that have changed these inodes learn of the loss in another way. `None`: all programs.

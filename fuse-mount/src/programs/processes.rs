@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::time::{ClockId, clock_gettime};
@@ -11,11 +11,15 @@ use rustix::time::{ClockId, clock_gettime};
 /// Where cgroup v2 is mounted: alone, or beside v1.
 const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
+/// The parent of all kernel threads.
+const KTHREADD: u32 = 2;
+
 /// The device number of a filesystem.
 pub type Device = (u32, u32);
 
 /// A process that has not exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Running {
     pub pid: u32,
     pub parent: u32,
@@ -24,19 +28,38 @@ pub struct Running {
     pub name: String,
 }
 
+/// The process of a thread, and its relations. An ID is 0 if it lies outside the daemon's PID namespace.
+#[derive(Debug, Clone, Default)]
+#[doc(hidden)]
+pub struct Family {
+    pub process: u32,
+    pub parent: u32,
+    pub session: u32,
+    pub name: String,
+    pub is_kernel: bool,
+}
+
 /// `Proc`, or the programs of a simulation.
+#[doc(hidden)]
 pub trait Processes: std::fmt::Debug + Send + Sync {
     fn all(&self) -> Vec<u32>;
     /// Blocks while the process closes files in exec(2).
     fn running(&self, pid: u32) -> Option<Running>;
-    /// The process of a thread, and that process's parent.
-    fn family(&self, thread: u32) -> Option<(u32, u32)>;
-    /// Whether an open file, the working directory, the root or the executable of a process is on `device`.
-    fn has_open(&self, pid: u32, device: Device) -> bool;
-    fn has_mapped(&self, pid: u32, device: Device) -> bool;
+
+    fn family(&self, thread: u32) -> Option<Family>;
+    /// The inodes of `device` that a process has as open files, working directory, root or executable, and whether
+    /// each is open for reading and writing.
+    fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)>;
+
+    /// The inodes that it has mapped, and whether it can store to them. May block while the process waits for a page.
+    fn mappings(&self, pid: u32, device: Device) -> Vec<(u64, bool)>;
+
     /// The inodes that any process has mapped shared and writable.
-    fn all_shared_mappings(&self, device: Device) -> HashSet<u64>;
-    /// The ID of a thread's control group. A group that is created later has a higher one.
+    fn all_shared_mappings(&self, device: Device) -> HashSet<u64> {
+        let mappings = self.all().into_iter().flat_map(|pid| self.mappings(pid, device));
+        mappings.filter_map(|(inode, is_shared)| is_shared.then_some(inode)).collect()
+    }
+    /// The ID of a thread's control group.
     fn control_group(&self, thread: u32) -> Option<u64>;
     /// Whether a thread belongs to this daemon or works for it.
     fn is_own(&self, thread: u32) -> bool;
@@ -57,27 +80,37 @@ impl Processes for Proc {
         parse_stat(pid, &text(pid, "stat")?)
     }
 
-    fn family(&self, thread: u32) -> Option<(u32, u32)> {
+    fn family(&self, thread: u32) -> Option<Family> {
         let status = text(thread, "status")?;
-        let field = |name| status.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok();
-        field("Tgid:").zip(field("PPid:"))
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
+        let number = |name| field(name)?.split_ascii_whitespace().next()?.parse().ok();
+        let (process, parent, session) = (number("Tgid:")?, number("PPid:")?, number("NSsid:").unwrap_or(0));
+        let is_kernel = parent == KTHREADD && field("VmSize:").is_none() && number("Kthread:") != Some(0);
+        Some(Family { process, parent, session, name: field("Name:")?.to_owned(), is_kernel })
     }
 
-    fn has_open(&self, pid: u32, device: Device) -> bool {
+    fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)> {
         let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path());
-        ["cwd", "root", "exe"].into_iter().map(|link| format!("/proc/{pid}/{link}").into()).chain(files).any(|link| {
-            rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT, StatxFlags::empty())
-                .is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
-        })
+        let links = ["cwd", "root", "exe"].into_iter().map(|link| format!("/proc/{pid}/{link}").into()).chain(files);
+        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
+        let describe = |link: PathBuf| {
+            let stat = rustix::fs::statx(CWD, &link, flags, StatxFlags::empty()).ok()?;
+            // The mode of a descriptor's link shows its access mode.
+            let is_rdwr = || link.symlink_metadata().is_ok_and(|it| it.mode() & 0o777 == 0o700);
+            ((stat.stx_dev_major, stat.stx_dev_minor) == device).then(|| (stat.stx_ino, is_rdwr()))
+        };
+        links.filter_map(describe).collect()
     }
 
-    fn has_mapped(&self, pid: u32, device: Device) -> bool {
-        !mappings(pid, device).is_empty()
-    }
-
-    fn all_shared_mappings(&self, device: Device) -> HashSet<u64> {
-        let mappings = self.all().into_iter().flat_map(|pid| mappings(pid, device));
-        mappings.filter_map(|(inode, is_shared)| is_shared.then_some(inode)).collect()
+    fn mappings(&self, pid: u32, (major, minor): Device) -> Vec<(u64, bool)> {
+        let device = format!("{major:02x}:{minor:02x}");
+        let mapping = |line: &str| match line.split(' ').take(5).collect::<Vec<_>>()[..] {
+            [_, access, _, on, inode] if on == device => {
+                Some((inode.parse().ok()?, access.contains('w') && access.ends_with('s')))
+            }
+            _ => None,
+        };
+        text(pid, "maps").unwrap_or_default().lines().filter_map(mapping).collect()
     }
 
     fn control_group(&self, thread: u32) -> Option<u64> {
@@ -119,19 +152,6 @@ fn parse_stat(pid: u32, stat: &str) -> Option<Running> {
     (!has_exited).then(|| Running { pid, parent, started, name: name.to_owned() })
 }
 
-/// The inodes of `device` that a process has mapped, and whether it can store to them. May block while the process
-/// waits for a page.
-fn mappings(pid: u32, (major, minor): Device) -> Vec<(u64, bool)> {
-    let device = format!("{major:02x}:{minor:02x}");
-    let mapping = |line: &str| match line.split(' ').take(5).collect::<Vec<_>>()[..] {
-        [_, access, _, on, inode] if on == device => {
-            Some((inode.parse().ok()?, access.contains('w') && access.ends_with('s')))
-        }
-        _ => None,
-    };
-    text(pid, "maps").unwrap_or_default().lines().filter_map(mapping).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -148,7 +168,8 @@ mod tests {
         assert!(parse_stat(7, &stat("a", 'Z', 2)).is_some());
         let proc = Proc(node::admin::runtime().unwrap().handle().clone());
         let own = proc.running(std::process::id()).unwrap();
-        assert_eq!(proc.family(rustix::thread::gettid().as_raw_pid().cast_unsigned()), Some((own.pid, own.parent)));
+        let family = proc.family(rustix::thread::gettid().as_raw_pid().cast_unsigned()).unwrap();
+        assert_eq!((family.process, family.parent), (own.pid, own.parent));
         assert!(own.started <= now_ticks());
     }
 
