@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::id::Tick;
+use cluster::id::{Span, Tick};
 use dlm::NodeId;
 
 use crate::catalog::{Catalog, Key, Service};
@@ -17,6 +17,9 @@ use crate::options::Spec;
 use crate::placement::{Action, FAILURES_MAX, Goal, Placement, Situation};
 use crate::protocol::End;
 use crate::status::{Phase, Status};
+
+/// A service fails back only when it has been ready for this long. Some programs hang on a SIGTERM during their start.
+pub(crate) const SETTLING: Span = Span::ms(10_000);
 
 /// The input of one step.
 pub(crate) struct Input<'a> {
@@ -54,6 +57,9 @@ pub(crate) struct Slot {
     is_moving: bool,
     /// The node that would get the service but for the failback delay, and since when.
     outranked: Option<(NodeId, Tick)>,
+    ready_at: Option<Tick>,
+    /// The revision of the catalog at the start. An operator's later command does not wait for [`SETTLING`].
+    started_in: u64,
     /// The peer that had the service last, unless it has run here since.
     previous: Option<(NodeId, String)>,
     /// The cause of the next start, and of the stop in progress.
@@ -176,7 +182,14 @@ impl Scheduler {
             let known = slot.outranked.filter(|(id, _)| Some(*id) == rival);
             slot.outranked = known.or_else(|| rival.map(|id| (id, input.now)));
             let waited = slot.outranked.map_or(Duration::ZERO, |(_, at)| Duration::from_micros(input.now.since(at).0));
-            slot.placement.is_sticky = may_stick && delay.is_none_or(|delay| waited < delay);
+            slot.ready_at = slot.placement.is_ready().then(|| slot.ready_at.unwrap_or(input.now));
+            if !slot.placement.has_supervisor() {
+                slot.started_in = input.catalog.revision;
+            }
+            let is_starting = slot.placement.has_supervisor()
+                && slot.started_in == input.catalog.revision
+                && slot.ready_at.is_none_or(|at| input.now.since(at) < SETTLING);
+            slot.placement.is_sticky = may_stick && (is_starting || delay.is_none_or(|delay| waited < delay));
         }
         best(&self.status(input))
     }
@@ -218,9 +231,22 @@ impl Scheduler {
 
 impl Slot {
     fn new(spec: Spec, service: &Service) -> Self {
-        let (placement, running, outranked, previous, start_cause, stop_cause) = Default::default();
+        let (placement, running, outranked, ready_at, previous, start_cause, stop_cause) = Default::default();
         let (moved_at, reset_at, is_moving) = (service.moved_at, service.reset_at, false);
-        Self { spec, placement, running, moved_at, reset_at, is_moving, outranked, previous, start_cause, stop_cause }
+        Self {
+            spec,
+            placement,
+            running,
+            moved_at,
+            reset_at,
+            is_moving,
+            outranked,
+            ready_at,
+            started_in: 0,
+            previous,
+            start_cause,
+            stop_cause,
+        }
     }
 
     /// The supervisor was started with settings that it cannot change.
