@@ -1,6 +1,6 @@
 //! Starts programs through a launcher process. The program may reside on a hung mount, so the supervisor must not wait
 //! for its execve(2).
-#![allow(unsafe_code)] // rustix has no `PR_SET_IO_FLUSHER`.
+#![allow(unsafe_code)] // rustix has no `PR_SET_IO_FLUSHER`, and no safe signal calls.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use super::failsafe::Tripwire;
@@ -71,7 +71,8 @@ pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallib
     Err(Command::new(program).args(arguments).envs(identity).envs(setup.env).stdin(Stdio::null()).exec())
 }
 
-/// Gives a child of the daemon the OOM score, memory reclaim, priority and umask of an ordinary process.
+/// Gives a child of the daemon the OOM score, memory reclaim, priority, signals, limits and umask of an ordinary
+/// process, whichever process has mounted the volume.
 ///
 /// # Errors
 /// The priority cannot be changed.
@@ -80,9 +81,33 @@ pub fn shed_daemon_settings() -> io::Result<()> {
     std::fs::write("/proc/self/oom_score_adj", "0").ok();
     // SAFETY: clears a flag of this thread. It fails only without the privilege that setting the flag needs.
     unsafe { libc::prctl(PR_SET_IO_FLUSHER, 0, 0, 0, 0) };
-    if rustix::process::getpriority_process(None)? < 0 {
-        rustix::process::setpriority_process(None, 0)?;
+    match rustix::process::setpriority_process(None, 0) {
+        Ok(()) | Err(rustix::io::Errno::ACCESS) => {}
+        Err(error) => return Err(error.into()),
     }
+    reset_signals();
+    reset_limits();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     Ok(())
+}
+
+fn reset_signals() {
+    // SAFETY: no handler is installed, and a zeroed set is the empty one. Reserved signals fail harmlessly.
+    unsafe {
+        (1..=libc::SIGRTMAX()).for_each(|signal| _ = libc::signal(signal, libc::SIG_DFL));
+        libc::sigprocmask(libc::SIG_SETMASK, &std::mem::zeroed(), std::ptr::null_mut());
+    }
+}
+
+fn reset_limits() {
+    use Resource::{As, Core, Cpu, Data, Fsize, Memlock, Msgqueue, Nofile, Nproc, Sigpending, Stack};
+    let limited = [(Nofile, Some(1 << 16), Some(1 << 19)), (Stack, Some(8 << 20), None), (Core, Some(0), None)];
+    let unlimited = [As, Cpu, Data, Fsize, Memlock, Msgqueue, Nproc, Sigpending].map(|resource| (resource, None, None));
+    for (resource, current, maximum) in limited.into_iter().chain(unlimited) {
+        if setrlimit(resource, Rlimit { current, maximum }).is_err() {
+            // A container may forbid a higher hard limit.
+            let maximum = getrlimit(resource).maximum;
+            setrlimit(resource, Rlimit { current: current.into_iter().chain(maximum).min(), maximum }).ok();
+        }
+    }
 }
