@@ -82,6 +82,7 @@ fn a_unit_belongs_to_one_service_also_as_a_member_of_another_unit() {
     );
     // The units can also come to overlap after the definition.
     second(&cluster, "later").status_is(&[1]);
+    cluster.service(1, "add", &["second", "--force", "--nodes", "n2", "--unit", "later"]).status_is(&[1]);
     cluster.add_unit("later.service", &WRAPPER.replace("Wants", "PropagatesStopTo=server.service\nWants"));
     cluster.run(1, &["systemctl", "daemon-reload"]).ok();
     let refusal = cluster.service(1, "enable", &["second"]).status_is(&[1]).stderr;
@@ -119,7 +120,7 @@ fn a_unit_without_processes_fails_and_names_the_unit_to_use() {
         (&["--unit", "missing"], "missing.service not found"),
         (&["--unit", "hanging", "--start-timeout", "1"], "did not start within 1 s"),
     ] {
-        let failed = cluster.service(0, "add", &[&["app"], flags].concat()).status_is(&[1]);
+        let failed = cluster.service(0, "add", &[&["app", "--force"], flags].concat()).status_is(&[1]);
         assert!(failed.stderr.contains(message), "{}", failed.text());
         cluster.service(0, "rm", &["app"]).ok();
         assert!([SERVER, "hanging.service"].iter().all(|unit| cluster.processes(0, unit).is_empty()));

@@ -186,7 +186,7 @@ fn a_failing_service_is_restarted_and_then_relocated() {
     cluster.command("enable", 1, &["app"]).ok();
     assert_eq!(start_nodes(&cluster), ["node0", "node0", "node0", "node1", "node0"]);
 
-    let failed = cluster.command("add", 0, &["missing", "--", "/nonexistent"]).status_is(&[1]);
+    let failed = cluster.command("add", 0, &["missing", "--force", "--", "/nonexistent"]).status_is(&[1]);
     assert!(failed.stderr.contains("cannot execute /nonexistent"), "{}", failed.text());
     let own = ["own", "--force", "--nodes", "node0", "--address", "192.0.2.10/24", "--", "true"];
     let failed = cluster.command("add", 0, &own);

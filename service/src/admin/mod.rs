@@ -14,7 +14,7 @@ pub use self::report::{Failure, Report};
 #[doc(hidden)]
 pub use self::report::{Item, Overview};
 pub use self::review::Review;
-use crate::catalog::{Catalog, Change, Rejection};
+use crate::catalog::{Catalog, Change, Rejection, Service};
 use crate::definition::{Definition, quoted};
 use crate::edit::{Edit, Effect};
 use crate::event::{Event, Kind};
@@ -128,8 +128,13 @@ impl Admin {
         let review = async |definition: &Definition| {
             (Some(definition.name.clone()), self.review_service(definition, previous, view).await)
         };
-        let definitions = next.services.iter().map(|service| &service.definition);
-        let changed = definitions.filter(|new| previous.service(&new.name).is_none_or(|old| old.definition != **new));
+        let is_changed = |new: &&Service| {
+            let old = previous.service(&new.definition.name);
+            old.is_none_or(|old| {
+                old.definition != new.definition || previous.options(old).user != next.options(new).user
+            })
+        };
+        let changed = next.services.iter().filter(is_changed).map(|service| &service.definition);
         let mut reviews = join_all(changed.map(review).collect::<Vec<_>>()).await;
         if let Edit::Standby { node, .. } = edit {
             reviews.push((None, self.review_standby(node, previous, next, view).await));
@@ -204,6 +209,12 @@ impl Admin {
 
     /// Refuses a catalog that an older member would misread.
     fn negotiate(&self, catalog: Catalog) -> Result<Catalog, Rejection> {
+        if catalog.options.values().filter_map(|it| it.user.as_ref()).any(|user| user.contains(char::is_whitespace))
+            && let Some(older) = self.store.node.members_of_0_2().first()
+        {
+            let older = quoted(older);
+            return Err(format!("a space in a user or group needs lunfs 0.3.0; upgrade {older}, or give the ID").into());
+        }
         let older = self.store.node.older_members();
         if older.is_empty() || catalog.is_basic() {
             return Ok(catalog);

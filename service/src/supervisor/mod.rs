@@ -24,6 +24,7 @@ pub use self::launch::launch;
 pub use self::launch::shed_daemon_settings;
 use self::link::Link;
 use self::processes::Processes;
+pub use self::user::check_user;
 use crate::address::Addresses;
 use crate::definition::Program;
 use crate::protocol::{End, Job, Report};

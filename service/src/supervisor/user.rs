@@ -15,8 +15,16 @@ struct Account {
     home: OsString,
 }
 
-/// Takes on the identity `USER[:GROUP]` for good, and returns the variables that describe it.
-pub(super) fn switch(identity: &str) -> io::Result<Vec<(&'static str, OsString)>> {
+/// Checks that this host knows `USER[:GROUP]`.
+///
+/// # Errors
+/// The name that is unknown.
+#[doc(hidden)]
+pub fn check_user(identity: &str) -> io::Result<()> {
+    resolve(identity).map(drop)
+}
+
+fn resolve(identity: &str) -> io::Result<(Option<Account>, libc::uid_t, libc::gid_t)> {
     let (user, group) = identity.split_once(':').map_or((identity, None), |(user, group)| (user, Some(group)));
     let unknown = |kind, name| io::Error::other(format!("{kind} {} does not exist on this host", quoted(name)));
     let account = account(user)?;
@@ -27,6 +35,12 @@ pub(super) fn switch(identity: &str) -> io::Result<Vec<(&'static str, OsString)>
         (None, Some(account)) => account.gid,
         (None, None) => return Err(io::Error::other(format!("{}; give USER:GROUP", unknown("user", user)))),
     };
+    Ok((account, uid, gid))
+}
+
+/// Takes on the identity `USER[:GROUP]` for good, and returns the variables that describe it.
+pub(super) fn switch(identity: &str) -> io::Result<Vec<(&'static str, OsString)>> {
+    let (account, uid, gid) = resolve(identity)?;
     let groups = account.as_ref().map_or_else(|| Ok(vec![gid]), |account| groups(&account.name, gid))?;
     // Programs open /dev/stdout by name, which needs permission on the pipe.
     std::os::unix::fs::fchown(io::stdout(), Some(uid), None).ok();

@@ -105,7 +105,7 @@ struct Add {
     service: Named,
     #[command(flatten)]
     settings: Settings,
-    /// Add the service although an address or the check looks wrong on this host
+    /// Add the service although an address, program, user or check looks wrong on this host
     #[arg(long)]
     force: bool,
 }
@@ -121,7 +121,7 @@ struct Set {
     /// Return an option to its default, such as check, address, env or env.NAME; may be repeated
     #[arg(long, value_name = "OPTION", value_delimiter = ',')]
     unset: Vec<Setting>,
-    /// Change the service although an address or the check looks wrong on this host
+    /// Change the service although an address, program, user or check looks wrong on this host
     #[arg(long)]
     force: bool,
 }
@@ -175,7 +175,8 @@ impl Set {
         self.unset.iter().for_each(|setting| setting.reset(&mut new));
         self.settings.apply_to(&mut new);
         new.validate()?;
-        let checked = if old.definition.check == new.definition.check { vec![] } else { vec![&new] };
+        let needs = |it: &Spec| (it.definition.check.clone(), it.definition.program.clone(), it.options.user.clone());
+        let checked = if needs(&old) == needs(&new) { vec![] } else { vec![&new] };
         let edit = Edit::Set { old: Box::new(old), new: Box::new(new.clone()) };
         review::judge(client::submit(&daemon, &edit, true)??.reviews, &checked, &|_| String::new(), self.force)?;
         self.service.edit(&daemon, &edit)
