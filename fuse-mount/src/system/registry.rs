@@ -192,9 +192,15 @@ impl Registration {
         let path = file_of(folder, fs);
         // The number is that of a live mount of ours. Whoever stands there has lost it: left over, or a daemon that is
         // still writing after its mount has gone, and that does not need the name any more.
-        std::fs::remove_file(&path).ok();
-        // Nobody else opens it before it is locked.
-        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        // In a full /run, only the record of the previous daemon has room.
+        let is_full = rustix::fs::statvfs(folder).is_ok_and(|space| space.f_blocks > 0 && space.f_bfree == 0);
+        let reuses =
+            is_full && File::open(&path).and_then(|old| ofd::is_locked(&old)).is_ok_and(|is_locked| !is_locked);
+        if !reuses {
+            std::fs::remove_file(&path).ok();
+        }
+        // Nobody else opens a new one before it is locked.
+        let file = File::options().read(true).write(true).create_new(!reuses).mode(0o600).open(&path)?;
         ofd::wait_for(&file, Lock::Exclusive)?;
         let mut registration = Self { file, path, record };
         registration.write()?;

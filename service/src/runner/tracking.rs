@@ -105,6 +105,8 @@ impl Tracking {
         let marks = Marks { group: groups.find(|group| std::fs::create_dir(group).is_ok()), limit };
         // An empty record is never taken for abandoned, so it is written only under the lock.
         let written = serde_json::to_vec(&marks).map_err(io::Error::from).and_then(|record| file.write_all(&record));
+        // A full /run still has room for a hole, and the name carries the limit.
+        let written = written.or_else(|_| file.set_len(1));
         let tracking = Self { marks, path, _locked: file };
         match written {
             Ok(()) => Ok(tracking),
@@ -127,12 +129,18 @@ impl Tracking {
     }
 }
 
+fn marks_by_name(file: &File, path: &Path) -> Option<Marks> {
+    let limit = u64::from_str_radix(path.to_str()?.rsplit_once('-')?.1, 16).ok()?;
+    (file.metadata().ok()?.len() == 1).then_some(Marks { group: None, limit })
+}
+
 /// Kills the commands on this host whose daemon has exited. Blocks.
 pub(super) fn kill_abandoned() {
     for path in records().and_then(std::fs::read_dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
         // Shared, because a concurrent search may not have killed the processes yet.
         if let Some(file) = File::open(&path).ok().filter(|file| file.try_lock_shared().is_ok())
-            && let Ok(marks) = serde_json::from_reader(io::BufReader::new(&file))
+            && let Some(marks) =
+                serde_json::from_reader(io::BufReader::new(&file)).ok().or_else(|| marks_by_name(&file, &path))
         {
             Tracking { marks, path, _locked: file }.end(false);
         }
