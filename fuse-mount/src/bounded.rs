@@ -10,8 +10,8 @@ use fs_core::interrupt::{Interrupt, interruptible};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// How long the caller waits.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long the caller waits. Monitoring tools call a mount stuck if statfs(2) takes several seconds.
+const WAIT_MAX: Duration = Duration::from_millis(1500);
 
 /// Limits the queries that pile up while the volume is blocked.
 static RUNNING: Semaphore = Semaphore::const_new(64);

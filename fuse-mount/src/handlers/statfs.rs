@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
@@ -13,6 +14,8 @@ use super::{Handlers, refused};
 use crate::bounded;
 use crate::kernel::{Errno, StatfsAnswer, requester};
 
+const DF_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Runs a request for the attributes of the root directory, whose glock a failed node may hold. df(1) calls stat(2)
 /// before statfs(2), and gets ETIMEDOUT after a while. Every other program waits, as each of its paths needs the reply.
 pub(super) async fn unless_df_waits<T>(
@@ -22,7 +25,7 @@ pub(super) async fn unless_df_waits<T>(
     let (give_up, given_up) = watch::channel(false);
     let mut request = pin!(interruptible(Box::new(given_up), request));
     let is_late_df = async {
-        clock.sleep(bounded::WAIT_MAX).await;
+        clock.sleep(DF_WAIT_MAX).await;
         std::fs::read(format!("/proc/{}/comm", requester::thread())).is_ok_and(|name| name == b"df\n")
     };
     let is_timed_out = tokio::select! {
