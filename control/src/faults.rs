@@ -186,6 +186,14 @@ impl Client {
         self.reply_to(ExtendedCommand::Faults)
     }
 
+    /// The symptoms on this node.
+    ///
+    /// # Errors
+    /// As [`Client::faults`].
+    pub fn symptoms(&self) -> Result<crate::symptoms::Symptoms, ControlError> {
+        self.reply_to(ExtendedCommand::Symptoms)
+    }
+
     /// Clears the report of this node, and those of the other nodes that do not refuse changes.
     ///
     /// # Errors

@@ -47,6 +47,8 @@ pub mod roster;
 #[doc(hidden)]
 pub mod scrub;
 mod services;
+#[doc(hidden)]
+pub mod symptoms;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
 pub const VERSION: u32 = 1;
@@ -200,6 +202,9 @@ pub enum ExtendedCommand {
     /// The versions of the nodes, and the offline nodes: a [`roster::Roster`].
     #[doc(hidden)]
     Roster,
+    /// A [`symptoms::Symptoms`].
+    #[doc(hidden)]
+    Symptoms,
     /// Drops an offline node from the list. No result.
     #[doc(hidden)]
     Forget {
@@ -257,7 +262,7 @@ impl ExtendedCommand {
             Self::Scrub { request } => !matches!(request, scrub::Request::Status { .. }),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
             Self::Restart { .. } | Self::Clear | Self::Forget { .. } => true,
-            Self::Roster | Self::Readiness => false,
+            Self::Roster | Self::Readiness | Self::Symptoms => false,
         }
     }
 }

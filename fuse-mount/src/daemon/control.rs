@@ -34,7 +34,7 @@ use crate::daemon::follow::Following;
 use crate::daemon::restart::Restart;
 use crate::daemon::scrub::Scrubber;
 use crate::daemon::services::Services;
-use crate::daemon::{activity, roster};
+use crate::daemon::{activity, roster, symptoms};
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{NodeId, Tracker, UnderWay, Wish};
 use crate::system::settings::Settings;
@@ -257,6 +257,7 @@ impl Served {
                 reply(self.nodes()?.service_readiness(manager).ok_or_else(unread)?)
             }
             ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
+            ExtendedCommand::Symptoms => reply(symptoms::collect(&self.fs, &self.requests, self.nodes.as_ref()).await),
             ExtendedCommand::Takeover => reply(&self.takeover),
             ExtendedCommand::Space => {
                 let space = self.until_unmounting(self.space()).await?;

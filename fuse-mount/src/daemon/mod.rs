@@ -48,6 +48,7 @@ mod serve;
 pub mod services;
 mod session;
 mod superblock;
+mod symptoms;
 pub(crate) mod takeover;
 mod vhdx;
 pub(crate) mod volume;

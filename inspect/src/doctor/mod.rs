@@ -94,6 +94,11 @@ pub fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Findi
     findings.extend(storage::check(path));
     findings.extend(fstab::check(path));
     findings.extend(kernel::check(daemon));
+    if let Some((daemon, symptoms)) = daemon.and_then(|daemon| Some((daemon, daemon.symptoms().ok()?))) {
+        let place = escape(daemon.mounted_on().as_os_str().as_encoded_bytes());
+        let found = crate::health::symptoms::describe(&symptoms, &place, false);
+        findings.extend(found.into_iter().map(|it| Finding::problem("programs", it.detail, it.remedy)));
+    }
     Ok(findings)
 }
 

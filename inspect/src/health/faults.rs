@@ -86,11 +86,12 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
     Description {
         health: Health::Degraded,
         summary: format!("{} refuses changes after a loss", lowercase_first(&node)),
-        detail: format!("{detail} It refuses changes, and those files fail with EIO there."),
+        detail: format!(
+            "{detail} It refuses changes from the programs that lost them, and those files fail for them with EIO."
+        ),
         remedy: format!(
-            "Stop all programs that were using the mount ({processes}), shells too; the refusal then ends, and they can \
-             be started again. To end it while they \
-             run, at the risk that they corrupt their data, run{there}: lunfs clear {}",
+            "Stop the processes to restart ({processes}), shells too, and start the programs again. To end the \
+             refusal while they run, at the risk that they corrupt their data, run{there}: lunfs clear {}",
             if report.is_local { place } else { &report.mounted_on }
         ),
         is_urgent: true,

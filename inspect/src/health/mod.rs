@@ -5,6 +5,7 @@ pub mod faults;
 pub mod mount;
 mod roster;
 pub mod services;
+pub(crate) mod symptoms;
 pub mod view;
 
 use fuse_mount::control::faults::Faults;
@@ -20,13 +21,19 @@ pub struct Problem {
     pub detail: String,
 }
 
+impl From<faults::Description> for Problem {
+    fn from(faults::Description { health, summary, detail, remedy, .. }: faults::Description) -> Self {
+        Self { health, summary, detail: format!("{detail} {remedy}") }
+    }
+}
+
 /// Adds the urgent faults before the other problems, and the rest after them.
 fn add_faults(problems: &mut Vec<Problem>, faults: &Faults, place: &str, device: &str) {
     let mut urgent = 0;
-    for faults::Description { health, summary, detail, remedy, is_urgent } in faults::describe(faults, place, device) {
-        let index = if is_urgent { urgent } else { problems.len() };
-        problems.insert(index, Problem { health, summary, detail: format!("{detail} {remedy}") });
-        urgent += usize::from(is_urgent);
+    for fault in faults::describe(faults, place, device) {
+        let index = if fault.is_urgent { urgent } else { problems.len() };
+        urgent += usize::from(fault.is_urgent);
+        problems.insert(index, fault.into());
     }
 }
 

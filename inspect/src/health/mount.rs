@@ -11,7 +11,7 @@ use fuse_mount::mount::mountinfo::Mount;
 use serde_json::Value;
 
 use super::services::Services;
-use super::{Health, Problem, add_faults, faults, roster};
+use super::{Health, Problem, add_faults, faults, roster, symptoms};
 use crate::text::escape;
 
 /// What a daemon has replied.
@@ -37,9 +37,10 @@ pub fn ask(daemon: &Daemon) -> Result<Replies, String> {
     };
     // An older daemon does not report on fencing.
     let fencing = daemon.fencing().unwrap_or_default();
-    let services = Services::of(daemon);
+    let mut services = Services::of(daemon);
     roster.standby = services.standby();
     let faults = report.as_ref().ok().and_then(|_| faults::of_daemon(daemon));
+    services.symptoms = report.as_ref().ok().and_then(|_| daemon.symptoms().ok()).unwrap_or_default();
     Ok(Replies { report, services, fencing, faults, roster })
 }
 
@@ -57,6 +58,7 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
             vec![Problem { health: Health::Unknown, summary, detail: error.clone() }]
         }
     };
+    problems.extend(symptoms::describe(&services.symptoms, place, !problems.is_empty()).into_iter().map(Problem::from));
     problems.extend(services.problems(place));
     problems.extend(roster::problems(roster, place));
     problems.extend(fencing.problems.iter().map(|detail| Problem {
@@ -196,8 +198,8 @@ fn node_problem(node: &NodeStatus, nodes: &Nodes, place: &str) -> Option<Problem
             Health::Degraded,
             "is unreachable",
             format!(
-                "Node {name} is unreachable over the network. If its disk heartbeats continue, allow TCP and UDP \
-                 between the nodes on the listed addresses and ports."
+                "Node {name} is unreachable over the network. If its disk heartbeats continue, check cables and \
+                 switches, and allow TCP and UDP between the nodes on the listed addresses and ports."
             ),
         ),
         NodeState::Member | NodeState::Frozen | NodeState::Leaving => return None,

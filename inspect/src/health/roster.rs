@@ -31,8 +31,9 @@ pub(super) fn problems(roster: &Roster, place: &str) -> Vec<Problem> {
         health: Health::Degraded,
         summary: format!("node {name} failed and is offline"),
         detail: format!(
-            "Node {name} failed and has not returned. It holds no locks. Mount the volume on it again, or if it is \
-             retired, run: lunfs forget {place} {name}"
+            "Node {name} failed and has not returned. It holds no locks. If it is still mounted, it rejoins once it \
+             reaches the network and the disk. Otherwise mount the volume on it again, or if it is retired, run: \
+             lunfs forget {place} {name}"
         ),
     };
     let unreadable = roster.error.iter().map(|error| Problem {

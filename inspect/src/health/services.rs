@@ -1,6 +1,7 @@
 //! The state and the problems of services.
 
 use fuse_mount::control::client::{ControlError, Daemon};
+use fuse_mount::control::symptoms::Symptoms;
 use rustix::io::Errno;
 use service::admin::{Failure, Item, Overview, Report};
 use service::status::Phase;
@@ -13,15 +14,17 @@ use crate::text::escape;
 pub struct Services {
     pub overview: Overview,
     error: Option<String>,
+    /// What all programs on the node get. It is here because users construct `Replies`, which cannot gain a field.
+    pub(super) symptoms: Symptoms,
 }
 
 impl Services {
     /// Other errors are ignored: the daemon has no services, or the status of the nodes explains the error.
     pub(crate) fn of(daemon: &Daemon) -> Self {
         match daemon.services() {
-            Ok(overview) => Self { overview, error: None },
+            Ok(overview) => Self { overview, ..Self::default() },
             Err(ControlError::Refused { errno, message }) if errno == Errno::BADMSG.raw_os_error() => {
-                Self { overview: Overview::default(), error: Some(message) }
+                Self { error: Some(message), ..Self::default() }
             }
             Err(_) => Self::default(),
         }

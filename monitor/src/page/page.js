@@ -79,7 +79,10 @@ function showHealth(state, summary, problems) {
   document.title = `${state.toUpperCase()} · lunfs ${byId("mount").textContent}`;
 }
 
-function showNodes(nodes, nodeRates, roster) {
+function showNodes(nodes, nodeRates, roster, faults) {
+  const isRefusing = (name) => faults.some(({ node, fault }) => node === name && fault.endsWith("to restart"));
+  const memberState = (node) =>
+    !node.reachable ? "unreachable" : isRefusing(node.name) ? "refuses changes" : "member";
   const states = (name, ...first) => element("span", "states", ...first, ...(roster.standby.includes(name) ? [badge("standby")] : []));
   const present = nodes.map((node) => {
     const rates = nodeRates.find(({ id }) => id === node.id);
@@ -88,7 +91,7 @@ function showNodes(nodes, nodeRates, roster) {
       : ["–", "–", "–"];
     return [node.name, [
       keep(node.name + (node.local ? " (this node)" : "")),
-      states(node.name, badge(node.state === "member" && !node.reachable ? "unreachable" : node.state)),
+      states(node.name, badge(node.state === "member" ? memberState(node) : node.state)),
       keep(roster.versions[node.id] ?? "–"),
       keep(`${(node.heartbeat_age_ms / 1000).toFixed(1)} s ago`),
       ...figures.map(keep),
@@ -186,7 +189,7 @@ function show(snapshot) {
   fill("origin", origin.filter(Boolean).join(" · "));
   showHealth(status.health, status.summary, status.problems);
   showFaults(snapshot.faults, snapshot.paths_hidden);
-  showNodes(status.nodes, snapshot.node_rates, snapshot.roster);
+  showNodes(status.nodes, snapshot.node_rates, snapshot.roster, snapshot.faults);
   showGraphs(snapshot.history);
   showLocks(snapshot.locks, snapshot.paths_hidden);
   showSpace(space);

@@ -80,6 +80,19 @@ impl Neighbourhood {
         self.member.look(|node| !node.membership().epoch().victims.is_empty())
     }
 
+    /// The age of the oldest glock request.
+    #[doc(hidden)]
+    pub fn longest_lock_wait(&self) -> Duration {
+        self.core.locks.waits().first().map_or(Duration::ZERO, |(.., waited)| *waited)
+    }
+
+    /// The names of the peers that answer datagrams, and whose connection is down or keeps breaking.
+    #[doc(hidden)]
+    pub fn unstable_peers(&self) -> Vec<String> {
+        let peers = self.member.look(|node| node.membership().standings(self.member.now())).into_iter();
+        peers.filter(|peer| peer.is_heard && self.member.is_unstable(peer.node)).map(|peer| peer.person.name).collect()
+    }
+
     /// How all of them are.
     pub async fn report(&self, fs: &Arc<Fs>) -> Nodes {
         let journals = self.journals(fs).await;

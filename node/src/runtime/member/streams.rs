@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::id::{NodeId, Span, Tick};
 use transport::identity::VolumeId;
+use transport::link::Reason;
 use transport::mesh;
 use transport::secure::{Credentials, PreSharedKey};
 
@@ -19,6 +20,9 @@ use crate::runtime::platform::{Mesh, StreamHandler};
 
 /// The interval between frames on an idle stream. Release 0.1.0 reconnects after 1 s without one.
 const KEEPALIVE: Duration = Duration::from_millis(400);
+
+/// A connection is unstable if it has broken twice within this time, or has been down for half of it.
+const UNSTABLE: Span = Span::ms(8000);
 
 /// The network of one life.
 #[derive(Default)]
@@ -31,6 +35,8 @@ pub(super) struct Streams {
     up: BTreeSet<dlm::NodeId>,
     /// Peers without a connection, and since when.
     down: BTreeMap<dlm::NodeId, Tick>,
+    /// The times of the last two broken connections to each peer.
+    breaks: BTreeMap<dlm::NodeId, [Option<Tick>; 2]>,
     /// Who is to blame for the end of its stream, and why.
     blamed: BTreeMap<dlm::NodeId, String>,
 }
@@ -111,6 +117,7 @@ impl Streams {
 
     pub(super) fn set_peers(&mut self, peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>, now: Tick) {
         let before = std::mem::replace(&mut self.peers, peers);
+        self.breaks.retain(|node, _| self.peers.iter().any(|(peer, _)| peer == node));
         self.down.retain(|node, _| self.peers.iter().any(|(peer, _)| peer == node));
         for (peer, _) in self.peers.iter().filter(|(peer, _)| !self.up.contains(peer)) {
             self.down.entry(*peer).or_insert(now);
@@ -157,6 +164,15 @@ impl State {
 }
 
 impl Member {
+    pub(crate) fn is_unstable(&self, peer: NodeId) -> bool {
+        let (streams, peer, now) = (&self.0.state.lock().streams, crate::engine::lock_node(peer), self.now());
+        // Connections that replace each other within a moment have not timed out.
+        let breaks = streams.breaks.get(&peer).and_then(|[first, last]| first.zip(*last));
+        let keeps_breaking =
+            breaks.is_some_and(|(first, last)| now.since(first) < UNSTABLE && last.since(first) > UNSTABLE.part(1, 8));
+        keeps_breaking || streams.is_down_for(peer, UNSTABLE.part(1, 2), now)
+    }
+
     /// The network of a new life.
     pub(super) fn connect(&self, node: NodeId, key: [u8; 32]) -> io::Result<Arc<dyn Mesh>> {
         let seal = &self.0.area.header().seal;
@@ -218,6 +234,13 @@ impl StreamHandler for Inbox {
             mesh::Event::Down { peer, reason } => {
                 tracing::debug!(node = %peer, %reason, "disconnected from peer");
                 self.note(peer, false);
+                if let (Some(member), Ok(generation)) = (self.member.upgrade(), u32::try_from(peer.generation))
+                    && reason != Reason::Replaced
+                {
+                    let mut state = member.0.state.lock();
+                    let breaks = state.streams.breaks.entry(dlm::NodeId { slot: peer.slot, generation }).or_default();
+                    *breaks = [breaks[1], Some(member.now())];
+                }
             }
             mesh::Event::Ended { peer, unacknowledged } => {
                 tracing::warn!(node = %peer, lost_messages = unacknowledged, "session with peer ended");

@@ -1,0 +1,33 @@
+//! Collects the [`Symptoms`] of a mount.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use control::symptoms::Symptoms;
+use fs_core::fs::Fs;
+use node::runtime::Neighbourhood;
+
+use crate::bounded;
+use crate::kernel::UnderWay;
+
+/// After this time the last known free space has to do.
+const SPACE_MAX: Duration = Duration::from_millis(200);
+
+pub(super) async fn collect(fs: &Arc<Fs>, requests: &UnderWay, nodes: Option<&Neighbourhood>) -> Symptoms {
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let space = match tokio::time::timeout(SPACE_MAX, bounded::run(fs, |fs| async move { fs.statfs().await })).await {
+        Ok(Ok(Some(space))) => space,
+        _ => fs.known_statfs(),
+    };
+    let bytes = |blocks: u64| blocks.saturating_mul(space.block_size_bytes.into());
+    let mut symptoms = Symptoms::default();
+    symptoms.size_bytes = bytes(space.blocks_total);
+    symptoms.free_bytes = (!fs.is_read_only()).then(|| bytes(space.blocks_free));
+    let run = rustix::fs::statvfs("/run/lunfs").ok().filter(|run| run.f_blocks > 0);
+    symptoms.run_free_bytes = run.map(|run| run.f_bfree.saturating_mul(run.f_frsize));
+    let mut waiting = requests.waiting(Duration::ZERO).into_iter();
+    symptoms.request_ms = waiting.find(|(it, _)| !matches!(it.call, "SETLKW" | "IOCTL")).map_or(0, |(_, age)| ms(age));
+    symptoms.glock_ms = nodes.map_or(0, |nodes| ms(nodes.longest_lock_wait()));
+    symptoms.unstable_peers = nodes.map(Neighbourhood::unstable_peers).unwrap_or_default();
+    symptoms
+}

@@ -1,0 +1,62 @@
+//! The problems that programs meet although every node is a healthy member.
+
+use fuse_mount::control::symptoms::Symptoms;
+use monitor::Health;
+
+use super::faults::Description;
+use crate::text::escape;
+
+/// A volume is full below this much free space, or below 1 % if that is less.
+const FULL_BYTES: u64 = 64 << 20;
+const RUN_FULL_BYTES: u64 = 256 << 10;
+const LONG_WAIT_MS: u64 = 10_000;
+
+/// `is_blocked`: another problem explains why programs wait.
+pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Vec<Description> {
+    let mut all = Vec::new();
+    let mut add = |summary: &str, detail: String, remedy: String| {
+        all.push(Description {
+            health: Health::Degraded,
+            summary: summary.to_owned(),
+            detail,
+            remedy,
+            is_urgent: true,
+        });
+    };
+    for name in symptoms.unstable_peers.iter().map(|name| escape(name.as_bytes())) {
+        add(
+            &format!("the connection to node {name} is failing"),
+            format!(
+                "Node {name} answers datagrams, but its TCP connection is down or keeps breaking, so programs wait."
+            ),
+            "Check the network between the nodes for packet loss, a small MTU or a firewall.".to_owned(),
+        );
+    }
+    if symptoms.request_ms >= LONG_WAIT_MS && !is_blocked {
+        let (cause, remedy) = if symptoms.glock_ms >= LONG_WAIT_MS / 2 {
+            (
+                "a lock",
+                format!("Find its holder with: lunfs locks {place}. Then check that node's status, disk and network."),
+            )
+        } else {
+            (
+                "the disk",
+                format!("Check its load and its paths (iostat, dmesg). To list the requests, run: lunfs locks {place}"),
+            )
+        };
+        let detail = format!("A program on this node has waited {} s for {cause}.", symptoms.request_ms / 1000);
+        add(&format!("programs wait for {cause}"), detail, remedy);
+    }
+    if let Some(free) = symptoms.free_bytes.filter(|free| *free < FULL_BYTES.min(symptoms.size_bytes / 100)) {
+        add(
+            "the volume is full",
+            format!("The volume is full: {} KiB are free, and writes beyond that fail with ENOSPC.", free >> 10),
+            format!("Delete files, or enlarge the disk and run: lunfs grow {place}"),
+        );
+    }
+    if symptoms.run_free_bytes.is_some_and(|free| free < RUN_FULL_BYTES) {
+        let detail = "/run is full on this node, so services and new mounts may fail to start here.";
+        add("/run is full", detail.to_owned(), "Find the cause with: du -xh /run".to_owned());
+    }
+    all
+}
