@@ -3,6 +3,7 @@
 mod check;
 mod directories;
 mod names;
+mod plausibility;
 mod source;
 
 use std::io::Write;
@@ -141,6 +142,7 @@ impl QuotaCommand {
                 // Neither asked for is both.
                 let kinds = [(Kind::User, !group), (Kind::Group, !user)];
                 report(&source, kinds.into_iter().filter_map(|(kind, wanted)| wanted.then_some(kind)), &names, out)?;
+                plausibility::warn(&source, &self.spec);
                 if !user && !group {
                     directories::report(&source, false, out)?;
                 }
@@ -167,6 +169,7 @@ impl QuotaCommand {
                 let source = open(Access::Change)?;
                 let set = source.set(id, &in_blocks(&source, *limit, *warn))?;
                 warn_about(&set, source.mode());
+                plausibility::warn(&source, &self.spec);
                 one(&source, &set, &names, out)?;
                 source.close()?;
             }
