@@ -67,6 +67,12 @@ pub trait Node: Send + Sync {
         Vec::new()
     }
 
+    /// The names of the members of release 0.2.0, which cannot read a catalog with a space in a user or group.
+    #[doc(hidden)]
+    fn members_of_0_2(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Records an event. It must not block.
     #[doc(hidden)]
     fn record(&self, _event: &Event) {}

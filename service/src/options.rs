@@ -99,7 +99,7 @@ impl Options {
 }
 
 fn validate_user(user: &str) -> Result<(), Invalid> {
-    let is_name = |name: &str| !name.is_empty() && !name.contains(|it: char| it.is_control() || it.is_whitespace());
+    let is_name = |name: &str| !name.is_empty() && name.trim() == name && !name.contains(char::is_control);
     require!(
         user.len() <= USER_MAX_BYTES && user.split(':').count() <= 2 && user.split(':').all(is_name),
         "invalid user '{}': expected USER or USER:GROUP",

@@ -125,6 +125,11 @@ impl Node for Volume {
         Some(View { epoch: epoch.number, own, peers, has_lease, is_stalled })
     }
 
+    fn members_of_0_2(&self) -> Vec<String> {
+        let present = self.member.look(|node| node.membership().present()).into_iter();
+        present.filter(|it| it.version.is_some_and(|it| it.to_string().starts_with("0.2."))).map(|it| it.name).collect()
+    }
+
     fn older_members(&self) -> Vec<String> {
         self.member.look(|node| node.membership().older_members())
     }

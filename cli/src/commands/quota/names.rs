@@ -55,8 +55,9 @@ impl Names {
 fn ask(kind: Kind, name: &str) -> Option<QuotaId> {
     let answer = Command::new("getent").arg("--").args([database(kind), name]).stderr(Stdio::null()).output().ok()?;
     let text = String::from_utf8(answer.stdout).ok()?;
-    // It takes numbers for numbers, and cuts off what is too large.
-    let (_, id) = text.lines().filter_map(parse).find(|(found, _)| *found == name)?;
+    // getent(1) truncates a number that is too large. A name may come back in another spelling.
+    let is_number = name.trim_start().trim_start_matches(['+', '-']).bytes().all(|byte| byte.is_ascii_digit());
+    let (_, id) = text.lines().filter_map(parse).find(|(found, _)| *found == name || !is_number)?;
     Some(QuotaId { kind, id })
 }
 
