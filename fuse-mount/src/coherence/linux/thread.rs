@@ -72,9 +72,12 @@ fn state_and_ticks(thread: u32) -> Option<(char, u64)> {
     Some((fields.next()?.chars().next()?, fields.skip(10).take(2).flat_map(str::parse::<u64>).sum()))
 }
 
-/// Whether `thread` sleeps on a directory's inode lock. Unlike the stack, this needs no right to trace it.
+/// Whether `thread` sleeps on a directory's inode lock.  Unlike the stack, wchan needs no right to trace it.
 pub(super) fn waits_for_directory(thread: u32) -> bool {
-    text(thread, "wchan").is_some_and(|function| DIRECTORY_LOCKERS.iter().any(|part| function.contains(part)))
+    // With the ORC unwinder, wchan is 0 before Linux 5.16. The stack omits the scheduler's functions as it does.
+    let innermost = || functions(&text(thread, "stack")?).find(|it| !it.starts_with("rwsem_")).map(str::to_owned);
+    let function = text(thread, "wchan").filter(|function| function != "0").or_else(innermost);
+    function.is_some_and(|function| DIRECTORY_LOCKERS.iter().any(|part| function.contains(part)))
 }
 
 /// A reply wakes its thread, which sleeps only uninterruptibly, and takes no directory, until it has applied it.
