@@ -26,6 +26,17 @@ pub(super) fn check(daemon: Option<&Daemon>) -> Vec<Finding> {
             "Check sysctl kernel.io_uring_disabled and the container's seccomp profile.",
         ),
     });
+    for (name, limit) in [("default_request_timeout", "18 hours"), ("max_request_timeout", "that time")] {
+        if std::fs::read(format!("/proc/sys/fs/fuse/{name}")).is_ok_and(|seconds| seconds.trim_ascii() != b"0") {
+            let detail =
+                format!("fs.fuse.{name} is set, so the kernel aborts the mount if a program waits {limit} for a lock.");
+            findings.push(Finding::warning(
+                CHECK,
+                detail,
+                format!("Run sysctl fs.fuse.{name}=0, and mount the volume again."),
+            ));
+        }
+    }
     let forbids_ptrace = std::fs::read("/proc/sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope == b"3\n");
     if forbids_ptrace || std::fs::metadata("/proc/self/stack").is_err() {
         findings.push(Finding::warning(

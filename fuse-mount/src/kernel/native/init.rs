@@ -16,6 +16,7 @@ use super::readers::Readers;
 
 /// What is asked of the kernel, where it offers it. Reasons: docs/internals/filesystem.md.
 const WANTED: u64 = init::ASYNC_READ
+    | init::REQUEST_TIMEOUT
     | init::ASYNC_DIO
     | init::EXPORT_SUPPORT
     | init::BIG_WRITES
@@ -185,6 +186,10 @@ fn respond(offer: &Offer, options: &TransportOptions, optional: u64) -> Response
     Response::Agreed { answer: answer(offer, options, offer.minor.min(MINOR), flags), flags }
 }
 
+fn has_default_timeout() -> bool {
+    std::fs::read("/proc/sys/fs/fuse/default_request_timeout").is_ok_and(|seconds| seconds.trim_ascii() != b"0")
+}
+
 fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> InitOut {
     let page_bytes = u32::try_from(rustix::param::page_size()).unwrap_or(u32::MAX);
     // Bounds reads, too: none is longer than the largest write.
@@ -204,7 +209,8 @@ fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> 
         map_alignment: 0,
         flags2: u32::try_from(flags >> 32).unwrap_or(0),
         max_stack_depth: 0,
-        request_timeout: 0,
+        // Overrides fs.fuse.default_request_timeout, at which one waiting flock(2) would abort the mount.
+        request_timeout: if has_default_timeout() { u16::MAX } else { 0 },
         unused: [0; 11],
     }
 }
