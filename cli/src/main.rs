@@ -6,8 +6,12 @@
 mod commands;
 mod concurrently;
 mod output;
+#[cfg(target_env = "gnu")]
+mod resolver;
 mod waiting;
 
 fn main() -> std::process::ExitCode {
+    #[cfg(target_env = "gnu")]
+    resolver::use_builtin();
     commands::main(std::env::args_os().collect())
 }

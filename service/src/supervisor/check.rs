@@ -102,26 +102,7 @@ impl Attempt {
     }
 }
 
-/// A static program would crash in the host's name service modules, so it uses the two that glibc has built in.
-#[cfg(target_env = "gnu")]
-#[allow(unsafe_code)] // The libc crate lacks this function of nss.h.
-fn use_builtin_resolver() {
-    unsafe extern "C" {
-        fn __nss_configure_lookup(database: *const libc::c_char, services: *const libc::c_char) -> libc::c_int;
-    }
-    static ONCE: std::sync::Once = std::sync::Once::new();
-    // SAFETY: both strings are static, and no lookup runs before this has returned.
-    ONCE.call_once(|| unsafe {
-        // The address of the dynamic linker.
-        if libc::getauxval(libc::AT_BASE) == 0 {
-            __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr());
-        }
-    });
-}
-
 fn probe(host: &str, port: u16, request: Option<&str>) -> io::Result<()> {
-    #[cfg(target_env = "gnu")]
-    use_builtin_resolver();
     let mut connected = Err(io::Error::other("the host name has no address"));
     for address in (host, port).to_socket_addrs()? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
