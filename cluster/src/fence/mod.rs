@@ -13,6 +13,7 @@ pub mod reservation;
 pub mod same_host;
 pub mod scsi;
 pub mod watchdog;
+mod watchdog_mux;
 
 use crate::area::person::Person;
 use crate::id::NodeId;

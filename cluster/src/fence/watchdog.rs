@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::FenceError;
+use super::{FenceError, watchdog_mux};
 
 const NAME: &str = "watchdog";
 const WDIOC_GETSUPPORT: libc::c_ulong = 0x8028_5700;
@@ -39,6 +39,8 @@ pub struct Watchdog {
     timeout_s: u32,
     /// The most expiries until the reset.
     expiries: u32,
+    /// Present if `device` is the socket of `watchdog-mux`.
+    mux: Option<watchdog_mux::Client>,
 }
 
 /// Whether a watchdog with this name may be counted on. `is_guest`: this machine is a virtual one, whose devices may stop
@@ -77,6 +79,11 @@ pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
     let refuse = |reason: String| FenceError::Unusable { method: NAME, reason };
     let kind =
         std::fs::metadata(path).map_err(|error| refuse(format!("cannot find the device ({error})")))?.file_type();
+    if watchdog_mux::is_socket(path) {
+        // Proxmox loads softdog unless another driver is configured.
+        let found = look(Path::new("/sys/class/watchdog/watchdog0"));
+        return Ok(Some(found.map_or_else(|| "Software Watchdog".to_owned(), |(identity, _)| identity)));
+    }
     // A regular file is harmless to open, and fails the first ioctl unless its filesystem emulates a watchdog.
     if kind.is_file() {
         return Ok(None);
@@ -125,6 +132,11 @@ impl Watchdog {
         if let Some(identity) = inspect(path)? {
             may_be_trusted(&identity, is_guest(), is_told)?;
         }
+        if watchdog_mux::is_socket(path) {
+            let (device, mux) =
+                watchdog_mux::Client::connect(path).map_err(failed("cannot connect to watchdog-mux"))?;
+            return Ok(Self { device, timeout_s: watchdog_mux::TIMEOUT_S, expiries: 2, mux: Some(mux) });
+        }
         let mut device = OpenOptions::new().write(true).open(path).map_err(failed("cannot open the device"))?;
         let mut info = Info { options: 0, firmware: 0, identity: [0; 32] };
         // SAFETY: the kernel writes one `Info`, which lives until the call returns.
@@ -151,7 +163,7 @@ impl Watchdog {
             return Err(failed("cannot set the timeout")(source));
         }
         let expiries = if EXACT.contains(&&*identity) { 1 } else { 2 };
-        Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX), expiries })
+        Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX), expiries, mux: None })
     }
 
     /// When it fires after it was petted last, as it says itself.
@@ -164,6 +176,9 @@ impl Watchdog {
     /// of their own, up to a second long; an i6300ESB that says 6 s takes 6.1.
     #[must_use]
     pub const fn fires_within_ms(&self) -> u32 {
+        if self.mux.is_some() {
+            return watchdog_mux::FIRES_WITHIN_MS;
+        }
         self.timeout_s.saturating_add(1).saturating_mul(1000 * self.expiries)
     }
 
@@ -172,10 +187,14 @@ impl Watchdog {
     /// # Errors
     /// What the operating system said.
     pub fn pet(&self) -> Result<(), FenceError> {
+        let failed = |source| FenceError::Io { method: NAME, doing: "keepalive failed", source };
+        if let Some(mux) = &self.mux {
+            return mux.pet(&self.device).map_err(failed);
+        }
         let mut unused: libc::c_int = 0;
         // SAFETY: the kernel does not look at more than one integer, which lives until the call returns.
         let answer = unsafe { libc::ioctl(self.device.as_raw_fd(), WDIOC_KEEPALIVE, &raw mut unused) };
-        check(answer).map_err(|source| FenceError::Io { method: NAME, doing: "keepalive failed", source })
+        check(answer).map_err(failed)
     }
 
     /// Makes the kernel disarm the watchdog when the device is closed, which includes the exit of this process for any
