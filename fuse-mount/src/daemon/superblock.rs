@@ -2,7 +2,7 @@
 //!
 //! | Mount | Before Linux 6.18 | From Linux 6.18 |
 //! | --- | --- | --- |
-//! | block device, not held by another mount | `fuse`; `fuseblk` with `-o single` | `fuseblk` |
+//! | block device, not held by another mount | `fuse`; `fuseblk` with `single` or `services` | `fuseblk` |
 //! | held block device, image file | `fuse` | `fuseblk` on an anchor; `fuse` if that fails |
 //! | `-o transport=fuser` | `fuse` | `fuse` |
 
@@ -38,8 +38,11 @@ pub(super) fn create(
     let is_native = options.transport == Transport::Native;
     let wants_syncfs = is_native && features::supports_syncfs();
     let mut kind = FsType::Fuse;
+    // NFS-Ganesha builds handles from the UUID of the device behind `st_dev`, or else from that changing number. Other
+    // mounts do without, because older kernels make each close(2) on `fuseblk` wait for its RELEASE.
+    let wants_device = wants_syncfs || is_native && (options.single || options.runs_services());
     // mount(2) would silently reuse a superblock that has this device number.
-    if (wants_syncfs || is_native && options.single) && !leftover::is_held(device) {
+    if wants_device && !leftover::is_held(device) {
         match claim.lend_for(|| syscall::mount(fuse, source(FsType::FuseBlk), target, options)) {
             Some(Ok(())) => kind = FsType::FuseBlk,
             Some(Err(error)) => {
