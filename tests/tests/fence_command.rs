@@ -362,3 +362,25 @@ fn the_victim_resumes_when_the_testing_node_fails() {
     until("the victim resumes", PATIENCE, || has_logged("fencing test is over"));
     victim.kill();
 }
+
+/// The agents only describe and validate their options, so they contact no server.
+#[test]
+fn the_files_for_hypervisors_suit_the_real_agents() {
+    need::root();
+    need::tools(&["fence_pve", "fence_vmware_rest", "fence_openstack"]);
+    let scratch = Scratch::new("fence-examples");
+    let _volume = Volume::make(scratch.path("volume.img"), "256M", &["-j", "2", "-J", "8"]);
+    let script = r#"
+        cd "$1"; export LUNFS_FENCE_DIR=$1/etc
+        for file in "$3"/packaging/fence/*.toml; do
+            agent=$(sed -n 's/^program = "\(.*\)"/\1/p' "$file")
+            printf '#!/bin/sh\nsed "/=metadata/!s/^action=.*/action=validate-all/" | %s' "/usr/sbin/$agent" >"$agent"
+            chmod 700 "$agent"
+            (umask 77; sed "s|\"$agent|\"$1/$agent|" "$file" >agent.toml)
+            "$2" fence set volume.img agent=agent.toml
+            echo 'mistyped = 1' >>agent.toml
+            { ! "$2" fence set volume.img agent=agent.toml 2>&1; } | grep -c mistyped
+        done"#;
+    let said = bash(script, [scratch.dir(), need::lunfs(), need::repository()]).ok();
+    assert_eq!((said.stdout.lines().filter(|line| *line == "1").count(), &*said.stderr), (3, ""));
+}
