@@ -34,6 +34,14 @@ PACKAGES = {
 # Large, and needed only by the tests whose names start with that pattern.
 TEST_PACKAGES = {
     "csi_driver": {"strace": "strace"},
+    "fence_command.*real_agents": {"fence_pve": "fence-agents"},
+    "incidents": {"nft": "nftables", "nginx": "nginx-light", "redis-server": "redis-server"},
+    "incidents.*recipes": {
+        "busybox": "busybox-static",
+        "crun": "crun",
+        "ganesha.nfsd": "nfs-ganesha-vfs",
+        "podman": "podman",
+    },
     "monitoring": {"tmux": "tmux"},
     "monitoring.*(page_shows|a_loss_shows)": {"chromium": "chromium"},
     "monitoring.*prometheus": {"prometheus": "prometheus", "promtool": "prometheus"},

@@ -36,6 +36,7 @@ mod fsck_command;
 mod gfs2_edit;
 mod growing;
 mod guardian;
+mod incidents;
 mod inode_flags;
 mod inspection;
 mod install;

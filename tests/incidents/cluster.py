@@ -1,0 +1,92 @@
+"""A site: machines on one switch and one disk, with a power switch for the fence agent."""
+
+import time
+
+from machine import Machine, background, say, sh, within
+from workload import DATABASE, WEB, DatabaseClient, Job, Logger, Program, WebClient, nginx
+
+AGENT = r"""#!/bin/sh
+while IFS== read -r key value; do case $key in action) action=$value ;; plug) plug=${0%/*}/$value ;; esac; done
+case $action in
+metadata) printf '<resource-agent><parameter name="plug"/>%s</resource-agent>' \
+    "$(printf '<action name="%s"/>' on off status monitor)" ;;
+off | on) : >"$plug/turn-$action"; while [ -e "$plug/turn-$action" ]; do sleep 0.05; done ;;
+status) [ -e "$plug/is-on" ] || exit 2 ;;
+esac
+"""
+MOUNT_COMMAND = "lunfs mount -o services /dev/sdb $M"
+
+
+class Site:
+    def __init__(self, work, count):
+        sh(f"mkdir {work}/ram && mount -t tmpfs ram {work}/ram && truncate -s 512M {work}/ram/volume")
+        sh(f"lunfs mkfs -q {work}/ram/volume")
+        sh("mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections")
+        # A machine that loses power would leave its control groups behind.
+        sh("mount -t tmpfs -o ro none /sys/fs/cgroup")
+        sh("ip link add switch address 02:00:00:00:00:09 up type bridge && ip address add 192.0.2.9/24 dev switch")
+        self.work, self.machines = work, [Machine(number, work) for number in range(1, count + 1)]
+        self.programs, self.fenced, self.has_agent = [], [], False
+
+    def start(self, has_agent):
+        self.has_agent = has_agent
+        for name, text in ("agent", AGENT), ("agent.toml", f'[agent]\nprogram = "{self.work}/agent"\n'):
+            (self.work / name).write_text(text)
+            (self.work / name).chmod(0o700)
+        for machine in self.machines:
+            machine.power_on(uptime=9000)
+            machine.must(f"ip address add {machine.ip}/24 dev eth0 && {MOUNT_COMMAND}")
+            if has_agent:
+                machine.must(f"lunfs fence set $M agent={self.work}/agent.toml")
+                background(self.obey_agent, machine)
+
+    def start_programs(self):
+        first, nodes = self.machines[0], ",".join(map(str, self.machines))
+        first.must("cd $M && mkdir html redis incoming && echo page >html/index.html && lunfs sync .")
+        add = f"lunfs service add $M --nodes {nodes}"
+        first.must(f"{add} db --address {DATABASE}/24 --check tcp://127.0.0.1:6379 -- {DatabaseClient.COMMAND}")
+        first.must(f"{add} web --address {WEB}/24 -- {nginx(self.work, 80, 'off')}")
+        self.web, self.database = WebClient(), DatabaseClient()
+        for machine in self.machines:
+            machine.must("mkdir -p $M/$N/moved && cd $M/$N && touch careful && fallocate -l 2M mapper && lunfs sync $M")
+            self.programs += [Logger(machine), Program(machine, "shell", "env -C $M/html sleep infinity")]
+            self.programs += [Job(machine, kind) for kind in ("mover", "sqlite", "careful", "mapper")]
+        for program in self.programs:
+            program.start()
+        assert within(30, lambda: all(each.works(0) for each in self.programs)), "the programs do not start"
+
+    def programs_on(self, machine):
+        return [program for program in self.programs if program.machine is machine]
+
+    def boot(self, machine, disk_after=0, network_after=0, other_addresses=0):
+        """Like systemd, it waits for the disk and mounts once. Returns when disk and network are there."""
+        if machine.power_on():
+            add = "ip address add 10.${N#n}.$i.1/24 dev other"
+            machine.run(f"ip link add other up type bridge; for i in $(seq {other_addresses}); do {add}; done")
+            init = machine.init
+            background(lambda: time.sleep(disk_after) or init == machine.init and self.mount(machine))
+            time.sleep(network_after)
+            machine.run(f"ip address add {machine.ip}/24 dev eth0")
+            time.sleep(max(disk_after - network_after, 0))
+
+    def mount(self, machine):
+        status, text = machine.run(MOUNT_COMMAND, 900)
+        if status != 0:
+            return say(f"{machine} has not mounted: {text.splitlines()[-1:]}")
+        for program in self.programs_on(machine):
+            program.start()
+
+    def obey_agent(self, machine):
+        while not time.sleep(0.05):
+            if (machine.dir / "turn-off").exists():
+                self.fenced += [machine] * machine.is_up
+                machine.power_off()
+                (machine.dir / "turn-off").unlink()
+            if (machine.dir / "turn-on").exists():
+                self.boot(machine)
+                (machine.dir / "turn-on").unlink()
+
+    def unmount(self, machine):
+        for program in self.programs_on(machine):
+            program.stop()
+        return machine.run("lunfs umount $M", 90)

@@ -1,0 +1,101 @@
+"""job.py KIND: a program on one machine. It reports each step on standard output, and goes on after an error.
+
+job.py KIND list: prints the names of the steps whose results the volume has."""
+
+import contextlib
+import functools
+import glob
+import mmap
+import os
+import sqlite3
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+MOUNT, NODE, LOCAL = Path(os.environ["M"]), os.environ["N"], Path(os.environ["D"])
+OWN, INCOMING = MOUNT / NODE, MOUNT / "incoming"
+
+
+def call(*words):
+    if (result := subprocess.run(words, stderr=subprocess.PIPE, text=True)).returncode:
+        raise OSError(result.stderr.strip())
+
+
+def mover(name, number):
+    """Moves files into a directory of all nodes and into its own, and syncs a few."""
+    target = INCOMING if number % 16 == 0 else OWN / "moved"
+    (LOCAL / name).write_text(name)
+    call("mv", LOCAL / name, target)
+    if number % 13:
+        return "done"
+    call("sync", target / name, target)
+    return "synced"
+
+
+@functools.cache
+def connection():
+    opened = sqlite3.connect(OWN / "app.db", isolation_level=None)
+    opened.executescript("pragma journal_mode=wal; pragma synchronous=full; create table if not exists t(name)")
+    return opened
+
+
+def sqlite(name, number):
+    """A bystander with file locks and a shared mapping. It is idle most of the time."""
+    if number % 8:
+        return "idle"
+    connection().execute("insert into t values (?)", [name])
+    return "synced"
+
+
+def careful(name, number):
+    """A bystander that has nothing to lose. It also reads the files of its peers, as a backup would."""
+    if number % 8:
+        return "idle"
+    file = os.open(OWN / "careful", os.O_WRONLY | os.O_APPEND | os.O_SYNC)
+    try:
+        os.write(file, f"\n{name:1000}\n".encode())
+    finally:
+        os.close(file)
+    for path in glob.glob(f"{MOUNT}/n[!{NODE[1]}]/app.db-shm"):
+        with contextlib.suppress(FileNotFoundError):
+            Path(path).read_bytes()
+            Path(path).with_name("careful").read_bytes()
+    return "synced"
+
+
+@functools.cache
+def mapping():
+    with open(OWN / "mapper", "r+b") as file:
+        return mmap.mmap(file.fileno(), 0)
+
+
+def mapper(name, _):
+    """Keeps all pages of a mapping dirty, and never syncs."""
+    pages, offset = mapping(), int(time.time() * 10) * 32 % len(mapping()) + 1
+    pages[::4096] = bytes(len(pages) // 4096)
+    pages[offset : offset + len(name)] = name.encode()
+    return "done"
+
+
+def results(kind):
+    if kind == "mover":
+        files = [*INCOMING.glob(f"{NODE}-*"), *(OWN / "moved").iterdir()]
+        return [file.read_text() for file in files if file.name >= sys.argv[3]]
+    if kind == "sqlite":
+        return [name for name, in connection().execute("select name from t")]
+    return (OWN / kind).read_text().replace("\0", " ").split()
+
+
+if len(sys.argv) > 2:
+    print(*results(sys.argv[1]))
+    sys.exit()
+for number in range(sys.maxsize):
+    name = f"{NODE}-{time.time():.3f}"
+    try:
+        outcome = globals()[sys.argv[1]](name, number)
+    except (OSError, sqlite3.Error) as error:
+        outcome = f"error {error!r}"
+    if outcome != "idle":
+        os.write(1, f"{time.time()} {name} {outcome}\n".encode())
+    time.sleep(0.3)

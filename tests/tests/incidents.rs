@@ -1,0 +1,38 @@
+//! Incidents on simulated machines stay small and heal without an operator; see `tests/incidents`.
+#![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
+
+use std::process::Command;
+
+use lunfs_tests::need;
+
+fn site(arguments: &str) {
+    need::root_and_fuse();
+    need::linux_at_least((5, 14), "shared mappings and time namespaces");
+    need::tools(&["python3", "unshare", "nft", "nginx", "redis-server"]);
+    let mut command = Command::new(need::repository().join("tests/incidents/run"));
+    let status = command.args(arguments.split(' ')).env("LUNFS_BIN", need::lunfs()).status().unwrap();
+    assert!(status.success(), "repeat with: tests/incidents/run {arguments}");
+}
+
+#[test]
+fn two_machines_with_an_agent() {
+    site("--seed 1 --machines 2 --fencing agent --seconds 12 cable crash@2 power-loss full-run@2");
+}
+
+#[test]
+fn three_machines_without_fencing() {
+    site("--seed 1 --machines 3 --fencing none --seconds 12 switch-restart new-address@2 full-volume power-cut");
+}
+
+#[test]
+fn drawn_from_a_seed() {
+    (0..need::amount(2, 20)).for_each(|index| site(&format!("--seed {}", test_kit::seeds::first() + index)));
+}
+
+#[test]
+fn the_recipes_of_the_manual_survive_moves_a_crash_and_a_power_loss() {
+    need::tools(&["ganesha.nfsd", "podman", "crun", "busybox"]);
+    for recipe in ["nfs", "container"] {
+        site(&format!("--machines 2 --fencing agent --recipe {recipe}"));
+    }
+}
