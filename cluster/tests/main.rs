@@ -18,6 +18,7 @@ mod cluster_sim;
 mod decoders;
 mod fences;
 mod flight_recorder;
+mod incident_rules;
 mod membership_rules;
 mod reservations;
 mod stall_rules;

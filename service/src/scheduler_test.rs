@@ -14,7 +14,7 @@ use crate::group::Candidate;
 use crate::options::Spec;
 use crate::placement::{Action, FAILURES_MAX};
 use crate::protocol::End;
-use crate::scheduler::{Input, Scheduler};
+use crate::scheduler::{Input, SETTLING, Scheduler};
 use crate::status::{Cause, Phase, Status};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -222,13 +222,32 @@ fn a_returning_node_gets_the_service_only_with_failback_and_a_higher_priority() 
         let mut cluster = Cluster::new(nodes, failback, false);
         assert_eq!(cluster.settle(), Some("a"));
         assert_eq!(cluster.after(&Event::Crash(0)), Some("b"));
+        cluster.now = cluster.now.after(SETTLING);
         assert_eq!(cluster.after(&Event::Return(0)), Some(expected));
         assert_eq!(cluster.after(&Event::Move(3)), Some("d"));
         assert!(cluster.after(&Event::Crash(3)).is_some());
+        cluster.now = cluster.now.after(SETTLING);
         assert_eq!(cluster.after(&Event::Return(3)) == Some("d"), failback);
         let owner = cluster.owner(DB);
         assert_eq!(cluster.after(&Event::Unmove), if nodes.is_empty() { owner } else { Some("a") });
     }
+}
+
+#[test]
+fn a_service_that_is_still_starting_does_not_fail_back() {
+    let mut cluster = Cluster::new(&NAMES, true, false);
+    cluster.settle();
+    cluster.apply(&Event::Crash(0));
+    for step in 0..100 {
+        cluster.now.0 += 200_000;
+        (step == 20).then(|| cluster.apply(&Event::Return(0)));
+        for node in 0..COUNT {
+            (0..COUNT).for_each(|peer| cluster.apply(&Event::Poll(node, peer)));
+            cluster.apply(&Event::Step(node));
+        }
+    }
+    assert_eq!(cluster.nodes[1].supervisors.get(&key(DB)), Some(&false), "it runs, and is not stopping");
+    assert_eq!([(); 3].map(|()| cluster.settle()), ["b", "b", "a"].map(Some));
 }
 
 #[test]
@@ -332,6 +351,7 @@ fn each_start_and_stop_is_an_event_with_its_cause() {
         (Event::Edit(DB), "stopped on a: its settings have changed|started on a: it was stopped for a restart"),
         (Event::Disable(DB), "stopped on a: the operator has disabled it"),
     ] {
+        cluster.now = cluster.now.after(SETTLING);
         cluster.after(&event);
         assert_eq!(cluster.log.join("|").replace("service db ", ""), expected);
     }
@@ -373,7 +393,9 @@ proptest! {
         }
         (0..COUNT).for_each(|node| cluster.apply(&Event::Link(node, true)));
         cluster.apply(&Event::Enable(WEB));
-        let owner = cluster.after(&Event::Enable(DB));
+        cluster.after(&Event::Enable(DB));
+        cluster.now = cluster.now.after(SETTLING);
+        let owner = cluster.settle();
         let db = &cluster.catalog.services[0];
         let rank = |node: &str| (db.moved_to.as_deref() != Some(node), nodes.iter().position(|listed| *listed == node));
         let is_up = |node: &usize| !cluster.nodes[*node].is_down && !cluster.nodes[*node].is_draining;

@@ -120,6 +120,18 @@ fn the_pacemaker_agent_passes_ocf_tester_and_runs_as_a_clone() {
         kill -KILL $bystander
         exits 137 wait $bystander
 
+        # Mounting again would not repair a corrupt file.
+        agent a start
+        inode=$(stat -c %i "node a/file")
+        agent a stop
+        cp --sparse=always volume.img intact.img
+        dd if=/dev/zero of=volume.img bs=4k seek="$inode" count=1 conv=notrunc
+        agent a start
+        lunfs scrub "node a" || until [[ $(lunfs status "node a") = *CORRUPT* ]]; do sleep 0.1; done
+        agent a monitor
+        agent a stop
+        mv intact.img volume.img
+
         # A fault of one node must not be fatal on all.
         ln -s "node a" "node link"
         exits 2 agent link start

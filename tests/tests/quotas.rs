@@ -374,3 +374,18 @@ fn a_limit_that_cannot_work_as_meant_is_set_with_a_warning() {
     assert_eq!(set(mount.dir(), "--limit none"), "");
     mount.umount();
 }
+
+#[test]
+fn the_report_warns_only_of_files_that_were_written_without_quotas() {
+    needs();
+    let _watchdog = Watchdog::minutes("uncounted usage", 3);
+    for first in ["quota=on", "quota=off"] {
+        let scratch = Scratch::new("quota-later");
+        let (volume, mount) = new_mount(&scratch, first);
+        as_user(mount.dir(), "fallocate -l 40M file").ok();
+        mount.umount();
+        let mount = Mount::foreground(&volume, &scratch.path("mnt"), "quota=on");
+        assert_eq!(quota(mount.dir(), "report").ok().stderr.contains("check --repair"), first == "quota=off");
+        mount.umount();
+    }
+}

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::need;
+use lunfs_tests::scratch::{Guard, Leftover, Scratch};
 use lunfs_tests::services::{FLOATING_V4, PATIENCE, ServiceCluster};
 use lunfs_tests::watchdog::Watchdog;
 
@@ -213,4 +214,33 @@ fn file_tools_neither_delete_nor_copy_nor_create_definitions() {
     until("the service runs again", PATIENCE, || site.cluster.report(0, "db")["state"] == "running");
     assert_eq!(site.export(), exported);
     site.cluster.end();
+}
+
+#[test]
+fn a_mistyped_program_or_user_is_refused_before_anything_stops() {
+    let site = Site::new("service-typo", 1);
+    site.apply(&site.table("db", ""), &[]).ok();
+    site.log();
+    for text in [site.table("db", "user = 'mistyped'"), site.table("db", "").replace("'sh ", "'mistyped ")] {
+        assert!(site.apply(&text, &[]).status_is(&[1]).stderr.contains("mistyped"));
+    }
+    site.cluster.command("set", 0, &["db", "--user", "root:mistyped"]).status_is(&[1]);
+    assert_eq!(site.log(), "");
+    site.cluster.end();
+}
+
+#[test]
+fn signals_and_limits_do_not_depend_on_the_process_that_mounted() {
+    need::root_and_fuse();
+    let (_watchdog, scratch) = (Watchdog::minutes("service environment", 3), Scratch::new("service-signals"));
+    let _mounted = Guard::new(Leftover::Mount(scratch.path("mnt")));
+    let script = r#"
+        cd "$2"; mkdir mnt; "$1" mkfs -q -j 2 -J 8M volume.img 256M
+        (trap '' QUIT USR1; ulimit -Ss 4000 -St 9999; "$1" mount -o services volume.img mnt)
+        "$1" service add mnt probe --check "test -s $2/pid" -- sh -c "echo \$\$ >$2/pid; exec sleep 600" >&2
+        # glibc keeps signals 32 and 33 for itself.
+        sed -En 's/^(Sig(Blk|Ign):)\t0*(18)?0{7}$/\1/p' "/proc/$(<pid)/status"
+        prlimit --pid "$(<pid)" --cpu --stack --raw --noheadings --output SOFT
+        "$1" umount mnt"#;
+    assert_eq!(bash(script, [need::lunfs(), scratch.dir()]).ok().stdout, "SigBlk:\nSigIgn:\nunlimited\n8388608\n");
 }

@@ -524,3 +524,19 @@ fn a_restart_runs_the_calling_program_and_a_refused_one_changes_nothing() {
     drop(open);
     pair.end();
 }
+
+#[test]
+fn a_new_daemon_serves_reads_of_a_frozen_volume_and_holds_back_changes() {
+    let pair = Pair::new("takeover-frozen");
+    let path = pair.file("file", "text");
+    let on_peer = |command: &str| run(need::lunfs(), [command.as_ref(), pair.peer.dir().as_os_str()]).ok();
+    on_peer("freeze");
+    pair.node.crash();
+    assert_eq!(fs::read(path).unwrap(), b"text");
+    let mut writer = Command::new("mkdir").arg(pair.node.path("new")).spawn().unwrap();
+    until("it waits", PATIENCE, || waits_for_the_mount(&writer));
+    assert_eq!(names(pair.peer.dir()), ["file"]);
+    on_peer("thaw");
+    assert!(writer.wait().unwrap().success());
+    pair.end();
+}

@@ -12,6 +12,13 @@ impl Program {
         Self(started(Command::new("python3").args(["-c", include_str!("program.py")]).arg(dir).current_dir("/")))
     }
 
+    /// A program of its own. The others share the session of the test.
+    fn apart(dir: &Path) -> Self {
+        let mut program = Self::on(dir);
+        program.succeeds(&["os.setsid()"]);
+        program
+    }
+
     fn eval(&mut self, expression: &str) -> String {
         writeln!(self.0.stdin.as_mut().unwrap(), "{expression}").unwrap();
         let mut line = String::new();
@@ -40,6 +47,11 @@ impl Drop for Program {
     fn drop(&mut self) {
         self.0.kill().and_then(|()| self.0.wait()).ok();
     }
+}
+
+/// Runs a script in a session that ends with it.
+fn session<const N: usize>(script: &str, paths: [&Path; N]) -> lunfs_tests::command::Outcome {
+    run("setsid", ["--wait", "bash", "-ec", script, "-"].map(Path::new).into_iter().chain(paths))
 }
 
 impl Pair {
@@ -171,7 +183,7 @@ fn a_loss_without_users_fails_the_next_fsync_and_refuses_nothing() {
     need::linux_at_least((6, 18), "changes that stay uncommitted");
     let pair = Pair::new("loss-no-users");
     let path = pair.file("file", "original");
-    bash(r#"echo new >"$1""#, [&path]).ok();
+    session(r#"echo new >"$1""#, [&path]).ok();
     pair.node.crash();
     let file = writable(&path);
     assert_eq!((errno(file.sync_all()), read(&file).unwrap().as_str()), (EIO, "original"));
@@ -188,7 +200,7 @@ fn the_sync_of_a_lost_copy_fails_although_another_program_has_noticed_the_loss()
     let [overwritten, replaced, _] = ["overwritten", "replaced", "log"].map(|name| pair.file(name, "original"));
     let mut bystander = Program::on(pair.node.dir());
     bystander.succeeds(&["os.write(fd('log'), b'x')"]);
-    bash(r#"echo new >"$1"; echo new >"$2.tmp"; mv "$2.tmp" "$2""#, [&overwritten, &replaced]).ok();
+    session(r#"echo new >"$1"; echo new >"$2.tmp"; mv "$2.tmp" "$2""#, [&overwritten, &replaced]).ok();
     pair.node.crash();
     bystander.gets("EIO", &["os.write(fd('log'), b'x')"]);
     drop(bystander);
@@ -205,7 +217,7 @@ fn the_sync_of_a_lost_copy_fails_although_another_program_has_noticed_the_loss()
 fn the_sync_of_an_old_file_fails_if_the_replacement_of_its_directory_was_lost() {
     need::linux_at_least((6, 18), "changes that stay uncommitted");
     let pair = Pair::new("loss-path");
-    let shell = |dir: &Path, script| bash(&format!(r#"cd "$1"; {script}"#), [dir]);
+    let shell = |dir: &Path, script| session(&format!(r#"cd "$1"; {script}"#), [dir]);
     shell(pair.peer.dir(), "mkdir old new; touch old/file new/file; ln -s old link; sync .").ok();
     for (change, check) in [("ln -sfn new link", "sync link/file"), ("mv old gone; mv new old", "sync old/file")] {
         shell(pair.node.dir(), change).ok();
@@ -481,5 +493,86 @@ fn a_service_writes_again_although_another_user_keeps_the_refusal_in_force() {
     until("the restarted service writes", PATIENCE, || ![String::new(), old.clone()].contains(&pid()));
     user.gets("EIO", &["write('other', '')"]);
     drop(user);
+    pair.end();
+}
+
+#[test]
+fn a_server_is_refused_for_its_exited_workers_and_other_programs_go_on() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-programs");
+    for name in ["pushed", "log"] {
+        pair.file(name, "original");
+    }
+    let [mut server, mut idle] = [(); 2].map(|()| Program::apart(pair.node.dir()));
+    idle.succeeds(&["os.chdir(ROOT)", "fd('log')"]);
+    let worker = r#"shell(f'sh -c "echo new >{ROOT}/pushed"; exit') == 0"#;
+    server.gets("True", &[worker]);
+    pair.node.crash();
+
+    server.gets("False", &[worker, "shell(f'setsid cat {ROOT}/pushed') == 0"]);
+    idle.succeeds(&["os.write(fd('log'), b'x')", "write('other', '')"]);
+    idle.gets("original", &["read('pushed')"]);
+    server.gets("EIO", &["read('pushed')", "os.stat(at('pushed'))"]);
+    assert_eq!(pair.loss(|loss| loss["process_count"] == 1)["processes"][0]["pid"], server.0.id());
+    drop(server);
+    pair.loss(|loss| loss["is_refusing"] == false);
+    drop(idle);
+    pair.end();
+}
+
+#[test]
+fn a_kernel_thread_keeps_no_refusal_in_force() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-loop");
+    let image = pair.file("image", vec![0; 1 << 20]);
+    let device = session(r#"losetup --find --show "$1""#, [&image]).ok().stdout.trim().to_owned();
+    let attached = writable(device.as_ref());
+    run("losetup", ["--detach", &device]).ok();
+    let write = r#"dd if=/dev/zero of="$1" bs=4k count=1 oflag=direct"#;
+    session(write, [device.as_ref()]).ok();
+    pair.node.crash();
+    session(write, [device.as_ref()]).status_is(&[1]);
+    fs::write(pair.node.path("other"), "").unwrap();
+    drop(attached);
+    pair.loss(|loss| loss["is_refusing"] == false);
+    pair.end();
+}
+
+#[test]
+fn a_quota_query_is_no_change_that_could_be_lost() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::with_options("loss-query", "quota=on");
+    let script = r#"touch "$2/file"; "$1" quota "$2" report; "$1" quota "$2" report --dir"#;
+    session(script, [need::lunfs(), pair.node.dir()]).ok();
+    pair.node.crash();
+    assert_eq!(pair.lost_paths(), ["/file"]);
+    pair.end();
+}
+
+#[test]
+fn a_survivor_keeps_a_mapping_that_the_failed_node_has_only_read() {
+    need::linux_at_least((5, 14), "shared mappings");
+    let pair = Pair::new("loss-idle-database");
+    let (path, mut peer) = (pair.file("index", "original"), Program::on(pair.peer.dir()));
+    peer.succeeds(&["lock('index', fcntl.F_RDLCK, 0, 1)", "maps.setdefault(0, mmap.mmap(fd('index'), 8))[:]"]);
+    assert_eq!(fs::read(path).unwrap(), b"original");
+    pair.node.crash();
+    peer.gets("8", &["os.write(os.pipe()[1], maps[0])"]);
+    drop(peer);
+    pair.end();
+}
+
+#[test]
+fn a_script_is_refused_for_an_orphan_of_its_session() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-orphan");
+    pair.file("file", "original");
+    let mut script = Program::apart(pair.node.dir());
+    script.succeeds(&[
+        "subprocess.getoutput(f'(while grep -q . /proc/$$/cmdline; do :; done; echo >{ROOT}/file) &')[:0]",
+    ]);
+    pair.node.crash();
+    script.gets("EIO", &["read('file')"]);
+    drop(script);
     pair.end();
 }
