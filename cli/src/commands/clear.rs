@@ -26,8 +26,8 @@ pub(crate) const COMMAND: Command = Command::new::<Clear>("clear");
 /// except nodes other than this one that still refuse changes. It repairs nothing. Corruption stays on record until
 /// fsck.lunfs has repaired the volume.
 ///
-/// After a daemon failure that lost changes or file locks, a node refuses changes until the processes that were using
-/// the mount have exited. This command ends the refusal at once. Processes that still run then continue without their
+/// After a daemon failure that lost changes or file locks, a node refuses changes from the programs that lost them,
+/// until they exit. This command ends the refusal at once. Processes that still run then continue without their
 /// changes and locks, and can corrupt their data, so restart them instead if you can.
 ///
 /// Exit status: 0 if the faults were cleared, there were none, or the rest needs another command; 1 on an error.
