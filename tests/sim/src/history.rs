@@ -47,6 +47,7 @@ struct State {
     /// See [`linearize::check`].
     loses_after: BTreeMap<Pid, u64>,
     running: Vec<Weak<Entries>>,
+    is_lossless: bool,
 }
 
 /// An operation that was invoked.
@@ -83,6 +84,11 @@ impl History {
 
     pub(super) fn note_clean_unmount(&self, pid: Pid) {
         self.state.lock().loses_after.insert(pid, u64::MAX);
+    }
+
+    /// No daemon or disk fails in this run, so it may lose nothing but stores to mappings.
+    pub(super) fn forbid_losses(&self) {
+        self.state.lock().is_lossless = true;
     }
 
     /// `changes` may take effect even if the operation fails or never returns.
@@ -140,8 +146,11 @@ impl History {
 
     pub(super) fn check(&self) -> Result<(), String> {
         let state = self.state.lock();
+        let never = state.loses_after.keys().map(|pid| (*pid, u64::MAX)).collect();
         state.objects.iter().try_for_each(|(object, operations)| {
-            linearize::check(operations, &state.loses_after).map_err(|why| format!("{object:?}: {why}"))
+            let is_kept = state.is_lossless && !matches!(object, Object::MappedPage(_));
+            linearize::check(operations, if is_kept { &never } else { &state.loses_after })
+                .map_err(|why| format!("{object:?}: {why}"))
         })
     }
 }

@@ -50,7 +50,11 @@ pub struct Run {
 /// Runs one seed. It logs through `tracing`, as the nodes do.
 #[must_use]
 pub fn run(seed: u64) -> Run {
-    simulate(&World::new(seed), Arc::new(|process| Box::pin(daemon::run(process))))
+    let world = World::new(seed);
+    if world.plan.scenario == Scenario::Partitions {
+        world.history.forbid_losses();
+    }
+    simulate(&world, Arc::new(|process| Box::pin(daemon::run(process))))
 }
 
 fn simulate(world: &Arc<World>, daemon: daemon::Daemon) -> Run {
