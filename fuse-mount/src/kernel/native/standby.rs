@@ -203,7 +203,7 @@ impl Shared {
                 // The daemon was killed during its reply.
                 opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
                 _ if slot.is_repeatable() => shared.hold(slot),
-                _ => shared.fail(slot, Errno::IO),
+                _ => shared.fail(slot, slot.error()),
             }
         }
         Ok(shared)
@@ -288,7 +288,7 @@ impl Shared {
             Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO),
             // Its last page may or may not be locked, so an invalidation can neither skip nor await it.
             Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
-                self.fail(slot, Errno::IO);
+                self.fail(slot, slot.error());
             }
             Opcode::READ if slot.locks_pages() && self.may_hide_stores(slot.node()) => self.fail(slot, Errno::INTR),
             _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN),

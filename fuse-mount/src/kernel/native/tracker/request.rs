@@ -8,7 +8,7 @@ use fs_core::attr::{FileKind, SetAttr};
 
 use super::super::super::{Entry, Errno, Lock, LockKind, NodeId};
 use super::super::abi::opcode::Opcode;
-use super::super::ledger::{Field, Slot};
+use super::super::ledger::{Field, Slot, state};
 use super::super::request::{Header, Request, Setattr};
 use super::inodes::{Adoption, Inodes, Opening, untagged};
 use super::usage::Usage;
@@ -366,7 +366,7 @@ impl Tracked {
         let tracker = &*self.tracker;
         let intake = tracker.intake.read_recursive();
         // The guardian fails a write through the page cache itself, because it has to know of the pages.
-        let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages();
+        let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages() || self.slot.has(state::UNAPPLIED);
         let is_left = || errno == Errno::IO.0 && may_leave() && tracker.service.is_superseded();
         if *intake == Intake::Closed || is_left() {
             return;

@@ -1,7 +1,7 @@
 //! What a request uses and changes.
 
-use super::super::super::NodeId;
 use super::super::super::ioctl::is_change as is_change_ioctl;
+use super::super::super::{Errno, NodeId};
 use super::super::abi::flags::write;
 use super::super::abi::opcode::Opcode;
 use super::super::abi::requests::WriteIn;
@@ -93,16 +93,19 @@ const fn is_change(opcode: Opcode) -> bool {
 impl Slot {
     /// Whether the next daemon may execute the request. A change that has been applied may be on the disk.
     pub(in super::super) fn is_repeatable(self) -> bool {
-        self.has(state::DEFERRED) || self.is_complete() && (!is_change(self.opcode()) || self.has(state::UNAPPLIED))
+        let has_left_no_trace = self.has(state::UNAPPLIED) && !self.locks_pages();
+        self.has(state::DEFERRED) || self.is_complete() && (!is_change(self.opcode()) || has_left_no_trace)
     }
 
-    /// Whether the request leaves no trace, in the daemon or the kernel's pages, until its own task changes the volume.
+    /// Whether the request has no effect until its own task changes the volume.
     pub(in super::super) fn is_staged(self) -> bool {
-        is_change(self.opcode())
-            && self.opcode() != Opcode::IOCTL
-            && !self.locks_pages()
-            && !self.is_writeback()
-            && !self.is_direct_write()
+        is_change(self.opcode()) && self.opcode() != Opcode::IOCTL && !self.is_writeback() && !self.is_direct_write()
+    }
+
+    /// The error of a request that the next daemon cannot execute. Most programs repeat a write after EINTR.
+    pub(in super::super) fn error(self) -> Errno {
+        let is_harmless = self.has(state::DEFERRED) || self.has(state::UNAPPLIED) && self.has(state::ABANDONED);
+        if is_harmless && self.is_staged() && self.opcode() == Opcode::WRITE { Errno::INTR } else { Errno::IO }
     }
 
     /// The flags of a WRITE or READ, whose arguments have the same layout.
