@@ -525,7 +525,9 @@ impl Fs {
             let write = || ops::data::write(&self.volume, ino, offset_bytes, &data, flags, Caller::default());
             // Nobody learns anything from the answer, and without a lease the kernel has to get rid of what it has.
             let _passage = self.volume.gate.pass().await?;
-            let written = self.changed(write).await;
+            // The kernel sends one page at a time, so a node that is cut off commits after the last.
+            let is_batched = self.volume.options.synchronous != Synchronous::Everything;
+            let written = if is_batched { self.with_others(write).await } else { self.changed(write).await };
             self.note(&written);
             written
         })

@@ -24,17 +24,22 @@ impl Core {
     async fn while_cut_off(&self, member: &Member, fs: &Fs) {
         let times = member.look(|node| node.membership().epoch().lease.times());
         let step = std::time::Duration::from_micros(times.keepalive().0);
+        let mut is_throttled = false;
         // Operations commit their own changes from now on. Stores to mappings have to be collected.
         while self.phase().is_serving() && fs.commit().await.is_ok() {
             self.host.on_synchronous(true);
             match isolation(member) {
                 Isolation::Connected => {
                     self.host.on_synchronous(false);
+                    if is_throttled && !fs.is_frozen() {
+                        self.host.thaw();
+                    }
                     return self.locks.is_cut_off.store(false, Ordering::SeqCst);
                 }
                 Isolation::CutOff => {
-                    // A page may be locked by a read that waits for a peer.
-                    self.clock.timeout(step, self.host.write_back()).await;
+                    // If the writeback cannot keep up, page faults wait: the last one has little time.
+                    let collecting = if is_throttled { self.host.freeze() } else { self.host.write_back() };
+                    is_throttled |= self.clock.timeout(step, collecting).await.is_none();
                     self.clock.sleep(step).await;
                 }
                 _ => {
