@@ -107,3 +107,36 @@ fn the_proof_of_a_reboot_outlasts_the_mount_attempt_and_covers_no_later_mount() 
     script.run(60_000);
     assert!(is_victim(&script, peer, paused) && anybody_recovers(&script, paused).is_none());
 }
+
+#[test]
+fn three_nodes_that_keep_their_links_and_reach_no_peer_wait_for_their_switch() {
+    let mut script = stalls::cluster(3, |number| config(number, Fences::AGENT));
+    script.nodes.iter_mut().for_each(|node| node.is_alone = true);
+    script.run(60_000);
+    assert!(script.nodes.iter().all(|it| it.engine.has_lease() && it.engine.isolation() != Isolation::StepAside));
+    script.until("two are evicted", |script| script.nodes.iter().any(|it| it.engine.epoch().victims.len() == 2));
+}
+
+#[test]
+fn the_only_member_yields_if_it_lacks_the_link_that_a_joining_node_has() {
+    for links in [[false, true], [false, false], [true, true]] {
+        let mut script = stalls::cluster(1, |number| config(number, Fences::default()));
+        script.nodes[0].is_alone = true;
+        start(&mut script, 1, 2, Fences::default());
+        (0..2).for_each(|node| script.tell_stall(node, StallInput::HasLink(links[node])));
+        script.run(15_000);
+        assert_eq!(script.nodes[0].engine.isolation() == Isolation::StepAside, links == [false, true]);
+    }
+}
+
+#[test]
+fn a_node_whose_link_does_not_return_with_the_switch_gets_the_usual_time() {
+    let mut script = pair(Fences::AGENT);
+    let node = member(&script, 0);
+    script.nodes[0].is_alone = true;
+    (0..2).for_each(|node| script.tell_stall(node, StallInput::HasLink(false)));
+    script.run(20_000);
+    script.tell_stall(1, StallInput::HasLink(true));
+    script.run(12_000);
+    assert!(is_victim(&script, 1, node));
+}

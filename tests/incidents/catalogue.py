@@ -141,7 +141,7 @@ def shutdown_without_network(it):
 
 @incident
 def cable(it):
-    it.expect(Harm.DISTURBED, NETWORK)
+    it.expect(Harm.RESTARTED if it.is_alone and it.seconds < 60 else Harm.DISTURBED, NETWORK)
     it.machine.cut(1)
     time.sleep(it.seconds)
     it.machine.cut(-1)
@@ -170,7 +170,8 @@ def switch_restart(it):
 
 @incident
 def switch_hang(it):
-    it.expect(Harm.DISTURBED, NETWORK, it.site.machines)
+    is_harmless = it.is_alone and it.seconds < 60 and len(it.site.machines) > 2
+    it.expect(Harm.NONE if is_harmless else Harm.DISTURBED, NETWORK, it.site.machines)
     with it.dropping(it.site.machines, ""):
         time.sleep(it.seconds)
 
@@ -238,7 +239,8 @@ def full_run(it):
 @incident
 def freeze(it):
     it.expect(Harm.NONE, "lunfs thaw")
-    it.machine.run("lunfs freeze $M", 200)
+    status, text = it.machine.run("lunfs freeze $M", 200)
+    assert status == 0 or not it.is_alone, text
     time.sleep(it.seconds)
     it.command("lunfs thaw $M")
 

@@ -62,15 +62,25 @@ struct RawClaim {
 
 const _: () = assert!(size_of::<RawClaim>() == 488);
 
+/// This byte is 1 if the host has no network link. Releases up to 0.2.0 write 0.
+pub(crate) const LACKS_LINK_AT: usize = 1023;
+
 impl Claim {
     /// The sector, for `place`.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
-        self.encode_as(None, &[], seal, place)
+        self.encode_as(None, &[], false, seal, place)
     }
 
-    /// The same for a node that may state its version and a reboot.
-    pub(crate) fn encode_as(&self, version: Option<Version>, ended: &[Ended], seal: &Seal, place: u64) -> Vec<u8> {
+    /// The same for a node that may state its version, a reboot and its link.
+    pub(crate) fn encode_as(
+        &self,
+        version: Option<Version>,
+        ended: &[Ended],
+        lacks_link: bool,
+        seal: &Seal,
+        place: u64,
+    ) -> Vec<u8> {
         let none = RawNode { slot: 0, pad: [0; 3], generation: 0.into(), nonce: 0.into() };
         let mut drained = [none; DRAINED_COUNT_MAX];
         for (raw, node) in drained.iter_mut().zip(&self.drained) {
@@ -101,6 +111,7 @@ impl Claim {
         let mut record = record_of(SECTOR_BYTES, &raw);
         version.into_iter().for_each(|version| version.stamp(&mut record));
         Ended::write(ended, &mut record);
+        record.get_mut(LACKS_LINK_AT).into_iter().for_each(|byte| *byte = lacks_link.into());
         seal.close(Kind::Claim, place, &mut record);
         record
     }

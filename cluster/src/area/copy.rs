@@ -81,7 +81,7 @@ fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
         }),
         Kind::Claim => Claim::decode(seal, offset, record).ok().map(|mut claim| {
             claim.person.host = Host::default();
-            claim.encode_as(version, &[], seal, offset)
+            claim.encode_as(version, &[], false, seal, offset)
         }),
         Kind::Register => Record::decode(seal, offset, record).ok().map(|mut register| {
             register.person.host = Host::default();

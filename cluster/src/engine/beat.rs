@@ -235,7 +235,8 @@ impl Engine {
             person: self.config.person.clone(),
         };
         let place = self.config.layout.claim(sector);
-        let sector = claim.encode_as(Some(Version::own()), &self.ended_by_reboot(now), &self.config.seal, place);
+        let (ended, lacks_link) = (self.ended_by_reboot(now), self.lacks_link());
+        let sector = claim.encode_as(Some(Version::own()), &ended, lacks_link, &self.config.seal, place);
         let token = self.ask_write(place, sector);
         self.beat.doing = Doing::Writing { token };
         self.beat.is_farewell = withdrawn;

@@ -106,14 +106,14 @@ impl Engine {
         }
         let free: Vec<SlotNo> = self.config.layout.all_slots().filter(|slot| self.is_reusable(*slot, now)).collect();
         self.say_full(free.is_empty(), false);
-        // One at a time, in the order of their nonces: the others are let in by the first.
+        // One at a time, those with a link first and then by nonce: the others are let in by the first.
         let within = self.times().disk_silent();
         let nonce = self.nonce;
-        let before = self
-            .view
-            .claims()
-            .filter_map(|(_, view)| view.live(&self.view, within))
-            .filter(|claim| claim.nonce < nonce);
+        let before = self.view.claims().filter(|(_, view)| {
+            view.live(&self.view, within).is_some_and(|claim| {
+                claim.nonce != nonce && (!view.has_link(), claim.nonce) < (self.lacks_link(), nonce)
+            })
+        });
         let rank = u64::try_from(before.count()).unwrap_or(u64::MAX);
         let ready_since = *self.desire.ready_since.get_or_insert(now);
         if now.since(ready_since) < self.times().lease.part(rank.saturating_mul(2), 1) {

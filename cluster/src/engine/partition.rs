@@ -28,8 +28,8 @@ pub enum Isolation {
 pub(super) struct Partition {
     /// Since when each member has been cut off at every read.
     outside: BTreeMap<NodeId, Tick>,
-    /// At some time during this partition no member had a link, as when their switch restarts.
-    is_switch_down: bool,
+    /// The last time in this partition at which the switch seemed to be down.
+    switch_down_at: Option<Tick>,
     /// Peers read at other moments, and may miss a short recovery of the network.
     cautious_until: Tick,
     is_logged: bool,
@@ -48,16 +48,43 @@ impl Engine {
     pub(super) fn judge_partition(&mut self, me: NodeId, mut alive: SlotSet, now: Tick) -> Vec<NodeId> {
         alive.insert(me.slot);
         let since = |node: NodeId| self.partition.outside.get(&node).copied().filter(|at| *at >= self.view.anew_at);
-        let outside = alive.without(self.group(me, alive, now)).iter().filter_map(|slot| self.epoch.member(slot));
+        let group = if self.is_in_the_way(alive, now) { SlotSet::default() } else { self.group(me, alive, now) };
+        let outside = alive.without(group).iter().filter_map(|slot| self.epoch.member(slot));
         self.partition.outside = outside.map(|node| (node, since(node).unwrap_or(now))).collect();
-        self.partition.is_switch_down |= alive.iter().all(|slot| self.condition_of(slot, me).lacks_link);
-        self.partition.is_switch_down &= !self.partition.outside.is_empty();
+        self.follow_switch(me, alive, group, now);
 
-        let limit = self.partition_limit();
-        let own = self.partition.outside.get(&me).map(|since| now.since(*since));
-        self.set_isolation(own, limit, now);
-        let overdue = self.partition.outside.iter().filter(|(_, since)| own.is_none() && now.since(**since) >= limit);
+        let own = self.partition.outside.get(&me).copied();
+        self.set_isolation(own, now);
+        let overdue =
+            self.partition.outside.iter().filter(|(_, since)| own.is_none() && now >= self.eviction_at(**since));
         overdue.map(|(node, _)| *node).collect()
+    }
+
+    fn follow_switch(&mut self, me: NodeId, alive: SlotSet, group: SlotSet, now: Tick) {
+        let linked: SlotSet = alive.iter().filter(|slot| !self.condition_of(*slot, me).lacks_link).collect();
+        // A switch may forward only long after its ports have come up.
+        let is_starting = self.partition.switch_down_at.is_some() && linked == alive;
+        if group == alive || group.is_empty() {
+            self.partition.switch_down_at = None;
+        } else if linked.is_empty() || group.len() == 1 && (linked.len() > 2 || is_starting) {
+            self.partition.switch_down_at = Some(now);
+        }
+    }
+
+    /// Whether this host has no network link.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn lacks_link(&self) -> bool {
+        self.condition.lacks_link
+    }
+
+    /// Whether this node, the only member, has no link and so keeps out a node that has one.
+    fn is_in_the_way(&self, alive: SlotSet, now: Tick) -> bool {
+        let linked = self.view.claims().filter(|(_, view)| view.has_link());
+        let mut joining = linked.filter_map(|(_, view)| view.live(&self.view, self.times().disk_silent()));
+        self.lacks_link()
+            && alive.len() == 1
+            && joining.any(|it| !it.person.is_sole && it.nonce != self.nonce && !self.answers(it.nonce, now))
     }
 
     fn condition_of(&self, slot: SlotNo, me: NodeId) -> Condition {
@@ -82,29 +109,29 @@ impl Engine {
         matrix::survivors_preferring(alive, alive.iter().filter(is_fit).collect(), hears)
     }
 
-    /// While no member has a link, an eviction would bring no service back.
-    fn partition_limit(&self) -> Span {
-        let stated = match self.dead_after() {
-            _ if mutant!(PartitionIgnoresDeadAfter) => Span(0),
-            dead_after if self.partition.is_switch_down => dead_after.disk_stall(),
-            dead_after => dead_after.span(),
-        };
-        stated.max(self.times().single_evidence())
+    /// For a member that has been cut off `since` then. While the switch is down, an eviction would bring no service back.
+    fn eviction_at(&self, since: Tick) -> Tick {
+        let stated = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
+        let limit = stated.max(self.times().single_evidence());
+        let latest = since.after(limit.max(self.dead_after().disk_stall()));
+        since.max(self.partition.switch_down_at.unwrap_or(since)).after(limit).min(latest)
     }
 
-    fn set_isolation(&mut self, cut_off_for: Option<Span>, limit: Span, now: Tick) {
+    fn set_isolation(&mut self, cut_off_at: Option<Tick>, now: Tick) {
         let times = self.times();
         let lead = if self.condition.lacks_link { times.lease } else { times.gap() };
-        if cut_off_for.is_some() {
+        if cut_off_at.is_some() {
             self.partition.cautious_until = now.after(times.lease);
         }
-        self.partition.isolation = match cut_off_for {
-            Some(time) if time.plus(lead) >= limit && !self.condition.is_unmounting => Isolation::StepAside,
+        self.partition.isolation = match cut_off_at {
+            Some(since) if now.after(lead) >= self.eviction_at(since) && !self.condition.is_unmounting => {
+                Isolation::StepAside
+            }
             _ if now < self.partition.cautious_until => Isolation::CutOff,
             _ => Isolation::Connected,
         };
         // For less than a lease, the failure of a peer looks the same.
-        let is_lasting = cut_off_for.is_some_and(|time| time >= times.lease);
+        let is_lasting = cut_off_at.is_some_and(|since| now.since(since) >= times.lease);
         match (std::mem::replace(&mut self.partition.is_logged, is_lasting), is_lasting) {
             (false, true) => self.record_own("node_cut_off", "is cut off from its peers by a network failure"),
             (true, false) => self.record_own("node_reconnected", "is no longer cut off from its peers"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::io::{Config, Piece};
 use crate::area::beat::{Beat, Condition, State};
-use crate::area::claim::Claim;
+use crate::area::claim::{Claim, LACKS_LINK_AT};
 use crate::area::layout::SECTOR_BYTES;
 use crate::area::lineage::Lineage;
 use crate::area::person::Person;
@@ -377,6 +377,10 @@ impl ClaimView {
             Ok(claim) => claim.withdrawn || view.read_began.since(self.changed_at) >= within,
             Err(_) => true,
         }
+    }
+
+    pub(crate) fn has_link(&self) -> bool {
+        self.bytes.get(LACKS_LINK_AT) != Some(&1)
     }
 
     pub(crate) fn states(&self, ended: Ended) -> bool {

@@ -49,7 +49,7 @@ impl Interfaces {
     }
 
     fn has_link(&self) -> bool {
-        self.links.is_empty() || self.usable.iter().any(|it| it.is_oper_up() && self.links.contains(&it.name))
+        self.usable.iter().any(|it| it.is_oper_up() && (self.links.is_empty() || self.links.contains(&it.name)))
     }
 
     /// The addresses to publish. A host without a network is reachable only from itself.

@@ -46,11 +46,15 @@ fn reason(member: &Member, core: &Arc<Core>) -> String {
     {
         let (nodes, remedy) = (nodes.join(", "), "lunfs evict DEVICE NODE... --confirm-dead");
         return format!(
-            "for {nodes} to boot and mount again: not unmounted and cannot be fenced. If powered off for good, run: {remedy}"
+            "for {nodes} to boot and mount again: not unmounted and cannot be fenced. \
+             If powered off for good, run: {remedy}"
         );
     }
     if !core.is_admitted() {
-        return for_admission(&peers, stopped_after);
+        let is_unplugged =
+            member.look(|node| node.membership().lacks_link()) && peers.iter().all(|peer| !peer.is_heard);
+        return for_admission(&peers, stopped_after)
+            + if is_unplugged { ". This host has no network link" } else { "" };
     }
     if !core.gate.is_open() {
         return "for the disk: this node cannot renew its lease. Check the storage path (dmesg)".to_owned();
