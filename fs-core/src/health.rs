@@ -38,7 +38,13 @@ impl Health {
     /// Withdraws because of `error`. Only the first call counts, and is logged.
     pub fn withdraw(&self, error: &FsError) {
         if self.cause.set(error.clone()).is_ok() {
-            tracing::error!("{}", farewell(error));
+            match error {
+                // The node has logged why it closed the lease gate.
+                FsError::Device(cause) if matches!(**cause, block::device::DeviceError::Closed { .. }) => {
+                    tracing::info!("withdrawn from the volume, because this node has stopped")
+                }
+                _ => tracing::error!("{}", farewell(error)),
+            }
             self.well.close();
         }
     }

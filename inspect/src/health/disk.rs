@@ -142,7 +142,8 @@ impl DiskStatus {
             (Presence::Unfenced, None) => (
                 "did not unmount",
                 format!(
-                    "Node {name} did not unmount the volume. The next mount recovers it if it can be fenced. \
+                    "Node {name} did not unmount the volume. The next mount recovers it if it can be fenced or has \
+                     rebooted, and names the nodes that it still waits for. \
                      Otherwise mount the volume on {name} again, or verify that it is powered off and run: lunfs \
                      evict {device} {} --confirm-dead",
                     self.unfenced().join(" ")

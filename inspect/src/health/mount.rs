@@ -61,14 +61,14 @@ pub fn assess(place: &str, device: &Path, replies: &Replies) -> (Vec<Problem>, S
     problems.extend(symptoms::describe(&services.symptoms, place, !problems.is_empty()).into_iter().map(Problem::from));
     problems.extend(services.problems(place));
     problems.extend(roster::problems(roster, place));
+    if let Some(faults) = faults {
+        add_faults(&mut problems, faults, place, &escape(device.as_os_str().as_encoded_bytes()));
+    }
     problems.extend(fencing.problems.iter().map(|detail| Problem {
         health: Health::Degraded,
         summary: "fencing is incomplete".to_owned(),
         detail: escape(detail.as_bytes()),
     }));
-    if let Some(faults) = faults {
-        add_faults(&mut problems, faults, place, &escape(device.as_os_str().as_encoded_bytes()));
-    }
     // Corruption lasts until the next unmount, and must not hide what blocks programs now.
     problems.sort_by_key(|problem| match problem.health {
         Health::Corrupt => std::cmp::Reverse((Health::Degraded, true)),
@@ -114,8 +114,8 @@ pub fn no_daemon(place: &str, mount: &Mount) -> Problem {
     let cause = fuse_mount::daemon::registry::obstacle(mount.fs)
         .map_or_else(|| "The log says what delays that (journalctl -t lunfs)".to_owned(), |reason| escape(&reason));
     let detail = format!(
-        "The daemon has died, was evicted or is restarting, and programs that use {place} wait until a new one has \
-         joined the cluster. {cause}. To make the programs fail instead, run: umount -f {place}"
+        "The daemon has died, has left the cluster or is restarting. Until a new one has joined, programs that use \
+         {place} wait, by default for 60 s, and then get EIO. {cause}. To give up, run: umount -f {place}"
     );
     Problem { health: Health::Failed, summary: "the mount waits for a new daemon".to_owned(), detail }
 }
