@@ -31,7 +31,8 @@ impl Run for Freeze {
         let daemon = Daemon::of(&self.spec)?;
         // What was changed through mmap is only in the kernel yet.
         let synced = std::fs::File::open(daemon.mounted_on()).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
-        synced.with_context(|| format!("{}: cannot flush the kernel's page cache", daemon.mounted_on().display()))?;
+        let failure = "not frozen, because the sync has failed or has reported an earlier loss; see 'lunfs status'";
+        synced.with_context(|| format!("{}: {failure}", daemon.mounted_on().display()))?;
         daemon.call(Request::Freeze)?;
         Ok(ExitCode::SUCCESS)
     }
