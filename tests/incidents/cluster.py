@@ -10,7 +10,7 @@ while IFS== read -r key value; do case $key in action) action=$value ;; plug) pl
 case $action in
 metadata) printf '<resource-agent><parameter name="plug"/>%s</resource-agent>' \
     "$(printf '<action name="%s"/>' on off status monitor)" ;;
-off | on) : >"$plug/turn-$action"; while [ -e "$plug/turn-$action" ]; do sleep 0.05; done ;;
+off | on) : >"$plug/turn-$action"; while [ -e "$plug/turn-$action" ]; do sleep 0.05; done; cat "$plug/said" ;;
 status) [ -e "$plug/is-on" ] || exit 2 ;;
 esac
 """
@@ -79,8 +79,10 @@ class Site:
     def obey_agent(self, machine):
         while not time.sleep(0.05):
             if (machine.dir / "turn-off").exists():
-                self.fenced += [machine] * machine.is_up
-                machine.power_off()
+                with machine.power:
+                    (machine.dir / "said").write_text(f"Success: {'Powered' if machine.is_up else 'Already'} OFF")
+                    self.fenced += [machine] * machine.is_up
+                    machine.power_off()
                 (machine.dir / "turn-off").unlink()
             if (machine.dir / "turn-on").exists():
                 self.boot(machine)

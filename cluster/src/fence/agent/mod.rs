@@ -49,13 +49,27 @@ impl AgentFence {
     /// # Errors
     /// The agent could not do it.
     pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
-        self.expect_success("on", Some(&self.plug_of(target)))
+        self.expect_success("on", Some(&self.plug_of(target))).map(drop)
     }
 
-    fn expect_success(&self, action: &str, plug: Option<&str>) -> Result<(), FenceError> {
+    /// Powers a machine off and verifies that. Returns whether the agent says that it was on, as fence-agents do.
+    fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
+        let plug = self.plug_of(target);
+        let said = self.expect_success("off", Some(&plug))?;
+        let status = self.run("status", Some(&plug))?;
+        if status.status.code() == Some(STATUS_OFF) {
+            return Ok(said.trim_ascii() == b"Success: Powered OFF");
+        }
+        Err(FenceError::NotProven {
+            method: NAME,
+            reason: format!("action 'status' does not report power off {status}"),
+        })
+    }
+
+    fn expect_success(&self, action: &str, plug: Option<&str>) -> Result<Vec<u8>, FenceError> {
         let finished = self.run(action, plug)?;
         if finished.status.success() {
-            return Ok(());
+            return Ok(finished.stdout);
         }
         Err(FenceError::NotProven { method: NAME, reason: format!("action '{action}' failed {finished}") })
     }
@@ -90,15 +104,6 @@ impl FenceMethod for AgentFence {
 
     /// Switches the machine off, asks whether it is: an agent's word that it has done something is not enough.
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
-        let plug = self.plug_of(target);
-        self.expect_success("off", Some(&plug))?;
-        let status = self.run("status", Some(&plug))?;
-        if status.status.code() == Some(STATUS_OFF) {
-            return Ok(());
-        }
-        Err(FenceError::NotProven {
-            method: NAME,
-            reason: format!("action 'status' does not report power off {status}"),
-        })
+        self.switch_off(target).map(drop)
     }
 }

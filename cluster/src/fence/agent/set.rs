@@ -178,12 +178,16 @@ impl CheckedAgents {
         self.of_target(target)?.fence(target)
     }
 
-    /// Whether the agent reports that the machine of `target` is on. A saved or suspended guest counts as off.
+    /// As [`Self::fence`]. Returns whether the machine was on. A saved or suspended guest counts as off.
+    ///
+    /// # Errors
+    /// As [`Self::fence`].
     #[doc(hidden)]
-    #[must_use]
-    pub fn is_on(&self, target: &Target) -> bool {
-        let status = self.of_target(target).and_then(|agent| agent.run("status", Some(&agent.plug_of(target))));
-        status.is_ok_and(|finished| finished.status.success())
+    pub fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
+        let agent = self.of_target(target)?;
+        let was_on = agent.run("status", Some(&agent.plug_of(target))).is_ok_and(|it| it.status.success());
+        // Its power may return between the two actions.
+        Ok(agent.switch_off(target)? || was_on)
     }
 
     /// Powers on the machine of `target`.

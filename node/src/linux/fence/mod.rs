@@ -188,8 +188,7 @@ impl Ladder {
             return Err(unusable(AGENT, "the node has the name of this node, so the agent would power off this host"));
         }
         let agent = self.agent().ok_or_else(|| unusable(AGENT, "none is configured"))?;
-        let was_on = agent.is_on(target);
-        agent.fence(target)?;
+        let was_on = agent.switch_off(target)?;
         self.powered_off.lock().extend(was_on.then_some(target.node));
         Ok(())
     }
