@@ -171,7 +171,7 @@ impl Mount {
     #[track_caller]
     pub fn umount(mut self) {
         let _step = watchdog::step(&format!("umounting {}", self.dir.display()));
-        let pid = self.pid().map(behind_unshare);
+        let pid = self.pid().filter(|pid| !is_unshare(*pid));
         let said = match self.kind {
             Kind::Lunfs => run(called("umount.lunfs"), [&self.dir]),
             Kind::Ext4 => {
@@ -351,13 +351,9 @@ fn memory_of(pid: u32, what: &str) -> u64 {
     line.trim().trim_end_matches(" kB").trim().parse::<u64>().unwrap() * 1024
 }
 
-/// The child of `pid` if that is unshare(1), which ends a moment after its child. Otherwise `pid`.
-fn behind_unshare(pid: u32) -> u32 {
-    let status = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    if !status(pid).starts_with("Name:\tunshare\n") {
-        return pid;
-    }
-    processes().into_iter().find(|other| status(*other).contains(&format!("\nPPid:\t{pid}\n"))).unwrap()
+/// Whether `pid` is unshare(1). umount cannot see a daemon in another PID namespace, and waits only for its files to close.
+fn is_unshare(pid: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "unshare\n")
 }
 
 /// The letter that /proc shows for a process (`R`, `S`, `D`, `Z` …); `None` if there is no such process.
