@@ -351,7 +351,8 @@ fn memory_of(pid: u32, what: &str) -> u64 {
     line.trim().trim_end_matches(" kB").trim().parse::<u64>().unwrap() * 1024
 }
 
-/// Whether `pid` is unshare(1). umount cannot see a daemon in another PID namespace, and waits only for its files to close.
+/// Whether `pid` is unshare(1). umount cannot see a daemon in another PID namespace, and waits only for its files to
+/// close.
 fn is_unshare(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "unshare\n")
 }

@@ -109,7 +109,8 @@ impl Engine {
         matrix::survivors_preferring(alive, alive.iter().filter(is_fit).collect(), hears)
     }
 
-    /// For a member that has been cut off `since` then. While the switch is down, an eviction would bring no service back.
+    /// For a member that has been cut off `since` then. While the switch is down, an eviction would bring no service
+    /// back.
     fn eviction_at(&self, since: Tick) -> Tick {
         let stated = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
         let limit = stated.max(self.times().single_evidence());

@@ -5,12 +5,12 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub use node::admin::foreign;
 use node::admin::runtime;
 pub use node::linux::clock;
-use node::linux::{self, progress};
+use node::linux::{self, boot, progress};
 
 #[doc(hidden)]
 pub use self::session::enter_own_scope;
@@ -58,6 +58,9 @@ use detach::Reporter;
 use plan::{Places, Role};
 use takeover::Takeover;
 
+/// The status with which a daemon asks mount(8) to start another one. No user sees it.
+const TRY_AGAIN: u8 = u8::MAX;
+
 /// One mount that was asked for.
 #[derive(Debug, Clone)]
 pub struct MountRequest {
@@ -87,7 +90,12 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
     progress::use_terminal();
     // What another daemon has is told at once.
     places.refuse_if_mounted(&request.options)?;
-    detach::start(daemon_arguments)
+    loop {
+        match detach::start(daemon_arguments) {
+            Err(MountError::Reported { status: TRY_AGAIN, .. }) => {}
+            ended => return ended,
+        }
+    }
 }
 
 /// Mounts and serves in this process, until the volume is unmounted.
@@ -121,8 +129,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let ended = if let Some(backoff) = backoff {
         replace(request, inherited, backoff, &mut reporter)
     } else {
-        progress::use_terminal();
-        driver::run(request, Role::First, &mut reporter)
+        run_first(request, &mut reporter)
     };
     let Err(error) = ended else { return status::OK };
     let line = one_line(&error);
@@ -133,6 +140,21 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
         tracing::error!("{line}");
     }
     error.status()
+}
+
+/// Runs the first daemon of a mount. Soon after a boot, a disk that fails does not end the mount attempt: a fence agent
+/// restarts a machine while its storage path is still down.
+fn run_first(request: &MountRequest, reporter: &mut Reporter) -> Result<(), MountError> {
+    progress::use_terminal();
+    let device = boot::is_recent().then(|| Places::find(request, Role::First)).transpose()?.map(|places| places.device);
+    let began = Instant::now();
+    let ended = driver::run(request, Role::First, reporter);
+    if reporter.is_reporting()
+        && device.is_some_and(|device| boot::wait_for_disk(&device, began, || reporter.is_awaited()))
+    {
+        reporter.report(TRY_AGAIN, "");
+    }
+    ended
 }
 
 /// Replaces a daemon, on its `inherited` connection or with a new mount. If this one fails to start, another process

@@ -1,6 +1,13 @@
 //! After a power cut machines start again, one sooner than the other.
 
-use std::time::Duration;
+use std::fs::File;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use block::device::IoBuf;
+
+use crate::linux::progress;
 
 /// Where this machine says for how long it has been running.
 const UPTIME: &str = "/proc/uptime";
@@ -13,8 +20,31 @@ pub(crate) const MOUNT_WAIT: Duration = Duration::from_secs(870);
 pub(crate) const OTHERS_COME_WITHIN: Duration = Duration::from_secs(60);
 
 /// Whether this machine has just started.
-pub(crate) fn is_recent() -> bool {
+#[must_use]
+pub fn is_recent() -> bool {
     let text = std::fs::read_to_string(UPTIME).unwrap_or_default();
     let seconds = text.split(['.', ' ']).next().and_then(|seconds| seconds.parse().ok());
     seconds.is_some_and(|seconds| Duration::from_secs(seconds) < RECENT)
+}
+
+/// For a mount that `began` soon after the boot and has failed: waits while the disk fails reads and the mount
+/// `is_wanted`. Returns whether the disk had failed and has returned, so that another attempt is worthwhile.
+pub fn wait_for_disk(device: &Path, began: Instant, is_wanted: impl Fn() -> bool) -> bool {
+    let fails = || {
+        let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(device);
+        let error = file.and_then(|file| file.read_at(&mut IoBuf::zeroed(4096), 0)).err();
+        matches!(error.and_then(|error| error.raw_os_error()), Some(libc::EIO | libc::ENOLINK | libc::ETIMEDOUT))
+    };
+    if !fails() {
+        return false;
+    }
+    let _reporting =
+        progress::report(|| Some("for the disk: it fails reads. Check the storage path (dmesg)".to_owned()));
+    while began.elapsed() < MOUNT_WAIT && is_wanted() {
+        std::thread::sleep(Duration::from_secs(1));
+        if !fails() {
+            return true;
+        }
+    }
+    false
 }

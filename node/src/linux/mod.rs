@@ -2,7 +2,8 @@
 
 mod address_space;
 mod addresses;
-mod boot;
+#[doc(hidden)]
+pub mod boot;
 mod bystander;
 pub mod clock;
 mod clones;
