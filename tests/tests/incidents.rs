@@ -16,12 +16,12 @@ fn site(arguments: &str) {
 
 #[test]
 fn two_machines_with_an_agent() {
-    site("--seed 1 --machines 2 --fencing agent --seconds 12 cable crash@2 power-loss full-run@2");
+    site("--seed 1 --machines 2 --fencing agent --seconds 12 cable crash@2 power-loss full-run@2 full-volume");
 }
 
 #[test]
 fn three_machines_without_fencing() {
-    site("--seed 1 --machines 3 --fencing none --seconds 12 switch-restart new-address@2 full-volume power-cut");
+    site("--seed 1 --machines 3 --fencing none --seconds 12 switch-restart pause@3 restart power-cut");
 }
 
 #[test]

@@ -165,6 +165,7 @@ impl Grace {
             biased;
             ended = end.until(Event::Blocking) => return ended,
             begun = subscribed.until(Event::Blocking) => begun?,
+            () = self.locks.renamed(me, &*self.clock) => return Some(()),
         }
         self.is_suspended.send_replace(true);
         let suspend = async {

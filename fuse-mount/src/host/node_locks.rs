@@ -1,10 +1,15 @@
 //! Locks and glimpses through which daemons talk to each other. Any master can carry them, whatever its release.
 
+use std::time::Duration;
+
 use dlm::{Class, GlimpseId, Input, LockId, Manner, Mode, Output, ResourceName};
 use fs_core::types::fast::HashMap;
 use node::runtime::member::Member;
+use node::runtime::platform::Clock;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+
+const RENAME_POLL: Duration = Duration::from_millis(500);
 
 /// The resource of `class` that belongs to one incarnation.
 pub(super) fn resource_of(class: Class, node: dlm::NodeId) -> ResourceName {
@@ -83,6 +88,13 @@ impl NodeLocks {
     /// This incarnation.
     pub(super) fn me(&self) -> Option<dlm::NodeId> {
         self.member.look(|node| node.locks().map(|locks| locks.me()))
+    }
+
+    /// Ready when this node is no longer `me`: a node that resumes after an eviction is a new incarnation.
+    pub(super) async fn renamed(&self, me: dlm::NodeId, clock: &dyn Clock) {
+        while self.me() == Some(me) {
+            clock.sleep(RENAME_POLL).await;
+        }
     }
 
     fn end(&self, lock: LockId, is_granted: bool) {

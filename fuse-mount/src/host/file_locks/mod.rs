@@ -53,8 +53,8 @@ pub(crate) struct FileLocks {
     /// Any call to the lock manager may lock this, also while [`File::owners`] is locked.
     replies: Mutex<requests::Replies>,
     releases: Releases,
-    /// The lock through which other nodes reach [`Releases`].
-    beacon: OnceCell<LockId>,
+    /// The lock through which other nodes reach [`Releases`], for each incarnation.
+    beacons: Mutex<BTreeMap<dlm::NodeId, Arc<OnceCell<LockId>>>>,
     pub(crate) grace: Grace,
     pub(crate) witness: Arc<Witness>,
 }
@@ -124,7 +124,7 @@ impl FileLocks {
             table: Mutex::default(),
             replies: Mutex::default(),
             releases,
-            beacon: OnceCell::new(),
+            beacons: Mutex::default(),
             grace,
         }
     }
@@ -136,7 +136,7 @@ impl FileLocks {
     /// Handles an event of the lock manager. True if it concerns file locks only.
     pub(super) fn hear(self: &Arc<Self>, news: &Output) -> bool {
         match *news {
-            Output::Show { asker, glimpse, lock } if self.beacon.get() == Some(&lock) => {
+            Output::Show { asker, glimpse, lock } if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) => {
                 let this = Arc::clone(self);
                 self.clock.spawn(async move { this.releases.finish_for(asker, glimpse, this.open_files()).await });
                 true
@@ -257,11 +257,12 @@ impl FileLocks {
     }
 
     async fn take_beacon(&self) -> Result<(), Errno> {
-        let take = || async {
-            let me = self.member.look(|me| me.locks().map(|locks| locks.me())).ok_or(Errno::IO)?;
-            Ok(self.acquire(lock_releases::beacon(me), Mode::Exclusive, Manner::default()).await?.keep())
-        };
-        self.beacon.get_or_try_init(take).await.map(|_| ())
+        let me = self.member.look(|me| me.locks().map(|locks| locks.me())).ok_or(Errno::IO)?;
+        // A node that resumes after an eviction is a new incarnation.
+        let beacon = Arc::clone(self.beacons.lock().entry(me).or_default());
+        let take =
+            || async { Ok(self.acquire(lock_releases::beacon(me), Mode::Exclusive, Manner::default()).await?.keep()) };
+        beacon.get_or_try_init(take).await.map(|_| ())
     }
 
     /// A reply of the lock manager counts only while this node has a lease. Otherwise peers may have its locks.
@@ -308,7 +309,8 @@ impl FileLocks {
     /// The volume is unmounted: nobody has a lock any more. The kernel does not wait until the last descriptors are closed here as well.
     pub(super) fn give_all_back(&self) {
         self.grace.close();
-        self.beacon.get().into_iter().for_each(|beacon| self.unlock(*beacon));
+        let beacons = std::mem::take(&mut *self.beacons.lock());
+        beacons.values().filter_map(|beacon| beacon.get()).for_each(|beacon| self.unlock(*beacon));
         let files = std::mem::take(&mut self.table.lock().files);
         for file in files.into_values() {
             let flocks = std::mem::take(&mut file.owners.lock().flocks);

@@ -100,14 +100,16 @@ impl Witness {
 
     /// Answers the questions of peers, until the node leaves.
     pub(crate) async fn testify(self: Arc<Self>) -> Option<()> {
-        // A node that resumes after an eviction has another name.
         loop {
             let me = self.locks.me()?;
             let mut held = self.locks.acquire(resource_of(WITNESS, me), Mode::Exclusive, false).await?;
-            while self.locks.me() == Some(me) {
-                if let Some(glimpse) = self.clock.timeout(APPEAR_MAX / 2, held.next_glimpse()).await {
-                    self.clock.spawn(Arc::clone(&self).answer(glimpse?));
-                }
+            loop {
+                let glimpse = tokio::select! {
+                    biased;
+                    () = self.locks.renamed(me, &*self.clock) => break,
+                    glimpse = held.next_glimpse() => glimpse?,
+                };
+                self.clock.spawn(Arc::clone(&self).answer(glimpse));
             }
         }
     }
