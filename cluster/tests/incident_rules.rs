@@ -140,3 +140,16 @@ fn a_node_whose_link_does_not_return_with_the_switch_gets_the_usual_time() {
     script.run(12_000);
     assert!(is_victim(&script, 1, node));
 }
+
+#[test]
+fn a_node_that_is_unmounting_does_not_wait_for_the_switch() {
+    for leaving in 0..2 {
+        let mut script = pair(Fences::AGENT);
+        let node = member(&script, leaving);
+        script.nodes[leaving].is_alone = true;
+        (0..2).for_each(|node| script.tell_stall(node, StallInput::HasLink(false)));
+        script.tell_stall(leaving, StallInput::Unmounting);
+        script.run(15_000);
+        assert!(is_victim(&script, 1 - leaving, node));
+    }
+}

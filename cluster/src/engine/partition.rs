@@ -55,8 +55,8 @@ impl Engine {
 
         let own = self.partition.outside.get(&me).copied();
         self.set_isolation(own, now);
-        let overdue =
-            self.partition.outside.iter().filter(|(_, since)| own.is_none() && now >= self.eviction_at(**since));
+        let is_overdue = |node: &NodeId, since| now >= self.eviction_at(since, self.condition_of(node.slot, me));
+        let overdue = self.partition.outside.iter().filter(|(node, since)| own.is_none() && is_overdue(node, **since));
         overdue.map(|(node, _)| *node).collect()
     }
 
@@ -101,21 +101,24 @@ impl Engine {
             Some(beat) if !new.contains(slot) => SlotSet(beat.hears.0 | new.0),
             _ => alive,
         };
-        let is_fit = |slot: &SlotNo| {
-            self.condition_of(*slot, me) == Condition::default()
+        let stays = |slot: &SlotNo| {
+            !self.condition_of(*slot, me).is_unmounting
                 && !self.epoch.leaving.contains(*slot)
                 && beat(*slot).is_some_and(|beat| beat.state == State::Member)
         };
-        matrix::survivors_preferring(alive, alive.iter().filter(is_fit).collect(), hears)
+        let staying: SlotSet = alive.iter().filter(stays).collect();
+        let linked: SlotSet = staying.iter().filter(|slot| !self.condition_of(*slot, me).lacks_link).collect();
+        matrix::survivors_preferring(alive, if linked.is_empty() { staying } else { linked }, hears)
     }
 
     /// For a member that has been cut off `since` then. While the switch is down, an eviction would bring no service
-    /// back.
-    fn eviction_at(&self, since: Tick) -> Tick {
+    /// back, but it lets an unmount finish.
+    fn eviction_at(&self, since: Tick, condition: Condition) -> Tick {
         let stated = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
         let limit = stated.max(self.times().single_evidence());
         let latest = since.after(limit.max(self.dead_after().disk_stall()));
-        since.max(self.partition.switch_down_at.unwrap_or(since)).after(limit).min(latest)
+        let switch_down_at = self.partition.switch_down_at.filter(|_| !condition.is_unmounting);
+        since.max(switch_down_at.unwrap_or(since)).after(limit).min(latest)
     }
 
     fn set_isolation(&mut self, cut_off_at: Option<Tick>, now: Tick) {
@@ -125,7 +128,9 @@ impl Engine {
             self.partition.cautious_until = now.after(times.lease);
         }
         self.partition.isolation = match cut_off_at {
-            Some(since) if now.after(lead) >= self.eviction_at(since) && !self.condition.is_unmounting => {
+            Some(since)
+                if now.after(lead) >= self.eviction_at(since, self.condition) && !self.condition.is_unmounting =>
+            {
                 Isolation::StepAside
             }
             _ if now < self.partition.cautious_until => Isolation::CutOff,
