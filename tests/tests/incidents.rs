@@ -16,7 +16,7 @@ fn site(arguments: &str) {
 
 #[test]
 fn two_machines_with_an_agent() {
-    site("--seed 1 --machines 2 --fencing agent --seconds 12 cable crash@2 power-loss full-run@2 full-volume");
+    site("--seed 1 --machines 2 --fencing agent --seconds 12 cable crash@2 freeze@2 power-loss full-volume");
 }
 
 #[test]

@@ -30,9 +30,13 @@ impl Run for Freeze {
     fn run(self) -> anyhow::Result<ExitCode> {
         let daemon = Daemon::of(&self.spec)?;
         // What was changed through mmap is only in the kernel yet.
-        let synced = std::fs::File::open(daemon.mounted_on()).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
-        let failure = "not frozen, because the sync has failed or has reported an earlier loss; see 'lunfs status'";
-        synced.with_context(|| format!("{}: {failure}", daemon.mounted_on().display()))?;
+        let sync = || std::fs::File::open(daemon.mounted_on()).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
+        if sync().is_err() {
+            // An earlier loss is reported once.
+            let mount = daemon.mounted_on().display();
+            sync().with_context(|| format!("{mount}: not frozen, because the sync has failed; see 'lunfs status'"))?;
+            eprintln!("lunfs freeze: warning: {mount} has lost changes since the previous sync; see 'lunfs events'");
+        }
         daemon.call(Request::Freeze)?;
         Ok(ExitCode::SUCCESS)
     }
