@@ -647,3 +647,33 @@ fn the_guardian_confirms_although_the_kernel_has_evicted_an_inode() {
     }
     node.umount();
 }
+
+/// Leaves a readahead to a stopped daemon, and unmounts when the guardian's invalidation waits for it.
+const UNMOUNT_DURING_READAHEAD: &str = r#"
+import ctypes, glob, mmap, os, signal, sys, time
+mount, daemon = sys.argv[1], int(sys.argv[2])
+libc, size = ctypes.CDLL(None), 1 << 20
+libc.mmap.restype = ctypes.c_void_p
+with open(f"{mount}/file", "wb") as file: file.truncate(size)
+with open(f"{mount}/file", "rb") as file:
+    pages = ctypes.c_void_p(libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), None))
+def read(path):
+    try: return open(path).read()
+    except OSError: return ""
+def states(process): return {read(path).rpartition(") ")[2][:1] for path in glob.glob(f"{process}/task/*/stat")}
+guardian, = (it for it in glob.glob("/proc/[0-9]*") if {mount, "--guard"} <= set(read(f"{it}/cmdline").split("\0")))
+os.kill(daemon, signal.SIGSTOP)
+while states(f"/proc/{daemon}") != {"T"}: time.sleep(0.01)
+assert libc.madvise(pages, size, mmap.MADV_WILLNEED) == libc.munmap(pages, size) == 0
+while "D" not in states(guardian): time.sleep(0.01)
+assert libc.umount(mount.encode()) == 0
+"#;
+
+#[test]
+fn an_unmount_returns_although_an_invalidation_waits_for_a_hung_daemon() {
+    let setup = Setup::new("guardian-unmount");
+    let mount = setup.mount("hung");
+    let daemon = detached::daemon_at(mount.dir());
+    run("python3", ["-c", UNMOUNT_DURING_READAHEAD, mount.dir().to_str().unwrap(), &daemon.to_string()]).ok();
+    until("the daemon is gone", Duration::from_secs(60), || matches!(process_state(daemon), None | Some('Z')));
+}

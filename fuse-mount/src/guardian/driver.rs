@@ -21,6 +21,7 @@ use rustix::process::{Pid, Signal};
 use super::link::{CacheNote, DESCRIPTORS, FOLDER, Message};
 use super::machine::{Action, Backoff, Ending, Event, Guardian};
 use super::successor::{self, GO, READY, STOPPED};
+use super::unmount::UnmountWatch;
 use crate::coherence::TIMEOUT_MAX;
 use crate::kernel::{Field, Ledger, NodeId, Notifier, READER_NAME, Standby, listed, state_of};
 use crate::system::connection;
@@ -51,6 +52,7 @@ pub(crate) struct Driver<'a> {
     folder: PathBuf,
     fs: FsId,
     kernel: Notifier,
+    unmount: UnmountWatch,
     note: CacheNote,
     ledger: Arc<Ledger>,
     pid: u32,
@@ -83,7 +85,7 @@ impl<'a> Driver<'a> {
         let mut paths = numbers.split(' ').map(|number| format!("/proc/self/fd/{number}"));
         let mut open = || File::options().read(true).write(true).open(paths.next().unwrap_or_default());
         let (note, ledger) = (CacheNote(open()?), Arc::new(Ledger::open([open()?, open()?])?));
-        let notes = Notes::of(pid);
+        let (notes, fs) = (Notes::of(pid), connection::with_number(number));
         notes.guard()?;
         Ok(Self {
             device,
@@ -91,7 +93,8 @@ impl<'a> Driver<'a> {
             replaces: !options.foreground && !options.single,
             is_single: options.single,
             folder: std::env::var_os(FOLDER).unwrap_or_else(|| "/".into()).into(),
-            fs: connection::with_number(number),
+            fs,
+            unmount: UnmountWatch::start(kernel.clone(), fs)?,
             kernel,
             note,
             ledger,
@@ -192,7 +195,7 @@ impl<'a> Driver<'a> {
                 if action == Action::InvalidateAttributes && !mutant!(GuardianKeepsAttributes) {
                     self.pending = self.cached().0;
                 }
-                self.pending.retain(|node| self.kernel.invalidate_attributes(*node).is_err());
+                self.pending.retain(|node| self.unmount.during(|| self.kernel.invalidate_attributes(*node)).is_err());
                 if !self.pending.is_empty() && self.standby.is_some() {
                     let forgotten = self.ledger.forgotten();
                     self.pending.retain(|node| !forgotten.contains(node));

@@ -9,3 +9,4 @@ pub(crate) mod link;
 #[doc(hidden)]
 pub(crate) mod machine;
 pub(crate) mod successor;
+mod unmount;

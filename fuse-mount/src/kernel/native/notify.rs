@@ -215,7 +215,7 @@ impl Notifier {
         all
     }
 
-    /// Forgets attributes only. Waits for nothing. ENOENT as above.
+    /// Forgets attributes only. Waits for nothing but an unmount. ENOENT as above.
     pub fn invalidate_attributes(&self, node: NodeId) -> io::Result<()> {
         self.send(notify::INVAL_INODE, &[NotifyInvalInodeOut { ino: self.id_of(node)?, off: -1, len: 0 }.as_bytes()])
     }
