@@ -16,12 +16,13 @@ fn site(arguments: &str) {
 
 #[test]
 fn two_machines_with_an_agent() {
-    site("--seed 1 --machines 2 --fencing agent --seconds 12 cable crash@2 freeze@2 power-loss full-volume");
+    let incidents = "hang@2+path-outage@2 cable crash@2 freeze@2 power-loss full-run@2";
+    site(&format!("--seed 1 --machines 2 --fencing agent --seconds 12 {incidents}"));
 }
 
 #[test]
 fn three_machines_without_fencing() {
-    site("--seed 1 --machines 3 --fencing none --seconds 12 switch-restart pause@3 restart power-cut");
+    site("--seed 1 --machines 3 --fencing none --seconds 12 switch-restart pause@3 restart full-volume power-cut");
 }
 
 #[test]
