@@ -20,12 +20,14 @@ use std::collections::BTreeSet;
 
 use super::{Fault, Lockspace};
 use crate::name::{NodeId, RangeId, ResourceName};
-use crate::ranges::{RangeLock, RangeOwner};
+use crate::ranges::{RangeLock, RangeOwner, RangeWish};
 use crate::table::{Index, Master};
 use crate::wire::{Message, Probe, Refusal};
 
 /// Most probes that a wish remembers. If one is forgotten it may go round again, which costs messages and does no harm.
 const PROBES_MAX: usize = 64;
+/// A process with more open requests than this is treated as running. Each grant would start a probe from all of them.
+const REQUESTS_MAX: usize = 64;
 /// No clock gets there: nobody counts so far, and whoever hears of one that is nearly there stays below.
 const CLOCK_MAX: u64 = 1 << 62;
 
@@ -52,8 +54,7 @@ impl Lockspace {
     pub(super) fn look_for_circles(&mut self, index: Index) {
         loop {
             let now = (self.ranges.clock + 1).min(CLOCK_MAX - 1);
-            let mut wishes = self.ranges.table(index).wishes.iter_mut();
-            let Some(wish) = wishes.find(|wish| wish.since.is_none()) else { return };
+            let Some(wish) = self.ranges.table(index).next_unprobed() else { return };
             wish.since = Some(now);
             let (node, id, waits) = (wish.lock.owner.node, wish.id, wish.blocks_a_process());
             self.ranges.clock = now;
@@ -65,29 +66,30 @@ impl Lockspace {
 
     /// An owner of ours has got a range, while other threads of it wait: those who wait for this range wait for them now.
     pub(super) fn look_for_circles_of(&mut self, owner: RangeOwner) {
-        let resources: BTreeSet<Index> = self.ranges.open.values().copied().collect();
-        for index in resources {
-            let here = self.masters(index);
-            let mut waiting = Vec::new();
-            for wish in &mut self.ranges.table(index).wishes {
-                if wish.lock.owner == owner && wish.blocks_a_process() && !mutant!(NewHoldersOverlooked) {
-                    wish.since = None;
-                    waiting.push(wish.id);
-                }
-            }
-            if waiting.is_empty() {
+        let waiting = if mutant!(NewHoldersOverlooked) { Vec::new() } else { self.waits_of(owner) };
+        for (index, wish) in waiting {
+            if !self.ranges.table(index).probe_again(owner.node, wish) {
                 continue;
             }
-            if here {
+            if self.masters(index) {
                 self.settle_ranges(index);
-            } else {
-                let Some(name) = self.table.resource(index).map(|resource| resource.name) else { continue };
-                for wish in waiting {
-                    let clock = self.ranges.clock;
-                    self.tell_master(index, &Message::ProbeAnew { name, wish, clock });
-                }
+            } else if let Some(name) = self.table.resource(index).map(|resource| resource.name) {
+                self.tell_master(index, &Message::ProbeAnew { name, wish, clock: self.ranges.clock });
             }
         }
+    }
+
+    /// The requests that block a process of this node.
+    fn waits_of(&self, owner: RangeOwner) -> Vec<(Index, RangeId)> {
+        if self.ranges.open.of(owner.owner).nth(REQUESTS_MAX).is_some() {
+            return Vec::new();
+        }
+        let wish = |index, id| self.ranges.tables.get(&index)?.get(owner.node, id);
+        self.ranges
+            .open
+            .of(owner.owner)
+            .filter(|(index, id)| wish(*index, *id).is_some_and(RangeWish::blocks_a_process))
+            .collect()
     }
 
     fn follow(&mut self, probe: Probe, first: Step) {
@@ -148,20 +150,17 @@ impl Lockspace {
         }
         known.probes.insert(probe);
         let wanted = known.lock;
-        let holders = table.blockers(&wanted).filter(|held| held.process != 0);
+        let holders = table.held().blockers(wanted).flatten().filter(|held| held.process != 0);
         Some((wanted, holders.map(|held| held.owner.node).collect()))
     }
 
     /// What those of our processes wait for that are in the way of a lock.
     fn waiting_holders(&self, index: Index, wanted: &RangeLock) -> Vec<(Index, RangeId)> {
         let Some(table) = self.ranges.tables.get(&index) else { return Vec::new() };
-        let blockers = table.blockers(wanted).filter(|held| held.process != 0 && held.owner.node == self.me);
+        let blockers =
+            table.held().blockers(*wanted).flatten().filter(|held| held.process != 0 && held.owner.node == self.me);
         let owners: BTreeSet<RangeOwner> = blockers.map(|held| held.owner).collect();
-        let resources: BTreeSet<Index> = self.ranges.open.values().copied().collect();
-        let tables = resources.into_iter().filter_map(|at| Some((at, self.ranges.tables.get(&at)?)));
-        let wishes = tables.flat_map(|(at, table)| table.wishes.iter().map(move |wish| (at, wish)));
-        let waits = wishes.filter(|(_, wish)| wish.blocks_a_process() && owners.contains(&wish.lock.owner));
-        waits.map(|(at, wish)| (at, wish.id)).collect()
+        owners.into_iter().flat_map(|owner| self.waits_of(owner)).collect()
     }
 
     pub(super) fn on_probe_wish(&mut self, from: NodeId, probe: Probe, name: ResourceName, wish: RangeId) {
@@ -175,9 +174,8 @@ impl Lockspace {
     pub(super) fn on_probe_anew(&mut self, from: NodeId, name: ResourceName, wish: RangeId, clock: u64) {
         if self.hear_clock(from, clock)
             && let Some(index) = self.table.find(name).filter(|index| self.masters(*index))
-            && let Some(wish) = self.ranges.tables.get_mut(&index).and_then(|table| table.wish(from, wish))
+            && self.ranges.tables.get_mut(&index).is_some_and(|table| table.probe_again(from, wish))
         {
-            wish.since = None;
             self.settle_ranges(index);
         }
     }

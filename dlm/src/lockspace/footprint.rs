@@ -97,7 +97,7 @@ impl Lockspace {
     /// Whether only this master knows of a victim's lock or ranges on the resource, so that it must not be forgotten.
     pub(super) fn guards_victim(&self, index: Index) -> bool {
         let has_ranges = || {
-            let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held());
+            let mut held = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.held().iter());
             held.any(|lock| self.victims.is_unfenced(lock.owner.node)) && !mutant!(VictimRangesForgotten)
         };
         let is_haunted = self.table.resource(index).is_some_and(|resource| resource.haunted);

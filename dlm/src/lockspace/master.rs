@@ -228,16 +228,19 @@ impl Lockspace {
     /// Tells each holder that somebody waits for a mode that it is in the way of, once.
     fn tell_blockers(&mut self, resource: Index) {
         let (_, stands) = self.stands(resource, Index::MAX);
+        let has_waiters = stands.iter().any(|stand| stand.wanted.is_some());
+        let blocked = if has_waiters { queue::blocked_by_each(&stands) } else { Vec::new() };
+        let blocked_by = |at: usize| blocked.get(at).copied().flatten();
         // Who was in the way of somebody that has given up has to hear of the next one.
         let free = self.table.locks_of(resource).enumerate();
-        let free = free.filter(|(at, (_, lock))| lock.told.is_some() && queue::blocked_by(&stands, *at).is_none());
+        let free = free.filter(|(at, (_, lock))| lock.told.is_some() && blocked_by(*at).is_none());
         let free: Vec<Index> = free.map(|(_, (index, _))| index).collect();
         for index in free {
             if let Some(lock) = self.table.lock_mut(index) {
                 lock.told = None;
             }
         }
-        if stands.iter().all(|stand| stand.wanted.is_none()) {
+        if !has_waiters {
             return;
         }
         let told: Vec<(Index, Mode)> = self
@@ -245,7 +248,7 @@ impl Lockspace {
             .locks_of(resource)
             .enumerate()
             .filter_map(|(at, (index, lock))| {
-                let wanted = queue::blocked_by(&stands, at)?;
+                let wanted = blocked_by(at)?;
                 let knows = lock.told.is_some_and(|told| told.covers(wanted));
                 (!knows).then_some((index, wanted))
             })

@@ -83,8 +83,21 @@ pub(super) fn is_deadlocked(stands: &[Stand], at: usize) -> bool {
     reached.get(at).copied().unwrap_or(false)
 }
 
+/// [`blocked_by`] for each lock. Locks that hold and want the same have the same result.
+pub(super) fn blocked_by_each(stands: &[Stand]) -> Vec<Option<Mode>> {
+    let mut known: Vec<(Stand, Option<Mode>)> = Vec::new();
+    let of = |(at, stand): (usize, &Stand)| {
+        known.iter().find(|(other, _)| other == stand).map(|(_, wanted)| *wanted).unwrap_or_else(|| {
+            let wanted = blocked_by(stands, at);
+            known.push((*stand, wanted));
+            wanted
+        })
+    };
+    stands.iter().enumerate().map(of).collect()
+}
+
 /// What others wait for because of `stands[at]`.
-pub(super) fn blocked_by(stands: &[Stand], at: usize) -> Option<Mode> {
+fn blocked_by(stands: &[Stand], at: usize) -> Option<Mode> {
     let held = stands.get(at)?.held?;
     let others = stands.iter().enumerate().filter(|(other, _)| *other != at);
     others.filter_map(|(_, stand)| stand.wanted).filter(|wanted| !wanted.compatible(held)).reduce(Mode::join)

@@ -38,7 +38,7 @@ impl Lockspace {
         let mut granted = BTreeSet::new();
         while let Some((wish, answer)) = self.ranges.table(index).next_answer(me) {
             if wish.lock.owner.node == me {
-                self.ranges.open.remove(&wish.id);
+                self.ranges.open.remove(wish.id);
                 self.outputs.push_back(Output::Range { wish: wish.id, answer });
                 granted.extend((answer == RangeAnswer::Granted).then_some(wish.lock.owner));
             } else {
@@ -48,13 +48,6 @@ impl Lockspace {
         self.look_for_circles(index);
         for owner in granted {
             self.look_for_circles_of(owner);
-        }
-    }
-
-    /// A request has been withdrawn: answers those that yielded to it.
-    pub(super) fn settle_yielding(&mut self, index: Index) {
-        if self.ranges.tables.get(&index).is_some_and(|table| table.wishes.iter().any(|wish| wish.id.yields())) {
-            self.settle_ranges(index);
         }
     }
 
@@ -90,7 +83,7 @@ impl Lockspace {
         if self.ranges.table(index).wish(from, wish.id).is_some() {
             return self.fault(from, Fault::Order("a range lock request"));
         }
-        self.ranges.table(index).wishes.push(wish);
+        self.ranges.table(index).push_wish(wish);
         self.settle_ranges(index);
         // An offer has to follow a grant that tells the value, unless there is none.
         let lock = self.table.locks_of(index).find(|(_, lock)| lock.owner == from.slot && lock.held.is_some());
@@ -126,7 +119,7 @@ impl Lockspace {
         // Otherwise the answer is on its way.
         if let Some(wish) = self.ranges.table(index).take_wish(from, wish) {
             self.tell_range_answer(&wish, RangeAnswer::Refused(Refusal::Cancelled));
-            self.settle_yielding(index);
+            self.settle_ranges(index);
         }
     }
 
@@ -143,15 +136,16 @@ impl Lockspace {
     pub(super) fn renew_range_wishes(&mut self, index: Index) {
         let (me, open) = (self.me, &mut self.ranges.open);
         let Some(table) = self.ranges.tables.get_mut(&index) else { return };
-        table.wishes.retain_mut(|wish| {
-            if wish.lock.owner.node == me {
-                (wish.since, wish.asked) = (None, wish.round);
-                if wish.ended {
-                    open.remove(&wish.id);
-                }
+        let own: Vec<_> = table.wishes().filter(|wish| wish.lock.owner.node == me).map(|wish| wish.id).collect();
+        for id in own {
+            if let Some(wish) = table.wish(me, id).filter(|wish| !wish.ended) {
+                wish.asked = wish.round;
+                table.probe_again(me, id);
+            } else {
+                table.take_wish(me, id);
+                open.remove(id);
             }
-            !wish.ended
-        });
+        }
     }
 
     /// The master is lost: its home is the next one, and hears what our owners hold.
@@ -169,7 +163,7 @@ impl Lockspace {
 
     /// The next master has our reports before this.
     pub(super) fn ask_for_ranges_again(&mut self, index: Index) {
-        let wishes = self.ranges.tables.get(&index).map(|table| table.wishes.clone());
+        let wishes = self.ranges.tables.get(&index).map(|table| table.wishes().cloned().collect::<Vec<_>>());
         for wish in wishes.into_iter().flatten().filter(|_| !mutant!(RangeNotAskedAgain)) {
             self.send_range_wish(index, &wish);
         }

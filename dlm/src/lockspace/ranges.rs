@@ -87,15 +87,47 @@ pub struct RangeListing {
 pub(super) struct Ranges {
     pub(super) tables: BTreeMap<Index, RangeTable>,
     /// Wishes of our owners that the master has not answered.
-    pub(super) open: BTreeMap<RangeId, Index>,
+    pub(super) open: Open,
     pub(super) highest: Option<RangeId>,
     /// The time of `circles.rs`.
     pub(super) clock: u64,
 }
 
+/// This node's unanswered requests.
+#[derive(Debug, Default)]
+pub(super) struct Open {
+    /// The resource and the owner of each.
+    by_id: BTreeMap<RangeId, (Index, u64)>,
+    by_owner: BTreeMap<(u64, RangeId), Index>,
+}
+
+impl Open {
+    fn insert(&mut self, id: RangeId, index: Index, owner: u64) {
+        self.by_id.insert(id, (index, owner));
+        self.by_owner.insert((owner, id), index);
+    }
+
+    fn get(&self, id: RangeId) -> Option<Index> {
+        self.by_id.get(&id).map(|(index, _)| *index)
+    }
+
+    pub(super) fn remove(&mut self, id: RangeId) {
+        if let Some((_, owner)) = self.by_id.remove(&id) {
+            self.by_owner.remove(&(owner, id));
+        }
+    }
+
+    pub(super) fn of(&self, owner: u64) -> impl Iterator<Item = (Index, RangeId)> {
+        self.by_owner
+            .range((owner, RangeId(0))..)
+            .take_while(move |(key, _)| key.0 == owner)
+            .map(|((_, id), index)| (*index, *id))
+    }
+}
+
 impl Ranges {
     pub(super) fn count(&self) -> usize {
-        self.tables.values().map(|table| table.held().len() + table.wishes.len()).sum()
+        self.tables.values().map(RangeTable::len).sum()
     }
 
     pub(super) fn table(&mut self, index: Index) -> &mut RangeTable {
@@ -107,8 +139,8 @@ impl Ranges {
 impl Lockspace {
     /// What is known here of ranges: per resource who holds what, and who waits.
     pub fn ranges(&self) -> impl Iterator<Item = RangeListing> {
-        self.ranges.tables.iter().filter(|(_, table)| !table.is_empty()).filter_map(|(index, table)| {
-            let wishes = table.wishes.iter().filter(|wish| !wish.ended);
+        self.ranges.tables.iter().filter(|(_, table)| table.len() > 0).filter_map(|(index, table)| {
+            let wishes = table.wishes().filter(|wish| !wish.ended);
             Some(RangeListing {
                 name: self.table.resource(*index)?.name,
                 mastered: self.masters(*index),
@@ -128,24 +160,24 @@ impl Lockspace {
             }
             RangeInput::Unlock { name, owner, range } => {
                 let (index, owner) = (self.used_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
-                let splits = |held: &RangeLock| {
-                    held.owner == owner && held.range.first() < range.first() && range.last() < held.range.last()
-                };
+                let splits = |held: RangeLock| held.range.first() < range.first() && range.last() < held.range.last();
                 let table = self.ranges.tables.get(&index);
-                if table.is_some_and(|table| table.count(node) >= RANGES_MAX && table.held().iter().any(splits)) {
+                if table
+                    .is_some_and(|table| table.count(node) >= RANGES_MAX && table.held().of(owner, range).any(splits))
+                {
                     return Err(Misuse::TooMany);
                 }
                 self.give_range(index, owner, range, false);
             }
             RangeInput::Release { name, owner } => {
                 let (index, owner) = (self.used_by(node, name).ok_or(Misuse::NoSuchLock)?, RangeOwner { node, owner });
-                self.end_wishes(index, |wish| wish.lock.owner == owner);
+                self.end_wishes(index, owner);
                 self.give_range(index, owner, ByteRange::WHOLE, false);
             }
             RangeInput::Cancel { wish } => {
-                let index = self.ranges.open.get(&wish).copied();
+                let index = self.ranges.open.get(wish);
                 self.end_range_wish(wish, Refusal::Cancelled);
-                index.into_iter().for_each(|index| self.settle_yielding(index));
+                index.into_iter().for_each(|index| self.settle_ranges(index));
             }
         }
         Ok(())
@@ -163,7 +195,7 @@ impl Lockspace {
             return Err(Misuse::IdNotFresh);
         }
         let table = self.ranges.tables.entry(index).or_default();
-        if table.count(self.me) >= RANGES_MAX {
+        if !table.admits(self.me, wish.manner) {
             return Err(Misuse::TooMany);
         }
         self.ranges.highest = Some(wish.id);
@@ -173,15 +205,15 @@ impl Lockspace {
 
     pub(super) fn submit_range(&mut self, index: Index, wish: RangeWish) {
         let table = self.ranges.table(index);
-        if wish.manner != RangeManner::Test && table.has(&wish.lock) {
+        if wish.manner != RangeManner::Test && table.held().has(&wish.lock) {
             self.outputs.push_back(Output::Range { wish: wish.id, answer: RangeAnswer::Granted });
             if !wish.lock.exclusive {
                 self.give_range(index, wish.lock.owner, wish.lock.range, true);
             }
             return;
         }
-        table.wishes.push(wish.clone());
-        self.ranges.open.insert(wish.id, index);
+        table.push_wish(wish.clone());
+        self.ranges.open.insert(wish.id, index, wish.lock.owner.owner);
         if self.masters(index) {
             self.settle_ranges(index);
         } else {
@@ -214,7 +246,7 @@ impl Lockspace {
 
     pub(super) fn on_range_answered(&mut self, from: NodeId, id: RangeId, answer: RangeAnswer, round: u64) {
         // Otherwise the resource has been given up meanwhile.
-        let Some(index) = self.ranges.open.get(&id).copied() else { return };
+        let Some(index) = self.ranges.open.get(id) else { return };
         let Some(resource) = self.table.resource(index) else { return };
         // A master that is about to leave may have said it before it has heard so.
         let is_master = match resource.master {
@@ -236,7 +268,7 @@ impl Lockspace {
             return self.ask_anew(index, &wish);
         }
         table.take_wish(me, id);
-        self.ranges.open.remove(&id);
+        self.ranges.open.remove(id);
         if wish.ended {
             if granted {
                 self.tell_what_is_left(index, &lock);
@@ -246,7 +278,7 @@ impl Lockspace {
         self.outputs.push_back(Output::Range { wish: id, answer });
         if granted {
             let table = self.ranges.table(index);
-            let gives = !lock.exclusive && !table.exclusive_within(lock.owner, lock.range).is_empty();
+            let gives = !lock.exclusive && !table.held().exclusive_within(lock.owner, lock.range).is_empty();
             table.put(&lock);
             if gives {
                 self.tell_given(index, lock.owner, lock.range, true);
@@ -257,7 +289,7 @@ impl Lockspace {
 
     /// The master hears how much less an owner has than a lock that it may have been granted.
     fn tell_what_is_left(&mut self, index: Index, lock: &RangeLock) {
-        for (part, shared) in self.ranges.table(index).less_than_exclusive(lock.owner, lock.range) {
+        for (part, shared) in self.ranges.table(index).held().less_than_exclusive(lock.owner, lock.range) {
             self.tell_given(index, lock.owner, part, shared);
         }
     }
@@ -267,7 +299,7 @@ impl Lockspace {
     fn ask_anew(&mut self, index: Index, granted: &RangeWish) {
         let Some(name) = self.table.resource(index).map(|resource| resource.name) else { return };
         let (me, table) = (self.me, self.ranges.table(index));
-        let open = table.wishes.iter().filter(|wish| wish.lock.owner == granted.lock.owner && !wish.ended);
+        let open = table.wishes_of(granted.lock.owner).filter(|wish| !wish.ended);
         let open: Vec<(RangeId, RangeLock)> = open.map(|wish| (wish.id, wish.lock)).collect();
         for (wish, _) in open.iter().copied().filter(|(wish, _)| *wish != granted.id) {
             self.tell_master(index, &Message::RangeCancel { name, wish });
@@ -286,26 +318,25 @@ impl Lockspace {
 
     /// The owner of a wish has its answer; what the master says does not matter any more.
     pub(super) fn end_range_wish(&mut self, id: RangeId, reason: Refusal) {
-        let Some(index) = self.ranges.open.get(&id).copied() else { return };
+        let Some(index) = self.ranges.open.get(id) else { return };
         let (me, here) = (self.me, self.masters(index));
         let Some(resource) = self.table.resource(index) else { return };
         let (name, asked) = (resource.name, matches!(resource.master, Master::Member(_)));
         let table = self.ranges.table(index);
-        let Some(wish) = table.wish(me, id).filter(|wish| !wish.ended) else { return };
-        wish.ended = true;
+        if !table.end_wish(me, id) {
+            return;
+        }
         if here || !asked {
             table.take_wish(me, id);
-            self.ranges.open.remove(&id);
+            self.ranges.open.remove(id);
         } else {
             self.tell_master(index, &Message::RangeCancel { name, wish: id });
         }
         self.outputs.push_back(Output::Range { wish: id, answer: RangeAnswer::Refused(reason) });
     }
 
-    fn end_wishes(&mut self, index: Index, ends: impl Fn(&RangeWish) -> bool) {
-        let me = self.me;
-        let wishes = self.ranges.tables.get(&index).map(|table| table.wishes.iter());
-        let wishes = wishes.into_iter().flatten().filter(|wish| wish.lock.owner.node == me && ends(wish));
+    fn end_wishes(&mut self, index: Index, owner: RangeOwner) {
+        let wishes = self.ranges.tables.get(&index).into_iter().flat_map(|table| table.wishes_of(owner));
         for id in wishes.map(|wish| wish.id).collect::<Vec<_>>() {
             self.end_range_wish(id, Refusal::Cancelled);
         }
@@ -320,10 +351,11 @@ impl Lockspace {
         if self.table.locks_of(index).any(holds) || !self.ranges.tables.contains_key(&index) {
             return;
         }
-        self.end_wishes(index, |_| true);
+
         let table = self.ranges.table(index);
-        let owners = table.held().iter().map(|lock| lock.owner).chain(table.wishes.iter().map(|wish| wish.lock.owner));
+        let owners = table.held().iter().map(|lock| lock.owner).chain(table.wishes().map(|wish| wish.lock.owner));
         let owners: BTreeSet<RangeOwner> = owners.filter(|owner| owner.node == me).collect();
+        owners.iter().for_each(|owner| self.end_wishes(index, *owner));
         if self.masters(index) {
             return owners.into_iter().for_each(|owner| self.give_range(index, owner, ByteRange::WHOLE, false));
         }
@@ -331,7 +363,7 @@ impl Lockspace {
         for owner in owners {
             self.tell_given(index, owner, ByteRange::WHOLE, false);
         }
-        self.ranges.tables.remove(&index);
-        self.ranges.open.retain(|_, at| *at != index);
+        let table = self.ranges.tables.remove(&index).unwrap_or_default();
+        table.wishes().filter(|wish| wish.lock.owner.node == me).for_each(|wish| self.ranges.open.remove(wish.id));
     }
 }

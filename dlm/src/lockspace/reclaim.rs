@@ -181,7 +181,7 @@ impl Lockspace {
                     value,
                 }));
             }
-            for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held()) {
+            for lock in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.held().iter()) {
                 let lock = self.as_own(*lock);
                 self.ranges.table(self.table.find(name)?).put(&lock);
                 messages.extend((!mutant!(ReclaimedRangeNotSent)).then_some(Extension::ReclaimRange { name, lock }));
@@ -220,7 +220,7 @@ impl Lockspace {
                 }
                 self.send_wish(index);
             }
-            for old in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| &table.wishes) {
+            for old in predecessor.ranges.tables.get(&from).into_iter().flat_map(|table| table.wishes()) {
                 let Some(index) = self.table.find(name) else { continue };
                 self.submit_range(index, RangeWish::new(old.id, self.as_own(old.lock), old.manner));
             }
