@@ -3,6 +3,7 @@
 
 use cluster::area::Layout;
 use cluster::area::beat::{Beat, State};
+use cluster::area::layout::SLOT_BYTES;
 use cluster::area::person::Fences;
 use cluster::engine::io::{Config, Input, IoFailed};
 use cluster::id::{Generation, Nonce, SlotNo, Span};
@@ -12,6 +13,10 @@ use crate::script::{Fate, Kind, Script, Traffic, config, member, seal, stalls, s
 
 /// The daemon also reads the fencing policy: three sectors every five seconds.
 const POLICY_BYTES_PER_SECOND: u64 = (3 * 4096_u64).div_ceil(5);
+
+const fn idle_bytes_per_second(members: u64) -> u64 {
+    77_000 + (members - 1) * 2 * SLOT_BYTES
+}
 
 fn join(script: &mut Script, config: Config) -> usize {
     let node = stalls::add(script, Config { layout: script.layout, ..config });
@@ -41,9 +46,12 @@ fn assert_idle(script: &mut Script, read_bytes_per_second_max: u64) {
 }
 
 #[test]
-fn an_idle_member_reads_at_most_200_kb_per_second() {
-    for (count, limit) in [(1, 77_000), (2, 85_000), (5, 110_000), (16, 200_000)] {
-        assert_idle(&mut large_cluster(count), limit);
+fn an_idle_member_reads_neighbouring_heartbeats_with_one_request() {
+    for (count, requests) in [(1, 1), (2, 1), (5, 1), (8, 1), (16, 2)] {
+        let mut script = large_cluster(count);
+        assert_idle(&mut script, idle_bytes_per_second(count.into()));
+        // Forty heartbeats, and five rounds of the sweep.
+        assert!(script.nodes.iter().all(|node| node.traffic.reads <= 40 * requests + 10), "{count} nodes");
     }
 }
 
@@ -59,7 +67,7 @@ fn reads_are_steady_again_after_a_leave_and_a_takeover() {
     script.until("it is recovered", |script| script::recovers(script, 0, victim));
     script.tell(0, Input::Recovered { victim });
     script.run(7000);
-    assert_idle(&mut script, 85_000);
+    assert_idle(&mut script, idle_bytes_per_second(2));
 }
 
 #[test]

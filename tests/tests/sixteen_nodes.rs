@@ -11,7 +11,8 @@ use lunfs_tests::watchdog::{Watchdog, step};
 
 const NODES: usize = 16;
 const ROUNDS: usize = 3;
-const IDLE_BYTES_PER_SECOND_MAX: u128 = 200_000;
+/// Twice a second, the slots of all members, its own again, and an eighth of the join requests.
+const IDLE_BYTES_PER_SECOND_MAX: u128 = 2 * (17 * 20 + 32) * 1024;
 
 fn content(node: usize, round: usize) -> Vec<u8> {
     format!("{node} {round}\n").repeat(2000).into_bytes()

@@ -244,6 +244,9 @@ impl Engine {
     pub(super) fn slots_for_claimants(&self, now: Tick) -> Vec<SlotNo> {
         let mut free: Vec<SlotNo> =
             self.config.layout.all_slots().filter(|slot| self.is_reusable(*slot, now)).collect();
+        // One request reads the heartbeats of neighbouring slots, so those just below the last member come first.
+        let last = self.epoch.members.last().map_or(0, |node| node.slot.0);
+        free.sort_by_key(|slot| last.checked_sub(slot.0).unwrap_or(slot.0));
         if !self.epoch.victims.is_empty() && !mutant!(NoSlotKept) {
             let kept = usize::from(self.config.layout.slot_count / 4);
             free.truncate(free.len().saturating_sub(kept));

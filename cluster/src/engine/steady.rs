@@ -1,13 +1,13 @@
 //! Steady reads: while nothing happens in the cluster, a heartbeat is followed by a read of a few sectors.
 //!
-//! A steady read covers the members' heartbeat sectors and one step of a sweep over the join request sectors. It only
+//! A steady read covers the members' heartbeat sectors and sometimes the join request sectors. It only
 //! establishes that nothing has happened. Otherwise an ordinary read, with registers, follows in the same heartbeat,
 //! before the lease is renewed. No fencing confirmation, bootstrap or vote rests on a steady read.
 //!
 //! These sectors suffice to notice an epoch that evicts this node:
 //! * A member that decided it has first stated in its heartbeat that it misses a peer, or has written several
 //!   heartbeats that this node did not see. Its later heartbeats state the new epoch.
-//! * Any other node has changed a join request sector. The sweep takes `BEATS_PER_FULL_READ` heartbeats, which is
+//! * Any other node has changed a join request sector. Those are read every `BEATS_PER_FULL_READ` heartbeats, which is
 //!   also how long ordinary reads take to reach that node's slot.
 
 use std::ops::Range;
@@ -23,6 +23,8 @@ use crate::id::{NodeId, SlotNo, Tick};
 
 /// The most heartbeats that a punctual peer writes between two of this node's reads.
 const PEER_BEATS_MAX: u64 = 2;
+/// Cloud disks count a request of up to this size as one operation.
+const READ_BYTES_MAX: u64 = 256 << 10;
 
 /// A request to read from the cluster area, not from a cache. It is answered like
 /// [`Output::Read`](super::io::Output::Read), with one buffer per range.
@@ -37,8 +39,8 @@ pub struct SteadyRead {
 /// A part of a steady read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Sectors {
-    /// The heartbeat of a member.
-    Member(NodeId),
+    /// The heartbeats of members with neighbouring slots, in order, and the sectors between them.
+    Members(Vec<NodeId>),
     /// Join request sectors, by index.
     Claims(Range<u16>),
     /// The heartbeat sector of a slot without a member.
@@ -48,7 +50,12 @@ pub(super) enum Sectors {
 impl Sectors {
     fn range(&self, layout: &Layout) -> Range<u64> {
         let (start, count) = match self {
-            Self::Member(NodeId { slot, .. }) | Self::Other(slot) => (layout.slot(*slot), 1),
+            Self::Members(nodes) => {
+                let [first, last] =
+                    [nodes.first(), nodes.last()].map(|node| node.map_or(0, |node| layout.slot(node.slot)));
+                return first..last + SECTOR_BYTES;
+            }
+            Self::Other(slot) => (layout.slot(*slot), 1),
             Self::Claims(claims) => (layout.claim(claims.start), claims.end - claims.start),
         };
         start..start + SECTOR_BYTES * u64::from(count)
@@ -168,10 +175,20 @@ impl Engine {
     /// Requests the steady read that follows the heartbeat with this sequence number.
     pub(super) fn ask_steady_read(&mut self, sequence: u64) -> (Token, Vec<Sectors>) {
         let layout = self.config.layout;
-        let mut parts: Vec<Sectors> = self.epoch.members.iter().copied().map(Sectors::Member).collect();
+        let is_near =
+            |one: &NodeId, other: &NodeId| layout.slot(one.slot).abs_diff(layout.slot(other.slot)) < READ_BYTES_MAX;
+        let mut parts = Vec::new();
+        for node in &self.epoch.members {
+            match parts.last_mut() {
+                Some(Sectors::Members(nodes)) if nodes.first().is_some_and(|first| is_near(first, node)) => {
+                    nodes.push(*node)
+                }
+                _ => parts.push(Sectors::Members(vec![*node])),
+            }
+        }
         parts.extend(sweep(&layout, sequence).filter(|part| match part {
             Sectors::Other(slot) => self.epoch.member(*slot).is_none(),
-            Sectors::Claims(_) | Sectors::Member(_) => !mutant!(JoinRequestsNotSwept),
+            Sectors::Claims(_) | Sectors::Members(_) => !mutant!(JoinRequestsNotSwept),
         }));
         let token = self.token();
         let ranges = parts.iter().map(|part| part.range(&layout)).collect();
@@ -185,10 +202,15 @@ impl Engine {
         self.view.note_read(self.observation_gap(), began, now);
         for (part, bytes) in parts.iter().zip(bytes) {
             match part {
-                Sectors::Member(node) => {
-                    let before = self.view.sequence(node.slot, node.generation);
-                    self.view.take_beat(&self.config, node.slot, bytes, began, now);
-                    is_among_members |= !before.is_some_and(|before| self.is_routine(*node, before));
+                Sectors::Members(nodes) => {
+                    let layout = self.config.layout;
+                    let offset = |byte: u64| usize::try_from(byte - part.range(&layout).start).unwrap_or(usize::MAX);
+                    for node in nodes {
+                        let (before, at) = (self.view.sequence(node.slot, node.generation), layout.slot(node.slot));
+                        let sector = bytes.get(offset(at)..offset(at + SECTOR_BYTES)).unwrap_or_default();
+                        self.view.take_beat(&self.config, node.slot, sector, began, now);
+                        is_among_members |= !before.is_some_and(|before| self.is_routine(*node, before));
+                    }
                 }
                 Sectors::Claims(claims) => is_outside |= !self.view.has_claims(claims.start, bytes),
                 Sectors::Other(slot) if self.view.is_news(*slot, bytes) => is_outside = true,
@@ -220,9 +242,7 @@ impl Engine {
 /// writes that no join request announced: a late heartbeat, or that of a bootstrapping node that was paused.
 fn sweep(layout: &Layout, sequence: u64) -> impl Iterator<Item = Sectors> + use<> {
     let (round, step) = (sequence / BEATS_PER_FULL_READ, sequence % BEATS_PER_FULL_READ);
-    let count = u64::from(layout.claim_count);
-    let index = |step: u64| u16::try_from(count.min(step * count.div_ceil(BEATS_PER_FULL_READ))).unwrap_or(0);
-    let claims = Some(index(step)..index(step + 1)).filter(|claims| !claims.is_empty());
+    let claims = (step == 0).then_some(0..layout.claim_count);
     let slot = round.checked_rem(layout.slot_count.into()).and_then(|slot| u8::try_from(slot).ok());
     let slot = slot.filter(|_| step == BEATS_PER_FULL_READ - 1).map(SlotNo);
     claims.map(Sectors::Claims).into_iter().chain(slot.map(Sectors::Other))
@@ -239,7 +259,8 @@ mod tests {
             for part in (0..BEATS_PER_FULL_READ * u64::from(layout.slot_count)).flat_map(|at| sweep(&layout, at)) {
                 match part {
                     Sectors::Claims(range) => claims.extend(range),
-                    Sectors::Other(slot) | Sectors::Member(NodeId { slot, .. }) => slots.push(slot),
+                    Sectors::Other(slot) => slots.push(slot),
+                    Sectors::Members(nodes) => slots.extend(nodes.iter().map(|node| node.slot)),
                 }
             }
             assert_eq!(claims, (0..layout.claim_count).collect::<Vec<_>>().repeat(layout.slot_count.into()));

@@ -52,6 +52,7 @@ type Judge = Box<dyn FnMut(Kind, &[u8]) -> Fate>;
 /// The requests of a node to the disk.
 #[derive(Debug, Default)]
 pub struct Traffic {
+    pub reads: usize,
     pub read_bytes: u64,
     pub writes: u64,
     pub written_bytes: u64,
@@ -228,6 +229,7 @@ impl Script {
 
     /// The answer to a read, unless it hangs.
     fn submit_read(&mut self, node: usize, token: Token, ranges: Vec<Range<u64>>) -> Option<Input> {
+        self.nodes[node].traffic.reads += ranges.len();
         self.nodes[node].traffic.read_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
         if self.nodes[node].reads_hang {
             self.nodes[node].hanging_reads.push((token, ranges));
