@@ -3,6 +3,7 @@
 //! An account's usage is the sum of `di_blocks` over the inodes with its [`Tag`], whether or not its quota still exists.
 //! Every mount keeps these accounts, whatever its quota mode.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use zerocopy::IntoBytes;
@@ -29,6 +30,8 @@ pub(crate) struct Directories {
     /// The format version of the cluster area may not match the number of quotas.
     pub(crate) is_format_due: AtomicBool,
     pub(crate) maintenance: tokio::sync::Notify,
+    /// The names of the directories that a report has passed. They may be outdated.
+    pub(crate) names: parking_lot::Mutex<BTreeMap<InodeNo, Vec<u8>>>,
 }
 
 impl Directories {

@@ -222,3 +222,21 @@ fn a_count_misses_nothing_beside_renames_or_after_a_crash() {
         assert!(resumed > 0, "no crash interrupted a count");
     });
 }
+
+#[test]
+fn a_second_quota_cannot_take_a_linked_file_from_the_first() {
+    run(async {
+        let (disk, fs, top) = new(4096, Mode::Off).await;
+        let (other, file) = (mkdir(&fs, fs.root(), "other").await, create(&fs, top, "file").await.unwrap());
+        fs.link(file, other, b"link", ROOT).await.unwrap();
+        limit(&fs, top, 30).await.unwrap();
+        assert!(limit(&fs, other, 1000).await.unwrap_err().to_string().contains("hard links"));
+        assert!(fs.directory_quota(other).await.unwrap().is_none());
+        assert_eq!(used(&fs, top).await, 2);
+
+        fs.unlink(top, b"file").await.unwrap();
+        limit(&fs, other, 1000).await.unwrap();
+        assert_eq!((used(&fs, top).await, used(&fs, other).await), (1, 2));
+        assert_consistent(&fs, &disk).await;
+    });
+}

@@ -57,7 +57,7 @@ async fn finish_walk(volume: &Volume, id: u32, entry: &Entry) -> Result<(), FsEr
     let held = open_top(volume, entry).await?;
     let tag = if held.is_some() { current_tag(volume, top).await? } else { Tag::default() };
     if tag.is_top() && tag.id == id {
-        return finish(volume, top).await;
+        return finish(volume, top).await.map(drop);
     }
     let _passage = volume.gate.pass().await?;
     volume.check_writable()?;

@@ -25,6 +25,10 @@ const FORMAT: Name = Name { kind: Kind::Quota, number: 0 };
 /// The limit of a quota that is being removed. Scans would skip a record of zeroes.
 const UNLIMITED: u64 = i64::MAX.unsigned_abs();
 
+/// An inode has one account, so a file in two quotas would escape one of them.
+const SHARED_FILE: &str = "a file in the directory has hard links and is charged to another quota; replace it with a \
+                           copy (see 'find DIR -type f -links +1')";
+
 /// Held to change the quota of `top`, until its tree is counted.
 const fn walk_lock(top: InodeNo) -> Name {
     Name { kind: Kind::Quota, number: top.get() }
@@ -88,20 +92,30 @@ pub(crate) async fn set(volume: &Volume, top: InodeNo, change: &SetQuota) -> Res
         None if !tag.is_top() => return Err(FsError::Invalid("the directory has no quota; set a limit")),
         Some(0) if !tag.is_top() => {}
         Some(_) if !tag.is_top() => Box::pin(create(volume, top, change)).await?,
-        Some(0) => {
-            update(volume, tag.id.get(), &|_, entry| entry.is_settled = 0).await?;
-            tag_top(volume, top, Tag { flags: (Tag::TOP | Tag::REMOVING).into(), ..tag }).await?;
-            update(volume, tag.id.get(), &|record, _| record.limit_blocks = UNLIMITED).await?;
-        }
+        Some(0) => begin_removal(volume, top).await?,
         _ => update(volume, tag.id.get(), &|record, _| set_limits(record, change)).await?,
     }
     drop(passage);
     // The walk can take long, and goes on after a crash only if the record is durable.
     volume.journal.sync().await?;
-    finish(volume, top).await?;
+    let is_refused = finish(volume, top).await?.is_some() && !tag.is_top();
+    if is_refused {
+        let passage = volume.gate.pass().await?;
+        begin_removal(volume, top).await?;
+        drop(passage);
+        finish(volume, top).await?;
+    }
     let _passage = volume.gate.pass().await?;
     maintenance::correct_format(volume).await?;
-    volume.journal.sync().await
+    volume.journal.sync().await?;
+    if is_refused { Err(FsError::Invalid(SHARED_FILE)) } else { Ok(()) }
+}
+
+async fn begin_removal(volume: &Volume, top: InodeNo) -> Result<(), FsError> {
+    let tag = current_tag(volume, top).await?;
+    update(volume, tag.id.get(), &|_, entry| entry.is_settled = 0).await?;
+    tag_top(volume, top, Tag { flags: (Tag::TOP | Tag::REMOVING).into(), ..tag }).await?;
+    update(volume, tag.id.get(), &|record, _| record.limit_blocks = UNLIMITED).await
 }
 
 fn set_limits(record: &mut Record, change: &SetQuota) {
@@ -156,17 +170,22 @@ async fn has_quota_below(volume: &Volume, dir: InodeNo) -> Result<bool, FsError>
 }
 
 /// Completes the count or the removal of the quota of `top`, if one has begun. The caller holds its walk lock.
-async fn finish(volume: &Volume, top: InodeNo) -> Result<(), FsError> {
+/// Returns a file that stays in another quota.
+async fn finish(volume: &Volume, top: InodeNo) -> Result<Option<InodeNo>, FsError> {
     let tag = current_tag(volume, top).await?;
     if !tag.is_top() || directory::entry(volume, tag.id.get()).await?.is_settled != 0 {
-        return Ok(());
+        return Ok(None);
     }
-    Box::pin(walk::tag_tree(volume, top, tag)).await?;
+    let shared = Box::pin(walk::tag_tree(volume, top, tag)).await?;
+    if let Some(file) = shared {
+        tracing::warn!(directory = top.get(), inode = file.get(), "{SHARED_FILE}");
+    }
     let _passage = volume.gate.pass().await?;
     if tag.has(Tag::REMOVING) {
         tag_top(volume, top, Tag::default()).await?;
-        update(volume, tag.id.get(), &|_, entry| *entry = Entry::default()).await
+        update(volume, tag.id.get(), &|_, entry| *entry = Entry::default()).await?;
     } else {
-        update(volume, tag.id.get(), &|_, entry| entry.is_settled = 1).await
+        update(volume, tag.id.get(), &|_, entry| entry.is_settled = 1).await?;
     }
+    Ok(shared)
 }

@@ -3,13 +3,16 @@
 use super::{UNLIMITED, current_tag, open_top, retry};
 use crate::dir;
 use crate::error::FsError;
+use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
 use crate::ops::child::ancestors;
 use crate::quota::{self, Quota, QuotaId, certificate, directory};
-use crate::types::InodeNo;
+use crate::types::{FileKind, InodeNo};
 use crate::volume::Volume;
 
 const BATCH: usize = 1024;
+/// The names that a report remembers: twice the number of possible quotas.
+const NAMES_MAX: usize = 1 << 17;
 
 /// A directory quota.
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +41,7 @@ pub(crate) async fn account_of(volume: &Volume, ino: InodeNo) -> Result<Option<Q
     Ok(Some(retry(volume, || quota::account(volume, QuotaId::group(id), false)).await?).filter(has_limit))
 }
 
-fn has_limit(account: &Quota) -> bool {
+pub(super) fn has_limit(account: &Quota) -> bool {
     !matches!(account.limit_blocks, 0 | UNLIMITED)
 }
 
@@ -63,7 +66,35 @@ pub(crate) async fn next(volume: &Volume, mut from: u32) -> Result<Option<(Direc
             path => return Ok(Some((quota, path?))),
         }
     }
+    volume.quotas.directories.names.lock().clear();
     Ok(None)
+}
+
+/// The name of a subdirectory of `parent`, which is locked. One listing serves all quotas below `parent`.
+async fn name_of(volume: &Volume, parent: &Dinode, child: InodeNo) -> Result<Vec<u8>, FsError> {
+    let (names, blocks) = (&volume.quotas.directories.names, volume.blocks(parent.ino));
+    let remembered = names.lock().get(&child).cloned();
+    if let Some(name) = remembered
+        && dir::lookup(&blocks, parent, &name).await?.is_some_and(|link| link.ino == child)
+    {
+        return Ok(name);
+    }
+    let (mut after, mut found) = (0, None);
+    loop {
+        let entries = dir::read(&blocks, parent, after, BATCH, &volume.cookies).await?;
+        let Some(last) = entries.last() else { return found.ok_or(FsError::NotFound) };
+        after = last.cookie;
+        let mut names = names.lock();
+        for entry in entries.into_iter().filter(|entry| entry.kind == FileKind::Directory && !entry.is_special()) {
+            if entry.ino == child {
+                found = Some(entry.name.clone());
+            }
+            if names.len() >= NAMES_MAX {
+                names.clear();
+            }
+            names.insert(entry.ino, entry.name);
+        }
+    }
 }
 
 async fn path_of(volume: &Volume, top: InodeNo) -> Result<Vec<u8>, FsError> {
@@ -72,16 +103,8 @@ async fn path_of(volume: &Volume, top: InodeNo) -> Result<Vec<u8>, FsError> {
     // Each parent stays locked until its child is, which keeps the child from being removed.
     let mut parent = volume.lock_inode(volume.superblock.root, Mode::Shared).await?;
     for child in above.into_iter().rev().skip(1) {
-        let mut after = 0;
-        let name = loop {
-            let entries = dir::read(&volume.blocks(parent.1.ino), &parent.1, after, BATCH, &volume.cookies).await?;
-            after = entries.last().ok_or(FsError::NotFound)?.cookie;
-            if let Some(entry) = entries.into_iter().find(|entry| entry.ino == child) {
-                break entry.name;
-            }
-        };
         path.push(b'/');
-        path.extend(name);
+        path.extend(name_of(volume, &parent.1, child).await?);
         parent = volume.lock_inode(child, Mode::Shared).await?;
     }
     Ok(path)

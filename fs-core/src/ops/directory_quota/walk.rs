@@ -6,11 +6,13 @@
 //! * A rename between directories tags a file, and refuses a directory until its subtree is finished.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 
+use super::query::has_limit;
 use super::retry;
 use crate::dir;
 use crate::error::{CorruptKind, FsError};
@@ -22,6 +24,7 @@ use crate::interrupt::{self, patiently};
 use crate::ops::ahead;
 use crate::ops::lookup::{check_directory, check_target, find};
 use crate::quota::directory::{stage_tag, tag_of};
+use crate::quota::{self, QuotaId};
 use crate::stage::Stage;
 use crate::types::{DirEntry, FileKind, InodeNo};
 use crate::volume::Volume;
@@ -30,24 +33,31 @@ const BATCH: usize = 256;
 /// How long the walk waits for an inode while it holds the directory.
 const CHILD_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Gives every inode below `top`, which has `tag`, the tag that it would inherit.
-pub(super) async fn tag_tree(volume: &Volume, top: InodeNo, tag: Tag) -> Result<(), FsError> {
+/// Gives every inode below `top`, which has `tag`, the tag that it would inherit. Returns a file that stays in
+/// another quota, because it may have a link there.
+pub(super) async fn tag_tree(volume: &Volume, top: InodeNo, tag: Tag) -> Result<Option<InodeNo>, FsError> {
+    let shared = OnceLock::new();
     let mut stack = vec![(top, volume.refs.hold(top), false)];
     while let Some((ino, held, is_listed)) = stack.pop() {
         let _passage = volume.gate.pass().await?;
         if !is_listed {
-            let pending = retry(volume, || tag_entries(volume, ino, tag)).await?;
+            let pending = retry(volume, || tag_entries(volume, ino, tag, &shared)).await?;
             stack.push((ino, held, true));
             stack.extend(pending.into_iter().map(|(ino, held)| (ino, held, false)));
         } else if ino != top {
             lock_and_tag(volume, ino, tag.inherited()).await?;
         }
     }
-    Ok(())
+    Ok(shared.into_inner())
 }
 
 /// Returns the subdirectories that need a visit.
-async fn tag_entries(volume: &Volume, ino: InodeNo, top: Tag) -> Result<BTreeMap<InodeNo, Hold<'_>>, FsError> {
+async fn tag_entries<'v>(
+    volume: &'v Volume,
+    ino: InodeNo,
+    top: Tag,
+    shared: &OnceLock<InodeNo>,
+) -> Result<BTreeMap<InodeNo, Hold<'v>>, FsError> {
     let (_guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
     check_directory(&dir)?;
     let (mut pending, mut after) = (BTreeMap::new(), 0);
@@ -61,7 +71,7 @@ async fn tag_entries(volume: &Volume, ino: InodeNo, top: Tag) -> Result<BTreeMap
         let children: Vec<_> = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino).collect();
         ahead::lock_all(volume, children, Mode::Exclusive).await;
         for child in entries.iter().filter(|entry| !entry.is_special()) {
-            pending.extend(tag_child(volume, &dir, child, top).await?.map(|held| (child.ino, held)));
+            pending.extend(tag_child(volume, &dir, child, top, shared).await?.map(|held| (child.ino, held)));
         }
         // A cached tree would otherwise keep the thread for the whole walk.
         yield_now().await;
@@ -83,6 +93,7 @@ async fn tag_child<'v>(
     parent: &Dinode,
     entry: &DirEntry,
     top: Tag,
+    shared: &OnceLock<InodeNo>,
 ) -> Result<Option<Hold<'v>>, FsError> {
     let link @ dir::Link { ino, .. } = find(volume, parent, &entry.name).await?;
     let locked = patiently(&volume.env, CHILD_WAIT_MAX, volume.lock_inode(ino, Mode::Exclusive)).await?;
@@ -90,8 +101,9 @@ async fn tag_child<'v>(
     check_target(&link, &inode)?;
     let (found, wanted, is_removal) = (tag_of(volume, ino).await?, top.inherited(), top.has(Tag::REMOVING));
     if inode.kind != FileKind::Directory {
-        // Another quota may have taken the file through another hard link.
-        if found != wanted && (!is_removal || found.id == top.id) {
+        if !is_removal && found != wanted && inode.nlink > 1 && is_limited(volume, found).await? {
+            shared.get_or_init(|| ino);
+        } else if found != wanted && (!is_removal || found.id == top.id) {
             write_tag(volume, ino, wanted).await?;
         }
         return Ok(None);
@@ -105,6 +117,12 @@ async fn tag_child<'v>(
     }
     write_tag(volume, ino, Tag { serial: top.serial, id: wanted.id, flags: Tag::PENDING.into() }).await?;
     Ok(Some(volume.refs.hold(ino)))
+}
+
+/// Whether the quota of `tag` still exists.
+async fn is_limited(volume: &Volume, tag: Tag) -> Result<bool, FsError> {
+    let Some((_, id)) = tag.account() else { return Ok(false) };
+    Ok(has_limit(&quota::account(volume, QuotaId::group(id), false).await?))
 }
 
 /// Keeps a locked inode that moves between two directories of the quota `top` from evading a walk.
