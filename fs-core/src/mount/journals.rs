@@ -34,7 +34,7 @@ use crate::volume::Volume;
 use crate::volume::searched::{LogEnd, Searched};
 
 /// How often a mount looks again for what will be there in a moment.
-const ATTEMPTS_MAX: u32 = 5;
+const ATTEMPTS_MAX: u32 = 10;
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Journals whose heads are searched at once.
 const SEARCHES_MAX: usize = 16;
@@ -331,7 +331,7 @@ pub(super) async fn take(
         if found.unfinished.is_some() && attempts < ATTEMPTS_MAX {
             // What was replayed has made it whole, or who adds it does.
             attempts += 1;
-            env.sleep(LOOK_AGAIN).await;
+            env.sleep(LOOK_AGAIN.min(Duration::from_millis(2 << attempts))).await;
             continue;
         }
         if let Some(error) = found.unfinished {
@@ -340,13 +340,14 @@ pub(super) async fn take(
         if let Some(own) = free_journal(disk, glocks, &found.maps, &mut recovered).await? {
             return Ok((found.maps, recovered, own));
         }
-        if attempts < ATTEMPTS_MAX {
+        let journals = found.maps.len();
+        // With more members than journals, another journal is needed even if one is free now.
+        if attempts < ATTEMPTS_MAX && (has_asked || journals > others.len()) {
             // While a dead node is recovered no lock is given at once; and who adds a journal has its lock for a moment.
             attempts += 1;
-            env.sleep(LOOK_AGAIN).await;
+            env.sleep(LOOK_AGAIN.min(Duration::from_millis(2 << attempts))).await;
             continue;
         }
-        let journals = found.maps.len();
         if has_asked && journals > others.len() {
             // Each peer has at most one, so one is free. The lock manager refuses its glock until a failure is resolved.
             if attempts == ATTEMPTS_MAX {

@@ -4,6 +4,7 @@
 //! commits, where nothing was.
 
 use block::device::{Durability, IoBuf};
+use futures_util::StreamExt;
 
 use crate::blocks::{Blocks, Edit};
 use crate::dir::{self, Link};
@@ -25,7 +26,8 @@ use crate::volume::Volume;
 /// Most journals that a volume can have: names have three digits.
 pub const JOURNALS_MAX: u32 = 1000;
 /// Blocks of a journal that are written at once.
-const WRITE_BLOCKS_MAX: u64 = 1024;
+const WRITE_BLOCKS_MAX: u64 = 256;
+const WRITES_MAX: usize = 8;
 
 /// When a journal is to be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -213,23 +215,30 @@ impl New<'_> {
     }
 }
 
-/// Fills a part of a journal as mkfs does: each block is a header that says that nothing has to be replayed, the last one is the head.
+/// Fills a part of a journal as mkfs does: each block is a header that says that nothing has to be replayed. The first
+/// is the head, so that a search for it ends at once.
 async fn write_headers(volume: &Volume, journal: InodeNo, jid: u32, extent: &Extent) -> Result<(), FsError> {
     let start = extent.addr.ok_or(FsError::Bug("a new journal has a hole"))?;
     volume.rgrps.check_data(start, extent.count)?;
     let write = if volume.disk.checksums() { log::write_header } else { log::write_header_unstamped };
-    let mut done = 0;
-    while done < extent.count {
+    let write_from = |done: u64| async move {
         let count = (extent.count - done).min(WRITE_BLOCKS_MAX);
         let block_bytes = volume.block_size().bytes();
         let mut image = IoBuf::zeroed(usize::try_from(count).unwrap_or(0) * block_bytes);
         for (index, block) in (done..).zip(image.chunks_exact_mut(block_bytes)) {
             let blkno = u32::try_from(extent.first + index).map_err(|_| FsError::TooLarge)?;
-            write(block, &NewHeader::clean(jid, journal.get(), blkno, start.0 + index, volume.env.now()));
+            let header = NewHeader::clean(jid, journal.get(), blkno, start.0 + index, volume.env.now());
+            write(
+                block,
+                &NewHeader { sequence: if blkno == 0 { volume.journal.blocks() } else { blkno }.into(), ..header },
+            );
         }
         volume.disk.write(BlockAddr(start.0 + done), image, Durability::Cached).await?;
         volume.disk.note_staged_write();
-        done += count;
-    }
-    Ok(())
+        Ok(())
+    };
+    let writes = futures_util::stream::iter(0..extent.count.div_ceil(WRITE_BLOCKS_MAX))
+        .map(|part| write_from(part * WRITE_BLOCKS_MAX));
+    // An error cancels no write that is in flight.
+    writes.buffer_unordered(WRITES_MAX).collect::<Vec<_>>().await.into_iter().collect()
 }
