@@ -8,6 +8,8 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect;
 use crate::format::meta::BlockKind;
+use crate::glock::GlockGuard;
+use crate::glock::service::Mode;
 use crate::inode::map::{self, Array};
 use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind, InodeNo};
@@ -17,6 +19,9 @@ use crate::volume::Volume;
 pub(super) const FREE_BLOCKS_MAX: usize = 1024;
 /// Blocks in the log that such a transaction may take; blocks freed all over a volume touch many bitmaps.
 pub(super) const LOG_BLOCKS_MAX: usize = 96;
+
+/// Indirect blocks that are read concurrently.
+const PREFETCH_BLOCKS: usize = 64;
 
 /// Frees blocks from the end of the tree down to logical block `from`, as many as one transaction takes. Returns true
 /// when nothing is left to free. Changes `dinode.blocks` and pointers; the caller writes the dinode back.
@@ -66,6 +71,16 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
             return Ok(None);
         }
         let child = array.get(index);
+        if levels_below == 1
+            && let Some(child) = child.filter(|child| stage.volume().cache.get(*child).is_none())
+        {
+            // First, so that a bad region of the disk costs one failed read.
+            map::child(stage, child).await?;
+            let kept = usize::try_from(from.saturating_sub(start) / span).unwrap_or(index);
+            let next: Vec<_> =
+                (kept..=index).rev().filter_map(|index| array.get(index)).take(PREFETCH_BLOCKS).collect();
+            Box::pin(stage.volume().cache.prefetch(&next, BlockKind::INDIRECT)).await;
+        }
         path.push(Step { array, index, start });
         match child {
             Some(child) if levels_below > 0 => array = map::child(stage, child).await?,
@@ -178,6 +193,34 @@ pub async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
             Err(error) => volume.wait_for_lock(error).await?,
         }
     }
+}
+
+/// As [`finish`], but releases the glock after each transaction, so that a stat(2) waits for only one. Returns it with
+/// the dinode, which other operations may have changed.
+pub(crate) async fn finish_in_turns<'v>(
+    volume: &'v Volume,
+    mut guard: GlockGuard<'v>,
+    ino: InodeNo,
+) -> Result<(GlockGuard<'v>, Dinode), FsError> {
+    loop {
+        match finish_step(volume, ino).await {
+            Ok(true) => return Ok((guard, volume.dinode(ino).await?)),
+            Ok(false) => {
+                drop(guard);
+                guard = volume.lock_inode(ino, Mode::Exclusive).await?.0;
+            }
+            Err(error) => volume.wait_for_lock(error).await?,
+        }
+    }
+}
+
+/// Locks an inode exclusively, once no truncation of it is in progress.
+pub(crate) async fn lock_finished(volume: &Volume, ino: InodeNo) -> Result<(GlockGuard<'_>, Dinode), FsError> {
+    let (guard, dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    if dinode.flags & flags::TRUNC_IN_PROG == 0 || dinode.kind != FileKind::Regular {
+        return Ok((guard, dinode));
+    }
+    Box::pin(finish_in_turns(volume, guard, ino)).await
 }
 
 /// One transaction's worth. Returns true when nothing is left to do.

@@ -122,12 +122,9 @@ fn fits_dinode(volume: &Volume, dinode: &Dinode, range: &Range<u64>) -> bool {
 /// # Errors
 /// `Corrupt`; device errors.
 pub(super) async fn lock_to_change(volume: &Volume, ino: InodeNo) -> Result<(GlockGuard<'_>, Dinode), FsError> {
-    let (guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    let (guard, dinode) = truncate::lock_finished(volume, ino).await?;
     check_regular(&dinode)?;
-    if dinode.flags & flags::TRUNC_IN_PROG != 0 {
-        truncate::finish(volume, ino).await?;
-        dinode = volume.dinode(ino).await?;
-    }
+
     Ok((guard, dinode))
 }
 

@@ -7,6 +7,7 @@ use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::xattr::Namespace;
+use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
 use crate::inode::{behind, truncate};
 use crate::ops::shortage::Shortage;
@@ -160,7 +161,10 @@ pub async fn getattr(volume: &Volume, ino: InodeNo) -> Result<Attr, FsError> {
 /// `QuotaExceeded`; errors of reading and of the journal.
 pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Caller) -> Result<Attr, FsError> {
     volume.check_writable()?;
-    let (_guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    let (mut guard, mut dinode) = match change.size_bytes {
+        Some(_) => truncate::lock_finished(volume, ino).await?,
+        None => volume.lock_inode(ino, Mode::Exclusive).await?,
+    };
     if is_for_owner(change, &dinode) {
         let sets_gid = change.permissions.is_some_and(|permissions| permissions & 0o2000 != 0);
         check_owner(volume, &dinode, caller, change.counts_as, sets_gid)?;
@@ -169,10 +173,7 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     if !is_touch(change) || dinode.flags & flags::IMMUTABLE != 0 {
         check_changeable(&dinode)?;
     }
-    if change.size_bytes.is_some() && dinode.flags & flags::TRUNC_IN_PROG != 0 {
-        truncate::finish(volume, ino).await?;
-        dinode = volume.dinode(ino).await?;
-    }
+
     if let Some(size) = change.size_bytes.filter(|_| dinode.kind == FileKind::Regular) {
         behind::clear(volume, &dinode, size).await?;
     }
@@ -204,27 +205,32 @@ pub async fn setattr(volume: &Volume, ino: InodeNo, change: &SetAttr, caller: Ca
     dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
     stage.commit().await?;
     if dinode.flags & flags::TRUNC_IN_PROG != 0 {
-        free_the_rest(volume, ino).await?;
-        dinode = volume.dinode(ino).await?;
+        (guard, dinode) = Box::pin(free_the_rest(volume, guard, ino)).await?;
     }
     if change.size_bytes.is_some() {
         volume.settle(&dinode).await?;
     }
-    Ok(volume.attr(&dinode))
+    let attr = volume.attr(&dinode);
+    drop(guard);
+    Ok(attr)
 }
 
 /// The size is set: if this failed for want of something, the operation would begin again, and set it once more after others have written.
-async fn free_the_rest(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
-    let mut shortage = Shortage::new(volume);
-    while let Err(error) = truncate::finish(volume, ino).await {
-        match shortage.relieve(error, &mut 1).await {
-            Ok(()) => {}
-            // Who changes the file next does it.
-            Err(FsError::NoSpace) => break,
+async fn free_the_rest<'v>(
+    volume: &'v Volume,
+    guard: GlockGuard<'v>,
+    ino: InodeNo,
+) -> Result<(GlockGuard<'v>, Dinode), FsError> {
+    let (mut shortage, mut finished) = (Shortage::new(volume), truncate::finish_in_turns(volume, guard, ino).await);
+    while let Err(error) = finished {
+        finished = match shortage.relieve(error, &mut 1).await {
+            Ok(()) => truncate::lock_finished(volume, ino).await,
+            // The next change of the file finishes the truncation.
+            Err(FsError::NoSpace) => return volume.lock_inode(ino, Mode::Exclusive).await,
             Err(error) => return Err(error),
-        }
+        };
     }
-    Ok(())
+    finished
 }
 
 async fn set_size(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {

@@ -175,7 +175,7 @@ pub(crate) async fn write_as(
         }
         return Ok(Written { len: u32::try_from(data.len()).map_err(|_| FsError::TooLarge)?, size_bytes: dinode.size });
     }
-    let (guard, mut dinode) = volume.lock_inode(ino, Mode::Exclusive).await?;
+    let (guard, dinode) = truncate::lock_finished(volume, ino).await?;
     check_regular(&dinode)?;
     if is_cached {
         volume.glocks.lend(Name::inode(ino), offset..offset.saturating_add(data.len() as u64));
@@ -187,10 +187,7 @@ pub(crate) async fn write_as(
     if !how.from_cache {
         check_privileges(&dinode, caller, how.drop_privileges)?;
     }
-    if dinode.flags & flags::TRUNC_IN_PROG != 0 {
-        truncate::finish(volume, ino).await?;
-        dinode = volume.dinode(ino).await?;
-    }
+
     let start = if how.append { dinode.size } else { offset };
     // Who could open it only to append may have mapped it, or have given the flag of the descriptor back.
     if dinode.flags & flags::APPENDONLY != 0 && start < dinode.size {
