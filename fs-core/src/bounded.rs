@@ -1,10 +1,11 @@
 //! A map of bounded size for caches that are scanned in a loop.
 
-use std::collections::HashMap;
 use std::hash::Hash;
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
+use crate::types::fast::{HashMap, shrink};
 
 /// When it is full, an insertion evicts a random entry. Evicting the oldest one would make every access of a loop miss
 /// as soon as the loop has one key too many; here the misses grow gradually with the excess.
@@ -26,11 +27,15 @@ impl<K, V> Default for BoundedMap<K, V> {
 impl<K, V> BoundedMap<K, V> {
     /// Memory is allocated as entries are inserted.
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { entries: Vec::new(), positions: HashMap::new(), capacity, random: SplitMix64::seed_from_u64(0) }
+        Self { entries: Vec::new(), positions: HashMap::default(), capacity, random: SplitMix64::seed_from_u64(0) }
     }
 }
 
 impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
+    pub(crate) const fn len(&self) -> usize {
+        self.entries.len()
+    }
+
     pub(crate) fn get(&self, key: K) -> Option<&V> {
         self.entries.get(*self.positions.get(&key)?).map(|(_, value)| value)
     }
@@ -58,6 +63,10 @@ impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
         let (_, value) = self.entries.swap_remove(position);
         if let Some((moved, _)) = self.entries.get(position) {
             self.positions.insert(*moved, position);
+        }
+        shrink(&mut self.positions);
+        if self.entries.capacity() > 4 * self.entries.len().max(64) {
+            self.entries.shrink_to(2 * self.entries.len());
         }
         Some(value)
     }

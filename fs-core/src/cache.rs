@@ -30,6 +30,10 @@ use crate::types::{BlockAddr, InodeNo};
 
 /// Shards of the table, each with its lock.
 const SHARDS: usize = 16;
+/// What a dinode header, and the other records of its inode, take from the limit of the cache.
+const HEADER_COST_BYTES: usize = 1280;
+/// The entries that one insertion examines to make room for headers. Many may be pinned.
+const HEADER_LOOKS_MAX: usize = 8;
 
 /// Block numbers are spread by a multiplication: they are no attacker's choice, and dense.
 #[derive(Default)]
@@ -235,7 +239,12 @@ impl Cache {
         shard.clock.push_back(addr);
         // Each turn of the hand gives an entry one more chance, so two turns find a victim if there is any.
         let mut looks = shard.clock.len() * 2;
-        while shard.entries.len() > self.shard_entries_max && looks > 0 {
+        let header_blocks = shard.headers.len() * HEADER_COST_BYTES / self.block_size().bytes();
+        let entries_max = self.shard_entries_max - header_blocks.min(self.shard_entries_max * 2 / 3);
+        let last_for_headers = looks.saturating_sub(HEADER_LOOKS_MAX);
+        while shard.entries.len() > if looks > last_for_headers { entries_max } else { self.shard_entries_max }
+            && looks > 0
+        {
             looks -= 1;
             let Some(victim) = shard.clock.pop_front() else { break };
             match shard.entries.get_mut(&victim) {
@@ -281,6 +290,19 @@ impl Cache {
                 self.end_read_ahead(addr, image);
             })
             .await;
+    }
+
+    /// Reads `count` neighbouring blocks of file data with one request. A failure is left to their readers.
+    pub(crate) async fn prefetch_data(&self, first: BlockAddr, count: usize) {
+        let addrs = (first.0..u64::MAX).take(count).map(BlockAddr).enumerate();
+        let missing: Vec<_> =
+            addrs.filter(|(_, addr)| self.disk.check_pointer(*addr).is_ok() && self.begin_read_ahead(*addr)).collect();
+        let Some((last, _)) = missing.last() else { return };
+        let blocks = self.disk.read_for(None, first, last + 1, |_| true).await.ok();
+        for (index, addr) in missing {
+            let block = blocks.as_ref().and_then(|blocks| blocks.chunks(self.block_size().bytes()).nth(index));
+            self.end_read_ahead(addr, block.map(Arc::from));
+        }
     }
 
     /// False if the block or its dinode header is in memory, or if it is being read.

@@ -36,6 +36,7 @@ mod directory_quotas;
 mod flags;
 mod freeze;
 pub mod journals;
+mod memory;
 mod quotas;
 mod scrub;
 mod space;
@@ -295,6 +296,7 @@ impl Fs {
     /// As [`ops::lookup::lookup`].
     pub fn lookup<'a>(&'a self, parent: InodeNo, name: &'a [u8]) -> OpFuture<'a, Attr> {
         boxed(move || async move {
+            self.throttle().await;
             let found = ops::lookup::lookup(&self.volume, parent, name).await;
             let counted = found.as_ref().ok().map(|attr| attr.ino);
             let found = self.checked(found).await;
@@ -347,6 +349,7 @@ impl Fs {
         caller: Caller,
         new: New<'_>,
     ) -> Result<Attr, FsError> {
+        self.throttle().await;
         let result = self.with_room(|| ops::create::create(&self.volume, parent, name, permissions, caller, new)).await;
         self.checked(result).await
     }
@@ -594,6 +597,7 @@ impl Fs {
         emit: &'a mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
     ) -> OpFuture<'a, ()> {
         boxed(move || async move {
+            self.throttle().await;
             let mut has_some = false;
             let mut emit = |entry: &DirEntry, attr: &Attr| {
                 let is_taken = emit(entry, attr);

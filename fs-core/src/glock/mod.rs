@@ -46,7 +46,7 @@ use crate::error::FsError;
 use crate::interrupt;
 use crate::stats::Contention;
 use crate::types::InodeNo;
-use crate::types::fast::HashMap;
+use crate::types::fast::{HashMap, shrink};
 use hold::Holds;
 pub use others::Outside;
 use queue::State;
@@ -119,6 +119,11 @@ impl Glocks {
 
     pub(crate) fn contention(&self) -> &Contention {
         &self.demands.contention
+    }
+
+    /// The number of glocks in memory.
+    pub(crate) fn count(&self) -> usize {
+        self.table.lock().glocks.len()
     }
 
     /// Returns a retained glock to the idle queue.
@@ -407,6 +412,7 @@ impl Glocks {
             if self.is_shared && state.granted == Mode::Unlocked {
                 drop(state);
                 table.glocks.remove(&glock.name);
+                shrink(&mut table.glocks);
                 return;
             }
             if is_kept(glock.name) {

@@ -216,6 +216,9 @@ impl Recall for NothingOutside {
     }
 }
 
+/// The releases that run at once without a request from a peer. One journal commit serves them all.
+pub(crate) const RELEASES_MAX: usize = 256;
+
 /// Questions that wait for an answer at most. Whoever asks more gets none, and asks for the lock.
 const QUESTIONS_MAX: usize = 4096;
 
@@ -237,6 +240,9 @@ pub struct Demands {
 #[derive(Debug, Default)]
 struct Demanded {
     wanted: BTreeMap<Name, Wish>,
+    /// The glocks that this node has no use for, and how many more of them are being released.
+    idle: BTreeSet<Name>,
+    releasing: usize,
     /// With those who wait for it.
     under_way: BTreeMap<Name, Vec<oneshot::Sender<()>>>,
 }
@@ -256,7 +262,13 @@ impl Demands {
 
     /// This node has no use for `name` any more.
     pub(crate) fn add_idle(&self, name: Name) {
-        self.wish(name, Mode::Unlocked, None);
+        self.state.lock().idle.insert(name);
+        self.rung.notify_one();
+    }
+
+    /// The unused glocks that wait for their release.
+    pub(crate) fn backlog(&self) -> usize {
+        self.state.lock().idle.len()
     }
 
     /// Returns when the node has let go of `name`, or has been granted it exclusively.
@@ -271,7 +283,7 @@ impl Demands {
 
     /// Ends the waits in [`Demands::let_go`]. The demotion of an exclusive grant can wait for those operations.
     pub(super) fn granted_exclusively(&self, name: Name) {
-        let Demanded { wanted, under_way } = &mut *self.state.lock();
+        let Demanded { wanted, under_way, .. } = &mut *self.state.lock();
         let lists = wanted.get_mut(&name).map(|wish| &mut wish.waiting).into_iter().chain(under_way.get_mut(&name));
         lists.flat_map(std::mem::take).for_each(|waiting| _ = waiting.send(()));
     }
@@ -357,10 +369,14 @@ impl Demands {
 
     fn take(&self) -> Option<Demand<'_>> {
         let mut state = self.state.lock();
-        let name = state.wanted.keys().find(|name| !state.under_way.contains_key(name)).copied()?;
-        let Wish { keep, waiting } = state.wanted.remove(&name)?;
+        let idle = state.idle.iter().take_while(|_| state.releasing < RELEASES_MAX);
+        let name = state.wanted.keys().chain(idle).find(|name| !state.under_way.contains_key(name)).copied()?;
+        let wish = state.wanted.remove(&name);
+        let is_idle = wish.is_none() && state.idle.remove(&name);
+        let Wish { keep, waiting } = wish.unwrap_or(Wish { keep: Mode::Unlocked, waiting: Vec::new() });
+        state.releasing += usize::from(is_idle);
         state.under_way.insert(name, waiting);
-        Some(Demand { demands: self, name, keep, is_done: false })
+        Some(Demand { demands: self, name, keep, is_idle, is_done: false })
     }
 }
 
@@ -373,6 +389,8 @@ pub struct Demand<'a> {
     pub name: Name,
     /// What the node may keep of it.
     pub keep: Mode,
+    /// No peer has asked for it.
+    pub(crate) is_idle: bool,
     is_done: bool,
 }
 
@@ -385,7 +403,10 @@ impl Demand<'_> {
 
 impl Drop for Demand<'_> {
     fn drop(&mut self) {
-        let waiting = self.demands.state.lock().under_way.remove(&self.name);
+        let mut state = self.demands.state.lock();
+        state.releasing -= usize::from(self.is_idle);
+        let waiting = state.under_way.remove(&self.name);
+        drop(state);
         if self.is_done {
             for waiting in waiting.into_iter().flatten() {
                 // Who waited may have gone.

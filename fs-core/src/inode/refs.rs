@@ -4,12 +4,13 @@
 //! that has gone has left is searched for by the others: see `mount::survey`.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::types::InodeNo;
-use crate::types::fast::HashMap;
+use crate::types::fast::{HashMap, shrink};
 
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
 const PATH_DEPTH_MAX: usize = 64;
@@ -22,11 +23,14 @@ pub struct Refs {
     pub wake: tokio::sync::Notify,
     /// Rung when the others have to hear that nobody here uses an inode any more.
     let_go: tokio::sync::Notify,
+    /// Signalled when the number of referenced inodes leaves [`Inner::watched`].
+    counted: tokio::sync::Notify,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     held: HashMap<InodeNo, Held>,
+    watched: Option<Range<usize>>,
     /// Inodes to be freed, each once.
     orphans: VecDeque<InodeNo>,
     queued: BTreeSet<InodeNo>,
@@ -68,7 +72,37 @@ struct Held {
 impl Refs {
     /// One more reference to `ino`.
     pub fn take(&self, ino: InodeNo) {
-        self.inner.lock().held.entry(ino).or_default().count += 1;
+        let mut inner = self.inner.lock();
+        inner.held.entry(ino).or_default().count += 1;
+        self.check_count(&mut inner);
+    }
+
+    fn check_count(&self, inner: &mut Inner) {
+        if inner.watched.take_if(|watched| !watched.contains(&inner.held.len())).is_some() {
+            self.counted.notify_one();
+        }
+    }
+
+    /// The number of referenced inodes.
+    pub(crate) fn count(&self) -> usize {
+        self.inner.lock().held.len()
+    }
+
+    /// Returns that number once it is outside `range`. For one caller.
+    pub(crate) async fn until_count_leaves(&self, range: Range<usize>) -> usize {
+        loop {
+            self.inner.lock().watched = Some(range.clone());
+            match self.count() {
+                count if range.contains(&count) => self.counted.notified().await,
+                count => return count,
+            }
+        }
+    }
+
+    /// The inodes without a reference that wait for background work.
+    pub(crate) fn backlog(&self) -> usize {
+        let inner = self.inner.lock();
+        inner.let_go.len() + inner.orphans.len()
     }
 
     /// One more reference to `ino`, for as long as the value lives.
@@ -91,6 +125,8 @@ impl Refs {
             return;
         }
         let Some(held) = inner.held.remove(&ino) else { return };
+        shrink(&mut inner.held);
+        self.check_count(&mut inner);
         if held.unlinked {
             inner.queue(ino);
             self.wake.notify_one();

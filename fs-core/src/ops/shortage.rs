@@ -50,10 +50,12 @@ impl<'v> Shortage<'v> {
     pub async fn relieve(&mut self, error: FsError, blocks: &mut u64) -> Result<(), FsError> {
         match error {
             FsError::NoSpace if self.no_trim.is_none() => {
+                self.volume.refs.look_elsewhere();
                 self.for_a_while(self.volume.reclaim()).await?;
                 self.no_trim = Some(self.volume.trimming.look().await);
             }
             FsError::QuotaExceeded { .. } if !self.quota_relieved => {
+                self.volume.refs.look_elsewhere();
                 self.for_a_while(self.volume.delete_orphans()).await?;
                 self.quota_relieved = true;
             }

@@ -10,7 +10,7 @@ use futures_util::{FutureExt, StreamExt};
 use super::{asked, inode};
 use crate::error::FsError;
 use crate::glock::GlockGuard;
-use crate::glock::service::{Demand, Kind, Mode, Name, NothingOutside, Question};
+use crate::glock::service::{Demand, Kind, Mode, Name, NothingOutside, Question, RELEASES_MAX};
 use crate::interrupt::patiently;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::ops::{device_size, glimpse};
@@ -27,10 +27,11 @@ const AHEAD_WAIT_MAX: Duration = Duration::from_millis(100);
 /// mounted somebody has to drive it: the others wait for it.
 pub async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     let mut stop = pin!(stop);
+    let release_permits = tokio::sync::Semaphore::new(RELEASES_MAX);
     let mut under_way = FuturesUnordered::<BoxFuture<'_, ()>>::new();
     let demands = volume.glocks.demands();
     loop {
-        // No limit on the tasks: each may have to wait for an operation that waits for another one of them.
+        // The requests of peers have no limit here: each may wait for an operation that waits for another one.
         let demand = async { Some(give_back(volume, demands.next().await).boxed()) };
         let question = async { Some(answer(volume, demands.next_question().await).boxed()) };
         let ended = async {
@@ -42,7 +43,8 @@ pub async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
         let foreseen = async { Some(lock_ahead(volume, demands.next_foreseen().await).boxed()) };
         let let_go = async {
             volume.glocks.room().await;
-            Some(let_go_of(volume, volume.refs.next_let_go().await).boxed())
+            let permit = release_permits.acquire().await;
+            Some(let_go_of(volume, volume.refs.next_let_go().await).map(|()| drop(permit)).boxed())
         };
         let next = first(first(demand, question), first(ended, first(foreseen, let_go)));
         let task = match select(&mut stop, pin!(next)).await {
@@ -98,7 +100,7 @@ async fn answer(volume: &Volume, question: Question) {
 
 async fn give_back(volume: &Volume, demand: Demand<'_>) {
     // Who has withdrawn keeps its locks: what they cover is not in its place, and the others have to recover the journal first.
-    match hand_over(volume, demand.name, demand.keep).await {
+    match hand_over(volume, &demand).await {
         Ok(()) => demand.done(),
         Err(FsError::Withdrawn) => {}
         Err(error) => volume.disk.health.withdraw(&error),
@@ -106,8 +108,9 @@ async fn give_back(volume: &Volume, demand: Demand<'_>) {
 }
 
 /// Puts everything in its place that a lock covers, and gives it back but for `keep`.
-async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsError> {
-    if matches!(name.kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME {
+async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> {
+    let &Demand { name, keep, is_idle, .. } = demand;
+    if !is_idle && (matches!(name.kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME) {
         volume.glocks.defer_demotion(name, |idle| volume.env.sleep(idle)).await;
     }
     let started = volume.env.monotonic();
@@ -124,7 +127,12 @@ async fn hand_over(volume: &Volume, name: Name, keep: Mode) -> Result<(), FsErro
     if keep.covers(lock.granted()) {
         return Ok(());
     }
-    put_in_place(volume, keep, lock, started).await
+    put_in_place(volume, keep, lock, started).await?;
+    if is_idle && name.kind == Kind::Inode {
+        // It is of no use without its glock.
+        volume.cache.forget(BlockAddr(name.number));
+    }
+    Ok(())
 }
 
 async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started: Duration) -> Result<(), FsError> {
@@ -158,7 +166,7 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
         }
         Kind::Journal => {}
         Kind::NonDisk => match name.as_node() {
-            Some(jid) => asked::answer(volume, jid, lock, keep).await?,
+            Some(jid) => Box::pin(asked::answer(volume, jid, lock, keep)).await?,
             None => lock.demote(keep, cost()),
         },
         Kind::Quota => {

@@ -13,3 +13,11 @@ pub type HashMap<K, V> = std::collections::HashMap<K, V, RandomState>;
 pub fn boxed<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::into_pin(Box::write(Box::new_uninit(), make()))
 }
+
+/// Frees most of a large map that has become mostly empty. To be called after a removal.
+#[doc(hidden)]
+pub fn shrink<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>) {
+    if map.capacity() > 8 * map.len().max(1024) {
+        map.shrink_to(2 * map.len());
+    }
+}

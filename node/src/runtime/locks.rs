@@ -17,7 +17,7 @@ use fs_core::glock::service::{
     Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
 };
 use fs_core::interrupt;
-use fs_core::types::fast::HashMap;
+use fs_core::types::fast::{HashMap, shrink};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -65,7 +65,7 @@ struct Table {
 
 struct Held {
     lock: LockId,
-    asked: Option<Asked>,
+    asked: Option<Box<Asked>>,
     /// The lock is exclusive, and came without a valid value.
     lacks_value: bool,
 }
@@ -78,8 +78,8 @@ struct Asked {
 }
 
 impl Asked {
-    fn at(since: Tick, mode: dlm::Mode, answer: oneshot::Sender<Result<(), Refusal>>) -> Option<Self> {
-        Some(Self { mode, since, answer })
+    fn at(since: Tick, mode: dlm::Mode, answer: oneshot::Sender<Result<(), Refusal>>) -> Option<Box<Self>> {
+        Some(Box::new(Self { mode, since, answer }))
     }
 }
 
@@ -316,6 +316,8 @@ impl Locks {
             }
             let Some(held) = table.held.remove(&name) else { return };
             table.names.remove(&held.lock);
+            shrink(&mut table.held);
+            shrink(&mut table.names);
             held.lock
         };
         self.tell_with(dlm::Input::Unlock { lock, value }, payload);
