@@ -29,6 +29,7 @@ use crate::glock::{GlockGuard, Glocks};
 use crate::inode::refs::Refs;
 use crate::interrupt::patiently;
 use crate::journal::extents::JournalMap;
+use crate::journal::head;
 use crate::journal::log::{Journal, NodeFiles, Start};
 use crate::ops::directory_quota::maintenance;
 use crate::peers::demote;
@@ -137,6 +138,7 @@ pub async fn mount(
     let not_frozen = lock_own_node(&env, &glocks, jid, mounts_frozen).await?;
     let count = u32::try_from(journals.len()).unwrap_or(u32::MAX);
     let files = SystemFiles::find(&cache, &superblock, (own, count), options.quota).await?;
+    groups::prefetch(&cache, &files.rindex).await?;
     let places = groups::read(&*cache, &files.rindex, &disk).await?;
     let rgrps = Arc::new(Rgrps::new(
         Arc::clone(&disk),
@@ -166,6 +168,11 @@ pub async fn mount(
     }
     let mut ends: Vec<(JournalMap, LogEnd)> = journals.into_iter().zip(recovered.heads).collect();
     let (own_map, own_head) = ends.remove(own);
+    if own_head.leaves_orphans {
+        rgrps.orphans.set_inherited(
+            head::orphan_groups(&**disk.device(), &own_map, own_head.position, own_head.sequence).await?,
+        );
+    }
     // The log rewrites this block at each flush.
     cache.meta_pinned(files.statfs_change.addr(), BlockKind::DINODE).await?;
     let start = Start { head: own_head.position, sequence: own_head.sequence, local, writer: me };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::alloc::promise::{Promise, Purpose};
+use crate::alloc::promise::{Promise, Purpose, Request};
 use crate::alloc::rgrps::{BitRun, GroupLock};
 use crate::alloc::runs::Runs;
 use crate::blocks::{BlockImage, Blocks, Edit};
@@ -230,17 +230,17 @@ impl<'v> Stage<'v> {
         self.volume.rgrps.state_of(addr, &self.rgrp_locks).await
     }
 
-    /// Takes up to `want` blocks in a row, near `goal`.
-    async fn take(&mut self, goal: BlockAddr, want: u32, owner: InodeNo, purpose: Purpose) -> Result<Promise, FsError> {
+    /// Allocates blocks in a row.
+    pub(crate) async fn take(&mut self, request: Request) -> Result<Promise, FsError> {
         let new = self.new_blocks.start.saturating_add(self.new_taken.into());
         if self.new_blocks.contains(&new) {
             self.new_taken += 1;
             self.delta.free -= 1;
             return Ok(Promise { addr: BlockAddr(new), group: usize::MAX, index: 0, len: 1, generation: 0 });
         }
-        let (promise, guard) = self.volume.rgrps.promise(goal, want, owner, purpose, &self.rgrp_locks).await?;
+        let (promise, guard) = self.volume.rgrps.reserve(request, &self.rgrp_locks).await?;
         self.keep_lock(guard);
-        self.keep_promise(promise, purpose);
+        self.keep_promise(promise, request.purpose);
         Ok(promise)
     }
 
@@ -287,7 +287,7 @@ impl<'v> Stage<'v> {
         goal: BlockAddr,
         want: u32,
     ) -> Result<(BlockAddr, u32), FsError> {
-        let promise = self.take(goal, want, owner, Purpose::Data).await?;
+        let promise = self.take(Request::compact(goal, want, owner, Purpose::Data)).await?;
         Ok((promise.addr, promise.len))
     }
 
@@ -296,7 +296,7 @@ impl<'v> Stage<'v> {
     /// # Errors
     /// `NoSpace`; errors of reading bitmaps.
     pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
-        let promise = self.take(goal, 1, self.owner, Purpose::Dinode).await?;
+        let promise = self.take(Request::compact(goal, 1, self.owner, Purpose::Dinode)).await?;
         let ino = InodeNo::new(promise.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
         Ok((ino, promise.generation))
     }
@@ -540,7 +540,7 @@ impl Edit for Stage<'_> {
     }
 
     async fn allocate(&mut self, owner: InodeNo, goal: BlockAddr) -> Result<BlockAddr, FsError> {
-        Ok(self.take(goal, 1, owner, Purpose::Metadata).await?.addr)
+        Ok(self.take(Request::compact(goal, 1, owner, Purpose::Metadata)).await?.addr)
     }
 
     async fn free_meta(&mut self, addr: BlockAddr) -> Result<(), FsError> {

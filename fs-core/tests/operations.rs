@@ -23,5 +23,6 @@ mod overwriting;
 mod quota;
 mod rescan;
 mod rules;
+mod scale;
 mod trimming;
 mod writeback;

@@ -106,7 +106,11 @@ pub fn scan(place: &RgrpPlace, blocks: &[&[u8]], block_size: BlockSize) -> (Avai
             // What cannot be read is in use.
             .unwrap_or(0x55);
         // Four blocks at once; the common cases are all free and all used.
-        if bits != 0x55 {
+        if bits == 0 && index + 4 <= place.data {
+            let (word, bit) = Avail::word_of(index);
+            avail.words.get_mut(word).into_iter().for_each(|word| *word |= bit * 0xf);
+            avail.count += 4;
+        } else if bits != 0x55 {
             for (within, shift) in (0..4).zip([0, 2, 4, 6]) {
                 match BlockState::from_bits(bits >> shift) {
                     BlockState::Free => avail.insert(index + within),

@@ -1,4 +1,10 @@
 //! One resource group in memory.
+//!
+//! Two kinds of soft reservation keep files contiguous. Neither is on the disk or counts as used, and both end when
+//! no other space is left.
+//! * A *window* lies behind the end of a growing file.
+//! * A *chunk* has a place for one indirect block of a sparse file and for each block that it points to. Chunks are
+//!   aligned, so a later mount, which knows no reservations, never starts a new one inside an old one.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +35,17 @@ pub struct Loaded {
     pub recent: bool,
     /// First block of each window, its end, and for whom it is.
     windows: BTreeMap<u32, (u32, InodeNo)>,
+    /// By first block.
+    chunks: BTreeMap<u32, (InodeNo, Chunk)>,
+}
+
+/// The part of a file that one indirect block maps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Chunk {
+    /// Counted from the start of the file.
+    pub(crate) number: u64,
+    /// With the indirect block, which comes first.
+    pub(crate) blocks: u32,
 }
 
 impl Loaded {
@@ -44,6 +61,7 @@ impl Loaded {
             trim_is_whole: false,
             recent: true,
             windows: BTreeMap::new(),
+            chunks: BTreeMap::new(),
         }
     }
 
@@ -59,6 +77,12 @@ impl Loaded {
         (*end > index && *holder != owner).then_some(*end)
     }
 
+    /// The end and the owner of the chunk that `index` lies in.
+    fn chunk_at(&self, index: u32) -> Option<(u32, InodeNo)> {
+        let (start, (owner, chunk)) = self.chunks.range(..=index).next_back()?;
+        (index - start < chunk.blocks).then_some((start + chunk.blocks, *owner))
+    }
+
     /// Length of the free run at `index` up to `want` blocks, which ends where somebody else's window starts.
     fn run_at(&self, index: u32, want: u32, owner: InodeNo, windows: bool) -> u32 {
         let run = self.avail.run(index, want);
@@ -70,13 +94,63 @@ impl Loaded {
             .range(index..index.saturating_add(run))
             .find(|(_, (_, holder))| *holder != owner)
             .map_or(run, |(start, _)| start - index);
-        run.min(limit)
+        let next_chunk = self.chunks.range(index.saturating_add(1)..).next();
+        limit.min(next_chunk.map_or(run, |(start, _)| start - index))
+    }
+
+    /// Up to `want` free blocks that begin at most `slack` blocks behind `goal`, and are reserved for no other file.
+    pub(super) fn find_at(&self, goal: u32, slack: u32, want: u32, owner: InodeNo) -> Option<(u32, u32)> {
+        let index = (goal..=goal.saturating_add(slack)).find(|index| self.avail.contains(*index))?;
+        let is_foreign =
+            self.foreign_window(index, owner).is_some() || self.chunk_at(index).is_some_and(|(_, it)| it != owner);
+        (!is_foreign && !self.is_closed()).then(|| (index, self.run_at(index, want, owner, true)))
+    }
+
+    /// Reserves `chunk`, unless a concurrent write has, and returns its first block.
+    pub(super) fn reserve_chunk(&mut self, goal: u32, owner: InodeNo, chunk: Chunk) -> Option<u32> {
+        if let Some((start, _)) = self.chunks.iter().find(|(_, reserved)| **reserved == (owner, chunk)) {
+            return Some(*start);
+        }
+        let next = |from| self.avail.next(from)?.checked_next_multiple_of(chunk.blocks);
+        let from = |first| std::iter::successors(next(first), |start| next(start.saturating_add(1)));
+        let start = from(goal).chain(from(0)).find(|start| {
+            !self.chunks.contains_key(start)
+                && self.find_at(*start, 0, chunk.blocks, owner) == Some((*start, chunk.blocks))
+        })?;
+        self.chunks.insert(start, (owner, chunk));
+        Some(start)
+    }
+
+    /// Makes blocks available again, and ends the reservations that they leave without a purpose.
+    pub(super) fn release(&mut self, index: u32, len: u32) {
+        let end = index + len;
+        (index..end).for_each(|index| self.avail.insert(index));
+        self.windows.remove(&end);
+        let touched = self.chunks.range(..end).rev().map(|(start, (_, chunk))| (*start, chunk.blocks));
+        let touched: Vec<_> = touched.take_while(|(start, blocks)| start + blocks > index).collect();
+        for (start, _) in touched.into_iter().filter(|(start, blocks)| self.avail.run(*start, *blocks) == *blocks) {
+            self.chunks.remove(&start);
+        }
+    }
+
+    pub(super) fn end_reservations(&mut self) {
+        self.windows.clear();
+        self.chunks.clear();
     }
 
     /// Finds up to `want` free blocks in a row for `owner`: at `goal` if that is free, else the first run that is long
     /// enough, else the longest. With `windows`, what is kept for others is left alone.
     #[must_use]
     pub fn find(&self, goal: u32, want: u32, owner: InodeNo, windows: bool) -> Option<(u32, u32)> {
+        let at_goal =
+            if windows { self.find_at(goal, 0, want, owner) } else { Some((goal, self.avail.run(goal, want))) };
+        at_goal
+            .filter(|(_, len)| *len > 0 && !self.is_closed())
+            .or_else(|| self.find_longest(goal, want, owner, windows))
+    }
+
+    /// As [`Loaded::find`], but a short run at the goal has no priority.
+    pub(super) fn find_longest(&self, goal: u32, want: u32, owner: InodeNo, windows: bool) -> Option<(u32, u32)> {
         if self.avail.count() == 0 || self.is_closed() {
             return None;
         }
@@ -85,12 +159,14 @@ impl Loaded {
         for (from, to) in [(goal, u32::MAX), (0, goal)] {
             let mut at = from;
             while let Some(index) = self.avail.next(at).filter(|index| *index < to) {
-                if windows && let Some(end) = self.foreign_window(index, owner) {
+                if windows
+                    && let Some(end) = self.foreign_window(index, owner).or_else(|| Some(self.chunk_at(index)?.0))
+                {
                     at = end;
                     continue;
                 }
                 let run = self.run_at(index, want, owner, windows);
-                if run >= want || index == goal {
+                if run >= want {
                     return Some((index, run));
                 }
                 if best.is_none_or(|(_, len)| run > len) {
@@ -104,6 +180,13 @@ impl Loaded {
 
     /// Takes a run out of what is available, and keeps the blocks behind it for `owner`.
     pub fn take(&mut self, index: u32, len: u32, owner: InodeNo, window: bool) {
+        self.take_with_window(index, len, owner, if window { WINDOW_BLOCKS } else { 0 });
+    }
+
+    /// The same for a window of `blocks`. The rest of a window that the run lies in stays.
+    pub(super) fn take_with_window(&mut self, index: u32, len: u32, owner: InodeNo, blocks: u32) {
+        let own = self.windows.range(..=index).next_back().filter(|(_, (_, holder))| *holder == owner);
+        let blocks = blocks.max(own.map_or(0, |(_, (end, _))| end.saturating_sub(index + len)));
         for taken in index..index + len {
             self.avail.remove(taken);
         }
@@ -113,11 +196,8 @@ impl Loaded {
             self.windows.clear();
         }
         let start = index + len;
-        if window && self.foreign_window(start, owner).is_none() {
-            let ahead = self.run_at(start, WINDOW_BLOCKS, owner, true);
-            if ahead > 0 {
-                self.windows.insert(start, (start + ahead, owner));
-            }
+        if let Some((_, ahead @ 1..)) = self.find_at(start, 0, blocks, owner) {
+            self.windows.insert(start, (start + ahead, owner));
         }
     }
 

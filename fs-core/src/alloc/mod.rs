@@ -2,7 +2,9 @@
 
 pub mod avail;
 pub mod group;
+pub(crate) mod orphans;
 pub mod promise;
 pub mod rgrps;
 pub mod runs;
+mod search;
 pub mod trim;

@@ -1,11 +1,10 @@
 //! Promising free blocks to transactions under way.
 
-use std::sync::atomic::Ordering;
-
-use super::rgrps::{Group, GroupLock, Rgrps};
+use super::group::{Chunk, Loaded, WINDOW_BLOCKS};
+use super::rgrps::{GroupLock, Rgrps};
+use super::search::{Attempt, Effort, Need};
 use crate::error::{FsError, unless_unreadable};
 use crate::glock::GlockGuard;
-use crate::glock::service::Mode;
 use crate::types::{BlockAddr, InodeNo};
 
 /// Blocks promised to a transaction.
@@ -34,23 +33,42 @@ pub enum Purpose {
     Data,
 }
 
-/// Which groups are looked at, one kind after the other. A node alone has all of them.
+/// A goal is the last block that a file got, and an indirect block may follow that.
+const GOAL_SLACK: u32 = 2;
+
+/// Where blocks should lie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reach {
-    /// Those that the node has.
-    Own,
-    /// Those that nobody has.
-    Free,
-    /// All, also if that means to wait for another node.
-    All,
-    /// Those that could not be read, which the other kinds leave out.
-    Unreadable,
+pub(crate) enum Layout {
+    /// In the first space after the goal.
+    Compact,
+    /// Right after the goal, or else at the start of a window of this many blocks.
+    Append(u32),
+    /// At the goal.
+    Exact,
+    /// At this index of a new chunk.
+    Chunk(Chunk, u32),
 }
 
-impl Reach {
+/// An allocation of up to `want` blocks in a row.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Request {
+    pub(crate) goal: BlockAddr,
+    pub(crate) want: u32,
+    pub(crate) owner: InodeNo,
+    pub(crate) purpose: Purpose,
+    pub(crate) layout: Layout,
+}
+
+impl Request {
+    pub(crate) fn compact(goal: BlockAddr, want: u32, owner: InodeNo, purpose: Purpose) -> Self {
+        Self { goal, want: want.max(1), owner, purpose, layout: Layout::Compact }
+    }
+}
+
+impl Effort {
     /// An unreadable group fails an allocation only if no other has space.
     fn skip_unreadable<T>(self, result: Result<T, FsError>) -> Result<Option<T>, FsError> {
-        if self == Self::Unreadable { result.map(Some) } else { unless_unreadable(result) }
+        if self == Self::Reread { result.map(Some) } else { unless_unreadable(result) }
     }
 }
 
@@ -69,16 +87,38 @@ impl Rgrps {
         purpose: Purpose,
         held: &[GlockGuard<'_>],
     ) -> Result<(Promise, GroupLock<'_>), FsError> {
-        for (reach, windows) in self.searches() {
-            for number in self.groups_with(reach, goal, 1) {
-                let Some(guard) = self.lock_within(reach, number, held).await? else { continue };
-                let found = self.promise_in(number, goal, want, owner, purpose, windows).await;
-                if let Some(promise) = reach.skip_unreadable(found)?.flatten() {
-                    return Ok((promise, guard));
-                }
+        self.reserve(Request::compact(goal, want, owner, purpose), held).await
+    }
+
+    /// As [`Rgrps::promise`], with a layout.
+    pub(crate) async fn reserve(
+        &self,
+        request: Request,
+        held: &[GlockGuard<'_>],
+    ) -> Result<(Promise, GroupLock<'_>), FsError> {
+        let first = self.near(request.goal);
+        let preferred = match request.layout {
+            Layout::Compact | Layout::Exact => Need::Run(1),
+            Layout::Append(window) => Need::Run(window),
+            Layout::Chunk(..) => Need::Chunk,
+        };
+        let at_goal = Some(Attempt { group: first, need: Need::Goal, effort: Effort::TryLock });
+        let at_goal = at_goal.filter(|attempt| self.is_worth(*attempt, 1) && self.tries_goal(first, request));
+        for attempt in at_goal.into_iter().chain(self.attempts(first, 1, preferred)) {
+            let Some(guard) = self.lock_for(attempt, held).await? else { continue };
+            if let Some(promise) = attempt.effort.skip_unreadable(self.promise_in(attempt, request).await)?.flatten() {
+                return Ok((promise, guard));
             }
         }
         Err(FsError::NoSpace)
+    }
+
+    /// Whether the group of the goal comes before those that the node holds.
+    fn tries_goal(&self, group: usize, request: Request) -> bool {
+        if self.is_known(group) {
+            return request.purpose != Purpose::Dinode;
+        }
+        !self.glocks.is_shared() || request.layout == Layout::Exact && self.is_probe_due(group)
     }
 
     /// Promises `count` blocks of one group, not necessarily in a row. `held`: as in [`Rgrps::promise`].
@@ -92,88 +132,91 @@ impl Rgrps {
         owner: InodeNo,
         held: &[GlockGuard<'_>],
     ) -> Result<(Vec<Promise>, GroupLock<'_>), FsError> {
-        for (reach, windows) in self.searches() {
-            for number in self.groups_with(reach, goal, count) {
-                let Some(guard) = self.lock_within(reach, number, held).await? else { continue };
-                let (mut found, mut left, mut at) = (Vec::new(), count, goal);
-                let ended = loop {
-                    if left == 0 {
-                        return Ok((found, guard));
+        for attempt in self.attempts(self.near(goal), count, Need::Run(1)) {
+            let Some(guard) = self.lock_for(attempt, held).await? else { continue };
+            let (mut found, mut left, mut at) = (Vec::new(), count, goal);
+            let ended = loop {
+                if left == 0 {
+                    return Ok((found, guard));
+                }
+                match self.promise_in(attempt, Request::compact(at, left, owner, Purpose::Metadata)).await {
+                    Ok(Some(promise)) => {
+                        left = left.saturating_sub(promise.len);
+                        at = BlockAddr(promise.addr.0.saturating_add(u64::from(promise.len)));
+                        found.push(promise);
                     }
-                    match self.promise_in(number, at, left, owner, Purpose::Metadata, windows).await {
-                        Ok(Some(promise)) => {
-                            left = left.saturating_sub(promise.len);
-                            at = BlockAddr(promise.addr.0.saturating_add(u64::from(promise.len)));
-                            found.push(promise);
-                        }
-                        Ok(None) => break Ok(()),
-                        Err(error) => break Err(error),
-                    }
-                };
-                found.iter().for_each(|promise| self.withdraw_promise(promise));
-                reach.skip_unreadable(ended)?;
-            }
+                    Ok(None) => break Ok(()),
+                    Err(error) => break Err(error),
+                }
+            };
+            found.iter().for_each(|promise| self.withdraw_promise(promise));
+            attempt.effort.skip_unreadable(ended)?;
         }
         Err(FsError::NoSpace)
     }
 
-    /// Where to look for blocks, in this order: which groups, and whether what is kept for others is left alone.
-    fn searches(&self) -> impl Iterator<Item = (Reach, bool)> + use<> {
-        let reaches: &[Reach] =
-            if self.glocks.is_shared() { &[Reach::Own, Reach::Free, Reach::All] } else { &[Reach::All] };
-        reaches
-            .iter()
-            .flat_map(|reach| [true, false].map(|windows| (*reach, windows)))
-            .chain([(Reach::Unreadable, false)])
+    /// Locks a group for a transaction that has locked `held`. `None`: a peer has it.
+    async fn lock_for(&self, attempt: Attempt, held: &[GlockGuard<'_>]) -> Result<Option<GroupLock<'_>>, FsError> {
+        let name = self.name(attempt.group)?;
+        if attempt.effort != Effort::TryLock
+            || !self.glocks.is_shared()
+            || held.iter().any(|guard| guard.name() == name)
+        {
+            return self.lock(attempt.group, held).await.map(Some);
+        }
+        let guard = self.glocks.lock_for_node_at_once(name).await?;
+        if guard.is_none() {
+            self.note_refusal(attempt.group);
+        }
+        Ok(guard.map(GroupLock::New))
     }
 
-    /// Locks a group for a transaction that has locked `held`. `None`: it is not within reach.
-    async fn lock_within(
-        &self,
-        reach: Reach,
-        number: usize,
-        held: &[GlockGuard<'_>],
-    ) -> Result<Option<GroupLock<'_>>, FsError> {
-        let name = self.name(number)?;
-        let is_own = reach != Reach::All && self.glocks.has(name, Mode::Exclusive);
-        match reach {
-            Reach::All | Reach::Unreadable => self.lock(number, held).await.map(Some),
-            _ if held.iter().any(|guard| guard.name() == name) => Ok((reach == Reach::Own).then_some(GroupLock::Held)),
-            _ if is_own != (reach == Reach::Own) => Ok(None),
-            _ => Ok(self.glocks.lock_for_node_at_once(name).await?.map(GroupLock::New)),
+    /// The run in which the blocks begin. The part beyond them becomes a window.
+    fn find_run(&self, loaded: &mut Loaded, attempt: Attempt, request: Request, goal: u32) -> Option<(u32, u32)> {
+        let Request { want, owner, layout, .. } = request;
+        match (attempt.need, layout) {
+            (Need::Goal, Layout::Compact) => {
+                loaded.find_at(goal, GOAL_SLACK, want, owner).filter(|(_, len)| *len == want)
+            }
+            (Need::Goal, Layout::Append(_)) => loaded.find_at(goal, GOAL_SLACK, want, owner),
+            (Need::Goal, Layout::Exact) => loaded.find_at(goal, 0, want, owner),
+            (Need::Goal | Need::Chunk, Layout::Chunk(chunk, index)) => {
+                let Some(start) = loaded.reserve_chunk(goal, owner, chunk) else {
+                    self.candidates.note_no_chunk(attempt.group);
+                    return None;
+                };
+                loaded.find_at(start + index, 0, want, owner).or_else(|| loaded.find(start, want, owner, true))
+            }
+            (Need::Run(least), _) => {
+                let want = if let Layout::Append(window) = layout { window } else { want };
+                let longest = loaded.find_longest(goal, want, owner, true);
+                let blocks = longest.map_or(0, |(_, len)| len);
+                if blocks < want {
+                    self.candidates.note_longest_run(attempt.group, blocks);
+                }
+                longest.filter(|_| blocks >= least)
+            }
+            _ => {
+                loaded.end_reservations();
+                self.candidates.add(attempt.group);
+                loaded.find(goal, want, owner, false)
+            }
         }
     }
 
-    /// Groups that may have `count` blocks available, from that of `goal` on.
-    fn groups_with(&self, reach: Reach, goal: BlockAddr, count: u32) -> impl Iterator<Item = usize> {
-        let (first, len) = (self.near(goal), self.groups.count());
-        let has_some = move |group: &Group| {
-            group.available.load(Ordering::Relaxed) >= count
-                && self.is_unreadable(group) == (reach == Reach::Unreadable)
-        };
-        (0..len)
-            .map(move |step| (first + step) % len)
-            .filter(move |number| self.groups.get(*number).is_some_and(has_some))
-    }
-
-    /// The same as [`Rgrps::promise`] in one group that is locked; `windows`: what is kept for others is left alone.
-    async fn promise_in(
-        &self,
-        number: usize,
-        goal: BlockAddr,
-        want: u32,
-        owner: InodeNo,
-        purpose: Purpose,
-        windows: bool,
-    ) -> Result<Option<Promise>, FsError> {
+    /// Makes one attempt, whose group is locked.
+    async fn promise_in(&self, attempt: Attempt, request: Request) -> Result<Option<Promise>, FsError> {
+        let (number, Request { goal, want, owner, purpose, layout }) = (attempt.group, request);
         let group = self.enter(number).await?;
         let goal_index = group.place.index_of(goal).unwrap_or(0);
         let found = self.state(group).and_then(|mut loaded| {
             if purpose == Purpose::Dinode {
                 loaded.end_windows_of_small_files(|ino| group.place.index_of(ino.addr()));
             }
-            let (index, len) = loaded.find(goal_index, want.max(1), owner, windows)?;
-            loaded.take(index, len, owner, purpose == Purpose::Data);
+            let (index, run) = self.find_run(&mut loaded, attempt, request, goal_index)?;
+            let len = run.min(want);
+            let has_window = purpose == Purpose::Data && !matches!(layout, Layout::Chunk(..));
+            loaded.take_with_window(index, len, owner, if has_window { WINDOW_BLOCKS.max(run - len) } else { 0 });
             let generation = if purpose == Purpose::Dinode { loaded.next_generation() } else { 0 };
             Some(Promise { addr: group.place.block_at(index), group: number, index, len, generation })
         });
@@ -188,9 +231,8 @@ impl Rgrps {
         if let Some(group) = self.groups.get(promise.group)
             && let Some(mut loaded) = self.state(group)
         {
-            for index in promise.index..promise.index + promise.len {
-                loaded.avail.insert(index);
-            }
+            loaded.release(promise.index, promise.len);
+            self.candidates.add(promise.group);
             // A trim under way may have passed them by.
             loaded.trim_is_whole = false;
         }

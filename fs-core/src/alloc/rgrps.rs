@@ -11,12 +11,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::avail;
 use super::group::Loaded;
+use super::orphans::Orphans;
+use super::search::Candidates;
 use crate::cache::Cache;
 use crate::disk::Disk;
 use crate::error::{CorruptKind, FsError};
@@ -54,6 +56,8 @@ pub(super) struct Group {
     loading: tokio::sync::Mutex<()>,
     /// Blocks that are available, or `UNKNOWN`. A hint for choosing a group.
     pub(super) available: AtomicU32,
+    /// The allocations that will not ask for the group, because a peer has refused it.
+    pub(super) backoff: AtomicU32,
 }
 
 /// The pinned header blocks of a group at one moment. The other ones do not change while this exists.
@@ -76,7 +80,11 @@ pub struct Rgrps {
     adding: Mutex<()>,
     memory_bytes: u64,
     generations_ahead: u64,
-    loaded: AtomicUsize,
+    pub(super) candidates: Candidates,
+    pub(crate) orphans: Orphans,
+    blocks_total: AtomicU64,
+    /// The groups whose bitmaps are in memory.
+    loaded: Mutex<BTreeSet<usize>>,
     loaded_max: AtomicUsize,
     /// Where the search for a group to unload goes on.
     hand: AtomicUsize,
@@ -102,7 +110,10 @@ impl Rgrps {
             adding: Mutex::new(()),
             memory_bytes,
             generations_ahead,
-            loaded: AtomicUsize::new(0),
+            candidates: Candidates::default(),
+            orphans: Orphans::default(),
+            blocks_total: AtomicU64::new(0),
+            loaded: Mutex::default(),
             loaded_max: AtomicUsize::new(usize::MAX),
             hand: AtomicUsize::new(0),
         };
@@ -118,11 +129,13 @@ impl Rgrps {
             let memory_bytes = u64::from(place.data / 4 + place.data / 8).max(1);
             let loaded_max = usize::try_from(self.memory_bytes / memory_bytes).unwrap_or(usize::MAX).max(4);
             self.loaded_max.fetch_min(loaded_max, Ordering::Relaxed);
+            self.blocks_total.fetch_add(place.data.into(), Ordering::Relaxed);
             self.groups.push(Group {
                 place,
                 state: Mutex::new(None),
                 loading: tokio::sync::Mutex::new(()),
                 available: AtomicU32::new(UNKNOWN),
+                backoff: AtomicU32::new(0),
             });
         }
     }
@@ -160,7 +173,12 @@ impl Rgrps {
     /// Blocks that the bitmaps describe, over all groups.
     #[must_use]
     pub fn blocks_total(&self) -> u64 {
-        self.groups.iter().map(|(_, group)| u64::from(group.place.data)).sum()
+        self.blocks_total.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node has read the group under the glock that it holds.
+    pub(super) fn is_known(&self, number: usize) -> bool {
+        self.groups.get(number).is_some_and(|group| group.available.load(Ordering::Relaxed) != UNKNOWN)
     }
 
     /// The group that describes `addr`, and its index there.
@@ -292,9 +310,9 @@ impl Rgrps {
             loaded.generation_next = loaded.generation_next.wrapping_add(self.generations_ahead);
         }
         *group.state.lock() = Some(loaded);
-        if self.loaded.fetch_add(1, Ordering::Relaxed) + 1 > self.loaded_max.load(Ordering::Relaxed) {
-            self.unload_one();
-        }
+        self.candidates.add(number);
+        self.loaded.lock().insert(number);
+        self.unload_excess();
         Ok(group)
     }
 
@@ -303,7 +321,8 @@ impl Rgrps {
     /// # Errors
     /// `Bug` if somebody does.
     pub fn forget(&self, header: BlockAddr) -> Result<(), FsError> {
-        let Some(group) = self.groups.get(self.near(header)).filter(|group| group.place.addr == header) else {
+        let number = self.near(header);
+        let Some(group) = self.groups.get(number).filter(|group| group.place.addr == header) else {
             return Err(FsError::Bug("demote request for an unknown resource group"));
         };
         let mut state = group.state.lock();
@@ -317,16 +336,25 @@ impl Rgrps {
             }
             self.cache.forget(addr);
         }
-        self.loaded.fetch_sub(usize::from(was_loaded), Ordering::Relaxed);
+        self.loaded.lock().remove(&number);
+        self.candidates.remove(number);
+        group.backoff.store(0, Ordering::Relaxed);
         group.available.store(UNKNOWN, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Unloads a group that nobody uses, if there is one among the next few.
-    fn unload_one(&self) {
-        let count = self.groups.count();
-        for _ in 0..count.min(self.loaded_max.load(Ordering::Relaxed).saturating_mul(2)) {
-            let number = self.hand.fetch_add(1, Ordering::Relaxed) % count;
+    /// The next loaded group in clock order, while too many are loaded.
+    fn next_to_unload(&self) -> Option<usize> {
+        let loaded = Some(self.loaded.lock()).filter(|it| it.len() > self.loaded_max.load(Ordering::Relaxed))?;
+        let number = *loaded.range(self.hand.load(Ordering::Relaxed)..).next().or(loaded.first())?;
+        self.hand.store(number + 1, Ordering::Relaxed);
+        Some(number)
+    }
+
+    /// Unloads unused groups beyond the limit.
+    fn unload_excess(&self) {
+        let looks = self.loaded_max.load(Ordering::Relaxed).saturating_mul(2);
+        for number in std::iter::from_fn(|| self.next_to_unload()).take(looks) {
             let Some(group) = self.groups.get(number) else { return };
             let mut state = group.state.lock();
             match state.as_mut() {
@@ -335,12 +363,21 @@ impl Rgrps {
                     for addr in group.place.addr.0..group.place.data0.0 {
                         self.cache.unpin(BlockAddr(addr));
                     }
-                    self.loaded.fetch_sub(1, Ordering::Relaxed);
-                    return;
+                    self.loaded.lock().remove(&number);
                 }
                 Some(loaded) => loaded.recent = false,
                 None => {}
             }
+        }
+    }
+
+    /// Updates the hints by which allocations choose a group.
+    pub(super) fn publish(&self, number: usize, group: &Group, loaded: &Loaded) {
+        let available = loaded.avail.count();
+        if group.available.swap(available, Ordering::Relaxed) < available {
+            self.candidates.add(number);
+        } else if available == 0 {
+            self.candidates.remove(number);
         }
     }
 
@@ -349,7 +386,7 @@ impl Rgrps {
             && let Some(mut loaded) = self.state(group)
         {
             loaded.users = loaded.users.saturating_sub(1);
-            group.available.store(loaded.avail.count(), Ordering::Relaxed);
+            self.publish(number, group, &loaded);
         }
     }
 
@@ -465,6 +502,9 @@ impl Rgrps {
                     let block = group.place.block_at(index);
                     return Err(CorruptKind::BitmapTransition { block, from, to: run.to }.at(group.place.addr));
                 }
+                if from == BlockState::Unlinked || run.to == BlockState::Unlinked {
+                    self.orphans.set(run.group, group.place.block_at(index), run.to == BlockState::Unlinked);
+                }
                 let (from_dinode, to_dinode) = (is_dinode(from), is_dinode(run.to));
                 header.free = header.free.wrapping_add(u32::from(run.to == BlockState::Free));
                 header.free = header.free.wrapping_sub(u32::from(from == BlockState::Free));
@@ -480,7 +520,7 @@ impl Rgrps {
                 loaded.users = loaded.users.saturating_sub(1);
             }
             loaded.header = header;
-            group.available.store(loaded.avail.count(), Ordering::Relaxed);
+            self.publish(run.group, group, &loaded);
             self.cache.change(group.place.addr, false, |block| header.write_to(block));
         }
         Ok(())
@@ -492,9 +532,7 @@ impl Rgrps {
             if let Some(group) = self.groups.get(run.group)
                 && let Some(mut loaded) = self.state(group)
             {
-                for index in run.index..run.index + run.len {
-                    loaded.avail.insert(index);
-                }
+                loaded.release(run.index, run.len);
                 loaded.frees_pending = loaded.frees_pending.saturating_sub(run.len);
             }
             self.exit(run.group);

@@ -1,8 +1,6 @@
 //! Free blocks that are told to the device: taken out of reach while that is under way, so that nobody gets one of them
 //! meanwhile.
 
-use std::sync::atomic::Ordering;
-
 use parking_lot::Mutex;
 
 use super::rgrps::Rgrps;
@@ -159,7 +157,7 @@ impl Rgrps {
             loaded.avail.insert(index);
         }
         // Somebody may have looked while they were missing.
-        group.available.store(loaded.avail.count(), Ordering::Relaxed);
+        self.publish(number, group, &loaded);
     }
 
     /// Notes in the header, in the cache, that the group is trimmed, unless something was freed in it meanwhile. Returns

@@ -351,6 +351,10 @@ fn fill_header(block: &mut [u8], new: &NewHeader, stamped: bool) {
     let writer = RawWriter { slot: slot.into(), generation: generation.into(), reserved: 0.into() };
     let behind_writer = block.len().saturating_sub(size_of::<RawStamp>());
     let _ = writer.write_to_suffix(block.get_mut(..behind_writer).unwrap_or_default());
+    update_checksums(block);
+}
+
+pub(super) fn update_checksums(block: &mut [u8]) {
     if let Some(head) = block.first_chunk::<HASHED_BYTES>() {
         let hash = hash_of(head);
         let crc = crc_of(block);

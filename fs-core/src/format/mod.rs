@@ -24,6 +24,7 @@ pub mod indirect;
 pub mod log;
 pub mod marker;
 pub mod meta;
+pub(crate) mod orphan_groups;
 pub mod repair_state;
 pub mod rgrp;
 pub mod superblock;

@@ -102,6 +102,7 @@ pub async fn delete(volume: &Volume, ino: InodeNo, was_used: bool, patience: Dur
     }
     let _lock = volume.glocks.lock(Name::inode(ino), Mode::Exclusive).await?;
     if volume.rgrps.state_of(ino.addr(), &[]).await? != BlockState::Unlinked {
+        note_freed_by_peer(volume, ino);
         return Ok(true);
     }
     if !volume.glocks.is_shared() || volume.glocks.is_new(Name::inode(ino)) {
@@ -134,10 +135,16 @@ async fn is_left(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     }
     volume.glocks.reserve(Name::iopen(ino)).await?.give_back(Mode::Unlocked);
     match volume.dinode(ino).await {
-        Ok(dinode) => Ok(dinode.nlink == 0),
-        Err(FsError::Corrupt { .. }) => Ok(false),
-        Err(error) => Err(error),
+        Ok(dinode) if dinode.nlink == 0 => return Ok(true),
+        Ok(_) | Err(FsError::Corrupt { .. }) => note_freed_by_peer(volume, ino),
+        Err(error) => return Err(error),
     }
+    Ok(false)
+}
+
+/// The caller holds the inode's glock, so no new inode in that block is unlinked meanwhile.
+fn note_freed_by_peer(volume: &Volume, ino: InodeNo) {
+    volume.rgrps.orphans.set(volume.rgrps.near(ino.addr()), ino.addr(), false);
 }
 
 async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {

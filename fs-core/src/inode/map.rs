@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use super::placement;
+use crate::alloc::promise::{Promise, Purpose, Request};
 use crate::blocks::{BlockImage, Blocks, Edit};
 use crate::error::{CorruptKind, FsError};
 use crate::format::block_size::BlockSize;
@@ -293,6 +295,9 @@ pub async fn map_for_write(
     debug_assert!(dinode.height > 0 && dinode.kind == FileKind::Regular);
     let end = first.saturating_add(count);
     grow(stage, dinode, end.saturating_sub(1)).await?;
+    if placement::is_sparse(&*stage, dinode, first, end).await? {
+        return map_sparse(stage, dinode, first, end).await;
+    }
     let block_size = stage.block_size();
     let mut found = Vec::new();
     let mut block = first;
@@ -312,7 +317,14 @@ pub async fn map_for_write(
             let empty = (index..to).take_while(|index| array.get(*index).is_none()).count();
             let want = u32::try_from(empty).unwrap_or(u32::MAX);
             let goal = found.last().and_then(Extent::end_addr).unwrap_or(dinode.goal);
-            let (addr, len) = stage.allocate_data(dinode.ino, goal, want).await?;
+            let request = Request {
+                goal,
+                want,
+                owner: dinode.ino,
+                purpose: Purpose::Data,
+                layout: placement::appending(at, want),
+            };
+            let Promise { addr, len, .. } = stage.take(request).await?;
             let target = stage.edit(array.addr, array.kind()).await?;
             for step in 0..len {
                 let pointer = BlockAddr(addr.0 + u64::from(step));
@@ -328,10 +340,36 @@ pub async fn map_for_write(
     Ok(found)
 }
 
+/// [`map_for_write`] for a range that does not just extend the file.
+async fn map_sparse(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64, end: u64) -> Result<Vec<Extent>, FsError> {
+    let mut found = Vec::new();
+    for old in extents(&*stage, dinode, first, end - first).await? {
+        let (mut at, end) = (old.first, old.first + old.count);
+        if old.addr.is_some() {
+            push(&mut found, old);
+            continue;
+        }
+        while at < end {
+            let new = Box::pin(placement::allocate_sparse(stage, dinode, at, end)).await?;
+            if !fill_hole(stage, dinode, &new).await? {
+                return Err(CorruptKind::PointerCircle.at(dinode.ino.addr()));
+            }
+            push(&mut found, new);
+            at += new.count;
+        }
+    }
+    Ok(found)
+}
+
 /// Adds `extent`, which `stage` has allocated, to a tree that is high enough. Returns false if the file has one of its
 /// blocks already; `stage` must then be dropped.
 pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent: &Extent) -> Result<bool, FsError> {
     let (Some(start), mut done) = (extent.addr, 0) else { return Ok(true) };
+    if dinode.height > 1 {
+        // The place of the indirect block in a chunk.
+        dinode.goal =
+            BlockAddr(start.0.saturating_sub(extent.first % stage.block_size().indirect_pointers() as u64 + 1));
+    }
     while done < extent.count {
         let array = descend_for_write(stage, dinode, extent.first + done).await?;
         let from = digit(stage.block_size(), dinode.height, 0, extent.first + done);

@@ -5,6 +5,7 @@ pub mod behind;
 pub mod content;
 pub mod delete;
 pub mod map;
+pub(crate) mod placement;
 pub mod punch;
 pub mod refs;
 pub mod truncate;

@@ -17,6 +17,7 @@ use crate::blocks::BlockImage;
 use crate::cache::AddrMap;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
+use crate::format::orphan_groups::OrphanGroups;
 use crate::format::{dinode, meta, system_files};
 use crate::health::Health;
 use crate::types::{BlockAddr, InodeNo};
@@ -51,6 +52,7 @@ struct Sealed {
     /// The last transaction that is behind that tail.
     retires: u64,
     local: StatfsDelta,
+    orphans: OrphanGroups,
     clean: bool,
 }
 
@@ -215,6 +217,7 @@ impl Journal {
 
         state.sealed = Some((number, running.pending));
         state.local_sealed = state.local;
+        state.orphans_sealed = self.rgrps.orphans.groups();
         let freed = running.freed;
         let sealed = Sealed { number, metadata, jdata, revokes, freed, ordered, ordered_inodes, ..Sealed::default() };
         Some(self.place(state, header, sealed))
@@ -242,7 +245,17 @@ impl Journal {
         // Whatever came in meanwhile keeps the journal dirty.
         state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
         let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_sealed, state.clean);
-        Sealed { start, header_position, sequence, tail, retires, local, clean, ..sealed }
+        Sealed {
+            start,
+            header_position,
+            sequence,
+            tail,
+            retires,
+            local,
+            orphans: state.orphans_sealed.clone(),
+            clean,
+            ..sealed
+        }
     }
 
     /// Brings the node's statfs_change file up to date, as part of the running transaction.
@@ -332,6 +345,7 @@ impl Journal {
                 writer: *self.writer.lock(),
             },
         );
+        sealed.orphans.write_to(&mut block);
         let durability = if mutant!(HeaderNotDurable) { Durability::Cached } else { Durability::Durable };
         self.disk.write(addr, block, durability).await
     }

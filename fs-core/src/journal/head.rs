@@ -19,6 +19,7 @@ use super::extents::JournalMap;
 use super::read_ahead::ReadAhead;
 use crate::error::{CorruptKind, FsError};
 use crate::format::log::{self, LogHeader, STAMP_OWNERS_INCOMPLETE};
+use crate::format::orphan_groups::OrphanGroups;
 
 /// No log ever gets here: there must be numbers left for the headers to come.
 const SEQUENCE_MAX: u64 = u64::MAX / 2;
@@ -101,6 +102,18 @@ pub async fn find(device: &dyn BlockDevice, map: &JournalMap) -> Result<Head, Fs
         return Err(map.chain_error(head.header.blkno));
     }
     Ok(head)
+}
+
+/// The groups that header `sequence` at `position` lists; all, if it has no list or was overwritten.
+pub(crate) async fn orphan_groups(
+    device: &dyn BlockDevice,
+    map: &JournalMap,
+    position: u32,
+    sequence: u64,
+) -> Result<OrphanGroups, FsError> {
+    let block = map.read(device, position, 1).await?;
+    let header = log::parse_header(&block, position).filter(|header| header.sequence == sequence);
+    Ok(header.and_then(|_| OrphanGroups::parse(&block)).unwrap_or_else(OrphanGroups::all))
 }
 
 /// Reads the journal from its first block on.

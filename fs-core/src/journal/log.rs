@@ -39,6 +39,7 @@ use crate::env::Env;
 use crate::error::FsError;
 use crate::format::block_size::BlockSize;
 use crate::format::log::{StatfsDelta, Writer};
+use crate::format::orphan_groups::OrphanGroups;
 use crate::types::fast::HashMap;
 use crate::types::{BlockAddr, InodeNo};
 
@@ -75,6 +76,8 @@ pub(super) struct State {
     pub(super) local: StatfsDelta,
     /// The same without the running transaction.
     pub(super) local_sealed: StatfsDelta,
+    /// The groups with orphans as of the last sealed transaction.
+    pub(super) orphans_sealed: OrphanGroups,
     /// Where the next log block goes.
     pub(super) next: u32,
     pub(super) sequence: u64,
@@ -187,6 +190,7 @@ impl Journal {
             dirty_count: 0,
             local: start.local,
             local_sealed: start.local,
+            orphans_sealed: OrphanGroups::all(),
             next,
             sequence: start.sequence,
             tail: start.head,

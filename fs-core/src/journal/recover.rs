@@ -21,6 +21,7 @@ use super::replay::{Image, Plan, Replay};
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta, Writer, flags};
 use crate::format::meta;
+use crate::format::orphan_groups::OrphanGroups;
 use crate::types::{BlockAddr, Timestamp};
 
 /// Most of the log that is in memory while it is copied.
@@ -128,8 +129,10 @@ impl Recovery<'_> {
         // halves with nothing to complete them from.
         self.device.flush().await?;
         let header = self.close(head);
+        let orphans =
+            super::head::orphan_groups(self.device, self.journal, head.header.blkno, head.header.sequence).await?;
         if mutant!(ReplayClosesFirst) {
-            self.write_header(&header).await?;
+            self.write_header(&header, &orphans).await?;
         }
         let mut left = plan.images.as_slice();
         while let Some((_, first)) = left.first() {
@@ -142,7 +145,7 @@ impl Recovery<'_> {
             self.device.flush().await?;
         }
         if !mutant!(ReplayClosesFirst) {
-            self.write_header(&header).await?;
+            self.write_header(&header, &orphans).await?;
         }
         Ok(Replayed {
             blocks: plan.images.len() as u64,
@@ -156,7 +159,7 @@ impl Recovery<'_> {
     }
 
     /// Writes the header that closes the log.
-    async fn write_header(&self, header: &NewHeader) -> Result<(), FsError> {
+    async fn write_header(&self, header: &NewHeader, orphans: &OrphanGroups) -> Result<(), FsError> {
         let size = self.journal.block_size();
         let mut block = IoBuf::zeroed(size.bytes());
         if self.checksums_hold {
@@ -164,6 +167,7 @@ impl Recovery<'_> {
         } else {
             log::write_header_unstamped(&mut block, header);
         }
+        orphans.write_to(&mut block);
         self.device.write(header.addr << size.shift(), block, Durability::Durable).await?;
         self.device.flush().await?;
         Ok(())

@@ -1,8 +1,10 @@
 //! The search for inodes without names that a crash has left, or a node that has gone while others used them.
 
 use crate::error::{FsError, unless_unreadable};
+use crate::format::orphan_groups::OrphanGroups;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt;
+use crate::journal::head;
 use crate::mount::journals;
 use crate::volume::{Volume, groups};
 
@@ -41,9 +43,14 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
         volume.journal.close().await?;
     }
     groups::look(volume).await?;
-    let count = volume.rgrps.count();
-    for number in due.as_ref().map_or(0, |scan| scan.next_group)..count {
-        if count - number > GROUPS_AT_UNMOUNT_MAX && volume.gate.is_open_for_good() {
+    let mut lists = vec![volume.rgrps.orphans.inherited()];
+    for (journal, end) in due.as_ref().map_or(&[][..], |scan| &scan.others) {
+        lists.push(head::orphan_groups(&**volume.disk.device(), journal, end.position, end.sequence).await?);
+    }
+    let numbers = due.as_ref().map_or(0, |scan| scan.next_group)..volume.rgrps.count();
+    let numbers: Vec<_> = numbers.filter(|number| lists.iter().any(|list| list.contains(*number))).collect();
+    for (done, &number) in numbers.iter().enumerate() {
+        if numbers.len() - done > GROUPS_AT_UNMOUNT_MAX && volume.gate.is_open_for_good() {
             return Ok(());
         }
         let Some(place) = volume.rgrps.place(number) else { break };
@@ -55,8 +62,11 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
             let unlinked = unless_unreadable(volume.rgrps.unlinked(number).await)?;
             if unlinked.is_none() {
                 volume.refs.abandon_orphans();
+                // No transaction frees the header, so the group stays listed.
+                volume.rgrps.orphans.set(number, place.addr, true);
             }
             for ino in unlinked.unwrap_or_default() {
+                volume.rgrps.orphans.set(number, ino.addr(), true);
                 if volume.refs.unlinked(ino) {
                     // A kernel that only remembers it lets go of it.
                     drop(volume.glocks.recall(Name::iopen(ino), Mode::Unlocked));
@@ -72,6 +82,7 @@ pub(crate) async fn survey(volume: &Volume) -> Result<(), FsError> {
             scan.next_group = number + 1;
         }
     }
+    volume.rgrps.orphans.set_inherited(OrphanGroups::default());
     if let Some(searched) = due.take() {
         searched.settle(volume).await?;
     }

@@ -17,8 +17,8 @@ use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
-use crate::inode::content;
 use crate::inode::map::{self, Extent};
+use crate::inode::{content, placement};
 use crate::interrupt;
 use crate::ops::attrs::CAPABILITY;
 use crate::ranges::{Access, RangeGuard};
@@ -118,11 +118,17 @@ impl Write<'_> {
         let (mut stage, mut extents) = (Stage::new(volume, ino).on_behalf_of(caller), Vec::new());
         // Before the range locks, whose holders must not wait for a peer. Later, the stage only try-locks.
         let Range { start: mut first, end } = self.blocks;
+        let is_sparse = placement::is_sparse(&stage, dinode, first, end).await?;
         while first < end {
-            let goal = extents.last().and_then(Extent::end_addr).unwrap_or(dinode.goal);
-            let (addr, len) = stage.allocate_data(ino, goal, u32::try_from(end - first).unwrap_or(1)).await?;
-            extents.push(Extent { first, count: len.into(), addr: Some(addr), fresh: true });
-            first += u64::from(len);
+            let extent = if is_sparse {
+                placement::allocate_sparse(&mut stage, dinode, first, end).await?
+            } else {
+                let goal = extents.last().and_then(Extent::end_addr).unwrap_or(dinode.goal);
+                let (addr, len) = stage.allocate_data(ino, goal, u32::try_from(end - first).unwrap_or(1)).await?;
+                Extent { first, count: len.into(), addr: Some(addr), fresh: true }
+            };
+            extents.push(extent);
+            first += extent.count;
         }
         let _blocks = self.transfer(&extents).await?;
         volume.disk.note_staged_write();

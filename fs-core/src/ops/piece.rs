@@ -72,18 +72,13 @@ async fn try_make(volume: &Volume, name: &[u8], len_bytes: u64) -> Result<Option
 async fn take(volume: &Volume, owner: InodeNo, count: u32) -> Result<Option<(Stage<'_>, BlockAddr)>, FsError> {
     for number in 0..volume.rgrps.count() {
         let Some(place) = volume.rgrps.place(number).filter(|place| place.data >= count) else { continue };
-        // At a goal that is free, whatever begins there is given: then the best of the group from its end on.
-        let mut goal = place.data0;
-        for _ in 0..2 {
-            let mut stage = Stage::new(volume, owner).on_behalf_of(Caller { uid: 0, gid: 0, umask: 0 });
-            let (start, len) = match stage.allocate_data(owner, goal, count).await {
-                Err(FsError::NoSpace) => return Ok(None),
-                taken => taken?,
-            };
-            if len >= count {
-                return Ok(Some((stage, start)));
-            }
-            goal = BlockAddr(start.0.saturating_add(len.into()));
+        let mut stage = Stage::new(volume, owner).on_behalf_of(Caller { uid: 0, gid: 0, umask: 0 });
+        let (start, len) = match stage.allocate_data(owner, place.data0, count).await {
+            Err(FsError::NoSpace) => return Ok(None),
+            taken => taken?,
+        };
+        if len >= count {
+            return Ok(Some((stage, start)));
         }
     }
     Ok(None)

@@ -6,7 +6,8 @@
 use zerocopy::FromBytes;
 
 use crate::blocks::{Blocks, read_dinode};
-use crate::disk::Disk;
+use crate::cache::Cache;
+use crate::disk::{Disk, TRANSFER_BYTES_MAX};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
@@ -50,6 +51,19 @@ pub(crate) async fn look_locked(volume: &Volume) -> Result<Dinode, FsError> {
     }
     *volume.groups_known.lock() = Some(volume.glocks.since(Name::inode(volume.rindex)));
     Ok(rindex)
+}
+
+/// Reads the index into the cache with large requests, as far as it fits.
+pub(crate) async fn prefetch(cache: &Cache, rindex: &Dinode) -> Result<(), FsError> {
+    let block_bytes = cache.block_size().bytes_u64();
+    let (mut at, end) = (0, (rindex.size / block_bytes).min(cache.limit_blocks() as u64 / 2));
+    while at < end {
+        let extent = map::extent_at(cache, rindex, at, end.min(at + TRANSFER_BYTES_MAX as u64 / block_bytes)).await?;
+        let Some(addr) = extent.addr else { break };
+        cache.prefetch_data(addr, usize::try_from(extent.count).unwrap_or(0)).await;
+        at += extent.count;
+    }
+    Ok(())
 }
 
 /// The resource groups, in order. Read piece by piece up to the first entry that is wrong, so memory goes only to groups

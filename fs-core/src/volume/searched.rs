@@ -50,7 +50,7 @@ impl Searched {
     /// Device errors, `Withdrawn`.
     pub async fn settle(self, volume: &Volume) -> Result<(), FsError> {
         volume.journal.sync().await?;
-        if volume.refs.has_unlinked() {
+        if volume.refs.has_unlinked() || volume.rgrps.orphans.has_own() {
             // This node may die before it writes anything else.
             volume.journal.tell_of_orphans().await?;
         }

@@ -223,3 +223,18 @@ pub(crate) async fn close(fs: Arc<Fs>, disk: &Arc<ForkDisk>, story: &str) {
     assert!(errors.is_empty(), "{story}: {errors:#?}");
     assert_sound(disk, story);
 }
+
+/// A new volume of about so many resource groups of 32 MiB.
+pub(crate) async fn volume_of_groups(groups: u64) -> Arc<ForkDisk> {
+    let (group_bytes, disk) = (32 << 20, Arc::new(ForkDisk::new(groups * (32 << 20))));
+    let options = mkfs::options::Options {
+        journals: Some(1),
+        journal_bytes: Some(8 << 20),
+        rgrp_bytes: Some(group_bytes),
+        ..Default::default()
+    };
+    let plan = mkfs::plan::Plan::new(disk.size_bytes(), &disk.geometry(), &options).unwrap();
+    let identity = mkfs::options::Identity::new(None, Timestamp { sec: 1_600_000_000, nsec: 0 });
+    mkfs::format(&*disk, &plan, &identity, false, &|_| ()).await.unwrap();
+    disk
+}

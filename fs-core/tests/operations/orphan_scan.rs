@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use block::device::BlockDevice;
-use fs_core::attr::Timestamp;
+use block::device::{BlockDevice, Durability, IoBuf};
+use fs_core::format::log;
 use fs_core::fs::Fs;
 use test_kit::disk::YieldingDisk;
 
-use crate::common::{ForkDisk, ROOT, Step, close, mount, pattern, write_all};
+use crate::common::{ForkDisk, ROOT, Step, close, mount, pattern, volume_of_groups, write_all};
 
 const GROUPS: u64 = 600;
 
@@ -17,16 +17,7 @@ async fn free_blocks(fs: &Fs) -> u64 {
 
 /// A volume that crashed with an unlinked open file, and its free blocks without that file.
 async fn crashed_volume() -> (Arc<ForkDisk>, u64) {
-    let (group_bytes, disk) = (32 << 20, Arc::new(ForkDisk::new(GROUPS * (32 << 20))));
-    let options = mkfs::options::Options {
-        journals: Some(1),
-        journal_bytes: Some(8 << 20),
-        rgrp_bytes: Some(group_bytes),
-        ..Default::default()
-    };
-    let plan = mkfs::plan::Plan::new(disk.size_bytes(), &disk.geometry(), &options).unwrap();
-    let identity = mkfs::options::Identity::new(None, Timestamp { sec: 1_600_000_000, nsec: 0 });
-    mkfs::format(&*disk, &plan, &identity, false, &|_| ()).await.unwrap();
+    let disk = volume_of_groups(GROUPS).await;
     let fs = mount(disk.clone(), 4 << 20, false).await.unwrap();
     let free = free_blocks(&fs).await;
     let orphan = fs.mknod(fs.root(), b"orphan", 0o100_644, (0, 0), ROOT).await.unwrap().ino;
@@ -36,10 +27,39 @@ async fn crashed_volume() -> (Arc<ForkDisk>, u64) {
     (Arc::new(disk.fork()), free)
 }
 
+/// Makes the log headers look like those of an older release.
+async fn remove_orphan_lists(disk: &ForkDisk) {
+    for offset in (0..16 << 20).step_by(4096) {
+        let mut block = disk.read(offset, IoBuf::zeroed(4096)).await.unwrap();
+        if log::parse_any_header(&block).is_some() {
+            block[log::HEADER_BYTES..4096 - 32].fill(0);
+            let crc = !crc32c::crc32c(&block[52..]);
+            block[48..52].copy_from_slice(&crc.to_be_bytes());
+            disk.write(offset, block, Durability::Durable).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn recovery_scans_only_the_listed_groups_also_after_a_second_crash() {
+    let (disk, free) = crashed_volume().await;
+    let fs = mount(disk.clone(), 4 << 20, false).await.unwrap();
+    fs.mkdir(fs.root(), b"before the scan", 0o755, ROOT).await.unwrap();
+    fs.sync().await.unwrap();
+
+    let disk = Arc::new(disk.fork());
+    let fs = mount(disk.clone(), 4 << 20, false).await.unwrap();
+    let before = disk.reads();
+    fs.unmount().await.unwrap();
+    assert!(disk.reads() - before < 10, "{} reads", disk.reads() - before);
+    assert_eq!(free_blocks(&mount(disk, 4 << 20, false).await.unwrap()).await, free - 1);
+}
+
 #[tokio::test]
 async fn unmount_leaves_a_long_scan_to_the_next_mount() {
     let _step = Step::new("unmount during the orphan scan".to_owned());
     let (disk, free) = crashed_volume().await;
+    remove_orphan_lists(&disk).await;
     let device = Arc::new(YieldingDisk(Arc::clone(&disk)));
 
     let fs = mount(device.clone(), 4 << 20, false).await.unwrap();

@@ -1,0 +1,162 @@
+//! Files stay contiguous, and the work of an operation does not grow with the volume.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use fs_core::addr::InodeNo;
+use fs_core::attr::{Allocation, SetAttr, WriteFlags};
+use fs_core::format::block_size::BlockSize;
+use fs_core::fs::Fs;
+use futures_util::StreamExt;
+use test_kit::disk::YieldingDisk;
+
+use crate::common::{ForkDisk, ROOT, close, mount, new_volume_of, run, volume_of_groups, write_all};
+
+async fn remount(disk: &Arc<ForkDisk>) -> Arc<Fs> {
+    mount(Arc::new(YieldingDisk(Arc::clone(disk))), 16 << 20, false).await.unwrap()
+}
+
+async fn create(fs: &Fs, name: usize, size: u64) -> InodeNo {
+    let ino = fs.mknod(fs.root(), name.to_string().as_bytes(), 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+    resize(fs, ino, size).await;
+    ino
+}
+
+async fn resize(fs: &Fs, ino: InodeNo, size: u64) {
+    fs.setattr(ino, &SetAttr { size_bytes: Some(size), ..SetAttr::default() }, ROOT).await.unwrap();
+}
+
+/// A gap for indirect blocks is no break.
+async fn pieces(fs: &Fs, ino: InodeNo) -> usize {
+    let (mut count, mut last) = (0, 0);
+    for offset in (0..fs.getattr(ino).await.unwrap().size_bytes).step_by(4096) {
+        let place = fs.place(ino, offset).await.unwrap().unwrap();
+        count += usize::from(!(last..=last + 3 * 4096).contains(&place));
+        last = place;
+    }
+    count
+}
+
+#[test]
+fn concurrent_appenders_get_large_pieces() {
+    run(async {
+        let disk = volume_of_groups(8).await;
+        let fs = remount(&disk).await;
+        let files = futures_util::future::join_all((0..4).map(|name| create(&fs, name, 0))).await;
+        for (turn, ino) in (0..256).flat_map(|turn| files.iter().map(move |ino| (turn, *ino))) {
+            write_all(&fs, ino, turn << 16, &vec![1; 1 << 16]).await.unwrap();
+        }
+        for ino in files {
+            assert!(pieces(&fs, ino).await <= 10, "{}", pieces(&fs, ino).await);
+        }
+        close(fs, &disk, "appenders").await;
+    });
+}
+
+#[test]
+fn random_writes_keep_two_images_thin_and_contiguous_across_a_remount() {
+    const BLOCKS: u64 = 4096;
+    for direct in [false, true] {
+        run(async {
+            let disk = volume_of_groups(8).await;
+            let mut fs = remount(&disk).await;
+            let images = [create(&fs, 0, BLOCKS << 12).await, create(&fs, 1, BLOCKS << 12).await];
+            for turns in [0..5, 5..BLOCKS] {
+                let writes = turns.clone().flat_map(|turn| images.map(|ino| (ino, (turn + 1) * 2531 % BLOCKS)));
+                let flags = WriteFlags { direct, ..WriteFlags::default() };
+                let write = async |(ino, block): (_, u64)| {
+                    _ = fs.write(ino, block << 12, vec![1; 4096], flags, ROOT).await.unwrap()
+                };
+                futures_util::stream::iter(writes).for_each_concurrent(16, write).await;
+                assert!(fs.getattr(images[0]).await.unwrap().sectors / 8 <= turns.end + 10);
+                close(fs, &disk, "images").await;
+                fs = remount(&disk).await;
+            }
+            for ino in images {
+                assert!(pieces(&fs, ino).await <= 9, "direct={direct}: {}", pieces(&fs, ino).await);
+            }
+        });
+    }
+}
+
+#[test]
+fn large_file_avoids_a_group_of_small_holes() {
+    run(async {
+        let disk = volume_of_groups(8).await;
+        let fs = remount(&disk).await;
+        for name in 0..1100 {
+            write_all(&fs, create(&fs, name, 0).await, 0, &vec![1; 28 << 10]).await.unwrap();
+        }
+        for name in (0..1100).step_by(2) {
+            fs.unlink(fs.root(), name.to_string().as_bytes()).await.unwrap();
+        }
+        fs.unmount().await.unwrap();
+        let fs = remount(&disk).await;
+        let large = create(&fs, 0, 0).await;
+        write_all(&fs, large, 0, &vec![1; 8 << 20]).await.unwrap();
+        assert!(pieces(&fs, large).await <= 4, "{}", pieces(&fs, large).await);
+    });
+}
+
+#[test]
+fn reservations_of_an_oversized_image_leave_all_space_usable() {
+    run(async {
+        let disk = Arc::new(new_volume_of(64 << 20, BlockSize::new(4096).unwrap(), 1).await);
+        let fs = remount(&disk).await;
+        let (image, log) = (create(&fs, 0, 1 << 30).await, create(&fs, 1, 0).await);
+        for part in 0..200 {
+            write_all(&fs, image, part << 22, &[1; 4096]).await.unwrap();
+        }
+        let append = WriteFlags { append: true, ..WriteFlags::default() };
+        while fs.write(log, 0, vec![1; 1 << 18], append, ROOT).await.is_ok() {}
+        assert!(fs.statfs().await.unwrap().blocks_free <= 1);
+        close(fs, &disk, "full").await;
+    });
+}
+
+#[test]
+fn first_create_skips_full_groups_and_stat_passes_a_truncation() {
+    run(async {
+        let disk = volume_of_groups(32).await;
+        let fs = remount(&disk).await;
+        let large = create(&fs, 0, 0).await;
+        fs.fallocate(large, 0, 400 << 20, Allocation::Allocate { keep_size: false }, ROOT, &|| true).await.unwrap();
+        fs.unmount().await.unwrap();
+
+        let fs = remount(&disk).await;
+        let before = disk.reads();
+        create(&fs, 1, 0).await;
+        assert!(disk.reads() - before <= 8, "{} reads", disk.reads() - before);
+
+        let (is_over, mut seen) = (AtomicBool::new(false), 0);
+        let truncate = async {
+            resize(&fs, large, 0).await;
+            is_over.store(true, Ordering::Relaxed);
+        };
+        let stat = async {
+            while !is_over.load(Ordering::Relaxed) {
+                let attr = fs.getattr(large).await.unwrap();
+                seen += u32::from(attr.size_bytes == 0 && attr.sectors > 8);
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::join!(truncate, stat);
+        assert!(seen > 0);
+        assert_eq!(fs.getattr(large).await.unwrap().sectors, 8);
+    });
+}
+
+#[test]
+fn mount_reads_no_more_with_forty_times_the_groups() {
+    let reads = |groups| {
+        run(async {
+            let disk = volume_of_groups(groups).await;
+            let before = disk.reads();
+            remount(&disk).await;
+            disk.reads() - before
+        })
+    };
+    // The search for the head of a journal varies.
+    let (small, large) = (reads(100), reads(4000));
+    assert!(large < small + 30, "{small} and {large} reads");
+}
