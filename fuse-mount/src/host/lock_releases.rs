@@ -2,7 +2,7 @@
 //!
 //! close(2) returns before the daemon receives RELEASE, which ends the flock(2) and OFD locks of an open file
 //! description. So before a node refuses a lock, it asks each conflicting node to finish the releases that its kernel
-//! has queued, and tries again.
+//! has queued, and to release the flock(2) locks that it only caches. Then it tries again.
 //!
 //! The question is a glimpse of the holder's *beacon*: a resource that a node keeps exclusively from its first file
 //! lock on. Nodes of release 0.1.0 have no beacon; for them, the requester waits a moment instead.
@@ -54,7 +54,11 @@ impl Releases {
         let release = Arc::new(AsyncMutex::new(()));
         let guard = Arc::clone(&release).try_lock_owned().ok();
         let mut running = self.running.lock();
-        running.retain(|release| release.strong_count() > 0);
+        if running.len() == running.capacity() {
+            running.retain(|release| release.strong_count() > 0);
+            let live = running.len();
+            running.reserve(live);
+        }
         running.push(Arc::downgrade(&release));
         guard
     }
@@ -65,6 +69,10 @@ impl Releases {
         if let Some(kernel) = self.kernel.get() {
             kernel.await_queued(files).await;
         }
+        self.await_running().await;
+    }
+
+    pub(super) async fn await_running(&self) {
         let running: Vec<_> = self.running.lock().iter().filter_map(Weak::upgrade).collect();
         for release in running {
             drop(release.lock().await);
@@ -72,18 +80,18 @@ impl Releases {
     }
 
     /// Answers another node's [`Releases::ask`].
-    pub(super) async fn finish_for(&self, asker: dlm::NodeId, glimpse: GlimpseId, files: Vec<NodeId>) {
-        self.finish(files).await;
+    pub(super) fn reply(&self, asker: dlm::NodeId, glimpse: GlimpseId) {
         // An error: this node is no longer a member, and has no locks.
         self.member.lock(Input::Show { asker, glimpse, value: Some(FINISHED.to_vec()) }).ok();
     }
 
-    /// Makes another node finish its releases.
-    pub(super) async fn ask(&self, holder: dlm::NodeId) {
+    /// Makes another node finish its releases and release its cached locks. Returns whether it has confirmed that.
+    pub(super) async fn ask(&self, holder: dlm::NodeId) -> bool {
         let reply = self.question(|glimpse| Input::Glimpse { glimpse, name: beacon(holder) }).await;
         if matches!(reply, Some(Output::Glimpsed { value: None, .. })) {
             self.clock.sleep(WITHOUT_BEACON).await;
         }
+        matches!(reply, Some(Output::Glimpsed { value: Some(_), .. }))
     }
 
     /// The other nodes that hold a lock on `name`.

@@ -80,11 +80,13 @@ impl KernelHost {
 impl Host for KernelHost {
     fn on_joined(&self, member: &Member, lease: &Arc<Gate>) {
         self.cache.lease.set(Arc::clone(lease)).ok();
-        let locks = Arc::new(FileLocks::new(member.clone(), Arc::clone(lease), Arc::clone(&self.cache.clock)));
+        let locks = FileLocks::new(member.clone(), Arc::clone(lease), Arc::clone(&self.cache.clock));
         self.file_locks.lock().get_or_insert(locks);
     }
 
     fn on_epoch(&self, epoch: &Epoch, predecessor: Option<NodeId>) {
+        // A new member may not know how to ask for them, and a new incarnation has no beacon.
+        self.locks().inspect(|locks| locks.release_cached_later());
         let Some(before) = self.epoch.lock().replace(epoch.clone()) else { return };
         // An epoch that this node has missed may have evicted a node that was leaving.
         let is_next = before.number.checked_add(1) == Some(epoch.number);

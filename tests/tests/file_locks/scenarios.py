@@ -5,6 +5,7 @@ import fcntl
 import json
 import multiprocessing
 import os
+import resource
 import signal
 import struct
 import subprocess
@@ -12,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any
@@ -271,6 +273,63 @@ def reopened() -> None:
             else:
                 assert held_at(other, 1 - turn % 2) == UN, "the lock of the previous description was inherited"
             os.close(fd)
+
+
+def cached() -> None:
+    # The first user of a lock is its master.
+    peer, own = opened(B, "file"), opened(A, "file")
+    for last, wanted in (EX, EX), (EX, SH), (SH, EX):
+        for one, other in (peer, own), (own, peer):
+            lock(one, "flock", last)
+            lock(one, "flock", UN)
+            assert try_lock(other, "flock", wanted), "a cached lock was in the way"
+            assert not try_lock(one, "flock", EX)
+            lock(other, "flock", UN)
+
+    lock(own, "flock", EX)
+    lock(own, "flock", SH)
+    assert try_lock(peer, "flock", SH), "the cached mode was in the way"
+    lock(peer, "flock", UN)
+    lock(own, "flock", EX)
+    os.kill(int(DAEMON_B), signal.SIGSTOP)
+    try:
+        for kind in EX, SH, EX:
+            lock(own, "flock", UN)
+            lock(own, "flock", kind)
+        with open(f"/proc/{DAEMON_B}/stat") as state:
+            assert ") T " in state.read(), "the locks have waited until the peer was replaced"
+    finally:
+        os.kill(int(DAEMON_B), signal.SIGCONT)
+
+
+def crowd() -> None:
+    count = 1000
+    resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+    threading.stack_size(128 << 10)
+
+    def use(fd: int, call: str, kind: int) -> None:
+        lock(fd, call, kind)
+        os.close(fd)
+
+    for call, kind in ("flock", SH), ("posix", EX):
+        holder = opened(B, call)
+        lock(holder, call, EX)
+        with ThreadPoolExecutor(count) as pool:
+            waiters = [pool.submit(use, opened(A, call), call, kind) for _ in range(count)]
+            assert not any(waiter.done() for waiter in waiters)
+            os.close(holder)
+            for waiter in waiters:
+                waiter.result(PATIENCE)
+    assert os.path.exists(f"/proc/{DAEMON_B}/fd/0"), "the master's daemon was replaced"
+
+
+def restart() -> None:
+    peer, own = opened(B, "file"), opened(A, "file")
+    lock(peer, "ofd", EX, True, 1 << 30, 1)
+    for byte in range(0, 20_000, 2):
+        lock(own, "ofd", EX, True, byte, 1)
+    subprocess.check_call([LUNFS, "restart", A])
+    assert all(held_at(peer, byte) == (UN if byte % 2 else EX) for byte in range(0, 20_000, 99))
 
 
 globals()[SCENARIO]()

@@ -8,9 +8,10 @@ use cluster::id::{Span, Tick};
 use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 use fs_core::ops::handle::Orphan;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use node::linux::clock::now;
 use node::runtime::platform::Clock;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::super::restart::Note;
@@ -18,9 +19,10 @@ use crate::host::{Census, FileLocks, Protection, Witness};
 use crate::kernel::takeover::Granted;
 use crate::kernel::{Field, Ledger, NodeId, Tracker};
 
-/// Programs wait meanwhile. Only a peer that fails at the same time makes it take this long.
+/// The time without progress. Programs wait meanwhile. Only a peer that fails at the same time makes it take this long.
 const RECLAIM_MAX: Span = Span::ms(8000);
 const FILES_AT_ONCE: usize = 64;
+const LOCKS_AT_ONCE: usize = 128;
 /// An outdated census can only make a reclaim fail.
 const CENSUS_EVERY: Duration = Duration::from_millis(100);
 
@@ -84,16 +86,21 @@ impl Reclaim<'_> {
             _ => ledger.granted(note.is_some()),
         };
         let protection = note.and_then(|note| note.protection);
-        let (deadline, mut files) = (self.clock.now().after(RECLAIM_MAX), BTreeMap::<u64, Vec<Granted>>::new());
+        let (deadline, mut files) =
+            (&Mutex::new(self.clock.now().after(RECLAIM_MAX)), BTreeMap::<u64, Vec<Granted>>::new());
         all.iter().for_each(|granted| files.entry(granted.node.0).or_default().push(*granted));
-        let retake = |locks: Vec<Granted>| async move {
-            let retaken = async {
-                for granted in &locks {
-                    self.locks.set(granted.node, granted.handle, granted.lock, None).await.ok()?;
-                }
-                locks.first().copied()
-            };
-            self.before(deadline, retaken).await.flatten()
+        let set = |it: Granted| async move {
+            self.before(deadline, self.locks.set(it.node, it.handle, it.lock, None))
+                .await
+                .and_then(Result::ok)
+                .ok_or(())
+        };
+        let retake = |mut locks: Vec<Granted>| async move {
+            // One request finds the master for all.
+            let one = locks.pop()?;
+            set(one).await.ok()?;
+            futures_util::stream::iter(locks).map(Ok).try_for_each_concurrent(LOCKS_AT_ONCE, set).await.ok()?;
+            Some(one)
         };
         let retaken = futures_util::stream::iter(files.into_values()).map(retake).buffer_unordered(FILES_AT_ONCE);
         let retaken: Vec<Granted> = retaken.filter_map(std::future::ready).collect().await;
@@ -128,7 +135,7 @@ impl Reclaim<'_> {
     }
 
     /// Takes a reference to the file, unless it has been deleted.
-    async fn pin(&self, file: Granted, orphan: Orphan, deadline: Tick) -> Option<InodeNo> {
+    async fn pin(&self, file: Granted, orphan: Orphan, deadline: &Mutex<Tick>) -> Option<InodeNo> {
         let (fs, ino, generation) = (Arc::clone(self.fs), InodeNo::new(file.node.0)?, file.generation?);
         let (sender, pinned) = oneshot::channel();
         // An operation of the filesystem must run to its end.
@@ -140,8 +147,20 @@ impl Reclaim<'_> {
         self.before(deadline, pinned).await?.ok()
     }
 
-    async fn before<T>(&self, deadline: Tick, work: impl Future<Output = T>) -> Option<T> {
-        self.clock.timeout(Duration::from_micros(deadline.since(self.clock.now()).0), work).await
+    /// Runs `work` until the deadline, which each work that ends in time extends.
+    async fn before<T>(&self, deadline: &Mutex<Tick>, work: impl Future<Output = T>) -> Option<T> {
+        let (mut work, left) =
+            (std::pin::pin!(work), || Duration::from_micros(deadline.lock().since(self.clock.now()).0));
+        loop {
+            let done = self.clock.timeout(left(), &mut work).await;
+            if left().is_zero() {
+                return done;
+            }
+            if done.is_some() {
+                *deadline.lock() = self.clock.now().after(RECLAIM_MAX);
+                return done;
+            }
+        }
     }
 }
 

@@ -1,15 +1,17 @@
-//! flock(2): each open file description holds at most one lock on the file's resource, in PR or EX.
+//! flock(2): each open file description holds at most one lock, which the [node's lock](super::node_flock) covers.
 //!
 //! The master serves requests in order, so readers cannot starve a writer. Linux lets a reader pass waiting writers,
 //! and programs that nest shared locks depend on it. A reader therefore overtakes them after a while, or at once if its
 //! process already holds a lock on the file.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use dlm::{Input, LockId, Manner, Mode, ResourceName};
+use dlm::{Manner, Mode, ResourceName};
 use futures_util::future::join_all;
 use tokio::sync::Mutex as Turn;
 
+use super::node_flock::Holder;
 use super::requests::Claim;
 use super::{FLOCK, File, FileLocks, HEARD_MAX, Request, resource};
 use crate::kernel::{Errno, Lock, LockKind, NodeId};
@@ -17,11 +19,14 @@ use crate::kernel::{Errno, Lock, LockKind, NodeId};
 const IN_ORDER: Manner = Manner { try_only: true, alternate: None };
 const OVERTAKING: Manner = Manner::overtaking(Mode::ProtectedRead, true);
 
+/// How often a non-blocking request is repeated while a holder does not reply.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
 /// The flock(2) state of an open file description.
 #[derive(Default)]
 pub(super) struct Description {
-    /// The lock, with the request that was acknowledged.
-    pub(super) held: Option<(LockId, Lock)>,
+    /// The request that was acknowledged.
+    pub(super) held: Option<Lock>,
     /// The request that has the turn.
     requested: Option<Lock>,
     turn: Arc<Turn<()>>,
@@ -30,7 +35,7 @@ pub(super) struct Description {
 impl Description {
     /// The lock and the request, each with whether it waits.
     pub(super) fn list(&self) -> impl Iterator<Item = (Lock, bool)> {
-        self.held.map(|(_, lock)| (lock, false)).into_iter().chain(self.requested.map(|lock| (lock, true)))
+        self.held.map(|lock| (lock, false)).into_iter().chain(self.requested.map(|lock| (lock, true)))
     }
 }
 
@@ -50,10 +55,7 @@ impl Request<'_> {
 
     /// Whether this is a reader that lets waiting writers go first.
     fn yields(&self) -> bool {
-        let is_own = |description: &Description| {
-            description.held.is_some_and(|(_, held)| held.pid == self.lock.pid && held.pid != 0)
-        };
-        self.patience.is_of_process() && !self.entry.owners.lock().flocks.values().any(is_own)
+        self.patience.is_of_process() && !self.entry.owners.lock().node_flock.is_held_by(self.lock.pid)
     }
 }
 
@@ -63,7 +65,7 @@ impl FileLocks {
         request: &Request<'_>,
         confirm: impl Future<Output = Result<(), Errno>>,
     ) -> Result<(), Errno> {
-        let &Request { file, entry, lock, patience, .. } = request;
+        let &Request { file, entry, handle, lock, patience } = request;
         let turn = request.with_description(|description| Arc::clone(&description.turn));
         let take_turn = async {
             if patience.is_blocking() {
@@ -74,47 +76,55 @@ impl FileLocks {
         };
         let _turn = patience.limit(take_turn).await?;
         let held = request.with_description(|description| description.held);
-        if held.is_some_and(|(_, held)| held.kind == lock.kind || held.kind == LockKind::Exclusive) {
+        if held.is_some_and(|held| held.kind == lock.kind || held.kind == LockKind::Exclusive) {
             confirm.await?;
             self.downgrade_flock(request);
             return Ok(());
         }
         let _listed = Listed(request);
-        let shared = request.with_description(|description| {
-            description.requested = Some(lock);
-            description.held.take()
-        });
+        request.with_description(|description| description.requested = Some(lock));
         // As on Linux, two readers that both upgrade do not deadlock.
-        shared.into_iter().for_each(|(shared, _)| self.unlock(shared));
+        self.end_flock(file, entry, handle);
+        let yields = request.yields();
         let acquire = async {
-            let name = resource(FLOCK, file);
-            self.anchor(&entry.flock_anchor, name, !patience.is_blocking()).await?;
-            if patience.is_blocking() {
-                self.outside_grace(|| patience.is_signalled(), || self.wait_for_flock(request, name)).await
-            } else {
-                self.try_flock(request, name).await
+            if let Some(holder) = self.share_flock(request, |_| !yields) {
+                return Ok(holder);
             }
+            if patience.is_blocking() { self.queue_for_flock(request).await } else { self.try_flock(request).await }
         };
-        let claim = patience.limit(acquire).await?;
+        let holder = patience.limit(acquire).await?;
         if let Err(errno) = confirm.await {
-            drop(claim);
+            drop(holder);
             self.flock_heard(file).await;
             return Err(errno);
         }
-        let held = Some((claim.keep(), lock));
-        request.with_description(|description| (description.held, description.requested) = (held, None));
+        std::mem::forget(holder);
+        request.with_description(|description| (description.held, description.requested) = (Some(lock), None));
         Ok(())
     }
 
     /// Reduces the description's lock to the requested kind, unless another thread has unlocked it meanwhile.
     fn downgrade_flock(&self, request: &Request<'_>) {
-        request.with_description(|description| {
-            if let Some((lock, held)) = description.held.as_mut().filter(|(_, held)| held.kind != request.lock.kind) {
-                *held = request.lock;
-                let (mode, manner) = (Mode::ProtectedRead, Manner::default());
-                self.member.lock(Input::Convert { lock: *lock, mode, manner, value: None }).ok();
-            }
-        });
+        let mut owners = request.entry.owners.lock();
+        let held = owners.flocks.get_mut(&request.handle).and_then(|description| description.held.as_mut());
+        let Some(held) = held.filter(|held| held.kind != request.lock.kind) else { return };
+        held.kind = request.lock.kind;
+        owners.node_flock.is_held_exclusively = false;
+        drop(owners);
+        self.cache_or_reduce(request.file, request.entry);
+    }
+
+    async fn queue_for_flock<'a>(&'a self, request: &'a Request<'a>) -> Result<Holder<'a>, Errno> {
+        let (name, grants) = (resource(FLOCK, request.file), request.entry.owners.lock().node_flock.grants);
+        let _first = request.queue().await?;
+        // A grant serves all readers that have waited for it.
+        if let Some(holder) = self.share_flock(request, |node| node.grants != grants) {
+            return Ok(holder);
+        }
+        self.anchor(&request.entry.flock_anchor, name, false).await?;
+        let claim =
+            self.outside_grace(|| request.patience.is_signalled(), || self.wait_for_flock(request, name)).await?;
+        Ok(self.install_flock(request, claim))
     }
 
     /// The caller holds a pass of the grace period.
@@ -126,10 +136,10 @@ impl FileLocks {
             false => self.request(name, Mode::Exclusive, Manner::default())?,
         };
         let overtake = async {
+            self.clock.sleep(request.patience.yield_time_left()).await;
             loop {
-                self.clock.sleep(request.patience.yield_time()).await;
                 match self.acquire(name, Mode::ProtectedRead, OVERTAKING).await {
-                    Err(Errno::AGAIN) => {}
+                    Err(Errno::AGAIN) => self.clock.sleep(request.patience.yield_time()).await,
                     result => return result,
                 }
             }
@@ -145,9 +155,15 @@ impl FileLocks {
         claim.granted().await.map(|()| claim)
     }
 
-    async fn try_flock(&self, request: &Request<'_>, name: ResourceName) -> Result<Claim<'_>, Errno> {
+    async fn try_flock<'a>(&'a self, request: &'a Request<'a>) -> Result<Holder<'a>, Errno> {
+        let name = resource(FLOCK, request.file);
+        self.anchor(&request.entry.flock_anchor, name, true).await?;
+        Ok(self.install_flock(request, self.try_at_master(request, name).await?))
+    }
+
+    async fn try_at_master(&self, request: &Request<'_>, name: ResourceName) -> Result<Claim<'_>, Errno> {
         if request.lock.kind == LockKind::Exclusive {
-            return self.try_after_releases(request.file, Mode::Exclusive, IN_ORDER).await;
+            return self.try_after_releases(request, Mode::Exclusive, IN_ORDER).await;
         }
         let in_order = || self.outside_grace(|| false, || self.acquire(name, Mode::ProtectedRead, IN_ORDER));
         if request.yields() {
@@ -155,7 +171,7 @@ impl FileLocks {
                 Err(Errno::AGAIN) => {}
                 result => return result,
             }
-            let overtaken = self.try_after_releases(request.file, Mode::ProtectedRead, OVERTAKING).await?;
+            let overtaken = self.try_after_releases(request, Mode::ProtectedRead, OVERTAKING).await?;
             // No writer holds the lock now, so a refusal means that one waits.
             match in_order().await {
                 Err(Errno::AGAIN) => drop(overtaken),
@@ -163,29 +179,39 @@ impl FileLocks {
             }
             self.clock.sleep(request.patience.yield_time()).await;
         }
-        self.try_after_releases(request.file, Mode::ProtectedRead, OVERTAKING).await
+        self.try_after_releases(request, Mode::ProtectedRead, OVERTAKING).await
     }
 
-    /// A try-lock that disregards locks whose open file description is already closed.
-    async fn try_after_releases(&self, file: NodeId, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
-        let name = resource(FLOCK, file);
-        let attempt = || self.outside_grace(|| false, || self.acquire(name, mode, manner));
-        match attempt().await {
-            Err(Errno::AGAIN) => {}
-            result => return result,
+    /// A try-lock that disregards cached locks, and those whose open file description is already closed.
+    async fn try_after_releases(&self, request: &Request<'_>, mode: Mode, manner: Manner) -> Result<Claim<'_>, Errno> {
+        let (name, mut is_final) = (resource(FLOCK, request.file), false);
+        loop {
+            match self.outside_grace(|| false, || self.acquire(name, mode, manner)).await {
+                Err(Errno::AGAIN) if !is_final => {}
+                result => return result,
+            }
+            let holders = self.releases.holders(name).await;
+            let others = join_all(holders.iter().map(|holder| self.releases.ask(*holder)));
+            let ((), confirmed) = tokio::join!(self.releases.finish(vec![request.file]), others);
+            self.reduce_flock(request.entry);
+            // The lock of a stalled or failed node may be only cached. A full list may omit holders.
+            let is_incomplete = holders.len() == dlm::HOLDERS_MAX && self.releases.holders(name).await != holders;
+            is_final = !(is_incomplete || confirmed.contains(&false) && self.may_cache());
+            if !is_final {
+                self.clock.sleep(RETRY_AFTER).await;
+            }
         }
-        let holders = self.releases.holders(name).await;
-        let others = join_all(holders.into_iter().map(|holder| self.releases.ask(holder)));
-        tokio::join!(self.releases.finish(vec![file]), others);
-        attempt().await
     }
 
-    pub(super) async fn unlock_flock(&self, file: NodeId, entry: &File, handle: u64) {
-        let held = entry.owners.lock().flocks.get_mut(&handle).and_then(|description| description.held.take());
-        if let Some((lock, _)) = held {
-            self.unlock(lock);
-            self.flock_heard(file).await;
-        }
+    /// Ends the lock of a description. Returns whether the node's lock was reduced.
+    pub(super) fn end_flock(&self, file: NodeId, entry: &Arc<File>, handle: u64) -> bool {
+        let mut owners = entry.owners.lock();
+        let Some(held) = owners.flocks.get_mut(&handle).and_then(|description| description.held.take()) else {
+            return false;
+        };
+        owners.node_flock.leave(held);
+        drop(owners);
+        self.cache_or_reduce(file, entry)
     }
 
     /// Waits until the master has seen this node's earlier unlocks. It replies in order.

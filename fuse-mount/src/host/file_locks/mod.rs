@@ -1,6 +1,6 @@
 //! Locks of files that programs ask for, across nodes: flock(2), and ranges by fcntl(2).
 //!
-//! An open file description has one lock of flock(2). Ranges are kept by the master of the file's resource; a node that has any holds a
+//! A node has one lock per file for flock(2). Ranges are kept by the master of the file's resource; a node that has any holds a
 //! lock on that resource which excludes nobody.
 //!
 //! A request has three steps: the lock manager grants it, the node *confirms* that it has a lease and that the kernel
@@ -8,14 +8,16 @@
 //! owner's locks as they were, except that a shared flock(2) lock is released before an exclusive one is requested.
 
 mod flock;
+mod node_flock;
 mod patience;
+mod queues;
 mod range_set;
 mod ranges;
 mod requests;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dlm::{Class, LockId, Manner, Mode, Output, RangeAnswer, Refusal, ResourceName};
@@ -44,6 +46,7 @@ const HEARD_MAX: Duration = Duration::from_secs(1);
 
 /// All locks of files that programs of this node hold or wait for.
 pub(crate) struct FileLocks {
+    this: Weak<Self>,
     member: Member,
     gate: Arc<Gate>,
     /// The last wish for a range. Held until the wish is made: they have to be made in order.
@@ -62,6 +65,8 @@ pub(crate) struct FileLocks {
 #[derive(Default)]
 struct Table {
     files: HashMap<u64, Arc<File>>,
+    /// The files whose flock(2) lock may be stronger than its holders need, as the master sees it.
+    cached: BTreeMap<NodeId, Arc<File>>,
 }
 
 /// A file of which somebody here has, or wants, locks.
@@ -72,9 +77,17 @@ struct File {
     /// The same for flock(2): as long as this node has a lock there, its messages go to the master straight, and none overtakes another.
     flock_anchor: OnceCell<LockId>,
     owners: Mutex<Owners>,
+    queues: queues::Queues,
+    /// The grants that [`FileLocks::pace`] has counted.
+    paced: tokio::sync::Mutex<usize>,
 }
 
 impl File {
+    /// A file whose mutex is taken counts too: its holder may be waiting for the table, which the caller holds.
+    fn has_owners(&self) -> bool {
+        self.owners.try_lock().is_none_or(|owners| !owners.flocks.is_empty() || !owners.ranges.is_empty())
+    }
+
     fn anchors(&self) -> impl Iterator<Item = LockId> {
         [&self.anchor, &self.flock_anchor].into_iter().filter_map(OnceCell::get).copied()
     }
@@ -84,8 +97,11 @@ impl File {
 struct Owners {
     /// By handle. The kernel's lock owner is derived from an address that it reuses before RELEASE arrives.
     flocks: BTreeMap<u64, flock::Description>,
+    node_flock: node_flock::NodeFlock,
     /// Who has ranges, each with the open file descriptions by which it has asked.
     ranges: HashMap<u64, BTreeSet<u64>>,
+    /// The same as pairs of a description and an owner.
+    by_handle: BTreeSet<(u64, u64)>,
     /// The locks and requests of each of them.
     records: HashMap<u64, ranges::Record>,
 }
@@ -93,7 +109,7 @@ struct Owners {
 /// A SETLK or SETLKW for a shared or exclusive lock.
 struct Request<'a> {
     file: NodeId,
-    entry: &'a File,
+    entry: &'a Arc<File>,
     handle: u64,
     lock: Lock,
     patience: &'a Patience,
@@ -112,10 +128,11 @@ fn refused(reason: Refusal) -> Errno {
 }
 
 impl FileLocks {
-    pub(super) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let (releases, grace) =
             (Releases::new(member.clone(), Arc::clone(&clock)), Grace::new(member.clone(), Arc::clone(&clock)));
-        Self {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
             witness: Arc::new(Witness::new(member.clone(), Arc::clone(&gate), Arc::clone(&clock))),
             member,
             gate,
@@ -126,7 +143,7 @@ impl FileLocks {
             releases,
             beacons: Mutex::default(),
             grace,
-        }
+        })
     }
 
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
@@ -138,11 +155,20 @@ impl FileLocks {
         match *news {
             Output::Show { asker, glimpse, lock } if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) => {
                 let this = Arc::clone(self);
-                self.clock.spawn(async move { this.releases.finish_for(asker, glimpse, this.open_files()).await });
+                self.clock.spawn(async move {
+                    this.releases.finish(this.open_files()).await;
+                    this.release_cached().await;
+                    this.releases.await_running().await;
+                    this.releases.reply(asker, glimpse);
+                });
                 true
             }
             Output::Glimpsed { .. } | Output::Holders { .. } => self.releases.hear(news),
             _ if self.grace.on_event(news) => true,
+            Output::Blocking { lock, .. } => {
+                self.on_blocking(lock);
+                false
+            }
             _ => {
                 self.handle_reply(news);
                 false
@@ -152,12 +178,12 @@ impl FileLocks {
 
     /// Files with locks, which the kernel knows unless their release is complete.
     fn open_files(&self) -> Vec<NodeId> {
-        self.table.lock().files.keys().copied().map(NodeId).collect()
+        self.table.lock().files.iter().filter(|(_, entry)| entry.has_owners()).map(|(file, _)| NodeId(*file)).collect()
     }
 
     /// Returns when `holder` has released the locks of the descriptions that were closed there before this call.
     async fn finish_releases(&self, holder: dlm::NodeId, file: NodeId) {
-        if self.is_here(holder) { self.releases.finish(vec![file]).await } else { self.releases.ask(holder).await }
+        if self.is_here(holder) { self.releases.finish(vec![file]).await } else { _ = self.releases.ask(holder).await }
     }
 
     /// This node has lost all locks: who waits for one gets an error.
@@ -170,7 +196,8 @@ impl FileLocks {
 
     /// Whether a program here holds or requests a lock of the file.
     pub(super) fn has(&self, file: NodeId) -> bool {
-        self.table.lock().files.contains_key(&file.0)
+        let table = self.table.lock();
+        table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())
     }
 
     /// What programs of this node hold or wait for, and what others hold of files that are looked after here.
@@ -241,7 +268,9 @@ impl FileLocks {
         if lock.kind == LockKind::Unlock {
             let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return Ok(()) };
             if lock.flock {
-                self.unlock_flock(file, &entry, handle).await;
+                if self.end_flock(file, &entry, handle) {
+                    self.flock_heard(file).await;
+                }
                 return Ok(());
             }
             return self.unlock_range(file, &entry, lock).await;
@@ -249,6 +278,9 @@ impl FileLocks {
         let entry = Arc::clone(self.table.lock().files.entry(file.0).or_default());
         patience.limit(self.take_beacon()).await?;
         let confirm = || async {
+            if patience.is_blocking() {
+                patience.limit(self.pace(file, &entry, lock.kind)).await?;
+            }
             patience.limit(self.in_force()).await?;
             patience.interrupt(refresh()).await
         };
@@ -311,11 +343,10 @@ impl FileLocks {
         self.grace.close();
         let beacons = std::mem::take(&mut *self.beacons.lock());
         beacons.values().filter_map(|beacon| beacon.get()).for_each(|beacon| self.unlock(*beacon));
-        let files = std::mem::take(&mut self.table.lock().files);
+        let files = std::mem::take(&mut *self.table.lock()).files;
         for file in files.into_values() {
-            let flocks = std::mem::take(&mut file.owners.lock().flocks);
-            let held = flocks.into_values().filter_map(|description| description.held);
-            held.map(|(lock, _)| lock).chain(file.anchors()).for_each(|lock| self.unlock(lock));
+            let grant = file.owners.lock().node_flock.grant.take();
+            grant.map(|(lock, _)| lock).into_iter().chain(file.anchors()).for_each(|lock| self.unlock(lock));
         }
     }
 
@@ -324,10 +355,10 @@ impl FileLocks {
     pub(crate) async fn released(&self, file: NodeId, handle: u64) {
         let Some(entry) = self.table.lock().files.get(&file.0).cloned() else { return };
         let _releasing = self.releases.begin();
-        let description = entry.owners.lock().flocks.remove(&handle);
-        let flock = description.and_then(|description| description.held).inspect(|(lock, _)| self.unlock(*lock));
+        let is_reduced = self.end_flock(file, &entry, handle);
+        entry.owners.lock().flocks.remove(&handle);
         let owner = self.release_ranges(file, &entry, handle);
-        if flock.is_some() {
+        if is_reduced {
             self.flock_heard(file).await;
         }
         if let Some(owner) = owner {
@@ -341,10 +372,8 @@ impl FileLocks {
     fn forget_unused(&self, file: NodeId) {
         let unused = {
             let mut table = self.table.lock();
-            let is_unused = table.files.get(&file.0).is_some_and(|entry| {
-                let owners = entry.owners.lock();
-                Arc::strong_count(entry) == 1 && owners.flocks.is_empty() && owners.ranges.is_empty()
-            });
+            let is_unused =
+                table.files.get(&file.0).is_some_and(|entry| Arc::strong_count(entry) == 1 && !entry.has_owners());
             if is_unused { table.files.remove(&file.0) } else { None }
         };
         unused.iter().flat_map(|entry| entry.anchors()).for_each(|lock| self.unlock(lock));

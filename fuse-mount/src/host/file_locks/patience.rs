@@ -60,6 +60,12 @@ impl Patience {
         if self.is_blocking() { BLOCKING_YIELD } else { NON_BLOCKING_YIELD }
     }
 
+    /// The part of [`Patience::yield_time`] that the request has not waited yet.
+    pub(super) fn yield_time_left(&self) -> Duration {
+        let waited = self.process.map_or(0, |(_, arrival)| self.clock.now().since(arrival).0);
+        self.yield_time().saturating_sub(Duration::from_micros(waited))
+    }
+
     pub(super) fn is_signalled(&self) -> bool {
         self.wait.as_ref().is_some_and(Interruption::has_come)
     }

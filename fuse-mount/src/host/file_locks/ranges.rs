@@ -57,6 +57,7 @@ impl<'a> Attempt<'a> {
     fn begin(locks: &'a FileLocks, request: &'a Request<'a>) -> Self {
         let (&Request { handle, lock, .. }, mut owners) = (request, request.entry.owners.lock());
         owners.ranges.entry(lock.owner).or_default().insert(handle);
+        owners.by_handle.insert((handle, lock.owner));
         let in_flight = &mut owners.records.entry(lock.owner).or_default().in_flight;
         let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
         in_flight.insert(number, InFlight { handle, lock, is_undercut: false });
@@ -178,6 +179,7 @@ impl FileLocks {
         ByteRange::new(lock.start, lock.end).ok_or(Errno::INVAL)?;
         patience.limit(self.prepare(request)).await?;
         patience.limit(self.anchor(&entry.anchor, resource(RANGES, file), false)).await?;
+        let _first = if patience.is_blocking() { Some(request.queue().await?) } else { None };
         let mut attempt = Attempt::begin(self, request);
         loop {
             let missing = attempt.missing();
@@ -321,13 +323,19 @@ impl FileLocks {
         let Some(record) = owners.records.get_mut(&owner) else { return false };
         let all = Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false };
         self.give_range(file, all).ok();
+        owners
+            .ranges
+            .remove(&owner)
+            .into_iter()
+            .flatten()
+            .for_each(|handle| _ = owners.by_handle.remove(&(handle, owner)));
         if record.in_flight.is_empty() {
             owners.records.remove(&owner);
-            owners.ranges.remove(&owner);
         } else {
             record.acknowledged = RangeSet::default();
             record.undercut(all.start, all.end);
             owners.ranges.insert(owner, record.in_flight.values().map(|request| request.handle).collect());
+            owners.by_handle.extend(record.in_flight.values().map(|request| (request.handle, owner)));
         }
         true
     }
@@ -335,9 +343,14 @@ impl FileLocks {
     /// Releases the ranges of the owners that have asked only through `handle`, and returns one of them.
     pub(super) fn release_ranges(&self, file: NodeId, entry: &File, handle: u64) -> Option<u64> {
         let owners = &mut *entry.owners.lock();
-        let ended = owners.ranges.extract_if(|_, handles| handles.remove(&handle) && handles.is_empty());
-        let ended: Vec<u64> = ended.map(|(owner, _)| owner).collect();
+        let mut ended: Vec<u64> =
+            owners.by_handle.range((handle, 0)..=(handle, u64::MAX)).map(|(_, owner)| *owner).collect();
+        ended.retain(|owner| {
+            owners.by_handle.remove(&(handle, *owner));
+            owners.ranges.get_mut(owner).is_some_and(|handles| handles.remove(&handle) && handles.is_empty())
+        });
         for &owner in &ended {
+            owners.ranges.remove(&owner);
             owners.records.remove(&owner);
             self.member.lock(Input::Range(RangeInput::Release { name: resource(RANGES, file), owner })).ok();
         }

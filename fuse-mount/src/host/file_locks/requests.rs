@@ -8,7 +8,7 @@ use dlm::{
 };
 use tokio::sync::{OnceCell, oneshot};
 
-use super::{FileLocks, RANGES, refused, resource};
+use super::{FLOCK, FileLocks, RANGES, refused, resource};
 use crate::kernel::{Errno, Lock, LockKind, NodeId};
 
 /// The requests that have no reply yet.
@@ -16,6 +16,8 @@ use crate::kernel::{Errno, Lock, LockKind, NodeId};
 pub(super) struct Replies {
     locks: HashMap<LockId, oneshot::Sender<Result<(), Refusal>>>,
     ranges: HashMap<RangeId, oneshot::Sender<RangeAnswer>>,
+    /// The requested and granted flock(2) locks: their file, and whether a blocking callback has arrived.
+    pub(super) flocks: HashMap<LockId, (NodeId, bool)>,
 }
 
 /// A lock, or a request for one. Dropping it releases or cancels it.
@@ -106,7 +108,10 @@ impl FileLocks {
     pub(super) fn handle_reply(&self, event: &Output) {
         let (lock, reply) = match event {
             Output::Granted { lock, .. } => (lock, Ok(())),
-            Output::Refused { lock, reason, .. } => (lock, Err(*reason)),
+            Output::Refused { lock, reason, .. } => {
+                self.replies.lock().flocks.remove(lock);
+                (lock, Err(*reason))
+            }
             Output::Range { wish, answer } => {
                 let waiting = self.replies.lock().ranges.remove(wish);
                 waiting.into_iter().for_each(|waiting| _ = waiting.send(*answer));
@@ -125,6 +130,9 @@ impl FileLocks {
         let ((sender, reply), mut id) = (oneshot::channel(), None);
         let sent = self.member.new_lock(|lock| {
             self.replies.lock().locks.insert(lock, sender);
+            if name.class == FLOCK {
+                self.replies.lock().flocks.insert(lock, (NodeId(name.number), false));
+            }
             id = Some(lock);
             Input::Request { lock, name, mode, manner }
         });
@@ -143,6 +151,7 @@ impl FileLocks {
     }
 
     pub(super) fn unlock(&self, lock: LockId) {
+        self.replies.lock().flocks.remove(&lock);
         // An error: this node is no longer a member, and has no locks.
         self.member.lock(Input::Unlock { lock, value: None }).ok();
     }

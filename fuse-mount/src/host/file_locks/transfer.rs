@@ -50,7 +50,7 @@ impl FileLocks {
         }
         for (node, file) in files.iter().map(|(node, file)| (*node, Arc::clone(file))).collect::<Vec<_>>() {
             for (&handle, description) in &file.owners.lock().flocks {
-                if let Some((_, Lock { owner, start, end, kind, pid, flock })) = description.held {
+                if let Some(Lock { owner, start, end, kind, pid, flock }) = description.held {
                     let exclusive = kind == LockKind::Exclusive;
                     held.push(HeldLock { node, handle, owner, start, end, exclusive, pid, flock });
                 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use fs_core::types::fast::HashMap;
+use fs_core::types::fast::{HashMap, shrink};
 
 use super::super::super::takeover::{Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
@@ -192,7 +192,7 @@ pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: NodeId) {
 #[derive(Debug)]
 pub(super) struct Inodes {
     ledger: Arc<Ledger>,
-    inodes: HashMap<NodeId, Inode>,
+    inodes: HashMap<NodeId, Box<Inode>>,
     handles: HashMap<u64, Handle>,
     /// The node ID of each existing file that has an alias.
     aliases: HashMap<NodeId, NodeId>,
@@ -270,7 +270,7 @@ impl Inodes {
         [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
             .into_iter()
             .for_each(|(w, v)| record.set(w, v));
-        if let Some(old) = self.inodes.insert(id, Inode::new(record)) {
+        if let Some(old) = self.inodes.insert(id, Box::new(Inode::new(record))) {
             self.ledger.free(Table::Inodes, old.record);
         }
         if id != node {
@@ -311,6 +311,7 @@ impl Inodes {
         let is_forgotten = self.inodes.get(&id).is_some_and(|inode| inode.record.get(LOOKUPS) == 0);
         if let Some(inode) = is_forgotten.then(|| self.inodes.remove(&id)).flatten() {
             self.ledger.free(Table::Inodes, inode.record);
+            shrink(&mut self.inodes);
             self.unsynced.remove(&id);
             self.changes.review(id, Unsynced::default(), false);
             self.remove_alias(id);
@@ -362,7 +363,7 @@ impl Inodes {
     /// Whether the refusal covers the file.
     pub(super) fn is_lost(&self, id: NodeId) -> bool {
         let is_lost = |inode: &Inode| self.losses.has_file(untagged(id), inode.record.get(GENERATION));
-        self.losses.is_refusing() && self.inodes.get(&id).is_some_and(is_lost)
+        self.losses.is_refusing() && self.inodes.get(&id).map(Box::as_ref).is_some_and(is_lost)
     }
 
     /// Whether any daemon of this mount has found a loss.
@@ -463,7 +464,7 @@ impl Inodes {
     /// RELEASE. Returns whether the handle was open.
     pub(super) fn release(&mut self, number: u64) -> bool {
         let Some(handle) = self.handles.remove(&number) else { return false };
-        self.locks.remove(handle.node(), |_, through| through == number);
+        self.locks.remove(number);
         if let Some(inode) = self.inodes.get_mut(&handle.node()) {
             // Recent handles are closed first.
             if let Some(index) = inode.handles.iter().rposition(|other| *other == number) {
@@ -480,20 +481,21 @@ impl Inodes {
 
     /// Records a lock that has been granted, or an unlock.
     pub(super) fn lock(&mut self, number: u64, lock: Lock) {
-        self.change_locks(number, |locks, id| locks.set(id, number, lock));
+        let Some(id) = self.handles.get(&number).map(Handle::node) else { return };
+        self.locks.set(id, number, lock).into_iter().chain([number]).for_each(|number| self.mark_locked(number));
     }
 
     /// A lock is about to be requested. flock(2) releases a shared lock before it waits for an exclusive one.
     pub(super) fn begin_lock(&mut self, number: u64, lock: Lock) {
-        if lock.flock && lock.kind == LockKind::Exclusive {
-            let is_converted = |held: Lock, through| held.flock && held.kind == LockKind::Shared && through == number;
-            self.change_locks(number, |locks, id| locks.remove(id, is_converted));
+        let is_converted = |held: Lock| held.flock && held.kind == LockKind::Shared;
+        if lock.flock && lock.kind == LockKind::Exclusive && self.locks.through(number).any(is_converted) {
+            self.lock(number, Lock { kind: LockKind::Unlock, ..lock });
         }
     }
 
     /// FLUSH ends the owner's range locks.
     pub(super) fn flush(&mut self, number: u64, owner: u64) {
-        self.change_locks(number, |locks, id| locks.remove(id, |held, _| !held.flock && held.owner == owner));
+        self.lock(number, Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false });
     }
 
     pub(super) fn locked_and_writable(&self) -> Vec<NodeId> {
@@ -512,9 +514,10 @@ impl Inodes {
     /// Revokes the file's holders. Removes the locks of those that have no exclusive one, and returns those.
     pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<u64> {
         let holders = self.revoke_holders(id).into_iter();
-        let sharers: Vec<u64> = holders.filter(|number| !self.locks.is_exclusive(id, *number)).collect();
+        let sharers: Vec<u64> =
+            holders.filter(|number| self.locks.through(*number).all(|lock| lock.kind == LockKind::Shared)).collect();
         // One lock marks an idle user. Further ones protect work in progress.
-        let is_busy = |number: &u64| self.locks.handles(id).filter(|through| through == number).count() > 1;
+        let is_busy = |number: &u64| self.locks.through(*number).count() > 1;
         self.revoke_dependants(&sharers.iter().copied().filter(is_busy).collect());
         sharers.iter().for_each(|number| self.unlock_released(*number));
         sharers
@@ -527,18 +530,13 @@ impl Inodes {
     }
 
     fn end_locks(&mut self, id: NodeId) {
-        self.revoke_holders(id);
-        self.locks.remove(id, |_, _| true);
+        self.revoke_holders(id).into_iter().for_each(|number| self.locks.remove(number));
         self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
     }
 
-    fn change_locks(&mut self, number: u64, change: impl FnOnce(&mut Locks, NodeId)) {
-        let Some(id) = self.handles.get(&number).map(Handle::node) else { return };
-        let before: Vec<u64> = self.locks.handles(id).collect();
-        change(&mut self.locks, id);
-        let after: HashSet<u64> = self.locks.handles(id).collect();
-        for (number, handle) in before.into_iter().chain([number]).filter_map(|it| Some((it, self.handles.get(&it)?))) {
-            handle.record.mark(FLAGS, LOCKED, after.contains(&number));
+    fn mark_locked(&self, number: u64) {
+        if let Some(handle) = self.handles.get(&number) {
+            handle.record.mark(FLAGS, LOCKED, self.locks.through(number).next().is_some());
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A lock is recorded before its reply and removed before its release is executed. A crash in between leaves the
 //! request to the next daemon, which repeats it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use super::super::super::{Lock, LockKind, NodeId};
@@ -37,54 +37,75 @@ pub(super) fn recorded(ledger: &Ledger) -> impl Iterator<Item = (NodeId, u64, Lo
     ledger.records(Table::Locks).into_iter().map(|it| (NodeId(it.get(NODE)), it.get(HANDLE), lock_of(it)))
 }
 
+/// The inode, whether the lock is one of flock(2), its holder, and its last byte. A holder's ranges are disjoint.
+type Key = (NodeId, bool, u64, u64);
+const KEY_MIN: Key = (NodeId(0), false, 0, 0);
+
+const fn key(id: NodeId, handle: u64, lock: Lock, end: u64) -> Key {
+    // The kernel reuses the owner of a flock(2) lock before it has sent the RELEASE that ends that lock.
+    (id, lock.flock, if lock.flock { handle } else { lock.owner }, end)
+}
+
 #[derive(Debug)]
 pub(super) struct Locks {
     ledger: Arc<Ledger>,
-    of: HashMap<NodeId, Vec<Record>>,
+    records: BTreeMap<Key, Record>,
+    by_handle: BTreeSet<(u64, Key)>,
 }
 
 impl Locks {
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
-        let mut of = HashMap::<_, Vec<_>>::new();
-        ledger.records(Table::Locks).into_iter().for_each(|it| of.entry(NodeId(it.get(NODE))).or_default().push(it));
-        Self { ledger, of }
+        let mut found = ledger.records(Table::Locks);
+        let mut locks = Self { ledger, records: BTreeMap::new(), by_handle: BTreeSet::new() };
+        // A crash during a change leaves records that overlap. The stronger one counts until the request is repeated.
+        found.sort_by_key(|record| record.get(FLAGS) & EXCLUSIVE);
+        for record in found {
+            locks.set(NodeId(record.get(NODE)), record.get(HANDLE), lock_of(record));
+            locks.ledger.free(Table::Locks, record);
+        }
+        locks
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = NodeId> {
-        self.of.keys().copied()
+        self.records.keys().map(|key| key.0).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// The handles through which an inode is locked, with repetitions.
     pub(super) fn handles(&self, id: NodeId) -> impl Iterator<Item = u64> {
-        self.of.get(&id).into_iter().flatten().map(|record| record.get(HANDLE))
+        self.records.range((id, false, 0, 0)..=(id, true, u64::MAX, u64::MAX)).map(|(_, record)| record.get(HANDLE))
+    }
+
+    fn keys_through(&self, handle: u64) -> impl Iterator<Item = Key> {
+        self.by_handle.range((handle, KEY_MIN)..).take_while(move |it| it.0 == handle).map(|it| it.1)
+    }
+
+    /// The locks that were taken through a handle.
+    pub(super) fn through(&self, handle: u64) -> impl Iterator<Item = Lock> {
+        self.keys_through(handle).filter_map(|key| self.records.get(&key)).copied().map(lock_of)
     }
 
     /// The handles, on any file, with a byte-range lock of a process that has one through `handles`.
     pub(super) fn handles_of_owners(&self, handles: &HashSet<u64>) -> Vec<u64> {
-        let ranges = || self.of.values().flatten().filter(|record| record.get(FLAGS) & FLOCK == 0);
+        let ranges = || self.records.values().filter(|record| record.get(FLAGS) & FLOCK == 0);
         let owners: HashSet<u64> =
             ranges().filter(|it| handles.contains(&it.get(HANDLE))).map(|it| it.get(OWNER)).collect();
         ranges().filter(|record| owners.contains(&record.get(OWNER))).map(|record| record.get(HANDLE)).collect()
     }
 
-    pub(super) fn is_exclusive(&self, id: NodeId, handle: u64) -> bool {
-        self.of.get(&id).into_iter().flatten().any(|it| it.get(HANDLE) == handle && it.get(FLAGS) & EXCLUSIVE != 0)
-    }
-
-    /// Replaces what the owner holds in the range of `lock`, which may be an unlock.
-    pub(super) fn set(&mut self, id: NodeId, handle: u64, mut lock: Lock) {
+    /// Replaces what the owner holds in the range of `lock`, which may be an unlock. Returns the handles
+    /// that may have lost a lock.
+    pub(super) fn set(&mut self, id: NodeId, handle: u64, mut lock: Lock) -> Vec<u64> {
         if lock.flock {
             (lock.start, lock.end) = (0, u64::MAX);
         }
         let (start, end) = (lock.start, lock.end);
-        let replaced = self.extract(id, |held, through| {
-            let reach = u64::from(held.kind == lock.kind);
-            // The kernel reuses the owner of a flock(2) lock before it has sent the RELEASE that ends that lock.
-            let is_own = if lock.flock { through == handle } else { held.owner == lock.owner };
-            (is_own && held.flock == lock.flock)
-                && held.start <= end.saturating_add(reach)
-                && start <= held.end.saturating_add(reach)
-        });
+        let own = self.records.range(key(id, handle, lock, start.saturating_sub(1))..=key(id, handle, lock, u64::MAX));
+        let near = own
+            .map(|(key, record)| (*key, lock_of(*record)))
+            .take_while(|(_, held)| held.start <= end.saturating_add(1));
+        let keys = near.filter(|(_, held)| held.kind == lock.kind || held.start <= end && start <= held.end);
+        let replaced = self.extract(keys.map(|(key, _)| key).collect());
+        let handles = replaced.iter().map(|record| record.get(HANDLE)).collect();
         for record in &replaced {
             let held = lock_of(*record);
             if held.kind == lock.kind {
@@ -103,26 +124,28 @@ impl Locks {
         }
         // Last, so that no crash loses the rest of a range.
         replaced.into_iter().for_each(|record| self.ledger.free(Table::Locks, record));
+        handles
     }
 
-    /// Removes the locks of an inode for which `ends(lock, handle)` holds.
-    pub(super) fn remove(&mut self, id: NodeId, ends: impl Fn(Lock, u64) -> bool) {
-        self.extract(id, ends).into_iter().for_each(|record| self.ledger.free(Table::Locks, record));
+    /// Removes the locks that were taken through a handle.
+    pub(super) fn remove(&mut self, handle: u64) {
+        self.extract(self.keys_through(handle).collect())
+            .into_iter()
+            .for_each(|record| self.ledger.free(Table::Locks, record));
     }
 
-    fn extract(&mut self, id: NodeId, matches: impl Fn(Lock, u64) -> bool) -> Vec<Record> {
-        let Some(records) = self.of.get_mut(&id) else { return Vec::new() };
-        let extracted = records.extract_if(.., |record| matches(lock_of(*record), record.get(HANDLE))).collect();
-        if records.is_empty() {
-            self.of.remove(&id);
-        }
-        extracted
+    fn extract(&mut self, keys: Vec<Key>) -> Vec<Record> {
+        let remove =
+            |key| self.records.remove(&key).inspect(|record| _ = self.by_handle.remove(&(record.get(HANDLE), key)));
+        keys.into_iter().filter_map(remove).collect()
     }
 
     fn add(&mut self, id: NodeId, handle: u64, lock: Lock) {
         let flags = u64::from(lock.kind == LockKind::Exclusive) * EXCLUSIVE + u64::from(lock.flock) * FLOCK;
         let words = [handle, id.0, lock.owner, lock.start, lock.end, flags, lock.pid.into()];
-        self.of.entry(id).or_default().push(self.ledger.insert(Table::Locks, &words));
+        let key = key(id, handle, lock, lock.end);
+        self.by_handle.insert((handle, key));
+        self.records.insert(key, self.ledger.insert(Table::Locks, &words));
     }
 }
 

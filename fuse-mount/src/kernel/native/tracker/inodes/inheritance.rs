@@ -34,7 +34,7 @@ impl Inodes {
             if id != untagged(id) && record.get(FLAGS) & STALE == 0 {
                 all.aliases.insert(untagged(id), id);
             }
-            all.inodes.insert(id, Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) });
+            all.inodes.insert(id, Box::new(Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) }));
         }
         for record in all.ledger.records(Table::Handles) {
             all.insert_handle(Handle { record, mapper: authors::from_word(record.get(MAPPER)) });
@@ -133,6 +133,7 @@ impl Inodes {
 
     /// The description has given up its locks, so it cannot lose one.
     pub(in super::super) fn unlock_released(&mut self, number: u64) {
-        self.change_locks(number, |locks, id| locks.remove(id, |_, through| through == number));
+        self.locks.remove(number);
+        self.mark_locked(number);
     }
 }

@@ -1,0 +1,172 @@
+//! The one cluster lock that covers all flock(2) holders of a file on this node.
+//!
+//! The node keeps it when its last holder has gone, so the next flock(2) sends no message. A waiting request ends that
+//! through a blocking callback. A non-blocking one causes no callback, and asks through
+//! [`lock_releases`](super::lock_releases) instead. That question names no file, so it ends all cached locks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dlm::{Input, LockId, Manner, Mode};
+use futures_util::StreamExt;
+
+use super::requests::Claim;
+use super::{File, FileLocks, Request};
+use crate::kernel::{Lock, LockKind, NodeId};
+
+/// With more files than this, the node releases its cached locks.
+const CACHED_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct NodeFlock {
+    /// The cluster lock, and whether it is exclusive.
+    pub(super) grant: Option<(LockId, bool)>,
+    /// The number of holders in each process, including those whose request is being confirmed.
+    holders: BTreeMap<u32, usize>,
+    /// The only holder has an exclusive lock.
+    pub(super) is_held_exclusively: bool,
+    /// The number of grants so far.
+    pub(super) grants: u64,
+}
+
+impl NodeFlock {
+    pub(super) fn is_held_by(&self, pid: u32) -> bool {
+        pid != 0 && self.holders.contains_key(&pid)
+    }
+
+    fn enter(&mut self, lock: Lock) {
+        *self.holders.entry(lock.pid).or_default() += 1;
+        self.is_held_exclusively = lock.kind == LockKind::Exclusive;
+    }
+
+    pub(super) fn leave(&mut self, lock: Lock) {
+        match self.holders.get_mut(&lock.pid) {
+            Some(count @ 2..) => *count -= 1,
+            _ => _ = self.holders.remove(&lock.pid),
+        }
+        self.is_held_exclusively = false;
+    }
+}
+
+/// A request that counts as a holder and is not acknowledged yet. Dropping it undoes that.
+pub(super) struct Holder<'a>(&'a FileLocks, &'a Request<'a>);
+
+impl Drop for Holder<'_> {
+    fn drop(&mut self) {
+        self.1.entry.owners.lock().node_flock.leave(self.1.lock);
+        self.0.reduce_flock(self.1.entry);
+    }
+}
+
+impl FileLocks {
+    /// Whether a request waits for this flock(2) lock, or has waited since it was granted.
+    fn is_wanted(&self, lock: LockId) -> bool {
+        self.replies.lock().flocks.get(&lock).is_none_or(|(_, is_wanted)| *is_wanted)
+    }
+
+    /// Serves a request from the node's lock. If that is not possible, the node releases what it only caches, and the
+    /// request needs the master. `overtakes` tells whether a reader may pass waiting writers.
+    pub(super) fn share_flock<'a>(
+        &'a self,
+        request: &'a Request<'a>,
+        overtakes: impl FnOnce(&NodeFlock) -> bool,
+    ) -> Option<Holder<'a>> {
+        let node = &mut request.entry.owners.lock().node_flock;
+        let (lock, is_exclusive) = node.grant?;
+        let is_covered = match request.lock.kind {
+            LockKind::Exclusive => is_exclusive && node.holders.is_empty() && !self.is_wanted(lock),
+            _ => !node.is_held_exclusively && (!self.is_wanted(lock) || overtakes(node)),
+        };
+        if !is_covered {
+            self.reduce(node);
+            return None;
+        }
+        node.enter(request.lock);
+        Some(Holder(self, request))
+    }
+
+    /// Makes a granted request the node's lock. It can only replace a shared one.
+    pub(super) fn install_flock<'a>(&'a self, request: &'a Request<'a>, claim: Claim<'_>) -> Holder<'a> {
+        let node = &mut request.entry.owners.lock().node_flock;
+        if let Some((old, _)) = node.grant.replace((claim.keep(), request.lock.kind == LockKind::Exclusive)) {
+            self.unlock(old);
+        }
+        node.grants += 1;
+        node.enter(request.lock);
+        Holder(self, request)
+    }
+
+    /// Reduces the node's lock to what its holders need. Returns whether it was stronger.
+    fn reduce(&self, node: &mut NodeFlock) -> bool {
+        match node.grant {
+            Some((lock, _)) if node.holders.is_empty() => {
+                node.grant = None;
+                self.unlock(lock);
+            }
+            Some((lock, true)) if !node.is_held_exclusively => {
+                node.grant = Some((lock, false));
+                // The master repeats its callback if the shared lock conflicts too.
+                self.replies.lock().flocks.entry(lock).and_modify(|(_, is_wanted)| *is_wanted = false);
+                let (mode, manner) = (Mode::ProtectedRead, Manner::default());
+                self.member.lock(Input::Convert { lock, mode, manner, value: None }).ok();
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    pub(super) fn reduce_flock(&self, entry: &File) -> bool {
+        self.reduce(&mut entry.owners.lock().node_flock)
+    }
+
+    /// Whether every peer asks for cached locks, as those of release 0.2.0 and later do, and can reach this node.
+    pub(super) fn may_cache(&self) -> bool {
+        let me =
+            self.member.look(|node| node.locks().filter(|locks| locks.all_take_payloads()).map(|locks| locks.me()));
+        me.is_some_and(|me| self.beacons.lock().get(&me).is_some_and(|beacon| beacon.initialized()))
+    }
+
+    /// A holder has released or downgraded its lock. Returns whether the node's lock was reduced too.
+    pub(super) fn cache_or_reduce(&self, file: NodeId, entry: &Arc<File>) -> bool {
+        // Before the checks, so that the start of a new epoch cannot miss the file.
+        let mut table = self.table.lock();
+        let is_full = table.cached.insert(file, Arc::clone(entry)).is_none() && table.cached.len() == CACHED_MAX + 1;
+        drop(table);
+        if is_full {
+            self.release_cached_later();
+        }
+        let grant = entry.owners.lock().node_flock.grant;
+        grant.is_some_and(|(lock, _)| self.is_wanted(lock) || !self.may_cache()) && self.reduce_flock(entry)
+    }
+
+    /// Handles a blocking callback in a task, because the caller may hold the file's mutex.
+    pub(super) fn on_blocking(self: &Arc<Self>, lock: LockId) {
+        let mut replies = self.replies.lock();
+        let Some((file, is_wanted)) = replies.flocks.get_mut(&lock) else { return };
+        *is_wanted = true;
+        let (this, file) = (Arc::clone(self), *file);
+        self.clock.spawn(async move {
+            let entry = this.table.lock().cached.get(&file).cloned();
+            entry.map(|entry| this.reduce_flock(&entry));
+        });
+    }
+
+    /// Returns when the masters know that this node caches no lock.
+    pub(super) async fn release_cached(&self) {
+        let _releasing = self.releases.begin();
+        let cached = std::mem::take(&mut self.table.lock().cached);
+        let release = |(file, entry): (NodeId, Arc<File>)| async move {
+            self.reduce_flock(&entry);
+            self.flock_heard(file).await;
+            drop(entry);
+            self.forget_unused(file);
+        };
+        futures_util::stream::iter(cached).for_each_concurrent(CACHED_MAX, release).await;
+    }
+
+    pub(in super::super) fn release_cached_later(&self) {
+        if let Some(this) = self.this.upgrade() {
+            self.clock.spawn(async move { this.release_cached().await });
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Blocking requests for the same thing wait on their node, and only the first of them waits at the master.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::{File, FileLocks, Request};
+use crate::kernel::{Errno, LockKind, NodeId};
+
+/// While more requests than this use a file, its grants are acknowledged in batches.
+const CROWD: usize = 256;
+const BATCH: usize = 4;
+/// The pause between two batches of readers, all of which can run at once.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// Whether the lock is exclusive, and for fcntl(2) its owner and range.
+type Key = (bool, Option<[u64; 3]>);
+/// The number of requests, and the mutex that the first one holds.
+type Queue = (usize, Arc<tokio::sync::Mutex<()>>);
+
+#[derive(Default)]
+pub(super) struct Queues(Mutex<BTreeMap<Key, Queue>>);
+
+/// A request in its queue.
+pub(super) struct Queued<'a> {
+    queues: &'a Queues,
+    key: Key,
+    turn: Option<tokio::sync::OwnedMutexGuard<()>>,
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let mut queues = self.queues.0.lock();
+        match queues.get_mut(&self.key) {
+            Some((count @ 2.., _)) => *count -= 1,
+            _ => _ = queues.remove(&self.key),
+        }
+    }
+}
+
+impl Request<'_> {
+    /// Waits until this request is the first of its queue. It stays the first until the result is dropped.
+    pub(super) async fn queue(&self) -> Result<Queued<'_>, Errno> {
+        let (queues, lock) = (&self.entry.queues, self.lock);
+        let key = (lock.kind == LockKind::Exclusive, (!lock.flock).then_some([lock.owner, lock.start, lock.end]));
+        let turn =
+            Arc::clone(&queues.0.lock().entry(key).and_modify(|it| it.0 += 1).or_insert_with(|| (1, Arc::default())).1);
+        let mut queued = Queued { queues, key, turn: None };
+        queued.turn = Some(self.patience.limit(async { Ok(turn.lock_owned().await) }).await?);
+        Ok(queued)
+    }
+}
+
+impl FileLocks {
+    /// Thousands of processes that wake at once would fill the kernel's request queue and starve the daemon's threads. So
+    /// each batch waits for the requests that the previous ones have made.
+    pub(super) async fn pace(&self, file: NodeId, entry: &Arc<File>, kind: LockKind) -> Result<(), Errno> {
+        if Arc::strong_count(entry) > CROWD {
+            let mut count = entry.paced.lock().await;
+            *count = (*count + 1) % BATCH;
+            if *count == 0 {
+                if kind == LockKind::Shared {
+                    self.clock.sleep(PAUSE).await;
+                }
+                self.releases.finish(vec![file]).await;
+            }
+        }
+        Ok(())
+    }
+}
