@@ -19,4 +19,21 @@ pub struct Symptoms {
     pub glock_ms: u64,
     /// The peers that answer datagrams, and whose connection is down or keeps breaking.
     pub unstable_peers: Vec<String>,
+    /// `None` from an older daemon.
+    pub memory: Option<Memory>,
+}
+
+/// The memory use of a daemon.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Memory {
+    /// Its resident set.
+    pub resident_bytes: u64,
+    /// The value of `cache=`.
+    pub cache_bytes: u64,
+    /// The inodes that the kernel holds.
+    pub inodes: u64,
+    /// Beyond this number, the daemon has the kernel evict unused inodes.
+    pub inodes_max: u64,
 }

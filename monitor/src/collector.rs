@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use control::activity::{Activity, ContendedLock, NodeCounters};
 use control::faults::Faults;
 use control::roster::Roster;
+use control::symptoms::Memory;
 use parking_lot::Mutex;
 
 use crate::probe::Probe;
@@ -38,6 +39,7 @@ pub struct Collector {
     events: Probe<Option<Vec<Event>>>,
     faults: Probe<Option<Faults>>,
     roster: Probe<Option<Roster>>,
+    memory: Probe<Option<Memory>>,
     readiness: Probe<Result<BTreeMap<String, bool>, String>>,
     history: Mutex<VecDeque<Sample>>,
 }
@@ -50,8 +52,8 @@ impl Collector {
     pub fn start(source: impl Source) -> io::Result<Arc<Self>> {
         let mount_point = source.mount_point();
         let source = Arc::new(source);
-        let [status, space, activity, contention, events, faults, roster, readiness] =
-            [(); 8].map(|()| Arc::clone(&source));
+        let [status, space, activity, contention, events, faults, roster, memory, readiness] =
+            [(); 9].map(|()| Arc::clone(&source));
         let previous = Mutex::new((Instant::now(), Vec::<NodeCounters>::new()));
         let collector = Arc::new(Self {
             mount_point,
@@ -68,6 +70,7 @@ impl Collector {
             events: Probe::new(SLOW_MAX_AGE, SLOW_TIMEOUT, move || events.events()),
             faults: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || faults.faults()),
             roster: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || roster.roster()),
+            memory: Probe::new(MAX_AGE, DAEMON_TIMEOUT, move || memory.memory()),
             readiness: Probe::new(Duration::ZERO, READINESS_TIMEOUT, move || readiness.readiness()),
             history: Mutex::default(),
         });
@@ -116,10 +119,16 @@ impl Collector {
     }
 
     /// The data behind `/metrics`.
-    pub(crate) fn measurements(&self) -> (Status, Option<Space>, Option<Activity>) {
+    pub(crate) fn measurements(&self) -> (Status, Option<Space>, Option<Activity>, Option<Memory>) {
+        self.memory.refresh();
         self.space.refresh();
         self.activity.refresh();
-        (self.status(), self.space.get_or_last().flatten(), self.activity.get().flatten().map(|(_, now)| now))
+        (
+            self.status(),
+            self.space.get_or_last().flatten(),
+            self.activity.get().flatten().map(|(_, now)| now),
+            self.memory.get().flatten(),
+        )
     }
 
     /// The data behind the status page and the terminal view.

@@ -6,6 +6,7 @@ use std::fmt;
 use control::activity::{Activity, DiskIo, LATENCY_BOUNDS_US};
 use control::faults::{Faults, Report};
 use control::roster::Roster;
+use control::symptoms::Memory;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType::{self, Counter, Gauge, Histogram};
@@ -21,13 +22,13 @@ const SERVICE_EVENT_KINDS: [&str; 6] = ["started", "moved", "stopped", "failed",
 /// Renders the metrics in the Prometheus text format.
 pub(crate) fn render(
     mount_point: &str,
-    (status, space, activity): (Status, Option<Space>, Option<Activity>),
+    (status, space, activity, memory): (Status, Option<Space>, Option<Activity>, Option<Memory>),
     faults: Option<Faults>,
     roster: Option<Roster>,
 ) -> String {
     let labels = [("mountpoint".into(), mount_point.to_owned().into())];
     let mut registry = Registry::with_prefix_and_labels("lunfs", labels.into_iter());
-    registry.register_collector(Box::new(Metrics { status, space, activity, faults, roster }));
+    registry.register_collector(Box::new(Metrics { status, space, activity, memory, faults, roster }));
     let mut text = String::new();
     // Writing to a string cannot fail.
     prometheus_text::encode(&mut text, &registry).ok();
@@ -39,6 +40,7 @@ struct Metrics {
     status: Status,
     space: Option<Space>,
     activity: Option<Activity>,
+    memory: Option<Memory>,
     faults: Option<Faults>,
     roster: Option<Roster>,
 }
@@ -70,6 +72,18 @@ impl Writer<'_> {
             Counter => metric.encode_counter::<NoLabelSet, _, f64>(&value, None),
             _ => metric.encode_gauge(&value),
         }
+    }
+
+    fn memory(&mut self, memory: Memory) -> fmt::Result {
+        self.single(Gauge, "memory_bytes", "Resident memory of the daemon.", memory.resident_bytes as f64)?;
+        self.single(Gauge, "cache_limit_bytes", "The value of the cache mount option.", memory.cache_bytes as f64)?;
+        self.single(Gauge, "cached_inodes", "Inodes that the kernel holds.", memory.inodes as f64)?;
+        self.single(
+            Gauge,
+            "cached_inodes_limit",
+            "The number beyond which unused inodes are evicted.",
+            memory.inodes_max as f64,
+        )
     }
 
     fn status(&mut self, status: &Status) -> fmt::Result {
@@ -217,6 +231,7 @@ impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut writer = Writer(encoder);
         writer.status(&self.status)?;
+        self.memory.map_or(Ok(()), |memory| writer.memory(memory))?;
         self.roster.iter().try_for_each(|roster| writer.roster(&self.status, roster))?;
         self.faults.iter().try_for_each(|faults| writer.faults(faults))?;
         self.space.iter().try_for_each(|space| writer.space(space))?;
@@ -234,7 +249,7 @@ mod tests {
         let source = TestSource::default();
         render(
             mount_point,
-            (source.status(), source.space(), source.activity()),
+            (source.status(), source.space(), source.activity(), Some(Memory::default())),
             Some(Faults::default()),
             Some(Roster::default()),
         )

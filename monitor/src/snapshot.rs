@@ -28,6 +28,11 @@ pub trait Source: Send + Sync + 'static {
     fn faults(&self) -> Option<Faults> {
         None
     }
+    /// The memory use of the daemon.
+    #[doc(hidden)]
+    fn memory(&self) -> Option<control::symptoms::Memory> {
+        None
+    }
     /// The versions, the offline nodes and the counters of service events.
     #[doc(hidden)]
     fn roster(&self) -> Option<Roster> {

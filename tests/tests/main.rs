@@ -69,6 +69,7 @@ mod programs;
 mod quotas;
 mod removed_elsewhere;
 mod repair;
+mod scale;
 mod scrub;
 mod semantics;
 mod service_addresses;

@@ -295,7 +295,7 @@ impl KernelCache {
     /// Whether a reply may change attributes that the kernel acts on. It then needs a timeout of zero: the kernel marks
     /// attributes valid before it stores them, and reads both without a lock.
     pub(super) fn is_in_doubt(&self, node: NodeId) -> bool {
-        self.table.lock().inodes.get(&node).is_some_and(Inode::is_in_doubt)
+        self.table.lock().inodes.get(&node).is_some_and(|inode| inode.is_in_doubt())
     }
 
     pub(super) fn is_replacing(&self, node: NodeId) -> bool {

@@ -104,9 +104,33 @@ impl KernelCache {
         limit.saturating_sub(TICK_MAX)
     }
 
-    /// A peer wants to deallocate an inode.
-    pub(crate) fn prune(&self, number: u64) {
-        self.kernel().inspect(|kernel| kernel.prune(NodeId(number)));
+    /// A peer wants to deallocate an inode. The dentries in a directory pin it until its own dentry is invalidated.
+    pub(crate) fn prune(self: &Arc<Self>, number: u64) {
+        let Some(kernel) = self.kernel() else { return };
+        let mut table = self.table.lock();
+        let Some(location) = table.locations.forget(NodeId(number)) else {
+            drop(table);
+            return kernel.prune(NodeId(number));
+        };
+        table.deleted.push_back(location);
+        if table.deleted.len() == 1 {
+            self.clock.spawn(Arc::clone(self).invalidate_deleted());
+        }
+    }
+
+    /// One at a time, because each can block a thread on the inode lock of its parent.
+    async fn invalidate_deleted(self: Arc<Self>) {
+        let mut next = self.table.lock().deleted.front().cloned();
+        while let Some(((parent, name), kernel)) = next.zip(self.kernel()) {
+            kernel.invalidate_entries(parent, vec![name.into()]).await;
+            let Table { deleted, locations, .. } = &mut *self.table.lock();
+            deleted.pop_front();
+            // A new directory under the name has replaced the dentry, and may be in use.
+            while deleted.front().is_some_and(|location| locations.is_taken(location)) {
+                deleted.pop_front();
+            }
+            next = deleted.front().cloned();
+        }
     }
 
     /// Begins to give up an inode's glock, except for shared access if `keeps_shared`.

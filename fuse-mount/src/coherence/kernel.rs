@@ -47,6 +47,11 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     /// Whether the truncation that `thread` waits for comes from the kernel, inside a write call. `None`: the daemon
     /// cannot see the thread, or does not know its call.
     fn truncates_in_write(&self, thread: u32) -> Call<Option<bool>>;
+    /// Whether `thread` is known to be in statx(2) or fstatat(2).
+    fn is_in_stat(&self, _thread: u32) -> Call<bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Where the request of `thread` comes from, if the daemon can see that.
     fn origin(&self, thread: u32) -> Call<Option<Origin>>;
     /// Whether the connection has ended while a process may still use the mount.

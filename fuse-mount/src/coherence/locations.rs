@@ -25,6 +25,10 @@ impl Locations {
         self.of.insert(dir, location);
     }
 
+    pub(super) fn is_taken(&self, location: &Location) -> bool {
+        self.at.contains_key(location)
+    }
+
     /// Returns the directory that was there.
     pub(super) fn clear(&mut self, location: &Location) -> Option<NodeId> {
         let dir = self.at.remove(location)?;
@@ -65,13 +69,11 @@ impl Locations {
         }
     }
 
-    /// The kernel has dropped its last reference to `node`.
-    pub(super) fn forget(&mut self, node: NodeId) {
-        if let Some(location) = self.of.remove(&node)
-            && self.at.get(&location) == Some(&node)
-        {
-            self.at.remove(&location);
-        }
+    /// The kernel has dropped its last reference to `node`, or is about to. Returns its location.
+    pub(super) fn forget(&mut self, node: NodeId) -> Option<Location> {
+        let location = self.of.remove(&node).filter(|location| self.at.get(location) == Some(&node))?;
+        self.at.remove(&location);
+        Some(location)
     }
 }
 

@@ -126,6 +126,7 @@ impl Coherence {
     pub(crate) fn connect(&self, kernel: Arc<dyn Kernel>) {
         self.fs.check_credentials(Box::new(credentials::Requester(self.shared().cloned())));
         if let Some(cache) = self.shared() {
+            cache.table.lock().records_max = self.fs.inode_budget().saturating_mul(3) / 2;
             cache.connect(Arc::clone(&kernel), self.fs.root().get(), self.mode);
         }
         self.kernel.set(kernel).ok();

@@ -175,6 +175,12 @@ impl Coherence {
         let read = async { read.await.map(|attr| Attr { mtime: cached_mtime.unwrap_or(attr.mtime), ..attr }) };
         let attr = cache.read_and_report(node, read).await?;
         cache.barriers(&self.fs, &attr, ticket, false).await?;
+        // The barrier would last as long as a local truncation, and stat(2) takes its result from the reply.
+        if let Some(kernel) = cache.kernel().filter(|_| cache.is_truncating(node) && !cache.serves_probe())
+            && kernel.is_in_stat(requester::thread()).await
+        {
+            return Ok(Attributes { attr, valid: Duration::ZERO });
+        }
         cache.attribute_barrier(node).await?;
         let limit = if cached_mtime.is_some() { Duration::ZERO } else { FOREVER };
         Ok(Attributes {

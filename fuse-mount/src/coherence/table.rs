@@ -1,12 +1,12 @@
 //! One record for each inode of which the kernel may have cached something. A state machine without I/O.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::time::Duration;
 
-use fs_core::types::fast::HashMap;
+use fs_core::types::fast::{HashMap, shrink};
 
 use super::attributes::Held;
-use super::locations::Locations;
+use super::locations::{Location, Locations};
 use super::metadata::{Directory, Grant, Lookups, Retention, Ticket};
 use super::pages::{DirectReads, File};
 use crate::kernel::NodeId;
@@ -37,7 +37,7 @@ impl Inode {
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    pub(super) inodes: HashMap<NodeId, Inode>,
+    pub(super) inodes: HashMap<NodeId, Box<Inode>>,
     pub(super) locations: Locations,
     pub(super) lookups: Lookups,
     pub(super) retention: Retention,
@@ -51,6 +51,10 @@ pub(super) struct Table {
     untracked_lost: Ticket,
     /// An upper bound of the dentry records, exact after a sweep.
     pub(super) records: usize,
+    /// Further dentries get no timeout.
+    pub(super) records_max: usize,
+    /// The dentries of deleted directories that a task is invalidating, the current one first.
+    pub(super) deleted: VecDeque<Location>,
     /// The directories that a sweep visits.
     pub(super) with_records: HashSet<NodeId>,
     pub(super) swept: Time,
@@ -66,7 +70,8 @@ impl Table {
     pub(super) fn new() -> Self {
         // The kernel holds a reference to the root from the start.
         Self {
-            inodes: [(NodeId::ROOT, Inode { lookups: 1, ..Inode::default() })].into_iter().collect(),
+            inodes: [(NodeId::ROOT, Box::new(Inode { lookups: 1, ..Inode::default() }))].into_iter().collect(),
+            records_max: usize::MAX,
             ..Self::default()
         }
     }
@@ -74,7 +79,7 @@ impl Table {
     pub(super) fn track(&mut self, node: NodeId) -> &mut Inode {
         self.inodes
             .entry(node)
-            .or_insert_with(|| Inode { grant: Grant::since(self.untracked_lost), ..Inode::default() })
+            .or_insert_with(|| Box::new(Inode { grant: Grant::since(self.untracked_lost), ..Inode::default() }))
     }
 
     /// Drops the parts of a record that are no longer in use, and with the last one the record.
@@ -86,6 +91,7 @@ impl Table {
             if inode.grant.demotions == 0 && inode.file.is_none() {
                 self.untracked_lost = self.untracked_lost.max(inode.grant.lost);
                 self.inodes.remove(&node);
+                shrink(&mut self.inodes);
             }
         }
     }

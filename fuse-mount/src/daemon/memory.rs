@@ -12,7 +12,7 @@ use rustix::process::{Resource, getrlimit};
 /// Buffers up to this size stay with the process when they are freed, in bytes: more than one request carries.
 #[cfg(target_env = "gnu")]
 const KEPT_BYTES: libc::c_int = 4 << 20;
-/// How much free memory stays with the process, in bytes. Its other heaps may keep up to 64 MiB each, as locked memory is not given back.
+/// How much free memory stays with the process, in bytes. Only [`trim`] returns that of the other heaps.
 #[cfg(target_env = "gnu")]
 const FREE_KEPT_BYTES: libc::c_int = 16 << 20;
 
@@ -82,4 +82,31 @@ pub(super) fn keep_large_buffers() {
             tracing::debug!(option, "mallopt rejected an option");
         }
     }
+}
+
+/// Returns the free pages of the heaps to the system. Blocks. The kernel discards no locked page, so anonymous memory
+/// is unlocked for that moment. The executable stays locked.
+pub(super) fn trim() {
+    let anonymous = |line: &str| {
+        let (start, end) = line.split_once(" rw-p 00000000 00:00 0")?.0.split_once('-')?;
+        Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
+    };
+    for range in std::fs::read_to_string("/proc/self/maps").unwrap_or_default().lines().filter_map(anonymous) {
+        // SAFETY: changes no content, and fails if the range is no longer mapped.
+        unsafe { libc::munlock(std::ptr::without_provenance(range.start), range.len()) };
+    }
+    // SAFETY: releases only memory that the allocator holds as free.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0)
+    };
+    if let Err(error) = lock(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT) {
+        tracing::debug!(%error, "cannot lock memory again; the daemon may be paged out");
+    }
+}
+
+/// The resident set of this process; 0 without `/proc`.
+pub(super) fn resident_bytes() -> u64 {
+    let pages = std::fs::read_to_string("/proc/self/statm").ok().and_then(|it| it.split(' ').nth(1)?.parse().ok());
+    pages.unwrap_or(0_u64).saturating_mul(rustix::param::page_size() as u64)
 }

@@ -23,6 +23,7 @@ use crate::system::{leftover, target};
 
 mod activity;
 pub(crate) mod attach;
+mod budget;
 mod control;
 mod corruption;
 mod crash;

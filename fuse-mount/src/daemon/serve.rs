@@ -61,6 +61,7 @@ impl Mount {
             runtime.block_on(start_tracking(&volume.fs, tracker, &locks, inheritance));
         }
         let _entered = runtime.enter();
+        runtime.spawn(super::budget::enforce(Arc::clone(&volume.fs), attached.session.notifier(), fs));
         let background = runtime.spawn(Arc::clone(&volume.fs).background());
         let (services, following) = (Arc::<Services>::default(), Arc::<Following>::default());
         let restart = guardian.as_ref().filter(|_| !plan.options.foreground).and_then(|guardian| {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::symptoms::Symptoms;
+use control::symptoms::{Memory, Symptoms};
 use fs_core::fs::Fs;
 use node::runtime::Neighbourhood;
 
@@ -29,5 +29,8 @@ pub(super) async fn collect(fs: &Arc<Fs>, requests: &UnderWay, nodes: Option<&Ne
     symptoms.request_ms = waiting.find(|(it, _)| !matches!(it.call, "SETLKW" | "IOCTL")).map_or(0, |(_, age)| ms(age));
     symptoms.glock_ms = nodes.map_or(0, |nodes| ms(nodes.longest_lock_wait()));
     symptoms.unstable_peers = nodes.map(Neighbourhood::unstable_peers).unwrap_or_default();
+    let memory = symptoms.memory.insert(Memory::default());
+    (memory.resident_bytes, memory.cache_bytes) = (super::memory::resident_bytes(), fs.cache_bytes());
+    (memory.inodes, memory.inodes_max) = (fs.inode_count() as u64, fs.inode_budget() as u64);
     symptoms
 }

@@ -152,6 +152,13 @@ fn parse_stat(pid: u32, stat: &str) -> Option<Running> {
     (!has_exited).then(|| Running { pid, parent, started, name: name.to_owned() })
 }
 
+/// Whether a thread is blocked in one of these system calls.
+pub(crate) fn is_in_call(thread: u32, calls: &[libc::c_long]) -> bool {
+    text(thread, "syscall")
+        .and_then(|call| call.split(' ').next()?.parse().ok())
+        .is_some_and(|call| calls.contains(&call))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

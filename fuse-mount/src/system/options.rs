@@ -48,10 +48,17 @@ pub struct Options {
     pub ignored: Vec<String>,
 }
 
+/// A small machine gets an eighth of its memory, in steps of the smallest cache.
+fn default_cache_bytes() -> u64 {
+    let system = rustix::system::sysinfo();
+    let eighth = u64::try_from(u128::from(system.totalram) * u128::from(system.mem_unit) / 8).unwrap_or(u64::MAX);
+    eighth.clamp(1, MountOptions::default().cache_bytes).next_multiple_of(16 << 20)
+}
+
 impl Default for Options {
     fn default() -> Self {
         Self {
-            fs: MountOptions::default(),
+            fs: MountOptions { cache_bytes: default_cache_bytes(), ..MountOptions::default() },
             flags: MountFlags::empty(),
             security: Vec::new(),
             foreground: false,

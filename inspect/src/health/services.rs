@@ -1,7 +1,7 @@
 //! The state and the problems of services.
 
 use fuse_mount::control::client::{ControlError, Daemon};
-use fuse_mount::control::symptoms::Symptoms;
+use fuse_mount::control::symptoms::{Memory, Symptoms};
 use rustix::io::Errno;
 use service::admin::{Failure, Item, Overview, Report};
 use service::status::Phase;
@@ -19,6 +19,13 @@ pub struct Services {
 }
 
 impl Services {
+    /// The memory use of the daemon.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn memory(&self) -> Option<Memory> {
+        self.symptoms.memory
+    }
+
     /// Other errors are ignored: the daemon has no services, or the status of the nodes explains the error.
     pub(crate) fn of(daemon: &Daemon) -> Self {
         match daemon.services() {

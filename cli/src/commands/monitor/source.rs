@@ -68,6 +68,10 @@ impl Source for MountSource {
         faults::of_daemon(&Daemon::at(&self.0)?)
     }
 
+    fn memory(&self) -> Option<fuse_mount::control::symptoms::Memory> {
+        Daemon::at(&self.0)?.symptoms().ok()?.memory
+    }
+
     fn roster(&self) -> Option<Roster> {
         view::roster_of_mount(&self.0)
     }

@@ -17,7 +17,7 @@ use inspect::text::date;
 use monitor::{FaultRow, Health};
 
 use crate::commands::service::report::show_owners;
-use crate::output::{Explained, Printer, Show, Worded, escape};
+use crate::output::{Explained, Printer, Show, Worded, escape, human_bytes};
 
 pub(super) fn show_mount(
     out: &mut Printer<impl Write>,
@@ -35,6 +35,14 @@ pub(super) fn show_mount(
     }
     faults.iter().try_for_each(|faults| show_faults(out, "faults", faults))?;
     out.field("device", escape(device.as_os_str().as_encoded_bytes()))?;
+    if let Some(memory) = services.memory() {
+        let [resident, cache] = [memory.resident_bytes, memory.cache_bytes].map(human_bytes);
+        out.field(
+            "memory_bytes",
+            Explained(memory.resident_bytes, format!("{resident}, with a cache of up to {cache}")),
+        )?;
+        out.field("cached_inodes", Explained(memory.inodes, format!("budget {}", memory.inodes_max)))?;
+    }
     match report {
         Ok(Some(nodes)) => show_nodes(out, nodes, roster, fencing.dead_after_ms)?,
         Ok(None) => out.field("shared", Explained(false, "the volume has no cluster area".to_owned()))?,

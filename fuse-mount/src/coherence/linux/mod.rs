@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 
 use super::kernel::{Call, Destination, Failure, Finding, Kernel, Origin, Probe};
 use crate::kernel::{NodeId, Notifier, Protocol};
+use crate::programs::processes::is_in_call;
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 pub(crate) use probe::execute as execute_probe;
@@ -111,6 +112,10 @@ impl Kernel for Linux {
 
     fn truncates_in_write(&self, thread: u32) -> Call<Option<bool>> {
         self.call(move |_| thread::truncates_in_write(thread))
+    }
+
+    fn is_in_stat(&self, thread: u32) -> Call<bool> {
+        self.call(move |_| is_in_call(thread, &[libc::SYS_statx, libc::SYS_newfstatat]))
     }
 
     fn origin(&self, thread: u32) -> Call<Option<Origin>> {

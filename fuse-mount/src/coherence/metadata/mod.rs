@@ -30,8 +30,7 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(2);
 const CONTENDED: Duration = Duration::from_secs(5);
 /// A directory that a local process changed more recently than this is not worth caching.
 const QUIET_MIN: Duration = Duration::from_millis(50);
-/// Further dentries get no timeout. A record takes about 100 bytes.
-const RECORDS_MAX: usize = 1 << 19;
+
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// Sweeps are that much further apart for each multiple of this many records.
 const SWEEP_RECORDS: usize = 1 << 16;
@@ -183,8 +182,9 @@ impl Table {
         self.sweep(now);
         let is_evicted =
             self.directory(parent).and_then(|it| it.records.get(name)).is_some_and(|it| self.is_evicted(it));
-        let inode = self.inodes.get_mut(&parent).filter(|inode| inode.grant.is_held_since(ticket));
-        let Some(Inode { grant, directory, .. }) = inode.filter(|_| !limit.is_zero() && self.records < RECORDS_MAX)
+        let inode = self.inodes.get_mut(&parent).map(Box::as_mut).filter(|inode| inode.grant.is_held_since(ticket));
+        let Some(Inode { grant, directory, .. }) =
+            inode.filter(|_| !limit.is_zero() && self.records < self.records_max)
         else {
             return Duration::ZERO;
         };
@@ -247,13 +247,19 @@ impl Table {
         }
         (self.swept, self.records) = (now, 0);
         self.retention.inherited.retain(|_, records| records.values().any(|record| record.is_live(now)));
-        self.with_records.retain(|node| {
-            let Some(directory) = self.inodes.get_mut(node).and_then(|it| it.directory.as_mut()) else { return false };
-            directory.records.retain(|_, record| record.is_live(now));
-            directory.records.shrink_to(directory.records.len() * 2);
-            self.records += directory.records.len();
-            !directory.records.is_empty()
+        let mut with_records = std::mem::take(&mut self.with_records);
+        with_records.retain(|node| {
+            let Some(mut records) = self.directory_mut(*node).map(|it| std::mem::take(&mut it.records)) else {
+                return false;
+            };
+            records.retain(|_, record| record.is_live(now) && !self.is_evicted(record));
+            records.shrink_to(records.len() * 2);
+            let count = records.len();
+            self.records += count;
+            self.named_directory(*node).records = records;
+            count > 0
         });
+        self.with_records = with_records;
     }
 
     /// Ends the timeouts of replies in flight.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use fs_core::attr::{Attr, FileKind};
 
 use super::directory::Records;
-use super::{Check, RECORDS_MAX, Record, TIMEOUT_MAX, Table, Time, Unapplied};
+use super::{Check, Record, TIMEOUT_MAX, Table, Time, Unapplied};
 use crate::kernel::{DentryStore, Ledger, NodeId, StoredDentry};
 
 pub(in super::super) const TIMEOUT_LONG: Duration = Duration::from_secs(60);
@@ -98,7 +98,7 @@ impl Table {
             return None;
         }
         let store = self.retention.store.as_ref()?;
-        let has_room = directory.records.len() <= PER_DIRECTORY_MAX && store.count() < RECORDS_MAX / 2;
+        let has_room = directory.records.len() <= PER_DIRECTORY_MAX && store.count() < self.records_max / 4 * 3;
         let record = directory.records.get_mut(name)?;
         if record.stored.is_none() && has_room {
             record.stored = store.insert((parent, name), record.target.zip(target.map(|attr| attr.generation)));

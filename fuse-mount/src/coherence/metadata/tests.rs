@@ -216,8 +216,9 @@ fn a_new_listing_starts_only_when_the_users_of_the_old_one_are_gone() {
 #[test]
 fn records_and_inodes_do_not_accumulate() {
     let mut mount = Mount::new();
-    let cached = (0..RECORDS_MAX + 10).filter(|number| mount.look_up(&number.to_string(), None)).count();
-    assert_eq!(cached, RECORDS_MAX);
+    mount.metadata.records_max = 1000;
+    let cached = (0..1010).filter(|number| mount.look_up(&number.to_string(), None)).count();
+    assert_eq!(cached, 1000);
     mount.now += CONTENDED * 2;
     assert!(mount.look_up("missing", None) && mount.metadata.records == 1);
     [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| mount.metadata.forget(node, 1));

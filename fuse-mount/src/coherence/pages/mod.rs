@@ -199,7 +199,7 @@ impl KernelCache {
     }
 
     pub(super) fn is_open(&self, node: NodeId) -> bool {
-        self.table.lock().inodes.get(&node).is_some_and(Inode::is_open)
+        self.table.lock().inodes.get(&node).is_some_and(|inode| inode.is_open())
     }
 
     pub(super) fn has_writers(&self, node: NodeId) -> bool {

@@ -49,8 +49,9 @@ enum Clearance {
     Nobody,
 }
 
+/// Whether a thread is in sync(2), or in the reconfiguration by which the daemon evicts inodes. Both discard errors.
 fn is_in_sync(thread: u32) -> bool {
-    processes::text(thread, "syscall").is_some_and(|call| call.starts_with(&format!("{} ", libc::SYS_sync)))
+    processes::is_in_call(thread, &[libc::SYS_sync, libc::SYS_fsconfig])
 }
 
 /// A request of a connection that has a ledger.

@@ -1,0 +1,84 @@
+//! Keeps the number of the kernel's inodes within the budget, and returns freed memory to the system.
+//!
+//! The kernel evicts inodes only when its own memory is short, and does not know what each one costs the daemon.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fs_core::fs::Fs;
+use tokio::task::spawn_blocking;
+
+use super::memory;
+use crate::kernel::{NodeId, Notifier};
+use crate::system::mountinfo::FsId;
+use crate::system::own_mount::Call;
+
+/// One round evicts this fraction of the inodes, regardless of their age. A loop over slightly too many files then
+/// still finds most of them cached.
+const FRACTION: usize = 16;
+/// The inodes in one notification.
+const BATCH: usize = 512;
+/// An eviction is over when a count has not fallen for this long.
+const SETTLE: Duration = Duration::from_millis(100);
+/// Fewer inodes are not worth a pass over the heap.
+const TRIM_INODES_MIN: usize = 4096;
+
+/// Runs until the volume is unmounted.
+pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) {
+    let budget = fs.inode_budget();
+    let work = async {
+        let (mut limit, mut peak, mut round) = (budget, 0_usize, 0);
+        loop {
+            let low = if peak < TRIM_INODES_MIN { 0 } else { peak / 2 };
+            let count = fs.until_inode_count_leaves(low..limit.min(peak + TRIM_INODES_MIN)).await;
+            peak = peak.max(count);
+            if count >= limit {
+                let left = evict(&fs, kernel.clone(), mount, round).await;
+                round = (round + 1) % FRACTION;
+                if round == 0 {
+                    spawn_blocking(memory::trim).await.ok();
+                }
+                // Open, mapped and watched files stay, and must not cause one eviction after the other.
+                limit = budget.max(left.map_or(limit - limit / FRACTION, |left| left.saturating_add(budget / 2)));
+            } else if count < low {
+                settled(|| fs.inode_count() + fs.backlog()).await;
+                spawn_blocking(memory::trim).await.ok();
+                peak = fs.inode_count();
+                limit = limit.min(budget.max(peak.saturating_add(budget / 2)));
+            }
+        }
+    };
+    tokio::select! {
+        () = work => {}
+        () = fs.until_unmounting() => {}
+    }
+}
+
+/// Evicts a fraction of the unused inodes. Kernels before 6.18 cannot evict single inodes, and no kernel evicts a
+/// directory with dentries. The daemon then evicts all unused inodes, and returns how many are left.
+async fn evict(fs: &Arc<Fs>, kernel: Option<Notifier>, mount: FsId, round: usize) -> Option<usize> {
+    let chosen: Vec<_> = fs.known_inodes().into_iter().skip(round).step_by(FRACTION).collect();
+    let nodes: Vec<_> = chosen.iter().map(|ino| NodeId(ino.get())).collect();
+    let prune = move || kernel.is_some_and(|kernel| nodes.chunks(BATCH).all(|nodes| kernel.prune(nodes).is_ok()));
+    if spawn_blocking(prune).await.unwrap_or(false)
+        && settled(|| chosen.iter().filter(|ino| fs.is_known(**ino)).count()).await < chosen.len() * 3 / 4
+    {
+        return None;
+    }
+    if let Ok(Err(error)) = spawn_blocking(move || Call::ForgetUnused.on(mount)).await {
+        tracing::warn!(%error, inodes = fs.inode_count(), "cannot evict unused inodes, so the daemon's memory grows; 'mount -i -o remount' evicts them");
+    }
+    Some(settled(|| fs.inode_count()).await)
+}
+
+/// The lowest value of `count` before it stops falling.
+async fn settled(count: impl Fn() -> usize) -> usize {
+    let mut lowest = count();
+    loop {
+        tokio::time::sleep(SETTLE).await;
+        match count() {
+            now if now < lowest => lowest = now,
+            _ => return lowest,
+        }
+    }
+}
