@@ -15,7 +15,7 @@ fn founder_in_the_way() -> (Script, SlotNo, Tick) {
         script.until("it founds", |script| script.serves(member));
         script.run(1000);
         let own = script.nodes[member].engine.member().unwrap().slot;
-        let first_free = SlotNo(u8::from(own == SlotNo(0)));
+        let first_free = SlotNo(own.0.checked_sub(1).unwrap_or(1));
         let suspended = script.now;
         script.nodes[member].is_stopped = true;
         let founder = script.add(Config { seed, ..config(1, Fences::AGENT) });

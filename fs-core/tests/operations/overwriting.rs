@@ -113,11 +113,11 @@ fn writes_into_holes_reach_the_device_together_and_appear_only_when_written() {
         let (disk, fs, ino) = with_file(&new_volume(Maker::Lunfs, BlockSize::MAX).await).await;
         make_sparse(&fs, ino, 1100).await;
         disk.is_held.send_replace(true);
-        // The third needs two new indirect blocks, and the last overlaps the first.
+        // The third needs two new indirect blocks and a request for each, and the last overlaps the first.
         let places = [(0, 1), (8, 2), (507, 3), (1050, 4), (2, 5)];
         let mut writes = pin!(join_all(places.map(|(block, byte)| direct(&fs, ino, block, vec![byte; 4 * BLOCK]))));
         assert!(poll!(&mut writes).is_pending());
-        assert_eq!(disk.held(), 4);
+        assert_eq!(disk.held(), 5);
 
         disk.is_held.send_replace(false);
         fs.mkdir(fs.root(), b"other", 0o755, ROOT).await.unwrap();
