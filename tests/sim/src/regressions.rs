@@ -5,8 +5,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use fs_core::attr::Caller;
+use fs_core::attr::{Caller, WriteFlags};
 use fs_core::fs::Fs;
+use futures_util::future::select_all;
 use node::runtime::Sharing;
 use test_kit::Rng;
 use tokio::sync::oneshot;
@@ -101,5 +102,27 @@ pub fn resume_during_a_mount(mut polls: u64) -> Option<String> {
         });
         world.sleep(100 * MS).await;
         mounting.await.map(drop)
+    })
+}
+
+/// A node that has read some files is evicted and not fenced. Its peer must not change any of them.
+#[must_use]
+pub fn write_beside_an_unfenced_reader() -> Option<String> {
+    let world = two_machines();
+    Arc::clone(&world).play(async move {
+        let (writer, reader) = (mount(&world, 0).await.unwrap(), mount(&world, 1).await.unwrap());
+        let mut writes = Vec::new();
+        for name in b'a'..=b'z' {
+            let file = writer.mknod(writer.root(), &[name], 0o100_644, (0, 0), Caller::default()).await.unwrap().ino;
+            reader.lookup(reader.root(), &[name]).await.unwrap();
+            reader.read(file, 0, 1).await.unwrap();
+            writes.push(Box::pin(writer.write(file, 0, vec![1], WriteFlags::default(), Caller::default())));
+        }
+        inject(&world, Fault::Pause, 1, 20 * SECOND);
+        tokio::select! {
+            biased;
+            _ = select_all(writes) => Err("a file was changed while an unfenced node had it cached".to_owned()),
+            () = world.sleep(10 * SECOND) => Ok(()),
+        }
     })
 }

@@ -7,14 +7,15 @@ use crate::mount_mutants;
 
 const SEEDS_MAX: u64 = 2000;
 const DETECTOR: Detector = Detector { candidates, run };
-/// Random runs rarely reach its scenario.
-const SCRIPTED: &str = "JournalGlockNotChecked";
+/// Random runs rarely reach their scenarios.
+const SCRIPTED: [&str; 3] = ["JournalGlockNotChecked", "FencedWithoutProof", "KeepOwnMark"];
+const UNFENCED_READER: &str = "write beside an unfenced reader";
 
 fn seeds(mutant: &str) -> Vec<String> {
     let is_suitable = |seed: &u64| match mutant {
         "LeaverNotNamed" | "HandedOverTooEarly" => scenario(*seed) == Scenario::Calm,
         "ResumeKeepsWriter" | "GateIgnoresExpiry" => scenario(*seed) == Scenario::Pauses,
-        "FencedWithoutProof" | "AttributesSurviveStop" => scenario(*seed) == Scenario::Partitions,
+        "AttributesSurviveStop" => scenario(*seed) == Scenario::Partitions,
         _ => true,
     };
     (1..=SEEDS_MAX).filter(is_suitable).map(|seed| format!("seed {seed}")).collect()
@@ -22,13 +23,16 @@ fn seeds(mutant: &str) -> Vec<String> {
 
 fn candidates(mutant: &str) -> Vec<String> {
     match mutant {
-        SCRIPTED => (1..=200).map(|polls| format!("resume after poll {polls}")).collect(),
+        "FencedWithoutProof" => vec![UNFENCED_READER.to_owned()],
+        "JournalGlockNotChecked" => (1..=200).map(|polls| format!("resume after poll {polls}")).collect(),
         _ => [mount_mutants::scripts(), seeds(mutant)].concat(),
     }
 }
 
 fn run(mutant: &str, candidate: &str) -> Option<String> {
-    if let Some(polls) = seed_of(candidate, "resume after poll") {
+    if candidate == UNFENCED_READER {
+        regressions::write_beside_an_unfenced_reader()
+    } else if let Some(polls) = seed_of(candidate, "resume after poll") {
         regressions::resume_during_a_mount(polls)
     } else if let Some(seed) = seed_of(candidate, "seed") {
         lunfs_sim::run(seed).violation
@@ -50,7 +54,7 @@ fn every_mutant_is_detected() {
 #[test]
 fn random_runs_alone_detect_the_mutants() {
     lunfs_sim::prepare();
-    for mutant in mutants().into_iter().filter(|mutant| ![SCRIPTED, "KeepOwnMark"].contains(mutant)) {
+    for mutant in mutants().into_iter().filter(|mutant| !SCRIPTED.contains(mutant)) {
         assert!(DETECTOR.find(mutant, None, &seeds(mutant)).is_some(), "{mutant}");
     }
 }
