@@ -22,6 +22,11 @@ const BATCH: usize = 512;
 const SETTLE: Duration = Duration::from_millis(100);
 /// Fewer inodes are not worth a pass over the heap.
 const TRIM_INODES_MIN: usize = 4096;
+/// Beyond twice the cache, a daemon at its inode budget needs less than this.
+const BASE_BYTES: u64 = 96 << 20;
+/// If it does need more, this growth causes the next pass over the heap.
+const TRIM_GROWTH_BYTES: u64 = 32 << 20;
+const MEASURE_EVERY: Duration = Duration::from_millis(500);
 
 /// Runs until the volume is unmounted.
 pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) {
@@ -35,9 +40,6 @@ pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) 
             if count >= limit {
                 let left = evict(&fs, kernel.clone(), mount, round).await;
                 round = (round + 1) % FRACTION;
-                if round == 0 {
-                    spawn_blocking(memory::trim).await.ok();
-                }
                 // Open, mapped and watched files stay, and must not cause one eviction after the other.
                 limit = budget.max(left.map_or(limit - limit / FRACTION, |left| left.saturating_add(budget / 2)));
             } else if count < low {
@@ -50,7 +52,22 @@ pub(super) async fn enforce(fs: Arc<Fs>, kernel: Option<Notifier>, mount: FsId) 
     };
     tokio::select! {
         () = work => {}
+        () = trim_beyond(fs.cache_bytes().saturating_mul(2).saturating_add(BASE_BYTES)) => {}
         () = fs.until_unmounting() => {}
+    }
+}
+
+/// Free memory in one heap does not serve the threads of the others, so the resident set grows under a steady load.
+async fn trim_beyond(limit_bytes: u64) {
+    let mut needed_bytes = 0;
+    loop {
+        tokio::time::sleep(MEASURE_EVERY).await;
+        let resident_bytes = memory::resident_bytes();
+        needed_bytes = resident_bytes.min(needed_bytes);
+        if resident_bytes > limit_bytes.max(needed_bytes + TRIM_GROWTH_BYTES) {
+            spawn_blocking(memory::trim).await.ok();
+            needed_bytes = memory::resident_bytes();
+        }
     }
 }
 
