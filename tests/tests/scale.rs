@@ -1,6 +1,7 @@
-//! The inodes that the kernel caches cost bounded memory and no space. `tests/bench-scale` has the full sizes.
+//! Cached inodes cost bounded memory and no space, and large files block no stat. `tests/bench-scale` has full sizes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use lunfs_tests::command::{bash, run, until};
@@ -8,7 +9,7 @@ use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::watchdog::Watchdog;
-use rustix::fs::{CWD, FileType, Mode, mknodat};
+use rustix::fs::{CWD, FallocateFlags, FileType, Mode, fallocate, mknodat};
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -52,5 +53,24 @@ fn deleted_directories_are_freed_although_a_peer_has_dentries_in_them() {
     bash(script, [nodes.dir(0), nodes.dir(1)]).ok();
     std::fs::remove_dir_all(nodes.dir(0).join("site")).unwrap();
     until("the directories are freed", WAIT, || free() == before);
+    nodes.end();
+}
+
+#[test]
+fn stat_on_any_node_returns_during_a_long_truncation() {
+    let _watchdog = Watchdog::minutes("truncation", 3);
+    let Some(nodes) = Mounts::sized("scale-truncation", 2, "3G") else { return };
+    for observer in [0, 1] {
+        let file = std::fs::File::create(nodes.dir(0).join("large")).unwrap();
+        until("a stat sees a part of the blocks", WAIT, || {
+            fallocate(&file, FallocateFlags::empty(), 0, 1 << 30).unwrap();
+            std::thread::scope(|scope| {
+                let truncation = scope.spawn(|| file.set_len(0).unwrap());
+                std::iter::repeat_with(|| std::fs::metadata(nodes.dir(observer).join("large")).unwrap())
+                    .take_while(|_| !truncation.is_finished())
+                    .any(|found| found.len() == 0 && found.blocks() > 1 << 16)
+            })
+        });
+    }
     nodes.end();
 }

@@ -165,6 +165,15 @@ impl GlockGuard<'_> {
         }
     }
 
+    /// This holder's operation does not count as work, so it defers no demotion.
+    pub(crate) fn yield_to_peers(&mut self) {
+        if std::mem::take(&mut self.is_working) {
+            let mut state = self.glock.state.lock();
+            state.working -= 1;
+            state.works_begun = state.works_begun.wrapping_sub(1);
+        }
+    }
+
     /// Ends the turn, after a demotion that has taken `cost`.
     pub(crate) fn end_turn(&self, cost: Duration) {
         let (was_exclusive, was_needed, has_waiters) = {

@@ -208,6 +208,7 @@ pub(crate) async fn finish_in_turns<'v>(
             Ok(false) => {
                 drop(guard);
                 guard = volume.lock_inode(ino, Mode::Exclusive).await?.0;
+                guard.yield_to_peers();
             }
             Err(error) => volume.wait_for_lock(error).await?,
         }
