@@ -10,11 +10,10 @@ use std::thread;
 use std::time::Duration;
 
 use lunfs_tests::command::{run, until};
-use lunfs_tests::mount::{Mount, detach};
+use lunfs_tests::mount::detach;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
 use lunfs_tests::nodes::{Cut, Io};
-use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
@@ -202,13 +201,8 @@ fn a_waiting_flock_is_listed_with_its_mode_and_process() {
 fn scenario(name: &'static str) {
     need::tools(&["python3"]);
     let _watchdog = Watchdog::minutes(name, 5);
-    let Some(mut nodes) = Mounts::new(&format!("locks-{name}"), 2) else { return };
-    if name == "restart" {
-        // A daemon in the foreground cannot restart. One in the background is found by its image, so it comes first.
-        nodes.mounts.drain(..).for_each(Mount::umount);
-        let first = Mount::new(&Volume::existing(nodes.path("volume.img")), &nodes.dir(0), "node=node0");
-        nodes.mounts = vec![first, nodes.mount(1)];
-    }
+    let mounts = if ["restart", "crowd"].contains(&name) { Mounts::apart } else { Mounts::new };
+    let Some(nodes) = mounts(&format!("locks-{name}"), 2) else { return };
     let mut python = Command::new("python3");
     python.args(["-c", include_str!("file_locks/scenarios.py"), name]).args([nodes.dir(0), nodes.dir(1)]);
     assert!(python.arg(nodes.mounts[1].pid().unwrap().to_string()).arg(need::lunfs()).status().unwrap().success());
@@ -256,12 +250,12 @@ fn a_cached_flock_needs_no_peer_and_fails_no_try_lock() {
 }
 
 #[test]
-fn a_thousand_waiters_are_served_by_the_same_daemons() {
+fn a_thousand_readers_share_one_request_to_the_master() {
     scenario("crowd");
 }
 
 #[test]
-fn a_restart_keeps_the_maximum_of_ranges() {
+fn a_restart_keeps_the_maximum_of_ranges_on_a_slow_network() {
     scenario("restart");
 }
 

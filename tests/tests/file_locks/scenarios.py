@@ -5,6 +5,7 @@ import fcntl
 import json
 import multiprocessing
 import os
+import re
 import resource
 import signal
 import struct
@@ -275,9 +276,20 @@ def reopened() -> None:
             os.close(fd)
 
 
+@contextmanager
+def stopped_peer() -> Iterator[None]:
+    os.kill(int(DAEMON_B), signal.SIGSTOP)
+    try:
+        yield
+        with open(f"/proc/{DAEMON_B}/stat") as state:
+            assert ") T " in state.read(), "the locks have waited until the peer was replaced"
+    finally:
+        os.kill(int(DAEMON_B), signal.SIGCONT)
+
+
 def cached() -> None:
     # The first user of a lock is its master.
-    peer, own = opened(B, "file"), opened(A, "file")
+    peer, own, second = opened(B, "file"), opened(A, "file"), opened(A, "file")
     for last, wanted in (EX, EX), (EX, SH), (SH, EX):
         for one, other in (peer, own), (own, peer):
             lock(one, "flock", last)
@@ -291,15 +303,19 @@ def cached() -> None:
     assert try_lock(peer, "flock", SH), "the cached mode was in the way"
     lock(peer, "flock", UN)
     lock(own, "flock", EX)
-    os.kill(int(DAEMON_B), signal.SIGSTOP)
-    try:
+    with stopped_peer():
         for kind in EX, SH, EX:
             lock(own, "flock", UN)
             lock(own, "flock", kind)
-        with open(f"/proc/{DAEMON_B}/stat") as state:
-            assert ") T " in state.read(), "the locks have waited until the peer was replaced"
-    finally:
-        os.kill(int(DAEMON_B), signal.SIGCONT)
+
+    lock(own, "flock", SH)
+    lock(peer, "flock", SH)
+    with stopped_peer():
+        assert not try_lock(second, "flock", EX)
+
+
+def on_network_of_b(command: str) -> str:
+    return subprocess.check_output(["nsenter", "--net", f"--target={DAEMON_B}", *command.split()], text=True)
 
 
 def crowd() -> None:
@@ -307,20 +323,24 @@ def crowd() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
     threading.stack_size(128 << 10)
 
-    def use(fd: int, call: str, kind: int) -> None:
-        lock(fd, call, kind)
+    def use(fd: int) -> None:
+        lock(fd, "flock", SH)
         os.close(fd)
 
-    for call, kind in ("flock", SH), ("posix", EX):
-        holder = opened(B, call)
-        lock(holder, call, EX)
-        with ThreadPoolExecutor(count) as pool:
-            waiters = [pool.submit(use, opened(A, call), call, kind) for _ in range(count)]
-            assert not any(waiter.done() for waiter in waiters)
-            os.close(holder)
-            for waiter in waiters:
-                waiter.result(PATIENCE)
-    assert os.path.exists(f"/proc/{DAEMON_B}/fd/0"), "the master's daemon was replaced"
+    def received_bytes() -> int:
+        return sum(map(int, re.findall(r"bytes_received:(\d+)", on_network_of_b("ss --tcp --info --numeric"))))
+
+    holder = opened(B, "file")
+    lock(holder, "flock", EX)
+    files = [opened(A, "file") for _ in range(count)]
+    with ThreadPoolExecutor(count) as pool:
+        before = received_bytes()
+        waiters = [pool.submit(use, fd) for fd in files]
+        assert not any(waiter.done() for waiter in waiters)
+        os.close(holder)
+        for waiter in waiters:
+            waiter.result(PATIENCE)
+    assert received_bytes() - before < 16 * count, received_bytes() - before
 
 
 def restart() -> None:
@@ -328,6 +348,8 @@ def restart() -> None:
     lock(peer, "ofd", EX, True, 1 << 30, 1)
     for byte in range(0, 20_000, 2):
         lock(own, "ofd", EX, True, byte, 1)
+    # Each packet takes 1 ms. Not every kernel has netem.
+    on_network_of_b("tc qdisc add dev eth0 root tbf rate 100mbit mpu 12500 burst 128k limit 8m")
     subprocess.check_call([LUNFS, "restart", A])
     assert all(held_at(peer, byte) == (UN if byte % 2 else EX) for byte in range(0, 20_000, 99))
 

@@ -156,6 +156,15 @@ impl FileLocks {
     }
 
     async fn try_flock<'a>(&'a self, request: &'a Request<'a>) -> Result<Holder<'a>, Errno> {
+        // A conflict on this node needs no peer, unless the holder has already closed the file.
+        let conflicts = || request.entry.owners.lock().node_flock.conflicts_with(request.lock.kind);
+        if conflicts() {
+            self.releases.finish(vec![request.file]).await;
+            if conflicts() {
+                return Err(Errno::AGAIN);
+            }
+            self.reduce_flock(request.entry);
+        }
         let name = resource(FLOCK, request.file);
         self.anchor(&request.entry.flock_anchor, name, true).await?;
         Ok(self.install_flock(request, self.try_at_master(request, name).await?))

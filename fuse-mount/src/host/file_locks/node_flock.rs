@@ -34,6 +34,10 @@ impl NodeFlock {
         pid != 0 && self.holders.contains_key(&pid)
     }
 
+    pub(super) fn conflicts_with(&self, kind: LockKind) -> bool {
+        self.is_held_exclusively || kind == LockKind::Exclusive && !self.holders.is_empty()
+    }
+
     fn enter(&mut self, lock: Lock) {
         *self.holders.entry(lock.pid).or_default() += 1;
         self.is_held_exclusively = lock.kind == LockKind::Exclusive;
