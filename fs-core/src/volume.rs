@@ -210,6 +210,9 @@ impl Volume {
     #[must_use]
     pub fn attr(&self, dinode: &Dinode) -> Attr {
         self.disk.ctime_reported_ms.fetch_max(dinode.ctime.as_ms(), Ordering::SeqCst);
+        if dinode.flags & flags::TRUNC_IN_PROG != 0 && !self.is_read_only() {
+            self.refs.note_truncating(dinode.ino, dinode.blocks);
+        }
         let sectors_per_block = self.block_size().bytes_u64() / 512;
         Attr {
             ino: dinode.ino,

@@ -11,6 +11,7 @@ use futures_util::future::{Either, join4, select};
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
 use crate::glock::service::Neighbours;
+use crate::inode::truncate;
 use crate::interrupt::patiently;
 use crate::mount;
 use crate::ops::directory_quota::maintenance;
@@ -80,6 +81,7 @@ impl Fs {
                         // The last attempt was put off.
                         self.volume.refs.wake.notify_one();
                     }
+                    self.goes_on(self.if_open(truncate::finish_abandoned(&self.volume)).await);
                     let restored = self.if_open(crate::peers::inode::restore_checksums(&self.volume)).await;
                     restored.and(self.look_at_others(&mut known).await)
                 }

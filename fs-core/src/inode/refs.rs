@@ -3,7 +3,7 @@
 //! Whoever takes the last name away frees the inode. Where other nodes use it they are told, and say when they have let go of it. What a node
 //! that has gone has left is searched for by the others: see `mount::survey`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -46,6 +46,8 @@ struct Inner {
     has_abandoned: bool,
     /// By journal, the sequence number of a flagged header whose orphans a scan has found, and that it could not replace.
     scanned: HashMap<u32, u64>,
+    /// Files that were seen in the middle of a truncation, with their block counts.
+    truncating: BTreeMap<InodeNo, u64>,
 }
 
 impl Inner {
@@ -252,6 +254,18 @@ impl Refs {
     /// See [`Refs::note_scanned`].
     pub(crate) fn has_scanned(&self, jid: u32, sequence: u64) -> bool {
         self.inner.lock().scanned.get(&jid) == Some(&sequence)
+    }
+
+    /// `ino`, which has a reference, still has `blocks` in the middle of a truncation.
+    pub(crate) fn note_truncating(&self, ino: InodeNo, blocks: u64) {
+        self.inner.lock().truncating.insert(ino, blocks);
+    }
+
+    /// Those of these files that are still referenced, each with a further reference.
+    pub(crate) fn take_truncating(&self) -> Vec<(InodeNo, u64, Hold<'_>)> {
+        let noted = std::mem::take(&mut self.inner.lock().truncating).into_iter();
+        let known = noted.filter(|(ino, _)| self.change(*ino, |held| held.count += 1));
+        known.map(|(ino, blocks)| (ino, blocks, self.adopt(ino))).collect()
     }
 
     /// How many inodes wait to be freed.

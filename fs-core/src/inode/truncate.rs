@@ -224,6 +224,18 @@ pub(crate) async fn lock_finished(volume: &Volume, ino: InodeNo) -> Result<(Gloc
     Box::pin(finish_in_turns(volume, guard, ino)).await
 }
 
+/// Finishes the truncations that a stat has met and that have made no progress since, as after a crash.
+pub(crate) async fn finish_abandoned(volume: &Volume) -> Result<(), FsError> {
+    for (ino, blocks, _held) in volume.refs.take_truncating() {
+        let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;
+        drop(guard);
+        if dinode.flags & flags::TRUNC_IN_PROG != 0 && dinode.blocks == blocks {
+            drop(lock_finished(volume, ino).await?);
+        }
+    }
+    Ok(())
+}
+
 /// One transaction's worth. Returns true when nothing is left to do.
 async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     let mut stage = Stage::new(volume, ino);

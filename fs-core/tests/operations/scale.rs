@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Allocation, SetAttr, WriteFlags};
 use fs_core::format::block_size::BlockSize;
-use fs_core::fs::Fs;
+use fs_core::fs::{Fs, MountOptions};
 use futures_util::StreamExt;
 use test_kit::disk::YieldingDisk;
 
-use crate::common::{ForkDisk, ROOT, close, mount, new_volume_of, run, volume_of_groups, write_all};
+use crate::common::{ForkDisk, ROOT, Step, TickingEnv, close, mount, new_volume_of, run, volume_of_groups, write_all};
 
 async fn remount(disk: &Arc<ForkDisk>) -> Arc<Fs> {
     mount(Arc::new(YieldingDisk(Arc::clone(disk))), 16 << 20, false).await.unwrap()
@@ -159,4 +160,31 @@ fn mount_reads_no_more_with_forty_times_the_groups() {
     // The search for the head of a journal varies.
     let (small, large) = (reads(100), reads(4000));
     assert!(large < small + 30, "{small} and {large} reads");
+}
+
+#[test]
+fn lookup_after_a_crash_resumes_a_truncation() {
+    run(async {
+        let disk = volume_of_groups(8).await;
+        let fs = remount(&disk).await;
+        let large = create(&fs, 0, 0).await;
+        fs.fallocate(large, 0, 160 << 20, Allocation::Allocate { keep_size: false }, ROOT, &|| true).await.unwrap();
+        fs.unmount().await.unwrap();
+        let fs = remount(&disk).await;
+        let mut truncate = std::pin::pin!(resize(&fs, large, 0));
+        while fs.unsynced(large).transaction == 0 {
+            assert!(futures_util::poll!(&mut truncate).is_pending());
+        }
+        fs.commit().await.unwrap();
+
+        let options = MountOptions { commit_interval: Duration::from_millis(5), ..MountOptions::default() };
+        let fs = Fs::mount(Arc::new(disk.fork()), options, Arc::new(TickingEnv::default())).await.unwrap();
+        let found = fs.lookup(fs.root(), b"0").await.unwrap();
+        assert!(found.size_bytes == 0 && found.sectors > 8);
+        tokio::spawn(Arc::clone(&fs).background());
+        let _step = Step::new("the background work frees the blocks".to_owned());
+        while fs.getattr(large).await.unwrap().sectors > 8 {
+            tokio::task::yield_now().await;
+        }
+    });
 }
