@@ -74,11 +74,14 @@ def print_table(gfs2: Samples, lunfs: Samples) -> None:
               f"| {flushes[0]:.2f} | {flushes[1]:.2f} |")
 
 
-def compare(lab: Lab, workloads: list[str], rounds: int) -> None:
+def compare(lab: Lab, workloads: list[str], rounds: int, iops: int) -> None:
     programs.pack_lunfs(lab.share / "lunfs.tar")
     host.run("cc", "-O2", "-Wall", "-o", lab.share / "pair", SOURCE)
     cluster = Cluster(lab, 2)
     concurrently(lambda node: node.run("cp /host/pair /tmp"), cluster.nodes)
+    others = dict.fromkeys(("bps", "bps_rd", "bps_wr", "iops_rd", "iops_wr"), 0)
+    for node in cluster.nodes:
+        node.monitor("block_set_io_throttle", device="disk0", iops=iops, **others)
     mount_lunfs(cluster)
     lab.note("measuring lunfs")
     lunfs = measure(cluster, workloads, rounds)
@@ -96,6 +99,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tests/bench-gfs2", description=__doc__)
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=f"{', '.join(known)}; default: all")
     parser.add_argument("--rounds", type=int, default=3, help="the table has their median; default: %(default)s")
+    parser.add_argument("--iops", type=int, default=0, help="the limit of each guest; default: none")
     parser.add_argument("--kernel", default="6.1", help="as for tests/vm")
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.workloads if name not in known]:
@@ -111,7 +115,7 @@ def main() -> int:
     try:
         host.prepare()
         with Lab(directory, kernel(arguments.kernel)) as lab:
-            compare(lab, arguments.workloads, arguments.rounds)
+            compare(lab, arguments.workloads, arguments.rounds, arguments.iops)
             status = int(lab.failed > 0)
     except (Failure, OSError) as failure:
         print(f"tests/bench-gfs2: {failure}", file=sys.stderr)

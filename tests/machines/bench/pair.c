@@ -25,7 +25,7 @@ static int node, peer;
 static const char *stat_file;
 static long wrong, flushes;
 static double seconds;
-static char buffer[MIB];
+static _Alignas(BLOCK) char buffer[MIB];
 
 #define CHECK(call) check(call, #call)
 static long check(long result, const char *call) {
@@ -210,14 +210,18 @@ static void append(void) {
     report("append", count);
 }
 
-static void disjoint(void) {
-    int file = open_shared(MIB, O_RDWR), half = MIB / BLOCK / 2, count = 0;
+static void write_halves(const char *name, int flags) {
+    int file = open_shared(MIB, flags), half = MIB / BLOCK / 2, count = 0;
     for (start(); count < half || has_time(); count++) write_block(file, node * half + count % half, 1 + count % half);
     stop();
     for (int block = 0; block < half; block++) verify_block(file, !node * half + block, 1 + block);
-    report("disjoint", count);
+    report(name, count);
     close(file);
 }
+
+static void disjoint(void) { write_halves("disjoint", O_RDWR); }
+
+static void direct(void) { write_halves("direct", O_RDWR | O_DIRECT); }
 
 static void watch(void) {
     int file = open_shared(0, O_WRONLY | O_APPEND), count = 0;
@@ -375,7 +379,7 @@ static void stream(void) {
 static const struct workload { const char *name; void (*run)(void); } WORKLOADS[] = {
     WORKLOAD(handoff), WORKLOAD(append_alt), WORKLOAD(stat_handoff), WORKLOAD(rename_alt), WORKLOAD(append),
     WORKLOAD(disjoint), WORKLOAD(watch), WORKLOAD(same_directory), WORKLOAD(own_directory), WORKLOAD(renames),
-    WORKLOAD(counter), WORKLOAD(locks), WORKLOAD(stream), {NULL, NULL},
+    WORKLOAD(counter), WORKLOAD(locks), WORKLOAD(stream), WORKLOAD(direct), {NULL, NULL},
 };
 
 static void enter_new(const char *directory) {
