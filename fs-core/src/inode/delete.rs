@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use crate::blocks::Edit;
 use crate::dir;
 use crate::error::{CorruptKind, FsError};
-use crate::format::dinode::flags;
+use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
@@ -20,6 +22,8 @@ use crate::xattr::free;
 
 /// Blocks that one step of freeing a directory's leaves takes.
 const LEAF_BLOCKS_MAX: usize = 64;
+/// The orphans whose iopen glocks are requested together.
+const BULK_MAX: usize = 128;
 /// How long the kernels of other nodes may take to forget an inode that nobody uses there.
 pub const FORGET_MAX: Duration = Duration::from_millis(50);
 
@@ -38,7 +42,15 @@ impl Volume {
         };
         let mut patience = FORGET_MAX;
         // Not those that come meanwhile: some may come again and again.
-        for _ in 0..self.refs.orphans() {
+        let (mut left, mut unclaimed) = (self.refs.orphans(), 0);
+        while left > 0 {
+            if unclaimed == 0 {
+                let count = left.min(BULK_MAX);
+                let freed = Box::pin(free_in_bulk(self, count)).await;
+                (left, unclaimed, found) = (left - freed, count - freed, found || freed > 0);
+                continue;
+            }
+            (left, unclaimed) = (left - 1, unclaimed - 1);
             let Some(ino) = self.refs.next_orphan() else { break };
             let was_used = self.refs.was_used_elsewhere(ino);
             let is_free = loop {
@@ -80,6 +92,48 @@ impl Volume {
         self.journal.discard_freed().await?;
         Ok(found)
     }
+}
+
+/// Frees those of the next `count` orphans that are small and that no peer uses, with one round trip for all iopen
+/// glocks. Returns their number. The others, and any error, are left to [`delete`].
+async fn free_in_bulk(volume: &Volume, count: usize) -> usize {
+    let orphans = volume.refs.peek_orphans(if volume.glocks.is_shared() { count } else { 0 });
+    let claim = async |ino: InodeNo| {
+        let name = Name::inode(ino);
+        let has_group = volume
+            .rgrps
+            .place(volume.rgrps.near(ino.addr()))
+            .is_some_and(|it| volume.glocks.has(Name::rgrp(it.addr.0), Mode::Exclusive));
+        if !has_group || !volume.glocks.has(name, Mode::Exclusive) || volume.glocks.is_new(name) {
+            return None;
+        }
+        let lock = volume.glocks.lock_at_once(name, Mode::Exclusive).await.ok()??;
+        let dinode = Dinode::parse(ino, &volume.blocks(ino).get(ino.addr())?, volume.block_size()).ok()?;
+        let is_small = match dinode.kind {
+            FileKind::Directory => dinode.is_stuffed() && !directory::tag_of(volume, ino).await.ok()?.is_top(),
+            _ => dinode.height <= 1,
+        };
+        if dinode.nlink > 0 || !is_small || volume.refs.are_there(ino) {
+            return None;
+        }
+        Some((ino, lock, volume.glocks.lock_at_once(Name::iopen(ino), Mode::Exclusive).await.ok()??))
+    };
+    let (mut freed, mut result) = (0, Ok::<_, FsError>(()));
+    for (ino, _lock, only_user) in join_all(orphans.iter().copied().map(claim)).await.into_iter().flatten() {
+        let free_unlinked = async {
+            if volume.rgrps.state_of(ino.addr(), &[]).await? == BlockState::Unlinked {
+                free(volume, ino).await?;
+                volume.refs.dequeue(ino);
+                freed += 1;
+            }
+            Ok(())
+        };
+        if result.is_ok() {
+            result = free_unlinked.await;
+        }
+        only_user.give_back(Mode::Unlocked);
+    }
+    freed
 }
 
 /// Frees the inode and all that belongs to it, if its block is in state unlinked; else it is not ours to free. May be

@@ -308,6 +308,19 @@ impl Refs {
         }
     }
 
+    /// The next `count_max` inodes that wait to be freed.
+    pub(crate) fn peek_orphans(&self, count_max: usize) -> Vec<InodeNo> {
+        self.inner.lock().orphans.iter().take(count_max).copied().collect()
+    }
+
+    /// One of them has been freed.
+    pub(crate) fn dequeue(&self, ino: InodeNo) {
+        let Inner { orphans, queued, again, .. } = &mut *self.inner.lock();
+        orphans.iter().position(|it| *it == ino).and_then(|index| orphans.remove(index));
+        queued.remove(&ino);
+        again.remove(&ino);
+    }
+
     /// Makes [`Refs::drop_all`] do nothing, because the next mount takes the references over.
     pub(crate) fn keep(&self) {
         self.inner.lock().are_kept = true;
