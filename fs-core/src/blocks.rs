@@ -49,6 +49,16 @@ pub trait Edit: Blocks + Send {
     /// `NoSpace`, and as [`Blocks::meta`].
     fn allocate(&mut self, owner: InodeNo, goal: BlockAddr) -> impl Future<Output = Result<BlockAddr, FsError>> + Send;
 
+    /// As [`Edit::allocate`], and reserves the following blocks for `owner`.
+    #[doc(hidden)]
+    fn allocate_in_window(
+        &mut self,
+        owner: InodeNo,
+        goal: BlockAddr,
+    ) -> impl Future<Output = Result<BlockAddr, FsError>> + Send {
+        self.allocate(owner, goal)
+    }
+
     /// Frees a block that was in state used, and whose content was metadata or journaled data.
     ///
     /// # Errors

@@ -296,7 +296,8 @@ impl<'v> Stage<'v> {
     /// # Errors
     /// `NoSpace`; errors of reading bitmaps.
     pub async fn allocate_inode(&mut self, goal: BlockAddr) -> Result<(InodeNo, u64), FsError> {
-        let promise = self.take(Request::compact(goal, 1, self.owner, Purpose::Dinode)).await?;
+        // Not in the name of the directory, whose window is for its leaves. No file has this number.
+        let promise = self.take(Request::compact(goal, 1, InodeNo::FIRST, Purpose::Dinode)).await?;
         let ino = InodeNo::new(promise.addr.0).ok_or(FsError::Invalid("0 is not a valid inode number"))?;
         Ok((ino, promise.generation))
     }
@@ -541,6 +542,10 @@ impl Edit for Stage<'_> {
 
     async fn allocate(&mut self, owner: InodeNo, goal: BlockAddr) -> Result<BlockAddr, FsError> {
         Ok(self.take(Request::compact(goal, 1, owner, Purpose::Metadata)).await?.addr)
+    }
+
+    async fn allocate_in_window(&mut self, owner: InodeNo, goal: BlockAddr) -> Result<BlockAddr, FsError> {
+        Ok(self.allocate_data(owner, goal, 1).await?.0)
     }
 
     async fn free_meta(&mut self, addr: BlockAddr) -> Result<(), FsError> {

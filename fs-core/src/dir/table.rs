@@ -11,6 +11,9 @@ use crate::format::meta::{self, BlockKind};
 use crate::inode::map::more_blocks;
 use crate::types::BlockAddr;
 
+/// A directory of this many blocks keeps further ones together, apart from its files.
+const LARGE_BLOCKS: u64 = 8;
+
 /// The slot of a hash.
 pub(super) fn slot_of(hash: u32, dir: &Dinode) -> u32 {
     hash.checked_shr(32 - u32::from(dir.depth.min(dinode::DIR_DEPTH_MAX))).unwrap_or(0)
@@ -141,7 +144,11 @@ async fn block_addr_or_new(edit: &mut impl Edit, dir: &mut Dinode, number: u32) 
 
 /// Allocates a block for the directory and counts it.
 pub(super) async fn allocate(edit: &mut impl Edit, dir: &mut Dinode) -> Result<BlockAddr, FsError> {
-    let addr = edit.allocate(dir.ino, dir.goal).await?;
+    let addr = if dir.blocks < LARGE_BLOCKS {
+        edit.allocate(dir.ino, dir.goal).await?
+    } else {
+        edit.allocate_in_window(dir.ino, dir.goal).await?
+    };
     more_blocks(dir, 1)?;
     dir.goal = addr;
     Ok(addr)
