@@ -306,7 +306,11 @@ fn entry_out(entry: &Entry) -> EntryOut {
 
 fn open_out(opened: Opened) -> OpenOut {
     let flag = |set, flag| if set { flag } else { 0 };
-    let open_flags = flag(opened.keep_cache, open::KEEP_CACHE) | flag(opened.direct, open::DIRECT_IO);
+    // From Linux 6.2, writes within the file then share the inode lock. They overlap as asynchronous ones do.
+    let is_parallel = opened.direct && super::super::requester::intent().is_direct;
+    let open_flags = flag(opened.keep_cache, open::KEEP_CACHE)
+        | flag(opened.direct, open::DIRECT_IO)
+        | flag(is_parallel, open::PARALLEL_DIRECT_WRITES);
     OpenOut { fh: opened.handle, open_flags, backing_id: 0 }
 }
 
