@@ -40,6 +40,10 @@ impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
         self.entries.get(*self.positions.get(&key)?).map(|(_, value)| value)
     }
 
+    pub(crate) fn get_mut(&mut self, key: K) -> Option<&mut V> {
+        self.entries.get_mut(*self.positions.get(&key)?).map(|(_, value)| value)
+    }
+
     /// Returns the key that was evicted, which may be `key` itself.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<K> {
         self.remove(key);

@@ -12,6 +12,8 @@
 //! * The header that an evicted dinode leaves behind keeps the block's age, and goes when the block returns or is
 //!   dropped. It is therefore valid exactly if the block would be, had it stayed.
 
+mod prefetch;
+
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
@@ -119,6 +121,10 @@ pub struct Cache {
     ages: Arc<Ages>,
     shards: [Mutex<Shard>; SHARDS],
     shard_entries_max: usize,
+    /// Signalled when a prefetch request ends.
+    prefetched: tokio::sync::Notify,
+    /// Prefetched file data, oldest first.
+    prefetched_data: Mutex<VecDeque<BlockAddr>>,
 }
 
 impl Cache {
@@ -129,7 +135,8 @@ impl Cache {
         let per_entry = disk.block_size().bytes_u64() + 128;
         let entries = usize::try_from(limit_bytes / per_entry).unwrap_or(usize::MAX);
         let shards = std::array::from_fn(|_| Mutex::default());
-        Self { disk, ages: Arc::default(), shards, shard_entries_max: (entries / SHARDS).max(16) }
+        let (ages, prefetched, prefetched_data) = Default::default();
+        Self { disk, ages, shards, prefetched, prefetched_data, shard_entries_max: (entries / SHARDS).max(16) }
     }
 
     /// The cache also keeps the headers of up to `count_max` evicted dinodes.
@@ -275,57 +282,6 @@ impl Cache {
         self.keep_pinned(addr, image);
         Ok(())
     }
-
-    /// Reads the metadata blocks at `addrs` that are not in memory, several at once; what is broken is left for the one
-    /// who asks for it by [`Blocks::meta`]. Their locks need not be held.
-    pub async fn prefetch(&self, addrs: &[BlockAddr], kind: BlockKind) {
-        use futures_util::StreamExt;
-        let missing = addrs
-            .iter()
-            .copied()
-            .filter(|addr| !self.disk.unreadable.contains(*addr, 1) && self.begin_read_ahead(*addr));
-        futures_util::stream::iter(missing)
-            .for_each_concurrent(32, |addr| async move {
-                let image = self.disk.read_meta(addr, kind).await.ok();
-                self.end_read_ahead(addr, image);
-            })
-            .await;
-    }
-
-    /// Reads `count` neighbouring blocks of file data with one request. A failure is left to their readers.
-    pub(crate) async fn prefetch_data(&self, first: BlockAddr, count: usize) {
-        let addrs = (first.0..u64::MAX).take(count).map(BlockAddr).enumerate();
-        let missing: Vec<_> =
-            addrs.filter(|(_, addr)| self.disk.check_pointer(*addr).is_ok() && self.begin_read_ahead(*addr)).collect();
-        let Some((last, _)) = missing.last() else { return };
-        let blocks = self.disk.read_for(None, first, last + 1, |_| true).await.ok();
-        for (index, addr) in missing {
-            let block = blocks.as_ref().and_then(|blocks| blocks.chunks(self.block_size().bytes()).nth(index));
-            self.end_read_ahead(addr, block.map(Arc::from));
-        }
-    }
-
-    /// False if the block or its dinode header is in memory, or if it is being read.
-    fn begin_read_ahead(&self, addr: BlockAddr) -> bool {
-        let mut shard = self.shard(addr).lock();
-        let is_cached = shard.entries.contains_key(&addr) || shard.headers.get(addr).is_some();
-        if is_cached || shard.read_ahead.contains_key(&addr) {
-            return false;
-        }
-        shard.read_ahead.insert(addr, AheadRead { begun: self.ages.now(), outdated: false });
-        true
-    }
-
-    /// Keeps what was read, unless the block has been in memory since: who had it there may have changed it.
-    fn end_read_ahead(&self, addr: BlockAddr, image: Option<BlockImage>) {
-        let mut shard = self.shard(addr).lock();
-        let read = shard.read_ahead.remove(&addr).filter(|read| !read.outdated);
-        if let (Some(image), Some(read)) = (image, read)
-            && !shard.entries.contains_key(&addr)
-        {
-            self.insert(&mut shard, addr, image, read.begun, 0);
-        }
-    }
 }
 
 impl Blocks for Cache {
@@ -417,6 +373,10 @@ impl Blocks for Since<'_> {
             meta::check(addr, &image, kind)?;
             return Ok(image);
         }
+        if let Some(image) = Box::pin(self.get_prefetched(addr)).await {
+            meta::check(addr, &image, kind)?;
+            return Ok(image);
+        }
         let begun = self.cache.ages.now();
         let image = Box::pin(disk.read_meta_for(self.inode, addr, kind)).await?;
         Ok(self.keep(addr, image, begun))
@@ -452,19 +412,19 @@ mod tests {
     #[test]
     fn what_was_read_without_a_lock_never_hides_a_later_change() {
         let (cache, addr) = (cache(), BlockAddr(1000));
-        assert!(cache.begin_read_ahead(addr));
-        assert!(!cache.begin_read_ahead(addr));
+        assert!(cache.since(Age::START).begin_read_ahead(addr));
+        assert!(!cache.since(Age::START).begin_read_ahead(addr));
         // Somebody else reads, changes and writes it, and it is evicted, before the first read returns.
         cache.replace(addr, image(2), false);
         cache.forget(addr);
         cache.end_read_ahead(addr, Some(image(1)));
         assert!(cache.get(addr).is_none());
-        assert!(cache.begin_read_ahead(addr));
+        assert!(cache.since(Age::START).begin_read_ahead(addr));
         cache.replace(addr, image(2), false);
         cache.end_read_ahead(addr, Some(image(1)));
         assert_eq!(cache.get(addr), Some(image(2)));
         // Undisturbed, it stays.
-        assert!(cache.begin_read_ahead(BlockAddr(7)));
+        assert!(cache.since(Age::START).begin_read_ahead(BlockAddr(7)));
         cache.end_read_ahead(BlockAddr(7), Some(image(3)));
         assert_eq!(cache.get(BlockAddr(7)), Some(image(3)));
     }
@@ -474,7 +434,7 @@ mod tests {
         let (cache, addr) = (cache(), BlockAddr(1000));
         let before = cache.since(cache.ages().next());
         before.keep(addr, image(1), cache.ages().now());
-        assert!(cache.begin_read_ahead(BlockAddr(7)));
+        assert!(cache.since(Age::START).begin_read_ahead(BlockAddr(7)));
         // Another node has the lock meanwhile.
         let after = cache.since(cache.ages().next());
         cache.end_read_ahead(BlockAddr(7), Some(image(1)));

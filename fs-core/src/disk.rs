@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::blocks::BlockImage;
@@ -16,6 +17,7 @@ use crate::format::block_size::BlockSize;
 use crate::format::meta::{self, BlockKind};
 use crate::format::superblock::Superblock;
 use crate::health::Health;
+use crate::patterns::Patterns;
 use crate::ranges::RangeLocks;
 use crate::stats::Meter;
 use crate::types::{BlockAddr, InodeNo};
@@ -25,6 +27,13 @@ use crate::unreadable::Unreadable;
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
 /// The buffers of concurrent file reads, in bytes. AIO lets a process request any amount at once.
 const READ_BUDGET_BYTES: u32 = 32 << 20;
+/// The same for prefetching. It is separate because a read can wait for a prefetch.
+const PREFETCH_BUDGET_BYTES: u32 = 8 << 20;
+/// The writes that [`Disk::write_sorted`] keeps in flight, and their size.
+const WRITES_MAX: usize = 32;
+const WRITES_MAX_BYTES: usize = 8 << 20;
+/// A network disk transfers about this much for the price of one request: 250 MiB/s at 5,000 IOPS.
+const REQUEST_COST_BYTES: usize = 48 << 10;
 
 /// A device, cut into blocks.
 pub struct Disk {
@@ -48,6 +57,8 @@ pub struct Disk {
     pub(crate) credentials: OnceLock<Box<dyn Credentials>>,
     /// The bytes that reads of file data may still allocate.
     read_budget: Semaphore,
+    prefetch_budget: Semaphore,
+    pub(crate) patterns: Patterns,
     /// The calls of [`Disk::note_staged_write`], and how many of them a flush has covered.
     staged_written: AtomicU64,
     staged_flushed: AtomicU64,
@@ -72,6 +83,8 @@ impl Disk {
             ctime_reported_ms: AtomicI64::new(i64::MIN),
             credentials: OnceLock::new(),
             read_budget: Semaphore::new(READ_BUDGET_BYTES as usize),
+            prefetch_budget: Semaphore::new(PREFETCH_BUDGET_BYTES as usize),
+            patterns: Patterns::default(),
             staged_written: AtomicU64::new(0),
             staged_flushed: AtomicU64::new(0),
         }
@@ -213,6 +226,18 @@ impl Disk {
         }
     }
 
+    /// The blocks whose transfer costs as much as a request.
+    pub(crate) const fn request_cost_blocks(&self) -> usize {
+        REQUEST_COST_BYTES / self.block_size.bytes()
+    }
+
+    /// A read that no operation needs yet. A failure is neither repeated nor recorded.
+    pub(crate) async fn read_speculatively(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
+        let bytes = u32::try_from(count * self.block_size.bytes()).unwrap_or(u32::MAX);
+        let _memory = self.prefetch_budget.acquire_many(bytes.min(PREFETCH_BUDGET_BYTES)).await;
+        self.read_once(addr, count).await
+    }
+
     async fn read_once(&self, addr: BlockAddr, count: usize) -> Result<IoBuf, FsError> {
         self.health.check()?;
         let buf = IoBuf::for_read(count * self.block_size.bytes());
@@ -337,7 +362,7 @@ impl Disk {
         let mut transfers = futures_util::stream::FuturesUnordered::new();
         let limit = (TRANSFER_BYTES_MAX / self.block_size.bytes()).max(1);
         let mut rest = blocks;
-        let mut result = Ok(());
+        let (mut result, mut in_flight_bytes) = (Ok(()), 0);
         while result.is_ok()
             && let [(first, _), ..] = rest
         {
@@ -348,23 +373,20 @@ impl Disk {
             for (_, image) in now {
                 data.extend_from_slice(image);
             }
-            transfers.push(self.write(*first, data, Durability::Cached));
+            let bytes = data.len();
+            in_flight_bytes += bytes;
+            transfers.push(self.write(*first, data, Durability::Cached).map(move |written| (bytes, written)));
             rest = later;
-            // A bound on the memory of transfers under way.
-            if transfers.len() >= 8 {
-                result = next(&mut transfers).await;
+            while (transfers.len() >= WRITES_MAX || in_flight_bytes >= WRITES_MAX_BYTES)
+                && let Some((bytes, written)) = transfers.next().await
+            {
+                in_flight_bytes -= bytes;
+                result = result.and(written);
             }
         }
-        while !transfers.is_empty() {
-            result = result.and(next(&mut transfers).await);
+        while let Some((_, written)) = transfers.next().await {
+            result = result.and(written);
         }
         result
     }
-}
-
-async fn next<F: Future<Output = Result<(), FsError>>>(
-    transfers: &mut futures_util::stream::FuturesUnordered<F>,
-) -> Result<(), FsError> {
-    use futures_util::StreamExt;
-    transfers.next().await.unwrap_or(Ok(()))
 }

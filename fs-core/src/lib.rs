@@ -41,7 +41,9 @@ pub mod mount;
 #[doc(hidden)]
 pub mod mutants;
 pub mod ops;
+mod patterns;
 mod peers;
+mod prefetch;
 pub mod quota;
 mod ranges;
 #[doc(hidden)]

@@ -32,6 +32,7 @@ pub use change::{insert, remove, replace};
 pub use cookie::CookieKey;
 pub use free::{Progress, free_leaves};
 pub use lookup::lookup;
+pub(crate) use readdir::leaves_after;
 pub use readdir::{read, read_after};
 
 use crate::error::{CorruptKind, FsError};

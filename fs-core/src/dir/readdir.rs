@@ -14,7 +14,7 @@ use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::dirent::{self, Target};
 use crate::format::meta::BlockKind;
-use crate::types::DirEntry;
+use crate::types::{BlockAddr, DirEntry};
 
 /// The next entries of `dir` after the cookie `after` (0: from the start), at most `count_max`, in the order of their
 /// cookies. None: the end.
@@ -72,6 +72,20 @@ pub async fn read_after(
     key: &CookieKey,
 ) -> Result<Vec<DirEntry>, FsError> {
     read(blocks, dir, key.base(dirent::hash(name), name), count_max, key).await
+}
+
+/// The next leaves of a listing after the cookie `after`, as far as the hash table is readable.
+pub(crate) async fn leaves_after(blocks: &impl Blocks, dir: &Dinode, after: u64, count_max: usize) -> Vec<BlockAddr> {
+    let (mut table, mut leaves) = (Table::default(), Vec::new());
+    let first = table::slot_of(u32::try_from(after >> HASH_SHIFT).unwrap_or(u32::MAX), dir);
+    for slot in first..if dir.is_hashed() { table::slots(dir) } else { 0 } {
+        match table.leaf(blocks, dir, slot).await {
+            Ok(leaf) if leaves.last() == Some(&leaf) => {}
+            Ok(leaf) if leaves.len() < count_max => leaves.push(leaf),
+            _ => break,
+        }
+    }
+    leaves
 }
 
 /// The smallest names after `after`: `wanted` ones, and the one before them if its cookie is `after` itself, so that it

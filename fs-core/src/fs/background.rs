@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, join4, select};
+use futures_util::future::{Either, join, join4, select};
 
 use super::Fs;
 use crate::error::{FsError, one_line, unless_unreadable};
@@ -27,13 +27,21 @@ impl Fs {
     /// it once.
     pub fn background(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
-            if self.volume.options.read_only {
-                return;
-            }
             let _works = self.works.lock().await;
             // What is committed in time must not wait for what needs other nodes.
-            let work =
-                join4(self.commit_in_time(), self.commit_when_idle(), self.tidy_up(), self.maintain_directory_quotas());
+            let changes = async {
+                if !self.volume.options.read_only {
+                    join4(
+                        self.commit_in_time(),
+                        self.commit_when_idle(),
+                        self.tidy_up(),
+                        self.maintain_directory_quotas(),
+                    )
+                    .await;
+                }
+            };
+            let stop = async { drop(select(self.until_stopped(), pin!(self.until_withdrawn())).await) };
+            let work = join(changes, crate::prefetch::serve(&self.volume, stop));
             if AssertUnwindSafe(work).catch_unwind().await.is_err() {
                 // Nobody commits any more, so nothing may look as if it had been.
                 self.volume.disk.health.withdraw(&FsError::Bug("the background task panicked"));

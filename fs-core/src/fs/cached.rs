@@ -1,8 +1,9 @@
 //! Operations for a host that caches names and pages under this node's glocks.
 
-use super::{Fs, OpFuture};
+use super::{Fs, OpFuture, ReadData};
 use crate::atime::AtimePolicy;
 use crate::ops;
+use crate::ops::data::ReadKind;
 use crate::types::fast::boxed;
 use crate::types::{Caller, InodeNo, WriteFlags};
 
@@ -19,6 +20,12 @@ impl Fs {
     #[doc(hidden)]
     pub fn links<'a>(&'a self, dir: InodeNo, names: &'a [&'a [u8]]) -> OpFuture<'a, Vec<Option<crate::dir::Link>>> {
         Box::pin(async move { self.checked(ops::lookup::links(&self.volume, dir, names).await).await })
+    }
+
+    /// As [`Fs::read`], for another kind of reader.
+    #[doc(hidden)]
+    pub fn read_as(&self, ino: InodeNo, offset: u64, len: u32, kind: ReadKind) -> OpFuture<'_, ReadData> {
+        boxed(move || async move { self.checked(ops::data::read_as(&self.volume, ino, offset, len, kind).await).await })
     }
 
     /// Whether every read of a file or directory must update its access time, so that no cache may serve it.

@@ -105,7 +105,7 @@ async fn read_except(volume: &Volume, ino: InodeNo, extent: &Extent, unused: Ran
     // written, so it cannot slip away between the two.
     let (known, mut cached) = (volume.blocks(ino), Vec::<(usize, BlockImage)>::new());
     for index in (0..count).filter(is_used) {
-        if let Some(image) = known.get(BlockAddr(addr.0 + index as u64)) {
+        if let Some(image) = known.get_prefetched(BlockAddr(addr.0 + index as u64)).await {
             cached.push((index, image));
         }
     }

@@ -72,14 +72,14 @@ async fn last_array(stage: &Stage<'_>, dinode: &Dinode, from: u64) -> Result<Opt
         }
         let child = array.get(index);
         if levels_below == 1
-            && let Some(child) = child.filter(|child| stage.volume().cache.get(*child).is_none())
+            && let Some(child) = child.filter(|child| !stage.volume().blocks(dinode.ino).has(*child))
         {
             // First, so that a bad region of the disk costs one failed read.
             map::child(stage, child).await?;
             let kept = usize::try_from(from.saturating_sub(start) / span).unwrap_or(index);
             let next: Vec<_> =
                 (kept..=index).rev().filter_map(|index| array.get(index)).take(PREFETCH_BLOCKS).collect();
-            Box::pin(stage.volume().cache.prefetch(&next, BlockKind::INDIRECT)).await;
+            Box::pin(stage.volume().blocks(dinode.ino).prefetch(next, Some(BlockKind::INDIRECT)).read()).await;
         }
         path.push(Step { array, index, start });
         match child {

@@ -16,9 +16,16 @@ impl Journal {
     }
 
     /// Replaces clean blocks of file data, which the caller has locked. The next fsync or demotion flushes them.
-    pub(crate) async fn overwrite_data(&self, addr: BlockAddr, data: IoBuf) -> Result<(), FsError> {
-        (addr.0..).take(data.len() / self.block_size().bytes()).for_each(|block| self.cache.forget(BlockAddr(block)));
-        self.disk.write(addr, data, Durability::Cached).await?;
+    pub(crate) async fn overwrite_data(
+        &self,
+        addr: BlockAddr,
+        data: IoBuf,
+        durability: Durability,
+    ) -> Result<(), FsError> {
+        let count = data.len() / self.block_size().bytes();
+        self.disk.write(addr, data, durability).await?;
+        // Afterwards, because a prefetch may have read the old content meanwhile.
+        (addr.0..).take(count).for_each(|block| self.cache.forget(BlockAddr(block)));
         self.data_written.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }

@@ -13,6 +13,7 @@ use crate::format::dinode::Dinode;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
 use crate::ops::glimpse;
+use crate::prefetch::inodes as prefetch;
 use crate::types::{Attr, InodeNo};
 use crate::volume::Volume;
 use crate::volume::walks::Walk;
@@ -51,33 +52,37 @@ pub async fn after(volume: &Volume, dir: &Dinode, name: &[u8], ino: InodeNo) -> 
 
 /// Gets the locks of `inodes`, and reads them. Whoever needs one of them again asks again, and meets what goes wrong.
 pub async fn lock_all(volume: &Volume, inodes: Vec<InodeNo>, mode: Mode) {
+    if inodes.is_empty() {
+        return;
+    }
+    Box::pin(prefetch::around(volume, &inodes)).await;
     // One that is in somebody's hands here may just be written there, and can be looked at without taking it.
     let is_worth_it = |ino: &InodeNo| mode == Mode::Exclusive || !volume.glocks.has(Name::iopen(*ino), Mode::Shared);
-    let lock = |ino| async move { _ = volume.lock_inode(ino, mode).await };
-    let all = futures_util::stream::iter(inodes.into_iter().filter(is_worth_it));
+    let lock = |ino| async move { _ = volume.glocks.lock(Name::inode(ino), mode).await };
+    let all = futures_util::stream::iter(inodes.iter().copied().filter(is_worth_it));
     // Nobody waits long for what he has not asked for.
     let locked = async {
         all.for_each_concurrent(ASKED_AT_ONCE, lock).await;
         Ok(())
     };
     patiently(&volume.env, AHEAD_MAX, locked).await.ok();
+    prefetch::read(volume, &inodes).await;
 }
 
 /// Looks at all `inodes` of which this node has no lock: gets it, or what others tell of those that they are changing, which is returned.
 pub async fn look_at_all(volume: &Volume, inodes: impl Iterator<Item = InodeNo> + Send) -> HashMap<InodeNo, Attr> {
-    if !volume.glocks.is_shared() {
-        return HashMap::new();
-    }
-    let missing = inodes.filter(|ino| !volume.glocks.has(Name::inode(*ino), Mode::Shared));
+    let inodes: Vec<_> = inodes.collect();
+    let missing = inodes.iter().copied().filter(|ino| !prefetch::is_granted(volume, *ino));
     // What goes wrong does so again for whoever looks at the inode.
     let told = Mutex::new(HashMap::new());
     let told_to = &told;
     let ask = |ino| async move {
         match glimpse::look(volume, ino).await {
             Ok(Some(seen)) => _ = told_to.lock().insert(ino, seen.attr),
-            _ => _ = volume.lock_inode(ino, Mode::Shared).await,
+            _ => _ = volume.glocks.lock(Name::inode(ino), Mode::Shared).await,
         }
     };
     futures_util::stream::iter(missing).for_each_concurrent(ASKED_AT_ONCE, ask).await;
+    prefetch::read(volume, &inodes).await;
     told.into_inner()
 }

@@ -10,6 +10,7 @@ use crate::inode::{behind, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::overwrite::{DINODE, overwrite};
 use crate::ops::shortage::Shortage;
+use crate::prefetch::data as prefetch;
 use crate::ranges::Access;
 use crate::stage::Stage;
 use crate::types::read_data::ReadData;
@@ -30,10 +31,39 @@ pub(super) fn check_regular(dinode: &Dinode) -> Result<(), FsError> {
 /// # Errors
 /// `IsDirectory`, `Invalid`; errors of reading.
 pub async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<ReadData, FsError> {
+    read_as(volume, ino, offset, len, ReadKind::Uncached).await
+}
+
+/// What stands between a read and its program.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReadKind {
+    /// Nothing, so the filesystem reads ahead.
+    Uncached,
+    /// A page cache with its own readahead.
+    Cached,
+    /// Nothing, at the program's request: `O_DIRECT`.
+    Direct,
+}
+
+pub(crate) async fn read_as(
+    volume: &Volume,
+    ino: InodeNo,
+    offset: u64,
+    len: u32,
+    kind: ReadKind,
+) -> Result<ReadData, FsError> {
     let mut guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     guard.note_read(offset);
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
+    if kind != ReadKind::Direct && offset == 0 {
+        prefetch::follow_scan(volume, ino).await;
+    }
+    if kind == ReadKind::Uncached {
+        prefetch::follow_stream(volume, &dinode, offset, len).await?;
+    }
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
     drop(guard);
@@ -58,6 +88,9 @@ pub async fn read_pages(
     guard.note_read(offset);
     let dinode = volume.dinode(ino).await?;
     check_regular(&dinode)?;
+    if offset == 0 {
+        prefetch::follow_scan(volume, ino).await;
+    }
     let data = content::read(volume, &dinode, offset, len).await?;
     volume.disk.meter.file_read(data.len());
     volume.glocks.lend(name, offset..offset.saturating_add(len.into()));
@@ -83,7 +116,7 @@ pub async fn access(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     Ok(is_due)
 }
 
-fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
+pub(super) fn is_access_time_due(volume: &Volume, dinode: &Dinode) -> bool {
     if volume.is_read_only() || dinode.flags & (flags::NOATIME | flags::IMMUTABLE) != 0 {
         return false;
     }

@@ -1,13 +1,12 @@
 //! Listing directories.
 
-use crate::dir;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
-use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
 use crate::ops::ahead;
 use crate::ops::data::accessed;
 use crate::ops::lookup::{check_directory, lookup};
+use crate::prefetch::inodes as prefetch;
 use crate::types::{Attr, DirEntry, InodeNo};
 use crate::volume::Volume;
 
@@ -25,7 +24,7 @@ pub async fn readdir(
     let (guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
     check_directory(&dir)?;
     'batches: loop {
-        let entries = dir::read(&volume.blocks(dir.ino), &dir, after, BATCH, &volume.cookies).await?;
+        let entries = prefetch::list(volume, &dir, after, BATCH).await?;
         for entry in &entries {
             if !emit(entry) {
                 break 'batches;
@@ -48,20 +47,30 @@ pub async fn readdirplus(
     mut after: u64,
     emit: &mut (dyn FnMut(&DirEntry, &Attr) -> bool + Send),
 ) -> Result<(), FsError> {
+    let is_first_request = after == 0;
     let dir = 'batches: loop {
         let (guard, dir) = volume.lock_inode(ino, Mode::Shared).await?;
         check_directory(&dir)?;
-        let entries = dir::read(&volume.blocks(dir.ino), &dir, after, BATCH, &volume.cookies).await?;
+        let entries = prefetch::list(volume, &dir, after, BATCH).await?;
         // As in a lookup: the references are taken while the directory is locked, and no inode is locked with it.
         let named: Vec<_> =
             entries.iter().map(|entry| (entry, (!entry.is_special()).then(|| volume.refs.hold(entry.ino)))).collect();
         entries.iter().for_each(|entry| volume.note_entry(entry.ino, ino, &entry.name));
         let since = volume.glocks.since(Name::inode(ino));
-        drop(guard);
         let inodes = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino);
-        let mut seen = ahead::look_at_all(volume, inodes).await;
-        let addrs: Vec<_> = entries.iter().map(|entry| entry.ino.addr()).collect();
-        volume.cache.prefetch(&addrs, BlockKind::DINODE).await;
+        let missing: Vec<_> = inodes.filter(|ino| !prefetch::is_cached(volume, *ino)).collect();
+        // The kernel asks for further attributes only if the program has used the first ones.
+        if !is_first_request && missing.len() > BATCH / 2 {
+            Box::pin(prefetch::list_ahead(volume, &dir, after)).await;
+        }
+        drop(guard);
+        if !is_first_request && !missing.is_empty() {
+            Box::pin(prefetch::around(volume, &missing)).await;
+        }
+        let mut seen = ahead::look_at_all(volume, missing.iter().copied()).await;
+        if after == 0 {
+            prefetch::follow_tree(volume, ino, &entries, missing.is_empty());
+        }
         for (entry, held) in named {
             let seen = seen.remove(&entry.ino).filter(|attr| attr.kind == entry.kind && !entry.is_special());
             let attr = match seen {

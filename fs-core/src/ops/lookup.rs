@@ -10,6 +10,7 @@ use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::patiently;
 use crate::ops::{ahead, glimpse, handle};
+use crate::prefetch::inodes as prefetch;
 use crate::types::{Attr, FileKind, InodeNo};
 use crate::volume::Volume;
 
@@ -78,7 +79,13 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     let link = find(volume, &dir, name).await?;
     let (held, since) = (volume.refs.hold(link.ino), volume.glocks.since(Name::inode(parent)));
     volume.note_entry(link.ino, parent, name);
-    let (next, needed) = ahead::after(volume, &dir, name, link.ino).await;
+    let (mut next, needed) = ahead::after(volume, &dir, name, link.ino).await;
+    let has_neighbours =
+        !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::around(volume, &[link.ino])).await;
+    if has_neighbours && needed == Mode::Shared {
+        // They will come with their own neighbours.
+        next.clear();
+    }
     // Not for long while the directory is locked: on a damaged volume the name may lead back up.
     let early = patiently(&volume.env, TOGETHER_MAX, glimpse::see(volume, link.ino)).await;
     drop(guard);

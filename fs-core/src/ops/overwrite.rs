@@ -9,10 +9,11 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use block::device::IoBuf;
+use block::device::{Durability, IoBuf};
 use futures_util::future::join_all;
 
 use crate::blocks::Edit;
+use crate::cache::Since;
 use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::format::meta::BlockKind;
@@ -41,34 +42,16 @@ pub(super) async fn overwrite(
     data: &[u8],
     caller: Caller,
 ) -> Result<Option<Dinode>, FsError> {
-    let (name, block_bytes, len) = (Name::inode(ino), volume.block_size().bytes_u64(), data.len() as u64);
-    let (first, count) = (offset / block_bytes, len / block_bytes);
-    let is_aligned = offset.is_multiple_of(block_bytes) && len.is_multiple_of(block_bytes);
+    let name = Name::inode(ino);
     // Without the glock there is nothing to run beside.
-    if !is_aligned || !(1..=content::WRITE_BLOCKS_MAX).contains(&count) || !volume.glocks.has(name, Mode::Exclusive) {
+    let Some(write) = Write::new(volume, ino, offset, data).filter(|_| volume.glocks.has(name, Mode::Exclusive)) else {
         return Ok(None);
-    }
+    };
     let guard = volume.glocks.lock_for_node(name).await?;
     let dinode = volume.dinode(ino).await?;
-    let blocks = volume.blocks(ino);
-    if !can_share_glock(&dinode, offset.saturating_add(len))
-        || first + count > map::capacity_blocks(volume.block_size(), dinode.height)
-        || xattr::find(&blocks, &dinode, volume.superblock.fs_format, CAPABILITY).await?.is_some()
-    {
-        return Ok(None);
-    }
-    let extents = map::extents(&blocks, &dinode, first, count).await?;
-    for extent in &extents {
-        let Some(addr) = extent.addr else { continue };
-        // Only an exclusive holder makes a block dirty.
-        if volume.journal.has_unwritten(ino, addr, extent.count) {
-            return Ok(None);
-        }
-        volume.rgrps.check_data(addr, extent.count)?;
-    }
-    let write = Write { volume, ino, blocks: first..first + count, data };
+    let Some(extents) = write.map(volume.blocks(ino), &dinode).await? else { return Ok(None) };
     let written = if extents.iter().all(|extent| extent.addr.is_some()) {
-        let _blocks = write.transfer(&extents).await?;
+        let _blocks = write.transfer(&extents, Durability::Cached).await?;
         // After the data: a reader that has seen the new mtime must not read the old content.
         Some(update_times(volume, ino).await?)
     } else if extents.len() > 1 {
@@ -88,16 +71,50 @@ pub(super) async fn overwrite(
     Ok(written)
 }
 
-struct Write<'a> {
+pub(super) struct Write<'a> {
     volume: &'a Volume,
     ino: InodeNo,
     blocks: Range<u64>,
     data: &'a [u8],
 }
 
-impl Write<'_> {
+impl<'a> Write<'a> {
+    /// `None` unless the write consists of whole blocks.
+    pub(super) fn new(volume: &'a Volume, ino: InodeNo, offset: u64, data: &'a [u8]) -> Option<Self> {
+        let (block_bytes, len) = (volume.block_size().bytes_u64(), data.len() as u64);
+        let (first, count) = (offset / block_bytes, len / block_bytes);
+        let is_aligned = offset.is_multiple_of(block_bytes) && len.is_multiple_of(block_bytes);
+        (is_aligned && (1..=content::WRITE_BLOCKS_MAX).contains(&count)).then_some(Self {
+            volume,
+            ino,
+            blocks: first..first + count,
+            data,
+        })
+    }
+
+    /// The extents of the write, if it can share the glock.
+    pub(super) async fn map(&self, blocks: Since<'_>, dinode: &Dinode) -> Result<Option<Vec<Extent>>, FsError> {
+        let (volume, Range { start, end }) = (self.volume, self.blocks.clone());
+        if !can_share_glock(dinode, end.saturating_mul(volume.block_size().bytes_u64()))
+            || end > map::capacity_blocks(volume.block_size(), dinode.height)
+            || xattr::find(&blocks, dinode, volume.superblock.fs_format, CAPABILITY).await?.is_some()
+        {
+            return Ok(None);
+        }
+        let extents = map::extents(&blocks, dinode, start, end - start).await?;
+        for extent in &extents {
+            let Some(addr) = extent.addr else { continue };
+            // Only an exclusive holder makes a block dirty.
+            if volume.journal.has_unwritten(self.ino, addr, extent.count) {
+                return Ok(None);
+            }
+            volume.rgrps.check_data(addr, extent.count)?;
+        }
+        Ok(Some(extents))
+    }
+
     /// Locks the range and writes the data to `extents`, which have no holes.
-    async fn transfer(&self, extents: &[Extent]) -> Result<RangeGuard<'_>, FsError> {
+    pub(super) async fn transfer(&self, extents: &[Extent], durability: Durability) -> Result<RangeGuard<'_>, FsError> {
         let Self { volume, ino, blocks, data } = self;
         interrupt::bind();
         let range = volume.disk.ranges.lock(*ino, blocks.clone(), Access::Write).await;
@@ -105,7 +122,7 @@ impl Write<'_> {
             |block: u64| usize::try_from((block - blocks.start) << volume.block_size().shift()).unwrap_or(usize::MAX);
         let write = |extent: &Extent| {
             let part = data.get(position(extent.first)..position(extent.first + extent.count))?;
-            Some(volume.journal.overwrite_data(extent.addr?, IoBuf::copied_from(part)))
+            Some(volume.journal.overwrite_data(extent.addr?, IoBuf::copied_from(part), durability))
         };
         // No write may be in flight on return, so an error does not cancel the others.
         join_all(extents.iter().filter_map(write)).await.into_iter().collect::<Result<(), _>>()?;
@@ -130,7 +147,7 @@ impl Write<'_> {
             extents.push(extent);
             first += extent.count;
         }
-        let _blocks = self.transfer(&extents).await?;
+        let _blocks = self.transfer(&extents, Durability::Cached).await?;
         volume.disk.note_staged_write();
         let _dinode = volume.disk.ranges.lock(ino, DINODE, Access::Write).await;
         let mut dinode = volume.dinode(ino).await?;

@@ -69,7 +69,7 @@ pub async fn getxattr(volume: &Volume, ino: InodeNo, name: &[u8]) -> Result<Vec<
     let format = volume.superblock.fs_format;
     let found = xattr::find(&volume.blocks(dinode.ino), &dinode, format, name).await?.ok_or(FsError::NoAttribute)?;
     if found.value_bytes() > volume.block_size().bytes() {
-        volume.cache.prefetch(&found.blocks(), BlockKind::XATTR_DATA).await;
+        volume.blocks(ino).prefetch(found.blocks(), Some(BlockKind::XATTR_DATA)).read().await;
     }
     xattr::value(&volume.blocks(dinode.ino), &found).await
 }

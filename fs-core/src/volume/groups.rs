@@ -5,9 +5,10 @@
 
 use zerocopy::FromBytes;
 
+use crate::age::Age;
 use crate::blocks::{Blocks, read_dinode};
 use crate::cache::Cache;
-use crate::disk::{Disk, TRANSFER_BYTES_MAX};
+use crate::disk::Disk;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
@@ -56,11 +57,15 @@ pub(crate) async fn look_locked(volume: &Volume) -> Result<Dinode, FsError> {
 /// Reads the index into the cache with large requests, as far as it fits.
 pub(crate) async fn prefetch(cache: &Cache, rindex: &Dinode) -> Result<(), FsError> {
     let block_bytes = cache.block_size().bytes_u64();
-    let (mut at, end) = (0, (rindex.size / block_bytes).min(cache.limit_blocks() as u64 / 2));
+    let (mut at, end) = (0, (rindex.size / block_bytes).min(cache.prefetch_budget() as u64));
     while at < end {
-        let extent = map::extent_at(cache, rindex, at, end.min(at + TRANSFER_BYTES_MAX as u64 / block_bytes)).await?;
+        let extent = map::extent_at(cache, rindex, at, end).await?;
         let Some(addr) = extent.addr else { break };
-        cache.prefetch_data(addr, usize::try_from(extent.count).unwrap_or(0)).await;
+        cache
+            .since(Age::START)
+            .prefetch((addr.0..addr.0.saturating_add(extent.count)).map(BlockAddr), None)
+            .read()
+            .await;
         at += extent.count;
     }
     Ok(())

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use fs_core::addr::InodeNo;
 use fs_core::attr::{Attr, Caller, OpenFlags, WriteFlags};
 use fs_core::fs::ReadData;
+use fs_core::ops::data::ReadKind;
 
 use super::attributes::Updating;
 use super::generations::Mappings;
@@ -27,6 +28,10 @@ pub(super) const LISTING: u64 = 4;
 
 pub(super) const fn kind_of(handle: u64) -> u64 {
     handle & ((1 << KIND_BITS) - 1)
+}
+
+fn unless_direct(kind: ReadKind) -> ReadKind {
+    if requester::intent().is_direct { ReadKind::Direct } else { kind }
 }
 
 /// A change of a file's content that bypasses the page cache. To be dropped just before the reply.
@@ -219,7 +224,9 @@ impl Coherence {
 
     /// READ.
     pub(crate) async fn read(&self, ino: InodeNo, offset: u64, len: u32, reader: Reader) -> Result<ReadData, Errno> {
-        let Some(cache) = self.shared() else { return self.fs.read(ino, offset, len).await.map_err(Errno::from) };
+        let Some(cache) = self.shared() else {
+            return self.fs.read_as(ino, offset, len, unless_direct(ReadKind::Cached)).await.map_err(Errno::from);
+        };
         let range = offset..offset.saturating_add(len.into());
         if reader == Reader::Process {
             return self.read_directly(cache, ino, range, len).await;
@@ -250,7 +257,7 @@ impl Coherence {
         {
             cache.collect_stores(node, &range).await;
         }
-        let data = self.fs.read(ino, range.start, len).await?;
+        let data = self.fs.read_as(ino, range.start, len, unless_direct(ReadKind::Uncached)).await?;
         // The mapped file may be lost or stale, which only a new page fault finds out.
         if cache.has_lost_buffer(node, range.start, data.len()).await {
             return Err(Errno::INTR);

@@ -256,9 +256,10 @@ impl<S: Service> Shared<S> {
         let interruption = Interruption::of(&self.requests, header.unique, header.pid);
         let data_max_bytes = self.data_max_bytes;
         let intent = match request {
-            Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
-                Intent::of_open(flags)
-            }
+            Request::Open { flags, .. }
+            | Request::Create { flags, .. }
+            | Request::Read { flags, .. }
+            | Request::Tmpfile { flags, .. } => Intent::of_open(flags),
             Request::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };

@@ -1,0 +1,86 @@
+//! The inodes that listings have returned. Programs visit them in any order, so they are grouped by their place on the
+//! disk: the first one that needs a read brings its neighbours along.
+
+use std::collections::VecDeque;
+
+use crate::bounded::BoundedMap;
+use crate::types::InodeNo;
+
+/// The blocks of a neighbourhood.
+const SPAN: u64 = u128::BITS as u64;
+const NEIGHBOURHOODS_MAX: usize = 16_384;
+/// The subdirectories that are remembered, and those that are prefetched and not yet listed.
+const SUBDIRECTORIES_MAX: usize = 1024;
+const LEAD_MAX: usize = 16;
+/// A tree scan shows in this many descents into listed subdirectories.
+const DESCENTS_MIN: u32 = 3;
+
+/// A set of inodes that forgets neighbourhoods at random once it is full.
+pub(crate) struct Neighbourhoods(BoundedMap<u64, u128>);
+
+impl Default for Neighbourhoods {
+    fn default() -> Self {
+        Self(BoundedMap::new(NEIGHBOURHOODS_MAX))
+    }
+}
+
+impl Neighbourhoods {
+    pub(crate) fn insert(&mut self, ino: InodeNo) {
+        let (key, bit) = (ino.get() / SPAN, 1 << (ino.get() % SPAN));
+        match self.0.get_mut(key) {
+            Some(bits) => *bits |= bit,
+            None => _ = self.0.insert(key, bit),
+        }
+    }
+
+    pub(crate) fn contains(&self, ino: InodeNo) -> bool {
+        self.0.get(ino.get() / SPAN).is_some_and(|bits| bits >> (ino.get() % SPAN) & 1 != 0)
+    }
+
+    /// Removes `ino` and its neighbours, if the set has `ino`. A listing thus prefetches no inode twice.
+    pub(crate) fn take_around(&mut self, ino: InodeNo) -> Vec<InodeNo> {
+        let key = ino.get() / SPAN;
+        let Some(bits) = self.contains(ino).then(|| self.0.remove(key)).flatten() else { return Vec::new() };
+        (0..SPAN).filter(|bit| bits >> bit & 1 != 0).filter_map(|bit| InodeNo::new(key * SPAN + bit)).collect()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Listings {
+    /// Listed inodes whose dinodes, and listed files whose data, have not been prefetched.
+    pub(crate) inodes: Neighbourhoods,
+    pub(crate) files: Neighbourhoods,
+    /// The directory and the cookies that were last listed ahead of a program.
+    pub(crate) ahead: Option<(InodeNo, std::ops::Range<u64>)>,
+    /// In the order of a depth-first scan.
+    subdirectories: VecDeque<InodeNo>,
+    prefetched: VecDeque<InodeNo>,
+    descents: u32,
+}
+
+fn remove(queue: &mut VecDeque<InodeNo>, ino: InodeNo) -> bool {
+    queue.iter().position(|it| *it == ino).and_then(|index| queue.remove(index)).is_some()
+}
+
+impl Listings {
+    /// Records the start of a listing of `dir`, and returns the directories that a tree scan will list next.
+    pub(crate) fn descend(&mut self, dir: InodeNo, is_cached: bool, children: &[InodeNo]) -> Vec<InodeNo> {
+        let is_prefetched = remove(&mut self.prefetched, dir);
+        if is_cached && !is_prefetched {
+            return Vec::new();
+        }
+        let is_descent = is_prefetched || remove(&mut self.subdirectories, dir);
+        self.descents = if is_descent { (self.descents + 1).min(2 * DESCENTS_MIN) } else { self.descents / 2 };
+        children.iter().rev().for_each(|child| self.subdirectories.push_front(*child));
+        self.subdirectories.truncate(SUBDIRECTORIES_MAX);
+        if self.descents < DESCENTS_MIN {
+            return Vec::new();
+        }
+        // The scan may skip some, or return to them much later, so each listing prefetches at least one.
+        let count = LEAD_MAX.saturating_sub(self.prefetched.len()).max(children.len()).clamp(1, LEAD_MAX);
+        let next: Vec<_> = self.subdirectories.drain(..count.min(self.subdirectories.len())).collect();
+        next.iter().for_each(|ino| self.prefetched.push_front(*ino));
+        self.prefetched.truncate(4 * LEAD_MAX);
+        next
+    }
+}

@@ -1,0 +1,85 @@
+//! Prefetches file data.
+
+use std::ops::Range;
+
+use futures_util::future::join;
+
+use super::inodes::is_granted;
+use crate::error::FsError;
+use crate::format::dinode::Dinode;
+use crate::format::indirect::{FIRST_IN_DINODE, pointer};
+use crate::glock::GlockGuard;
+use crate::inode::map;
+use crate::patterns::Target;
+use crate::types::{BlockAddr, FileKind, InodeNo};
+use crate::volume::Volume;
+
+/// The data of this many neighbourhoods fits into the prefetch budget.
+const SCANS: usize = 16;
+/// The largest file whose data a scan prefetches.
+const SMALL_BYTES_MAX: u64 = 128 << 10;
+
+/// Precedes a read that no cache above the filesystem reads ahead of. The caller holds the glock.
+pub(crate) async fn follow_stream(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<(), FsError> {
+    let end = offset.saturating_add(len.into());
+    if dinode.is_stuffed() || len == 0 || end >= dinode.size {
+        return Ok(());
+    }
+    let (blocks, last) = (volume.blocks(dinode.ino), (end - 1) >> volume.block_size().shift());
+    let is_cached = map::extent_at(&blocks, dinode, last, last + 1).await?.addr.is_none_or(|addr| blocks.has(addr));
+    let ahead = volume.disk.patterns.streams.lock().read(dinode.ino, offset..end, is_cached);
+    if let Some(bytes) = ahead.filter(|bytes| bytes.start < dinode.size) {
+        super::submit(volume, dinode.ino, Target::Data(bytes));
+    }
+    Ok(())
+}
+
+pub(super) async fn read_ahead(
+    volume: &Volume,
+    guard: GlockGuard<'_>,
+    dinode: &Dinode,
+    bytes: Range<u64>,
+) -> Result<(), FsError> {
+    let (blocks, block_bytes) = (volume.blocks(dinode.ino), volume.block_size().bytes_u64());
+    let (first, end) = (bytes.start / block_bytes, bytes.end.min(dinode.size).div_ceil(block_bytes));
+    if dinode.kind != FileKind::Regular || first >= end {
+        return Ok(());
+    }
+    let extents = map::extents(&blocks, dinode, first, end - first).await?;
+    let addrs = extents.iter().filter_map(|extent| Some(extent.addr?.0..extent.end_addr()?.0));
+    let data = blocks.prefetch(addrs.flatten().map(BlockAddr), None);
+    // The indirect block of the next step. Writers and peers do not wait for the data.
+    let next = end + (end - first);
+    let indirect = async {
+        map::extent_at(&blocks, dinode, next, next + 1).await.ok();
+        drop(guard);
+    };
+    join(indirect, data.read()).await;
+    Ok(())
+}
+
+/// Precedes a read from the start of a file. If it is small, listed and not cached, reads it with its like neighbours.
+pub(crate) async fn follow_scan(volume: &Volume, ino: InodeNo) {
+    let listings = &volume.disk.patterns.listings;
+    let is_cached = || small_file(volume, ino).unwrap_or_default().iter().all(|addr| volume.blocks(ino).has(*addr));
+    if !listings.lock().files.contains(ino) || is_cached() {
+        return;
+    }
+    let (files, mut prefetch) = (listings.lock().files.take_around(ino), volume.cache.begin_prefetch(None));
+    let mut budget = volume.cache.prefetch_budget() / SCANS;
+    for file in files.into_iter().filter(|file| is_granted(volume, *file)) {
+        let blocks = small_file(volume, file).filter(|blocks| blocks.len() <= budget).unwrap_or_default();
+        budget -= blocks.len();
+        prefetch.add(volume.blocks(file), blocks);
+    }
+    Box::pin(prefetch.read()).await;
+}
+
+/// The data blocks of a small file whose dinode is cached.
+fn small_file(volume: &Volume, ino: InodeNo) -> Option<Vec<BlockAddr>> {
+    let image = volume.blocks(ino).get(ino.addr())?;
+    let dinode = Dinode::parse(ino, &image, volume.block_size()).ok()?;
+    let count = usize::try_from(dinode.size.div_ceil(volume.block_size().bytes_u64())).ok()?;
+    let is_small = dinode.kind == FileKind::Regular && dinode.height == 1 && dinode.size <= SMALL_BYTES_MAX;
+    is_small.then(|| (0..count).filter_map(|index| pointer(&image, FIRST_IN_DINODE, index)).collect())
+}

@@ -1,0 +1,131 @@
+//! Prefetches directory leaves, and the glocks and dinodes of listed entries.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt, stream};
+
+use crate::dir;
+use crate::error::FsError;
+use crate::format::dinode::Dinode;
+use crate::format::meta::BlockKind;
+use crate::glock::GlockGuard;
+use crate::glock::service::{Mode, Name};
+use crate::interrupt::patiently;
+use crate::patterns::Target;
+use crate::types::{DirEntry, FileKind, InodeNo};
+use crate::volume::Volume;
+
+/// The entries of a subdirectory that a tree scan prefetches.
+const ENTRIES_AHEAD: usize = 128;
+/// The neighbourhoods in flight.
+const BATCHES_MAX: usize = 4;
+/// The inodes that one request prefetches. They must fit into the queue of idle glocks.
+const INODES_MAX: usize = 8192;
+/// Fewer neighbours are better read concurrently with the next entries of their directory.
+const NEIGHBOURS_MIN: usize = 8;
+/// A try-lock can wait for a recovery.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The leaves that one batch of a listing needs, and those that are read if one of them is missing.
+const LEAVES_NEEDED: usize = 8;
+const LEAVES_AHEAD: usize = 512;
+
+pub(crate) fn is_granted(volume: &Volume, ino: InodeNo) -> bool {
+    !volume.glocks.is_shared() || volume.glocks.has(Name::inode(ino), Mode::Shared)
+}
+
+pub(crate) fn is_cached(volume: &Volume, ino: InodeNo) -> bool {
+    is_granted(volume, ino) && volume.blocks(ino).has(ino.addr())
+}
+
+/// Reads the dinodes of those `inodes` whose glocks the node holds.
+pub(crate) async fn read(volume: &Volume, inodes: &[InodeNo]) {
+    let mut prefetch = volume.cache.begin_prefetch(Some(BlockKind::DINODE));
+    for ino in inodes.iter().filter(|ino| is_granted(volume, **ino)) {
+        prefetch.add(volume.blocks(*ino), [ino.addr()]);
+    }
+    prefetch.read().await;
+}
+
+async fn lock_and_read(volume: &Volume, inodes: &[InodeNo]) {
+    let try_lock = async |ino| drop(volume.glocks.lock_at_once(Name::inode(ino), Mode::Shared).await);
+    let locks = join_all(inodes.iter().copied().filter(|ino| !is_granted(volume, *ino)).map(try_lock));
+    patiently(&volume.env, LOCK_WAIT_MAX, locks.map(Ok)).await.ok();
+    read(volume, inodes).await;
+}
+
+/// Fetches those of `inodes` that have listed neighbours, and the neighbours. Returns whether there were any.
+pub(crate) async fn around(volume: &Volume, inodes: &[InodeNo]) -> bool {
+    let mut batches = Vec::new();
+    let mut budget = INODES_MAX.min(volume.cache.prefetch_budget());
+    for ino in inodes {
+        let batch = volume.disk.patterns.listings.lock().inodes.take_around(*ino);
+        if batch.len() >= NEIGHBOURS_MIN {
+            budget = budget.saturating_sub(batch.len());
+            batches.push(batch);
+        }
+        if budget == 0 {
+            break;
+        }
+    }
+    stream::iter(&batches).for_each_concurrent(BATCHES_MAX, |batch| lock_and_read(volume, batch)).await;
+    !batches.is_empty()
+}
+
+pub(super) async fn of_directory(volume: &Volume, guard: GlockGuard<'_>, dir: &Dinode) -> Result<(), FsError> {
+    if dir.kind != FileKind::Directory {
+        return Ok(());
+    }
+    let entries = list(volume, dir, 0, ENTRIES_AHEAD).await?;
+    drop(guard);
+    let inodes: Vec<_> = entries.iter().filter(|entry| !entry.is_special()).map(|entry| entry.ino).collect();
+    lock_and_read(volume, &inodes).await;
+    Ok(())
+}
+
+/// As [`dir::read`]. The caller holds the glock.
+pub(crate) async fn list(
+    volume: &Volume,
+    dir: &Dinode,
+    after: u64,
+    count_max: usize,
+) -> Result<Vec<DirEntry>, FsError> {
+    let blocks = volume.blocks(dir.ino);
+    if !dir::leaves_after(&blocks, dir, after, LEAVES_NEEDED).await.iter().all(|leaf| blocks.has(*leaf)) {
+        // A program may only be checking whether the directory is empty.
+        let count = if after == 0 { LEAVES_NEEDED } else { LEAVES_AHEAD.min(volume.cache.prefetch_budget()) };
+        let leaves = dir::leaves_after(&blocks, dir, after, count).await;
+        Box::pin(blocks.prefetch(leaves, Some(BlockKind::LEAF)).read()).await;
+    }
+    let entries = dir::read(&blocks, dir, after, count_max, &volume.cookies).await?;
+    let mut listings = volume.disk.patterns.listings.lock();
+    for entry in entries.iter().filter(|entry| !entry.is_special()) {
+        listings.inodes.insert(entry.ino);
+        if entry.kind == FileKind::Regular {
+            listings.files.insert(entry.ino);
+        }
+    }
+    Ok(entries)
+}
+
+/// Lists far ahead of a program that needs all attributes. The neighbours on the disk are scattered over the listing.
+pub(crate) async fn list_ahead(volume: &Volume, dir: &Dinode, after: u64) {
+    // In a larger directory, these entries are too far apart for one request.
+    let is_too_large = dir.entries as usize > INODES_MAX * volume.disk.request_cost_blocks();
+    let listings = &volume.disk.patterns.listings;
+    if is_too_large
+        || listings.lock().ahead.as_ref().is_some_and(|(ino, cookies)| *ino == dir.ino && cookies.contains(&after))
+    {
+        return;
+    }
+    let entries = list(volume, dir, after, INODES_MAX.min(volume.cache.prefetch_budget())).await.unwrap_or_default();
+    listings.lock().ahead = entries.last().map(|last| (dir.ino, after + 1..last.cookie));
+}
+
+/// A listing of `dir` with attributes has begun with `entries`.
+pub(crate) fn follow_tree(volume: &Volume, dir: InodeNo, entries: &[DirEntry], is_cached: bool) {
+    let children = entries.iter().filter(|entry| entry.kind == FileKind::Directory && !entry.is_special());
+    let children: Vec<_> = children.map(|entry| entry.ino).collect();
+    let next = volume.disk.patterns.listings.lock().descend(dir, is_cached, &children);
+    next.into_iter().for_each(|ino| super::submit(volume, ino, Target::Entries));
+}
