@@ -21,6 +21,7 @@ mod orphan_scan;
 mod others;
 mod overwriting;
 mod quota;
+mod requests;
 mod rescan;
 mod rules;
 mod scale;

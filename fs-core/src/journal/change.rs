@@ -111,8 +111,10 @@ pub(super) struct Running {
     pub(super) revokes: BTreeSet<BlockAddr>,
     /// Blocks that become available when this transaction is durable.
     pub(super) freed: Vec<BitRun>,
-    /// Data that has to be on disk before this transaction is.
-    pub(super) ordered: Vec<(InodeNo, BlockAddr)>,
+    /// Dirty data that has to be on disk before this transaction is.
+    pub(super) ordered: BTreeMap<BlockAddr, InodeNo>,
+    /// Logged blocks that this transaction has allocated. Until it commits, their place on the disk is unused.
+    pub(super) allocated: BTreeSet<BlockAddr>,
     pub(super) pending: Pending,
     /// The counters have changed: the node's statfs_change file goes with it.
     pub(super) counted: bool,

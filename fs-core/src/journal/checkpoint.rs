@@ -59,7 +59,7 @@ impl Journal {
 
     /// Writes those of the selected blocks that are due, and returns their number. The selection is sorted.
     async fn write_back(&self, select: impl FnOnce(&State) -> Vec<BlockAddr>) -> Result<usize, FsError> {
-        let _turn = self.checkpointing.lock().await;
+        let _turn = self.checkpointing.write().await;
         let (mut blocks, flushes): (Vec<_>, Vec<_>) = {
             let state = self.state.lock();
             let due = select(&state).into_iter().filter_map(|addr| Some((addr, state.due.get(&addr)?)));

@@ -7,9 +7,10 @@ use super::encode;
 use super::flush::Header;
 use super::log::{Journal, SLACK_BLOCKS, State};
 use super::owner::{Owner, OwnerKind};
-use crate::alloc::rgrps::Rgrps;
+use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::error::FsError;
 use crate::format::log::{StatfsDelta, Writer};
+use crate::format::rgrp::BlockState;
 use crate::types::BlockAddr;
 
 impl Journal {
@@ -124,6 +125,13 @@ impl Journal {
         trimmed.iter().copied().for_each(add);
         let groups = change.bits.iter().filter_map(|run| Some(self.rgrps.place(run.group)?.addr)).chain(trimmed);
         state.running.pending.record(&change, groups.map(|header| Owner::new(OwnerKind::RGRP, header)), &self.cache);
+        let is_allocation =
+            |run: &&BitRun| run.to == BlockState::Used || run.to == BlockState::Dinode && change.delta.dinodes > 0;
+        for run in change.bits.iter().filter(is_allocation) {
+            let Some(first) = self.rgrps.place(run.group).map(|place| place.block_at(run.index)) else { continue };
+            let logged = change.blocks.range(first..BlockAddr(first.0 + u64::from(run.len)));
+            state.running.allocated.extend(logged.map(|(addr, _)| *addr));
+        }
         for (addr, block) in change.blocks {
             let entry = state.running.blocks.insert(addr, (block.owner, block.class));
             self.cache.replace(addr, block.image, entry.is_none());
@@ -144,6 +152,7 @@ impl Journal {
                 self.cache.unpin(addr);
             }
             self.cache.forget(addr);
+            state.running.allocated.remove(&addr);
             state.running.revokes.insert(addr);
         }
         for (ino, addr) in change.freed_data {
@@ -154,6 +163,7 @@ impl Journal {
                     state.dirty.remove(&ino);
                 }
                 state.dirty_count -= 1;
+                state.running.ordered.remove(&addr);
                 self.cache.unpin(addr);
             }
             self.cache.forget(addr);
@@ -163,10 +173,10 @@ impl Journal {
             state.dirty_count += usize::from(fresh);
             self.cache.replace(block.addr, block.image, fresh);
             if block.ordered {
-                state.running.ordered.push((block.ino, block.addr));
+                state.running.ordered.insert(block.addr, block.ino);
             }
         }
-        state.running.freed.extend(change.bits.iter().filter(|run| run.to == crate::format::rgrp::BlockState::Free));
+        state.running.freed.extend(change.bits.iter().filter(|run| run.to == BlockState::Free));
         if mutant!(FreedBlockReused) {
             self.rgrps.release(&std::mem::take(&mut state.running.freed));
         }

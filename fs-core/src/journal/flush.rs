@@ -12,15 +12,14 @@ use super::encode::{self, Encoder, LogImage};
 use super::log::{Due, Flushed, Journal, State, less_remaining};
 use super::owner::{Owner, OwnerKind};
 use super::pending::Pending;
+use super::writeback::Batch;
 use crate::alloc::rgrps::BitRun;
-use crate::blocks::BlockImage;
-use crate::cache::AddrMap;
 use crate::error::FsError;
 use crate::format::log::{self, NewHeader, StatfsDelta};
 use crate::format::orphan_groups::OrphanGroups;
 use crate::format::{dinode, meta, system_files};
 use crate::health::Health;
-use crate::types::{BlockAddr, InodeNo};
+use crate::types::BlockAddr;
 
 /// Why a header is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +42,7 @@ struct Sealed {
     jdata: Vec<LogImage>,
     revokes: Vec<BlockAddr>,
     freed: Vec<BitRun>,
-    ordered: Vec<(BlockAddr, BlockImage)>,
-    ordered_inodes: AddrMap<BlockAddr, InodeNo>,
+    ordered: Batch,
     start: u32,
     header_position: u32,
     sequence: u64,
@@ -106,8 +104,7 @@ impl Journal {
         };
         let write_ordered = async {
             if !mutant!(OrderedDataSkipped) {
-                self.disk.write_sorted(&sealed.ordered).await?;
-                self.data_is_written(&sealed.ordered_inodes, &sealed.ordered);
+                self.write_batch(&sealed.ordered).await?;
             }
             drop(data_turn);
             Ok::<_, FsError>(())
@@ -118,15 +115,15 @@ impl Journal {
         Ok(())
     }
 
-    /// Logs revokes for those blocks of `owners` that have been written in place, and leaves the running transaction
-    /// alone. Returns false if the log has no room for them.
+    /// Writes the committed blocks of `owners` in place and logs their revokes, and leaves the running transaction alone.
+    /// Returns false if the log has no room for them.
     pub(super) async fn write_revokes(&self, owners: &BTreeSet<Owner>) -> Result<bool, FsError> {
         let _turn = self.flushing.lock().await;
         self.disk.health.check()?;
         let sealed = {
             let mut state = self.state.lock();
             let blocks = owners.iter().flat_map(|owner| state.replayable.of(*owner)).map(|(addr, _)| addr);
-            let revokes: Vec<BlockAddr> = blocks.filter(|addr| !state.due.contains_key(addr)).collect();
+            let revokes: Vec<BlockAddr> = blocks.collect();
             if revokes.is_empty() {
                 return Ok(true);
             }
@@ -140,8 +137,9 @@ impl Journal {
             self.place(&mut state, Header::Tail, Sealed { number, revokes, ..Sealed::default() })
         };
         let unfinished = Unfinished { health: &self.disk.health, done: false };
-        let logged = self.write_blocks(&sealed).await;
-        self.finish(sealed, logged).await?;
+        // The revokes count only with the header, which follows both and a flush.
+        let (in_place, logged) = join(self.write_back_glocks(owners), self.write_blocks(&sealed)).await;
+        self.finish(sealed, in_place.and(logged)).await?;
         unfinished.done();
         Ok(true)
     }
@@ -200,26 +198,14 @@ impl Journal {
         if mutant!(RevokesForgotten) {
             revokes.clear();
         }
-        let ordered_inodes: AddrMap<BlockAddr, InodeNo> = running
-            .ordered
-            .iter()
-            .filter(|(ino, addr)| state.dirty.get(ino).is_some_and(|dirty| dirty.contains(addr)))
-            .map(|(ino, addr)| (*addr, *ino))
-            .collect();
-        let mut ordered: Vec<(BlockAddr, BlockImage)> = running
-            .ordered
-            .iter()
-            .filter(|(_, addr)| ordered_inodes.contains_key(addr))
-            .filter_map(|(_, addr)| Some((*addr, self.cache.get(*addr)?)))
-            .collect();
-        ordered.sort_unstable_by_key(|(addr, _)| *addr);
-        ordered.dedup_by_key(|(addr, _)| *addr);
+        let mut ordered = Batch::default();
+        running.ordered.iter().for_each(|(addr, ino)| self.add_to_batch(&mut ordered, &running.allocated, *addr, *ino));
 
         state.sealed = Some((number, running.pending));
         state.local_sealed = state.local;
         state.orphans_sealed = self.rgrps.orphans.groups();
         let freed = running.freed;
-        let sealed = Sealed { number, metadata, jdata, revokes, freed, ordered, ordered_inodes, ..Sealed::default() };
+        let sealed = Sealed { number, metadata, jdata, revokes, freed, ordered, ..Sealed::default() };
         Some(self.place(state, header, sealed))
     }
 
@@ -347,7 +333,10 @@ impl Journal {
         );
         sealed.orphans.write_to(&mut block);
         let durability = if mutant!(HeaderNotDurable) { Durability::Cached } else { Durability::Durable };
-        self.disk.write(addr, block, durability).await
+        let began = self.env.monotonic();
+        self.disk.write(addr, block, durability).await?;
+        self.state.lock().pace.note_latency(self.env.monotonic().saturating_sub(began));
+        Ok(())
     }
 
     /// The header is durable: the images may go to their places, the freed blocks to others.
@@ -356,7 +345,7 @@ impl Journal {
         let checkpoint = if sealed.freed.is_empty() || mutant!(FreedBlockUnderWay) {
             None
         } else {
-            Some(self.checkpointing.lock().await)
+            Some(self.checkpointing.write().await)
         };
         let mut state = self.state.lock();
         let state = &mut *state;

@@ -8,17 +8,21 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 
-use super::in_place::Checksum;
+use super::in_place::{CONCURRENT_BLOCKS_MAX, Checksum};
 use super::log::{Journal, State};
 use super::owner::Owner;
 use super::pending::owner_of;
 use crate::error::FsError;
+use crate::format::meta::{self, BlockKind};
 use crate::types::{BlockAddr, InodeNo};
 
 /// Writing this many blocks takes about as long as the flushes of one demotion.
 const DEMOTION_COST_BLOCKS: usize = 512;
 /// A glock that is among this many last demoted ones counts as contended.
 const RECENT_MAX: usize = 64;
+/// The contended glocks that a demotion also takes out of the log, and the blocks of each.
+const COMPANIONS_MAX: usize = 3;
+const COMPANION_BLOCKS_MAX: usize = 16;
 
 /// The demotions that have needed I/O.
 #[derive(Debug, Default)]
@@ -48,6 +52,16 @@ impl Demotions {
 impl State {
     fn has_changes(&self, owner: Owner) -> bool {
         self.uncommitted(owner, |_| true) != 0 || self.replayable.of(owner).next().is_some()
+    }
+
+    /// The glocks that leave the log together with `owner`: those that wait for that, and contended ones with few blocks.
+    /// A peer that renames needs two directories, one after the other.
+    fn revoked_with(&self, owner: Owner) -> BTreeSet<Owner> {
+        let is_small = |it: &&Owner| {
+            (1..=COMPANION_BLOCKS_MAX).contains(&self.replayable.of(**it).take(COMPANION_BLOCKS_MAX + 1).count())
+        };
+        let companions = self.demotions.recent.iter().filter(is_small).take(COMPANIONS_MAX);
+        self.demotions.waiting.iter().chain(companions).copied().chain([owner]).collect()
     }
 
     /// The blocks that emptying the log would write.
@@ -83,6 +97,16 @@ impl Journal {
         let (state, owner) = (self.state.lock(), owner_of(ino));
         state.running.blocks.get(&ino.addr()).is_some_and(|(found, _)| *found == owner)
             || state.replayable.of(owner).any(|(addr, _)| addr == ino.addr())
+    }
+
+    /// The leaves of directory `ino` that this node has changed, if they are cheap to find.
+    pub(crate) fn changed_leaves(&self, ino: InodeNo) -> BTreeSet<BlockAddr> {
+        let (state, owner) = (self.state.lock(), owner_of(ino));
+        let running = state.running.blocks.iter().take(DEMOTION_COST_BLOCKS).filter(|(_, (it, _))| *it == owner);
+        let logged = state.replayable.of(owner).take(DEMOTION_COST_BLOCKS).map(|(addr, _)| addr);
+        let is_leaf =
+            |addr: &BlockAddr| self.cache.get(*addr).is_some_and(|it| meta::check(*addr, &it, BlockKind::LEAF).is_ok());
+        running.map(|(addr, _)| *addr).chain(logged).filter(is_leaf).collect()
     }
 
     /// The dirty data blocks of `ino`, or `None` if there are more than `count_max`.
@@ -137,8 +161,12 @@ impl Journal {
         self.state.lock().demotions.waiting.insert(owner);
         let _turn = self.handing_over.lock().await;
         while is_in_log() {
-            let owners = self.state.lock().demotions.waiting.iter().copied().chain([owner]).collect();
-            self.write_back_glocks(&owners).await?;
+            let owners = self.state.lock().revoked_with(owner);
+            // `write_revokes` would do this too, but holds up commits meanwhile.
+            let count: usize = owners.iter().map(|owner| self.state.lock().replayable.of(*owner).count()).sum();
+            if count > CONCURRENT_BLOCKS_MAX || self.checkpointing.try_write().is_err() || mutant!(DemoteKeepsTail) {
+                self.write_back_glocks(&owners).await?;
+            }
             if mutant!(DemoteKeepsTail) {
                 return self.disk.flush().await;
             }

@@ -26,7 +26,7 @@ use crate::format::meta::{self, RawMetaHeader};
 use crate::types::InodeNo;
 
 /// Up to this many blocks of data are written concurrently with the dinode. More would hold up checkpoints.
-const CONCURRENT_BLOCKS_MAX: usize = 64;
+pub(super) const CONCURRENT_BLOCKS_MAX: usize = 64;
 
 /// Whether a dinode that is written in place gets its checksum back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +44,10 @@ fn candidate(state: &State, ino: InodeNo) -> Option<(RawDinode, Scope)> {
     let is_logged = is_sealed || (state.replayable.of(owner).next().is_some() && !mutant!(InPlaceBesideLog));
     let before = entry.before.as_deref().filter(|_| entry.scope < Scope::Other && !is_logged)?;
     Some((*before, entry.scope))
+}
+
+fn header(image: &[u8]) -> Result<RawDinode, FsError> {
+    Ok(RawDinode::read_from_prefix(image).map_err(|_| FsError::Bug("a dinode is shorter than its header"))?.0)
 }
 
 /// A copy of `image` with `header`, but without a checksum.
@@ -89,12 +93,11 @@ impl Journal {
             self.write_demoted_data(ino).await?;
         }
         // A commit may take the dinode meanwhile. Its checkpoint must not overlap with these writes.
-        let _turn = self.checkpointing.lock().await;
+        let _turn = self.checkpointing.read().await;
         let Some((before, scope, image)) = self.seal_dinode(ino, checksum) else {
             return self.write_demoted_data(ino).await;
         };
-        let (after, _) = RawDinode::read_from_prefix(&image)
-            .map_err(|_| FsError::Bug("a cached dinode is shorter than its header"))?;
+        let after = header(&image)?;
         for step in steps(&image, before, after, scope) {
             let write_dinode = async {
                 if let Some(block) = step {

@@ -28,6 +28,7 @@ use super::extents::JournalMap;
 use super::flush::Header;
 use super::hand_over::Demotions;
 use super::owner::Owner;
+use super::pace::Pace;
 use super::pending::{Entry, Pending};
 use super::replayable::Replayable;
 use super::writeback::DataTurns;
@@ -47,7 +48,7 @@ use crate::types::{BlockAddr, InodeNo};
 pub(super) const SLACK_BLOCKS: usize = 8;
 /// Blocks that one checkpoint writes at most before it lets others in.
 pub(super) const CHECKPOINT_BLOCKS_MAX: usize = 4096;
-/// Blocks of file data that are written at once before others get a turn.
+/// The dirty blocks at which writeback begins, and the size of its largest batch.
 pub(super) const DATA_BLOCKS_MAX: usize = 4096;
 
 /// A block whose committed image has to be written in place.
@@ -94,6 +95,7 @@ pub(super) struct State {
     /// Empty in single-node mode.
     pub(super) replayable: Replayable,
     pub(super) demotions: Demotions,
+    pub(super) pace: Pace,
 }
 
 impl State {
@@ -134,8 +136,11 @@ pub struct Journal {
     pub(super) quota_change: InodeNo,
     pub(super) state: Mutex<State>,
     pub(super) flushing: tokio::sync::Mutex<()>,
-    pub(super) checkpointing: tokio::sync::Mutex<()>,
+    /// Shared by the demotions that write one dinode in place.
+    pub(super) checkpointing: tokio::sync::RwLock<()>,
     pub(super) writing_data: DataTurns,
+    /// One block of padding.
+    pub(super) zeroes: BlockImage,
     /// The queue of those who need room in the log.
     pub(super) room: tokio::sync::Mutex<()>,
     /// Number of the last transaction that is durable.
@@ -200,8 +205,10 @@ impl Journal {
             to_discard: Vec::new(),
             replayable: Replayable::default(),
             demotions: Demotions::default(),
+            pace: Pace::default(),
         };
         Self {
+            zeroes: vec![0; disk.block_size().bytes()].into(),
             disk,
             cache,
             rgrps,
@@ -213,7 +220,7 @@ impl Journal {
             quota_change: files.quota_change,
             state: Mutex::new(state),
             flushing: tokio::sync::Mutex::new(()),
-            checkpointing: tokio::sync::Mutex::new(()),
+            checkpointing: tokio::sync::RwLock::new(()),
             writing_data: DataTurns::default(),
             room: tokio::sync::Mutex::new(()),
             durable: AtomicU64::new(0),

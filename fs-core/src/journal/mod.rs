@@ -15,6 +15,7 @@ pub(crate) mod in_place;
 pub mod log;
 mod overwrite;
 pub mod owner;
+mod pace;
 mod pending;
 mod read_ahead;
 pub mod recover;

@@ -42,12 +42,13 @@ impl Journal {
         let state = &mut *self.state.lock();
         state.running.pending.get(owner_of(ino)).filter(|entry| entry.scope >= scope)?;
         let dirty = state.dirty.get(&ino).filter(|dirty| dirty.len() <= ORDERED_BLOCKS_MAX)?;
-        state.running.ordered.extend(dirty.iter().map(|addr| (ino, *addr)));
+        state.running.ordered.extend(dirty.iter().map(|addr| (*addr, ino)));
         Some(state.running.number)
     }
 
     /// Commits only for changes of at least `scope`.
     async fn sync_from(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
+        self.state.lock().pace.note_sync(ino, self.env.monotonic());
         if !mutant!(FsyncBeforeCommit)
             && let Some(number) = self.order_data(ino, scope)
         {

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::log::{DATA_BLOCKS_MAX, Journal, State};
+use super::pace::BATCH_BLOCKS_MIN;
 use crate::blocks::BlockImage;
-use crate::cache::AddrMap;
 use crate::error::FsError;
 use crate::types::{BlockAddr, InodeNo};
 
@@ -30,6 +30,21 @@ impl DataTurns {
     async fn of(&self, ino: InodeNo) -> (RwLockReadGuard<'_, ()>, MutexGuard<'_, ()>) {
         let group = usize::try_from(ino.get() % GROUPS as u64).unwrap_or(0);
         (self.all.read().await, self.groups[group].lock().await)
+    }
+}
+
+/// File data that is written together, in order of address.
+#[derive(Default)]
+pub(super) struct Batch {
+    blocks: Vec<(BlockAddr, BlockImage)>,
+    /// The owner of each block; `None` for padding.
+    owners: Vec<Option<InodeNo>>,
+    requests: usize,
+}
+
+impl Batch {
+    fn data(&self) -> impl Iterator<Item = (BlockAddr, &BlockImage, InodeNo)> {
+        self.blocks.iter().zip(&self.owners).filter_map(|((addr, image), ino)| Some((*addr, image, (*ino)?)))
     }
 }
 
@@ -69,48 +84,108 @@ impl Journal {
             }
         };
         todo.sort_unstable();
-        for piece in todo.chunks(DATA_BLOCKS_MAX) {
-            let _turn = match only {
-                Some(ino) => (Some(self.writing_data.of(ino).await), None),
-                None => (None, Some(self.writing_data.of_all().await)),
-            };
-            let blocks: Vec<(BlockAddr, BlockImage)> = {
-                let state = self.state.lock();
-                piece
-                    .iter()
-                    .filter(|(addr, ino)| state.dirty.get(ino).is_some_and(|dirty| dirty.contains(addr)))
-                    .filter_map(|(addr, _)| Some((*addr, self.cache.get(*addr)?)))
-                    .collect()
-            };
-            self.disk.write_sorted(&blocks).await?;
-            self.data_is_written(&piece.iter().copied().collect(), &blocks);
-            piece.iter().filter(|(_, ino)| streams.contains(ino)).for_each(|(addr, _)| self.cache.forget(*addr));
+        let mut rest = todo.as_slice();
+        while !rest.is_empty() {
+            rest = self.write_first(rest, only, &streams).await?;
         }
         Ok(())
     }
 
-    /// Blocks that still hold what was written are clean now.
-    pub(super) fn data_is_written(&self, inodes: &AddrMap<BlockAddr, InodeNo>, blocks: &[(BlockAddr, BlockImage)]) {
-        if blocks.is_empty() {
-            return;
+    /// Follows a buffered write to `ino`. If the backlog would hold up other programs, the writer reduces it.
+    pub(crate) async fn throttle(&self, ino: InodeNo) -> Result<(), FsError> {
+        if let Some(todo) = self.excess(ino) {
+            Box::pin(self.write_first(&todo, None, &[ino])).await?;
         }
+        Ok(())
+    }
+
+    fn excess(&self, ino: InodeNo) -> Option<Vec<(BlockAddr, InodeNo)>> {
+        let state = self.state.lock();
+        let (ordered, count) = (&state.running.ordered, state.pace.batch_blocks);
+        if ordered.len() >= count && ordered.len() >= state.pace.backlog_limit(ino, self.env.monotonic()) {
+            return Some(ordered.iter().map(|(addr, ino)| (*addr, *ino)).take(count).collect());
+        }
+        // At half of the cache, every operation would wait for all dirty data.
+        let is_full = state.dirty_count > self.cache.limit_blocks() * 3 / 8;
+        let dirty = state.dirty.get(&ino).filter(|dirty| is_full && dirty.len() >= BATCH_BLOCKS_MIN)?;
+        Some(dirty.iter().map(|addr| (*addr, ino)).take(count).collect())
+    }
+
+    /// Writes one batch of those blocks of `todo` that are still dirty, and returns the rest.
+    async fn write_first<'a>(
+        &self,
+        mut todo: &'a [(BlockAddr, InodeNo)],
+        only: Option<InodeNo>,
+        streams: &[InodeNo],
+    ) -> Result<&'a [(BlockAddr, InodeNo)], FsError> {
+        let _turn = match only {
+            Some(ino) => (Some(self.writing_data.of(ino).await), None),
+            None => (None, Some(self.writing_data.of_all().await)),
+        };
+        let mut batch = Batch::default();
+        let cost = |batch: &Batch| batch.blocks.len().max(batch.requests * self.disk.request_cost_blocks());
+        {
+            let state = self.state.lock();
+            while cost(&batch) < state.pace.batch_blocks
+                && let Some((addr, ino)) = todo.split_off_first()
+            {
+                if state.dirty.get(ino).is_some_and(|dirty| dirty.contains(addr)) {
+                    self.add_to_batch(&mut batch, &state.running.allocated, *addr, *ino);
+                }
+            }
+        }
+        let began = self.env.monotonic();
+        self.write_batch(&batch).await?;
+        self.state.lock().pace.note_batch(cost(&batch), self.env.monotonic().saturating_sub(began));
+        batch.data().filter(|(.., ino)| streams.contains(ino)).for_each(|(addr, ..)| self.cache.forget(addr));
+        Ok(todo)
+    }
+
+    /// Adds a dirty block. New dinodes separate the data of small files, so a gap of blocks that an uncommitted
+    /// transaction has `allocated` is padded with zeroes. The caller's turn keeps that transaction from committing.
+    pub(super) fn add_to_batch(
+        &self,
+        batch: &mut Batch,
+        allocated: &BTreeSet<BlockAddr>,
+        addr: BlockAddr,
+        ino: InodeNo,
+    ) {
+        let Some(image) = self.cache.get(addr) else { return };
+        let gap = batch.blocks.last().map(|(last, _)| (last.0 + 1..addr.0).map(BlockAddr));
+        let is_unused = |(index, addr)| index < self.disk.request_cost_blocks() && allocated.contains(&addr);
+        match gap.filter(|gap| gap.clone().enumerate().all(is_unused)) {
+            Some(gap) => batch.blocks.extend(gap.map(|addr| (addr, Arc::clone(&self.zeroes)))),
+            None => batch.requests += 1,
+        }
+        batch.owners.resize(batch.blocks.len(), None);
+        batch.blocks.push((addr, image));
+        batch.owners.push(Some(ino));
+    }
+
+    /// The blocks that have not changed meanwhile are clean on return.
+    pub(super) async fn write_batch(&self, batch: &Batch) -> Result<(), FsError> {
+        if batch.blocks.is_empty() {
+            return Ok(());
+        }
+        self.disk.write_sorted(&batch.blocks).await?;
         // First of all: who finds a block clean has to know that a flush may be due for it.
         self.data_written.fetch_add(1, Ordering::AcqRel);
         let mut state = self.state.lock();
-        for (addr, written) in blocks {
-            let unchanged = self.cache.get(*addr).is_some_and(|image| Arc::ptr_eq(&image, written));
-            if let Some(ino) = inodes.get(addr).filter(|_| unchanged)
-                && let Some(dirty) = state.dirty.get_mut(ino)
-                && dirty.remove(addr)
+        for (addr, written, ino) in batch.data() {
+            if self.cache.get(addr).is_some_and(|image| Arc::ptr_eq(&image, written))
+                && let Some(dirty) = state.dirty.get_mut(&ino)
+                && dirty.remove(&addr)
             {
                 if dirty.is_empty() {
-                    state.dirty.remove(ino);
+                    state.dirty.remove(&ino);
                     self.written.notify_one();
                 }
                 state.dirty_count -= 1;
-                self.cache.unpin(*addr);
+                state.running.ordered.remove(&addr);
+                self.cache.unpin(addr);
             }
         }
+        Ok(())
     }
 
     /// Makes written file data durable, unless a flush of the device has done so meanwhile.

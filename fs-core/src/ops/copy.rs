@@ -62,6 +62,7 @@ pub async fn copy(
         match step(volume, at(source)?, at(target)?, len - done, caller).await {
             Ok(Step { done: 0, .. }) => break,
             Ok(step) => {
+                volume.journal.throttle(target.ino).await?;
                 done += step.done;
                 copied += if step.hole { 0 } else { step.done };
             }

@@ -264,6 +264,8 @@ pub(crate) async fn write_as(
         volume.journal.sync_inode(ino).await?;
     } else if how.direct {
         volume.journal.write_inode(ino).await?;
+    } else {
+        volume.journal.throttle(ino).await?;
     }
     let len = u32::try_from(if how.from_cache { given } else { done }).map_err(|_| FsError::TooLarge)?;
     Ok(Written { len, size_bytes })

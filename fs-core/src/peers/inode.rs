@@ -27,7 +27,10 @@ pub(super) async fn write_back(
     };
     let has_payload =
         volume.glocks.wants_payload(lock.name()) && is_linked() && (is_unsealed || journal.has_dinode(ino));
-    let data = unsealed.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
+    let mut data = unsealed.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
+    if has_payload && data.is_empty() {
+        data.extend(journal.changed_leaves(ino).into_iter().take(payload::DATA_BLOCKS_MAX));
+    }
     let expects_writer = keep == Mode::Unlocked || lock.follows_writer();
     let checksum = if has_payload && expects_writer { Checksum::Omit } else { Checksum::Restore };
     journal.hand_over_inode_as(ino, checksum).await?;

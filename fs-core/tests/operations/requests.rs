@@ -1,0 +1,174 @@
+//! The device requests of streams, scans and commits, which decide their speed on a network disk.
+
+use std::sync::Arc;
+
+use fs_core::addr::InodeNo;
+use fs_core::attr::{Attr, DirEntry, WriteFlags};
+use fs_core::fs::{Fs, MountOptions};
+use fs_core::glock::service::Name;
+use fs_core::ops::data::ReadKind;
+use futures_util::StreamExt;
+use test_kit::disk::YieldingDisk;
+
+use super::others::Others;
+use crate::common::{ForkDisk, ROOT, TickingEnv, close, mount, pattern, volume_of_groups, write_all};
+
+const PAGE: usize = 8192;
+const PAGES: usize = 2048;
+
+async fn create(fs: &Fs, name: usize, content: &[u8]) -> InodeNo {
+    let ino = fs.mknod(fs.root(), name.to_string().as_bytes(), 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+    write_all(fs, ino, 0, content).await.unwrap();
+    ino
+}
+
+/// A shared mount with a cold cache, of a volume with `count` files of `size` bytes.
+async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>) {
+    let disk = volume_of_groups(4).await;
+    let fs = mount(disk.clone(), 256 << 20, false).await.unwrap();
+    for name in 0..count {
+        create(&fs, name, &pattern(name as u64, size)).await;
+    }
+    close(fs, &disk, "files").await;
+    let (device, others) = (Arc::new(YieldingDisk(Arc::clone(&disk))), Others::new());
+    let env = Arc::new(TickingEnv::default());
+    let fs = Fs::mount_with(device, MountOptions::default(), env, Arc::<Others>::clone(&others)).await.unwrap();
+    tokio::spawn(Arc::clone(&fs).share());
+    tokio::spawn(Arc::clone(&fs).background());
+    // The first background work reads too.
+    while reads(&fs, futures_util::stream::iter(0..100).for_each(|_| tokio::task::yield_now())).await.0 > 0 {}
+    (fs, disk, others)
+}
+
+/// The requests and the bytes that `work` reads.
+async fn reads(fs: &Fs, work: impl Future<Output = ()>) -> (usize, usize) {
+    let before = fs.stats().io.reads;
+    work.await;
+    let after = fs.stats().io.reads;
+    ((after.requests - before.requests) as usize, (after.bytes - before.bytes) as usize)
+}
+
+async fn read_page(fs: &Fs, ino: InodeNo, page: usize, kind: ReadKind) -> Vec<u8> {
+    // The time that a FUSE request takes.
+    tokio::task::yield_now().await;
+    fs.read_as(ino, (page * PAGE) as u64, PAGE as u32, kind).await.unwrap().to_vec()
+}
+
+async fn read_pages(pages: impl Iterator<Item = usize>, kind: ReadKind) -> (usize, usize) {
+    let ((fs, ..), content) = (cold(1, PAGES * PAGE).await, pattern(0, PAGES * PAGE));
+    let ino = fs.lookup(fs.root(), b"0").await.unwrap().ino;
+    let work = async {
+        for page in pages {
+            assert!(read_page(&fs, ino, page, kind).await == content[page * PAGE..][..PAGE]);
+        }
+    };
+    reads(&fs, work).await
+}
+
+#[tokio::test]
+async fn streams_in_one_file_are_read_ahead() {
+    for streams in [1, 4] {
+        let pages = (0..PAGES).map(|step| step % streams * PAGES / streams + step / streams);
+        let (requests, bytes) = read_pages(pages, ReadKind::Uncached).await;
+        assert!(requests < 100 && bytes < PAGES * PAGE * 11 / 10, "{streams} streams: {requests} reads, {bytes} bytes");
+    }
+}
+
+#[tokio::test]
+async fn random_and_direct_reads_are_not_read_ahead() {
+    for (stride, kind) in [(769, ReadKind::Uncached), (1, ReadKind::Direct)] {
+        let (requests, bytes) = read_pages((0..200).map(|step| step * stride % PAGES), kind).await;
+        assert!(requests >= 200 && bytes < 220 * PAGE, "{kind:?}: {requests} reads, {bytes} bytes");
+    }
+}
+
+#[tokio::test]
+async fn readahead_hides_no_write_of_this_node_or_a_peer() {
+    let (fs, disk, others) = cold(1, PAGES * PAGE).await;
+    let (ino, mut content) = (fs.lookup(fs.root(), b"0").await.unwrap().ino, pattern(0, PAGES * PAGE));
+    for page in 0..PAGES - 300 {
+        assert!(read_page(&fs, ino, page, ReadKind::Uncached).await == content[page * PAGE..][..PAGE], "page {page}");
+        let (offset, data) = ((page + 1 + page * 7 % 23) * PAGE, pattern(page as u64 + 1, 4096));
+        content[offset..][..4096].copy_from_slice(&data);
+        if page % 50 == 49 {
+            let place = fs.place(ino, offset as u64).await.unwrap().unwrap();
+            others.take(Name::inode(ino)).await;
+            disk.poke(place, &data);
+        } else {
+            let how = WriteFlags { direct: page % 3 > 0, ..WriteFlags::default() };
+            fs.write(ino, offset as u64, data, how, ROOT).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_backup_reads_leaves_dinodes_and_data_in_bulk() {
+    const FILES: usize = 4000;
+    let ((fs, ..), mut names, mut inodes) = (cold(FILES, 4096).await, Vec::new(), Vec::new());
+    let mut note = |entry: &DirEntry| {
+        names.extend(str::from_utf8(&entry.name).unwrap().parse::<u64>());
+        true
+    };
+    let (leaves, _) = reads(&fs, async { fs.readdir(fs.root(), 0, &mut note).await.unwrap() }).await;
+    let stat = async {
+        for name in &names {
+            inodes.push(fs.lookup(fs.root(), name.to_string().as_bytes()).await.unwrap().ino);
+        }
+    };
+    let (dinodes, _) = reads(&fs, stat).await;
+    let read = async {
+        for (name, ino) in names.iter().zip(inodes) {
+            assert!(*fs.read_pages(ino, 0, 8192, false).await.unwrap() == *pattern(*name, 4096));
+        }
+    };
+    let (data, _) = reads(&fs, read).await;
+    assert!(
+        names.len() == FILES && leaves < 25 && dinodes.max(data) < FILES / 25,
+        "{leaves}, {dinodes} and {data} reads"
+    );
+}
+
+#[tokio::test]
+async fn a_long_listing_reads_its_dinodes_in_bulk() {
+    let ((fs, ..), mut after, mut count) = (cold(10_000, 0).await, 0, 0);
+    let list = async {
+        for end in (200..=10_000).step_by(200) {
+            let (from, mut emit) = (after, |entry: &DirEntry, _: &Attr| {
+                let has_room = count < end;
+                if has_room {
+                    (after, count) = (entry.cookie, count + 1);
+                }
+                has_room
+            });
+            fs.readdirplus(fs.root(), from, &mut emit).await.unwrap();
+        }
+    };
+    let (requests, _) = reads(&fs, list).await;
+    assert!(count == 10_000 && requests < 1000, "{requests} reads");
+}
+
+#[tokio::test]
+async fn the_data_of_new_small_files_shares_writes() {
+    let disk = volume_of_groups(4).await;
+    let fs = mount(disk.clone(), 256 << 20, false).await.unwrap();
+    for name in 0..500 {
+        create(&fs, name, &[1; 5000]).await;
+    }
+    fs.sync().await.unwrap();
+    assert!(fs.stats().io.writes.requests < 50, "{:?}", fs.stats().io.writes);
+    close(fs, &disk, "small files").await;
+}
+
+#[tokio::test]
+async fn a_commit_beside_a_copy_writes_at_most_one_batch_of_it() {
+    let fs = mount(volume_of_groups(8).await, 256 << 20, false).await.unwrap();
+    let (log, copy) = (create(&fs, 0, &[1; 5000]).await, create(&fs, 1, &[]).await);
+    fs.fsync(log).await.unwrap();
+    for mib in 0..80 {
+        write_all(&fs, copy, mib << 20, &vec![1; 1 << 20]).await.unwrap();
+    }
+    let before = fs.stats().io.writes.bytes;
+    write_all(&fs, log, 5000, &[1; 5000]).await.unwrap();
+    fs.fsync(log).await.unwrap();
+    assert!(fs.stats().io.writes.bytes - before < 17 << 20);
+}
