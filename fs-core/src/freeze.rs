@@ -49,6 +49,7 @@ pub(crate) async fn stop_changes(volume: &Volume) -> Result<Stopped<'_>, FsError
     let outside = unless_interrupted(volume.glocks.freeze()).await?;
     let stopped = Stopped { closing: volume.gate.close().await?, outside };
     if !volume.options.read_only {
+        crate::peers::deferred::release_all(volume).await?;
         mount::settle(volume).await?;
     }
     Ok(stopped)

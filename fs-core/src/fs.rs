@@ -567,6 +567,7 @@ impl Fs {
         boxed(move || async move {
             // A failure to update the free space must not prevent the commit.
             self.goes_on(self.publish_free_space().await);
+            self.goes_on(self.if_open(crate::peers::deferred::release_all(&self.volume)).await);
             self.checked(self.volume.journal.sync().await).await
         })
     }

@@ -350,6 +350,9 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
     {
         tracing::warn!("cannot clean up after failed nodes; the next mount will do it: {}", one_line(&error));
     }
+    if patiently(&volume.env, SETTLE_MAX, crate::peers::deferred::release_all(volume)).await?.is_none() {
+        tracing::warn!("a failed node blocks the mtime update of files that several nodes have written with O_DIRECT");
+    }
     volume.refs.drop_all();
     unless_unreadable(patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await)?;
     settle(volume).await

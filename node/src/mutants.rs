@@ -33,5 +33,7 @@ mutant::declare! {
         AcquiredAsConverted,
         /// The host keeps its read-only cache of an inode whose glock is released.
         HostKeepsSharedCache,
+        /// Deferred mode admits nodes that cache the file.
+        DeferredBesideReaders,
     }
 }

@@ -11,6 +11,7 @@ pub mod coherence;
 pub mod command;
 pub mod data;
 pub mod detached;
+pub mod direct;
 pub mod ext4;
 pub mod failover;
 pub mod files;

@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use fuse_mount::control::ExtendedCommand;
 use fuse_mount::control::activity::Activity;
 use fuse_mount::control::client::Daemon;
-use lunfs_tests::command::run;
+use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
+use lunfs_tests::nodes::Io;
 use lunfs_tests::watchdog::Watchdog;
-use lunfs_tests::{aio, data, need};
+use lunfs_tests::{aio, data, direct, need};
 
 const BLOCK: usize = 4096;
 const MIB: usize = 1 << 20;
@@ -40,6 +41,34 @@ fn submission_does_not_wait_for_the_write() {
     assert_complete(aio::write(&file, &writes, || lunfs("thaw")), BLOCK);
     assert!(std::fs::read(dir.join("file")).unwrap() == [1; 8 * BLOCK]);
     drop(file);
+    nodes.end();
+}
+
+#[test]
+fn direct_writes_of_threads_reach_the_disk_together() {
+    need::linux_at_least((6, 2), "parallel direct writes");
+    let _watchdog = Watchdog::minutes("direct writes of threads", 2);
+    let Some(nodes) = Mounts::apart("direct-threads", 1) else { need::skip("needs lunfs") };
+    let (file, disk) = (open_direct(&nodes.dir(0).join("file"), 0), nodes.hosts()[0].disk());
+    file.write_all_at(&vec![0; MIB], 0).unwrap();
+    file.sync_all().unwrap();
+    disk.set_writes(Io::Held);
+    std::thread::scope(|scope| {
+        for (index, file) in (0..8).zip(std::iter::repeat(&file)) {
+            scope.spawn(move || file.write_all_at(&[1; BLOCK], index << 16).unwrap());
+        }
+        until("all writes are in flight", std::time::Duration::from_secs(20), || disk.waiting_writes() >= 8);
+        disk.set_writes(Io::Works);
+    });
+    drop(file);
+    nodes.end();
+}
+
+#[test]
+fn direct_writers_on_two_nodes_are_coherent() {
+    let _watchdog = Watchdog::minutes("direct writes of two nodes", 2);
+    let Some(nodes) = Mounts::new("direct-nodes", 2) else { return };
+    direct::assert_writers_are_coherent([&nodes.dir(0), &nodes.dir(1)], need::amount(600, 20_000));
     nodes.end();
 }
 

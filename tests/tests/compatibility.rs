@@ -19,7 +19,7 @@ use lunfs_tests::scratch::Scratch;
 use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::{Kind, Volume, called, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
-use lunfs_tests::{need, tree};
+use lunfs_tests::{direct, need, tree};
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use serde_json::{Value, json};
 
@@ -281,6 +281,7 @@ fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(
             assert_locks_exclude(one.dir(), other.dir());
         }
         assert_appends_interleave([first.dir(), second.dir()]);
+        direct::assert_writers_are_coherent([first.dir(), second.dir()], 110);
 
         assert_recovers(first, second.dir(), "first-killed", operations);
         let first = mount(order[0]);

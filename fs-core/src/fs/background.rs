@@ -90,6 +90,7 @@ impl Fs {
                         self.volume.refs.wake.notify_one();
                     }
                     self.goes_on(self.if_open(truncate::finish_abandoned(&self.volume)).await);
+                    self.goes_on(self.if_open(crate::peers::deferred::release_all(&self.volume)).await);
                     let restored = self.if_open(crate::peers::inode::restore_checksums(&self.volume)).await;
                     restored.and(self.look_at_others(&mut known).await)
                 }

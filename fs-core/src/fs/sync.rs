@@ -22,6 +22,10 @@ impl Fs {
     /// Device errors, `Interrupted`, `Withdrawn`.
     pub fn fdatasync(&self, ino: InodeNo) -> OpFuture<'_, ()> {
         boxed(move || async move {
+            if self.volume.glocks.has(Name::deferred(ino), Mode::Shared) {
+                // Every completed write is durable. A read may have seen one that is still in flight.
+                return self.checked(self.volume.disk.flush().await).await;
+            }
             self.sync_peers(ino).await?;
             self.checked(self.volume.journal.sync_inode_data(ino).await).await
         })

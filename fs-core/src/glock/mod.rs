@@ -33,7 +33,7 @@ pub(crate) mod payload;
 mod queue;
 pub mod service;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::interrupt;
 use crate::stats::Contention;
-use crate::types::InodeNo;
 use crate::types::fast::{HashMap, shrink};
+use crate::types::{InodeNo, Timestamp};
 use hold::Holds;
 pub use others::Outside;
 use queue::State;
@@ -65,10 +65,19 @@ pub struct Glocks {
     ages: Arc<Ages>,
     demands: Arc<Demands>,
     holds: Holds,
+    /// The files that this node has written in deferred mode, and whose dinodes lack the timestamps for that.
+    pub(crate) unstamped: Mutex<BTreeMap<InodeNo, Stamp>>,
     inbox: Option<payload::Inbox>,
     /// See [`Glocks::retaining`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
     table: Mutex<Table>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp {
+    /// The time of the last write, and the ctime that it has found.
+    pub(crate) written: Timestamp,
+    pub(crate) before: Timestamp,
 }
 
 #[derive(Default)]
@@ -100,6 +109,7 @@ impl Glocks {
             ages,
             demands,
             holds: Holds::default(),
+            unstamped: Mutex::default(),
             inbox: None,
             is_referenced,
             table: Mutex::default(),
@@ -332,7 +342,7 @@ impl Glocks {
         if has_it(&mut guard) {
             return Ok(Some(guard));
         }
-        let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name()));
+        let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name().resource()));
         let requested_at = if self.is_shared { self.contention().now() } else { Duration::ZERO };
         let mode = match &wait {
             Some(_) => self.holds.mode_to_request(glock.name, grant, requested_at),

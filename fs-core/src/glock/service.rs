@@ -169,6 +169,12 @@ pub trait LockService: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Whether the service knows the glocks of [`Name::as_deferred`].
+    #[doc(hidden)]
+    fn has_deferred_mode(&self) -> bool {
+        false
+    }
+
     /// Whether every node can receive a payload.
     #[doc(hidden)]
     fn carries_payloads(&self) -> bool {
@@ -256,7 +262,7 @@ struct Wish {
 impl Demands {
     /// Somebody waits for `name`. The node may keep `keep`.
     pub fn add(&self, name: Name, keep: Mode) {
-        self.contention.demote_requested(name);
+        self.contention.demote_requested(name.resource());
         self.wish(name, keep, None);
     }
 

@@ -21,7 +21,7 @@ use super::log::{Journal, State};
 use super::pending::{Scope, owner_of};
 use crate::blocks::BlockImage;
 use crate::error::FsError;
-use crate::format::dinode::{HEADER_BYTES, RawDinode};
+use crate::format::dinode::{Dinode, HEADER_BYTES, RawDinode};
 use crate::format::meta::{self, RawMetaHeader};
 use crate::types::InodeNo;
 
@@ -120,6 +120,18 @@ impl Journal {
             state.running.pending.remove(owner_of(ino));
             self.cache.unpin(ino.addr());
             self.written.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Gives `image`, which is on the disk and in no log, the timestamps of `dinode`. No other node writes it meanwhile.
+    pub(crate) async fn write_times_in_place(&self, image: &[u8], dinode: &Dinode) -> Result<(), FsError> {
+        let (addr, mut new) = (dinode.ino.addr(), IoBuf::copied_from(image));
+        dinode.write_to(&mut new);
+        meta::seal(addr, &mut new, self.map.jid(), self.disk.next_version());
+        let steps = steps(&new, header(image)?, header(&new)?, Scope::Times);
+        for block in steps.into_iter().flatten().chain(self.disk.checksums().then_some(new)) {
+            self.disk.write(addr, block, Durability::Durable).await?;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use crate::format::meta::BlockKind;
 use crate::glock::service::{Mode, Name};
 use crate::inode::{behind, content, map, truncate};
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
+use crate::ops::deferred;
 use crate::ops::overwrite::{DINODE, overwrite};
 use crate::ops::shortage::Shortage;
 use crate::prefetch::data as prefetch;
@@ -54,6 +55,12 @@ pub(crate) async fn read_as(
     len: u32,
     kind: ReadKind,
 ) -> Result<ReadData, FsError> {
+    if kind == ReadKind::Direct
+        && volume.glocks.prefers_deferred(ino).await?
+        && let Some(data) = Box::pin(deferred::read(volume, ino, offset, len)).await?
+    {
+        return Ok(data);
+    }
     let mut guard = volume.glocks.lock(Name::inode(ino), Mode::Shared).await?;
     guard.note_read(offset);
     let dinode = volume.dinode(ino).await?;
@@ -200,7 +207,7 @@ pub(crate) async fn write_as(
     volume.check_writable()?;
     if how.direct
         && !(how.append || how.from_cache || is_cached)
-        && let Some(dinode) = overwrite(volume, ino, offset, data, caller).await?
+        && let Some(dinode) = write_in_place(volume, ino, (offset, data), how, caller).await?
     {
         volume.disk.meter.file_written(data.len());
         if is_synchronous(&dinode, how) {
@@ -269,6 +276,20 @@ pub(crate) async fn write_as(
     }
     let len = u32::try_from(if how.from_cache { given } else { done }).map_err(|_| FsError::TooLarge)?;
     Ok(Written { len, size_bytes })
+}
+
+/// A direct write beside those of peers or of this node. `None`: it needs the glock for itself.
+async fn write_in_place(
+    volume: &Volume,
+    ino: InodeNo,
+    (offset, data): (u64, &[u8]),
+    how: WriteFlags,
+    caller: Caller,
+) -> Result<Option<Dinode>, FsError> {
+    if !how.sync && volume.glocks.prefers_deferred(ino).await? {
+        return Box::pin(deferred::write(volume, ino, offset, data)).await;
+    }
+    overwrite(volume, ino, offset, data, caller).await
 }
 
 /// Removes what a failed write has added beyond `size`. The glock has been held since that was the file's size.

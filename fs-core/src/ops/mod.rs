@@ -8,6 +8,7 @@ pub mod child;
 pub mod copy;
 pub mod create;
 pub mod data;
+mod deferred;
 pub(crate) mod device_size;
 pub(crate) mod directory_quota;
 pub mod flags;

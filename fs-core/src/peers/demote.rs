@@ -7,7 +7,7 @@ use futures_util::future::{BoxFuture, Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::{asked, inode};
+use super::{asked, deferred, inode};
 use crate::error::FsError;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Demand, Kind, Mode, Name, NothingOutside, Question, RELEASES_MAX};
@@ -110,7 +110,8 @@ async fn give_back(volume: &Volume, demand: Demand<'_>) {
 /// Puts everything in its place that a lock covers, and gives it back but for `keep`.
 async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> {
     let &Demand { name, keep, is_idle, .. } = demand;
-    if !is_idle && (matches!(name.kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME) {
+    let will_share = keep == Mode::Unlocked && volume.glocks.is_busy_with_direct_io(name);
+    if !is_idle && !will_share && (matches!(name.resource().kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME) {
         volume.glocks.defer_demotion(name, |idle| volume.env.sleep(idle)).await;
     }
     let started = volume.env.monotonic();
@@ -124,6 +125,11 @@ async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> 
             break lock;
         }
     };
+    if !is_idle {
+        volume.glocks.note_loss(name, keep);
+    }
+    // Deferred mode conflicts with readers too.
+    let keep = if name.as_deferred().is_some() { Mode::Unlocked } else { keep };
     if keep.covers(lock.granted()) {
         return Ok(());
     }
@@ -137,6 +143,9 @@ async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> 
 
 async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started: Duration) -> Result<(), FsError> {
     let (name, cost) = (lock.name(), || volume.env.monotonic().saturating_sub(started));
+    if let Some(ino) = name.as_deferred() {
+        Box::pin(deferred::write_times(volume, ino)).await?;
+    }
     match name.kind {
         Kind::Inode => {
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;

@@ -23,6 +23,10 @@ pub enum Kind {
 /// Numbers of what is no thing on the disk, from which on they mean nodes.
 const NODES_FROM: u64 = 256;
 
+/// Bits that turn an inode number into the number of one of its further glocks.
+const DEFERRED: u64 = 1 << 63;
+const TIMES: u64 = 1 << 62;
+
 /// Name of a glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name {
@@ -43,6 +47,38 @@ impl Name {
     #[must_use]
     pub const fn inode(ino: InodeNo) -> Self {
         Self { kind: Kind::Inode, number: ino.get() }
+    }
+
+    /// The inode's cluster lock in *deferred* mode, which direct I/O on several nodes shares. It conflicts with
+    /// [`Name::inode`] in any mode, also on the same node.
+    pub(crate) const fn deferred(ino: InodeNo) -> Self {
+        Self { kind: Kind::NonDisk, number: DEFERRED | ino.get() }
+    }
+
+    /// The inode, if this is its lock in deferred mode.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn as_deferred(self) -> Option<InodeNo> {
+        if matches!(self.kind, Kind::NonDisk) && self.number & DEFERRED != 0 {
+            InodeNo::new(self.number & !DEFERRED)
+        } else {
+            None
+        }
+    }
+
+    /// The glock whose cluster lock this one uses.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn resource(self) -> Self {
+        match self.as_deferred() {
+            Some(ino) => Self::inode(ino),
+            None => self,
+        }
+    }
+
+    /// Held exclusively by the holder of [`Name::deferred`] that writes the inode's timestamps.
+    pub(crate) const fn times(ino: InodeNo) -> Self {
+        Self { kind: Kind::NonDisk, number: TIMES | ino.get() }
     }
 
     /// The lock of the resource group whose header is block `number`.
@@ -80,7 +116,8 @@ impl Name {
 
 impl std::fmt::Display for Name {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = match self.kind {
+        let Self { kind, number } = self.resource();
+        let kind = match kind {
             Kind::NonDisk => "nondisk",
             Kind::Inode => "inode",
             Kind::Rgrp => "rgrp",
@@ -88,6 +125,6 @@ impl std::fmt::Display for Name {
             Kind::Quota => "quota",
             Kind::Journal => "journal",
         };
-        write!(f, "{kind}/{}", self.number)
+        write!(f, "{kind}/{number}")
     }
 }

@@ -8,6 +8,7 @@ use fs_core::journal::owner::{Owner, Owners};
 /// The resource of a glock.
 #[must_use]
 pub const fn resource(name: Name) -> ResourceName {
+    let name = name.resource();
     ResourceName { class: Class(name.kind as u8), number: name.number, generation: 0 }
 }
 

@@ -155,7 +155,7 @@ impl Locks {
     /// What operations of this node wait for, longest first: which lock, whether for it alone, and for how long.
     pub(crate) fn waits(&self) -> Vec<(Name, bool, Duration)> {
         let table = self.table.lock();
-        let asked = table.held.iter().filter_map(|(name, held)| Some((*name, held.asked.as_ref()?)));
+        let asked = table.held.iter().filter_map(|(name, held)| Some((name.resource(), held.asked.as_ref()?)));
         let mut waits: Vec<_> = asked
             .map(|(name, asked)| (name, asked.mode == dlm::Mode::Exclusive, self.clock.elapsed(asked.since)))
             .collect();
@@ -352,6 +352,8 @@ impl LockService for Locks {
         Box::pin(async move {
             tracing::trace!(lock = %name, %mode, waits, "lock request");
             let Some(mode) = bridge::mode(mode) else { return Ok(Grant::Still) };
+            let is_deferred = name.as_deferred().is_some() && !mutant!(DeferredBesideReaders);
+            let mode = if is_deferred { dlm::Mode::ConcurrentWrite } else { mode };
             let manner = Manner { try_only: !waits, alternate: None };
             let is_held = self.table.lock().held.contains_key(&name);
             if is_held {
@@ -422,6 +424,10 @@ impl LockService for Locks {
 
     fn thaw(&self) {
         self.host.thaw();
+    }
+
+    fn has_deferred_mode(&self) -> bool {
+        true
     }
 
     fn carries_payloads(&self) -> bool {

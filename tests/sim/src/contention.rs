@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fs_core::fs::{Fs, MountOptions};
+use fs_core::ops::data::ReadKind;
 use fs_core::types::{Caller, InodeNo, RenameMode, WriteFlags};
 use futures_util::future::join;
 use parking_lot::Mutex;
@@ -42,6 +43,10 @@ pub enum Workload {
     Polling,
     /// The first overwrites scattered blocks with `O_DIRECT`, and the second reads the file from start to end.
     Backup,
+    /// Each overwrites its own half of one file with `O_DIRECT`, and at times checks that the peer sees a new mtime.
+    DirectWrites,
+    /// In turns, each links or unlinks its own file in one hashed directory.
+    LinksInTurns,
 }
 
 /// The result of a workload.
@@ -112,12 +117,34 @@ impl Node {
                 self.write(self.file, Some((machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES), block).await;
             }
             Workload::Backup if machine == 1 => {
-                self.fs.read(self.file, step % (2 * BLOCKS) * BLOCK_BYTES, BLOCK_BYTES as u32).await.unwrap();
+                self.fs
+                    .read_as(self.file, step % (2 * BLOCKS) * BLOCK_BYTES, BLOCK_BYTES as u32, ReadKind::Cached)
+                    .await
+                    .unwrap();
             }
             Workload::Backup => {
                 let (offset, how) =
                     (step * 37 % BLOCKS * BLOCK_BYTES, WriteFlags { direct: true, ..WriteFlags::default() });
                 self.fs.write(self.file, offset, block, how, Caller::default()).await.unwrap();
+            }
+            Workload::DirectWrites => {
+                let (offset, how) = (
+                    (machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES,
+                    WriteFlags { direct: true, ..WriteFlags::default() },
+                );
+                let before =
+                    if step % 200 == 199 { Some(peer.fs.getattr(self.file).await.unwrap().mtime) } else { None };
+                self.fs.write(self.file, offset, block, how, Caller::default()).await.unwrap();
+                if let Some(before) = before {
+                    assert_ne!(peer.fs.getattr(self.file).await.unwrap().mtime, before);
+                }
+            }
+            Workload::LinksInTurns => {
+                let (dir, name) = (self.directories[0], [b'0' + machine as u8]);
+                if self.fs.unlink(dir, &name).await.is_err() {
+                    let own = self.fs.lookup(self.fs.root(), FILES[machine as usize]).await.unwrap().ino;
+                    self.fs.link(own, dir, &name, Caller::default()).await.unwrap();
+                }
             }
             Workload::Watch if machine == 1 => _ = self.fs.getattr(self.file).await.unwrap(),
             Workload::Appends | Workload::AppendsInTurns | Workload::Watch => {
@@ -152,7 +179,7 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
         nodes[0].write(nodes[0].file, Some(0), vec![0; (2 * BLOCKS * BLOCK_BYTES) as usize]).await;
         nodes[1].fs.fsync(nodes[1].file).await.unwrap();
     }
-    if workload == Workload::Creates {
+    if matches!(workload, Workload::Creates | Workload::LinksInTurns) {
         // Taking turns first must not spoil the hold policy.
         for turn in 0..TURNS {
             nodes[turn % 2].create(format!("turn-{turn}").as_bytes()).await;
@@ -174,7 +201,7 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
             longest.fetch_max(world.now() - started, Ordering::Relaxed);
         }
     };
-    if matches!(workload, Workload::Handoff | Workload::AppendsInTurns) {
+    if matches!(workload, Workload::Handoff | Workload::AppendsInTurns | Workload::LinksInTurns) {
         run(&[0, 1]).await;
     } else {
         join(run(&[0]), run(&[1])).await;
@@ -200,4 +227,25 @@ pub fn contend(workload: Workload, disk_latency: Micros, operation_time: Micros)
     assert_eq!(world.violation(), None);
     world.dismantle();
     *outcome.lock()
+}
+
+/// A node appends to a file whose dinode is still in its log, and a peer reads it. Returns the violation.
+#[must_use]
+pub fn append_after_a_commit() -> Option<String> {
+    let world = World::calm(100);
+    let inner = Arc::clone(&world);
+    world.spawn(async move {
+        let (writer, reader) = (Node::mount(&inner, 0).await, Node::mount(&inner, 1).await);
+        let file = writer.create(b"log").await;
+        writer.write(file, None, vec![1; 5000]).await;
+        writer.fs.fsync(file).await.unwrap();
+        writer.write(file, None, vec![2; 10]).await;
+        if reader.fs.getattr(file).await.unwrap().size_bytes != 5010 {
+            inner.fail("the peer misses an append".to_owned());
+        }
+        inner.finish();
+    });
+    let violation = world.executor.run(|| world.is_over()).err().or_else(|| world.violation());
+    world.dismantle();
+    violation
 }

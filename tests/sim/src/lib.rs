@@ -30,7 +30,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub use contention::{Outcome, Workload, contend};
+pub use contention::{Outcome, Workload, append_after_a_commit, contend};
 pub use executor::current_step;
 pub use volume::prepare;
 use world::World;

@@ -25,6 +25,9 @@ pub(super) const FILES: [&[u8]; 2] = [b"f0", b"f1"];
 /// A file that is only accessed through a shared mapping.
 pub(super) const MAPPED: &[u8] = b"mapped";
 pub(super) const MAPPED_BYTES: usize = 8192;
+/// A file for direct I/O, and its blocks that are used.
+pub(super) const IMAGE: &[u8] = b"image";
+pub(super) const IMAGE_OFFSETS: [u64; 5] = [0, 4096, 8192, 12_288, 3 << 20];
 
 /// Formats the volumes, once per process. Call it before enabling a mutant.
 pub fn prepare() {
@@ -93,6 +96,10 @@ async fn populate(fs: &Fs) {
     }
     for name in FILES {
         fs.mknod(top, name, 0o100_666, (0, 0), root).await.unwrap();
+    }
+    let image = fs.mknod(top, IMAGE, 0o100_666, (0, 0), root).await.unwrap().ino;
+    for offset in IMAGE_OFFSETS {
+        fs.write(image, offset, vec![0; 4096], WriteFlags::default(), root).await.unwrap();
     }
     let mapped = fs.mknod(top, MAPPED, 0o100_666, (0, 0), root).await.unwrap().ino;
     fs.write(mapped, 0, vec![0; MAPPED_BYTES], WriteFlags::default(), root).await.unwrap();

@@ -1,5 +1,7 @@
 //! The programs on a mount. They contend for a few files and directories, and every value that they write is unique.
 
+mod image;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +20,7 @@ use super::history::{Call, Object};
 use super::linearize::{Action, NAMES};
 use super::process::Process;
 use super::values::RESOURCES;
-use super::volume::{DIRECTORIES, FILES, MAPPED, MAPPED_BYTES};
+use super::volume::{DIRECTORIES, FILES, IMAGE, IMAGE_OFFSETS, MAPPED, MAPPED_BYTES};
 use super::world::{Scenario, World};
 
 const CLIENTS: usize = 3;
@@ -152,7 +154,7 @@ impl Mount {
 
     async fn open(process: Arc<Process>, fs: Arc<Fs>, cache: Arc<Cache>) -> Result<Self, FsError> {
         let (top, mut inodes) = (super::volume::top(&fs).await?, Vec::new());
-        for name in DIRECTORIES.iter().chain(&FILES).chain([&MAPPED]) {
+        for name in DIRECTORIES.iter().chain(&FILES).chain([&IMAGE, &MAPPED]) {
             inodes.push(fs.lookup(top, name).await?.ino);
         }
         let (mapped, files) = (inodes.pop().unwrap(), inodes.split_off(DIRECTORIES.len()));
@@ -176,6 +178,10 @@ impl Mount {
         while !self.is_stopping.load(Ordering::Relaxed) {
             let idle = Duration::from_micros(world.between(MS, 800 * MS));
             let is_burst = process.clock.timeout(idle, world.burst.notified()).await.is_some();
+            // All nodes agree on these times.
+            if is_burst && (world.now() / (100 * MS)).is_multiple_of(4) {
+                self.use_image().await?;
+            }
             for _ in 0..if is_burst { world.between(3, 14) } else { 1 } {
                 self.perform(world.choose(&KINDS)).await?;
                 world.sleep_between(0, 300).await;
@@ -213,6 +219,7 @@ impl Mount {
             self.stat(file).await?;
             self.get_xattr(file).await?;
         }
+        self.read_image().await?;
         for page in 0..PAGES {
             self.load(Object::MappedPage(page), self.mapped, page as u64 * 4096).await?;
         }
@@ -323,6 +330,7 @@ impl Mount {
             let page = |ino, offset| cache.cached_page(ino, offset).map(|data| stamp_of(&data));
             let cached = match object {
                 Object::Owner { file } => cache.cached_uid(self.files[file]),
+                Object::Sector { file: image::FILE, index } => page(self.files[image::FILE], IMAGE_OFFSETS[index]),
                 Object::Sector { file, index } => page(self.files[file], OFFSETS[index]),
                 Object::MappedPage(number) => page(self.mapped, number as u64 * 4096),
                 _ => None,

@@ -70,3 +70,16 @@ fn polling_for_a_turn_is_about_as_fast_as_being_told() {
     println!("{polling} turns by polling, {told} by being told");
     assert!(polling * 4 > told * 3, "{polling} and {told} turns");
 }
+
+#[test]
+fn a_directory_changes_hands_in_8_serial_requests() {
+    let outcome = contend(Workload::LinksInTurns, 500, 100);
+    assert!(outcome.serial_requests == 8 && outcome.operations[1] > 50, "{outcome:?}");
+}
+
+/// Nodes that take turns complete at most one write in each latency of the disk, so 2,000.
+#[test]
+fn direct_writes_of_two_nodes_overlap() {
+    let outcome = contend(Workload::DirectWrites, 1000, 100);
+    assert!(outcome.operations.iter().all(|count| *count > 1200), "{outcome:?}");
+}

@@ -9,6 +9,7 @@ const SEEDS_MAX: u64 = 2000;
 const DETECTOR: Detector = Detector { candidates, run };
 /// Random runs rarely reach their scenarios.
 const SCRIPTED: [&str; 3] = ["JournalGlockNotChecked", "FencedWithoutProof", "KeepOwnMark"];
+const LOGGED_APPEND: &str = "append after a commit";
 const UNFENCED_READER: &str = "write beside an unfenced reader";
 
 fn seeds(mutant: &str) -> Vec<String> {
@@ -23,6 +24,7 @@ fn seeds(mutant: &str) -> Vec<String> {
 
 fn candidates(mutant: &str) -> Vec<String> {
     match mutant {
+        "InPlaceBesideLog" => vec![LOGGED_APPEND.to_owned()],
         "FencedWithoutProof" => vec![UNFENCED_READER.to_owned()],
         "JournalGlockNotChecked" => (1..=200).map(|polls| format!("resume after poll {polls}")).collect(),
         _ => [mount_mutants::scripts(), seeds(mutant)].concat(),
@@ -32,6 +34,8 @@ fn candidates(mutant: &str) -> Vec<String> {
 fn run(mutant: &str, candidate: &str) -> Option<String> {
     if candidate == UNFENCED_READER {
         regressions::write_beside_an_unfenced_reader()
+    } else if candidate == LOGGED_APPEND {
+        lunfs_sim::append_after_a_commit()
     } else if let Some(polls) = seed_of(candidate, "resume after poll") {
         regressions::resume_during_a_mount(polls)
     } else if let Some(seed) = seed_of(candidate, "seed") {

@@ -1,0 +1,38 @@
+//! The demotion from [deferred mode](crate::ops::deferred): the dinode gets the time of this node's last write.
+
+use crate::error::{FsError, unless_unreadable};
+use crate::format::dinode::Dinode;
+use crate::format::meta::BlockKind;
+use crate::glock::Stamp;
+use crate::glock::service::{Mode, Name};
+use crate::types::InodeNo;
+use crate::volume::{Volume, touch};
+
+/// The caller has reserved [`Name::deferred`].
+pub(super) async fn write_times(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
+    let Some(Stamp { written, before }) = volume.glocks.unstamped.lock().get(&ino).copied() else { return Ok(()) };
+    let turn = volume.glocks.lock(Name::times(ino), Mode::Exclusive).await?;
+    if let Some(image) = unless_unreadable(volume.disk.read_meta(ino.addr(), BlockKind::DINODE).await)? {
+        let mut dinode = Dinode::parse(ino, &image, volume.block_size())?;
+        // Unless a peer has recorded a later write.
+        if dinode.ctime == before || dinode.ctime < written {
+            touch(&mut dinode, written);
+            volume.journal.write_times_in_place(&image, &dinode).await?;
+        }
+    }
+    volume.glocks.unstamped.lock().remove(&ino);
+    turn.give_back(Mode::Unlocked);
+    Ok(())
+}
+
+/// Leaves deferred mode for all files that this node has written. A file whose peers have stopped does not return to it.
+pub(crate) async fn release_all(volume: &Volume) -> Result<(), FsError> {
+    let inodes = Vec::from_iter(volume.glocks.unstamped.lock().keys().copied());
+    for ino in inodes {
+        let lock = volume.glocks.reserve(Name::deferred(ino)).await?;
+        write_times(volume, ino).await?;
+
+        lock.give_back(Mode::Unlocked);
+    }
+    Ok(())
+}
