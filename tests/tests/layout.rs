@@ -100,6 +100,7 @@ fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
                 "disk",
                 "env",
                 "health",
+                "patterns",
                 "ranges",
                 "stats",
                 "unreadable",
