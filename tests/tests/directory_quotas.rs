@@ -142,6 +142,21 @@ fn usage_equals_du_after_concurrent_work_with_kills() {
 }
 
 #[test]
+fn a_file_is_freed_although_its_remover_has_cached_a_former_name() {
+    let site = Site::new("dir-quota-former-name");
+    let nodes = ["one", "two"].map(|name| site.mount(name));
+    shell(nodes[0].dir(), "mkdir top").ok();
+    quota(nodes[0].dir(), "set --dir top --limit 1M").ok();
+    // The dentries of a contended directory have no timeout, so nothing invalidates them.
+    shell(nodes[1].dir(), "touch top/renamed top/linked; ln top/linked top/link").ok();
+    shell(nodes[0].dir(), "stat top/renamed top/linked").ok();
+    shell(nodes[1].dir(), "mv top/renamed top/new; rm top/linked").ok();
+    shell(nodes[0].dir(), "rm top/new top/link").ok();
+    await_usage_of_du(&nodes, "top");
+    nodes.into_iter().for_each(Mount::umount);
+}
+
+#[test]
 fn fsck_and_check_repair_the_counts() {
     let site = Site::new("dir-quota-fsck");
     let (node, image) = (site.mount("one"), site.volume.image());

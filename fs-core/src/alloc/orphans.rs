@@ -27,6 +27,10 @@ impl Orphans {
         }
     }
 
+    pub(crate) fn own(&self) -> Vec<BlockAddr> {
+        self.0.lock().by_group.values().flatten().copied().collect()
+    }
+
     pub(crate) fn has_own(&self) -> bool {
         !self.0.lock().by_group.is_empty()
     }

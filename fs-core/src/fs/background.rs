@@ -85,6 +85,7 @@ impl Fs {
                 Either::Right((Either::Left(_), _)) => {
                     sleep = self.volume.env.sleep(interval);
                     self.volume.refs.look_elsewhere();
+                    self.volume.prune_orphans();
                     if self.volume.refs.orphans() > 0 {
                         // The last attempt was put off.
                         self.volume.refs.wake.notify_one();

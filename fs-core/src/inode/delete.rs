@@ -77,6 +77,14 @@ impl Volume {
         Ok(found)
     }
 
+    /// Has the kernel evict this node's orphans. The dentry of a name that a peer has removed would pin them.
+    pub(crate) fn prune_orphans(&self) {
+        let orphans = self.rgrps.orphans.own().into_iter().filter_map(|addr| InodeNo::new(addr.0));
+        for ino in orphans.filter(|ino| self.refs.may_have_stale_names(*ino)) {
+            drop(self.glocks.recall(Name::iopen(ino), Mode::Unlocked));
+        }
+    }
+
     /// Makes room where that is possible: frees inodes that nobody uses any more, and lets go of blocks whose freeing
     /// is not durable yet. Returns whether there was anything to do.
     ///

@@ -215,6 +215,11 @@ impl Refs {
         self.inner.lock().held.keys().copied().collect()
     }
 
+    /// Whether `ino` is unlinked and has had a reference while a peer could change its names.
+    pub(crate) fn may_have_stale_names(&self, ino: InodeNo) -> bool {
+        self.inner.lock().held.get(&ino).is_some_and(|held| held.unlinked && held.is_told)
+    }
+
     /// There is a reference to `ino`.
     pub fn are_there(&self, ino: InodeNo) -> bool {
         self.inner.lock().held.contains_key(&ino)
