@@ -342,7 +342,7 @@ impl Glocks {
         if has_it(&mut guard) {
             return Ok(Some(guard));
         }
-        let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name().resource()));
+        let wait = (waits && self.is_shared).then(|| self.contention().wait(guard.name().subject()));
         let requested_at = if self.is_shared { self.contention().now() } else { Duration::ZERO };
         let mode = match &wait {
             Some(_) => self.holds.mode_to_request(glock.name, grant, requested_at),

@@ -262,7 +262,7 @@ struct Wish {
 impl Demands {
     /// Somebody waits for `name`. The node may keep `keep`.
     pub fn add(&self, name: Name, keep: Mode) {
-        self.contention.demote_requested(name.resource());
+        self.contention.demote_requested(name.subject());
         self.wish(name, keep, None);
     }
 

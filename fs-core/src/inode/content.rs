@@ -6,6 +6,7 @@ use std::sync::Arc;
 use block::device::IoBuf;
 
 use crate::blocks::{BlockImage, Blocks, Edit};
+use crate::cache::Since;
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
@@ -23,18 +24,38 @@ pub const WRITE_BLOCKS_MAX: u64 = 256;
 /// The most foreign blocks that a read passes over.
 const GAP_BLOCKS_MAX: u64 = 2;
 
+#[derive(Clone, Copy)]
+struct File<'a> {
+    volume: &'a Volume,
+    ino: InodeNo,
+    known: Option<Since<'a>>,
+}
+
 /// Up to `len` bytes from `offset` on; fewer at the end of the file. The inode's lock is held.
 ///
 /// # Errors
 /// Errors of reading.
 pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Result<ReadData, FsError> {
+    let blocks = volume.blocks(dinode.ino);
+    read_from(volume, blocks, Some(blocks), dinode, (offset, len)).await
+}
+
+/// As [`read`], with these views of the file's tree and of its cached data.
+pub(crate) async fn read_from(
+    volume: &Volume,
+    tree: Since<'_>,
+    known: Option<Since<'_>>,
+    dinode: &Dinode,
+    (offset, len): (u64, u32),
+) -> Result<ReadData, FsError> {
+    let file = File { volume, ino: dinode.ino, known };
     let len = u64::from(len).min(dinode.size.saturating_sub(offset));
     let Ok(len_bytes) = usize::try_from(len) else { return Err(FsError::Invalid("read length out of range")) };
     if len == 0 {
         return Ok(ReadData::new(IoBuf::zeroed(0), 0, 0));
     }
     if dinode.is_stuffed() {
-        let block = volume.blocks(dinode.ino).meta(dinode.ino.addr(), BlockKind::DINODE).await?;
+        let block = tree.meta(dinode.ino.addr(), BlockKind::DINODE).await?;
         let start = dinode::HEADER_BYTES + usize::try_from(offset).unwrap_or(usize::MAX);
         let bytes = block.get(start..start + len_bytes).unwrap_or_default();
         return Ok(ReadData::new(IoBuf::copied_from(bytes), 0, len_bytes));
@@ -44,19 +65,19 @@ pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Re
     let start = usize::try_from(offset % block_bytes).unwrap_or(0);
     let _memory = volume.disk.admit_read(u32::try_from((last - first + 1) * block_bytes).unwrap_or(u32::MAX)).await;
     let _blocks = volume.disk.ranges.lock(dinode.ino, first..last + 1, Access::Read).await;
-    let extents = map::extents(&volume.blocks(dinode.ino), dinode, first, last - first + 1).await?;
+    let extents = map::extents(&tree, dinode, first, last - first + 1).await?;
     if let [head, tail] = extents.as_slice()
-        && let Some((buf, skipped)) = read_across_gap(volume, dinode.ino, head, tail).await?
+        && let Some((buf, skipped)) = read_across_gap(file, head, tail).await?
     {
         return Ok(ReadData::new(buf, skipped + start, len_bytes));
     }
     let buf = match extents.as_slice() {
-        [single] => read_extent(volume, dinode.ino, single).await?,
+        [single] => read_except(file, single, 0..0).await?,
         several => {
             let mut whole = IoBuf::with_capacity(
                 usize::try_from((last - first + 1) * block_bytes).unwrap_or(usize::MAX).min(2 << 20),
             );
-            let parts = several.iter().map(|extent| read_extent(volume, dinode.ino, extent));
+            let parts = several.iter().map(|extent| read_except(file, extent, 0..0));
             for part in futures_util::future::try_join_all(parts).await? {
                 whole.extend_from_slice(&part);
             }
@@ -68,12 +89,8 @@ pub async fn read(volume: &Volume, dinode: &Dinode, offset: u64, len: u32) -> Re
 
 /// Reads two extents with one request if only a few blocks separate them, as indirect blocks do in a file that was
 /// written sequentially. Returns the buffer, and the byte at which their joined content starts.
-async fn read_across_gap(
-    volume: &Volume,
-    ino: InodeNo,
-    head: &Extent,
-    tail: &Extent,
-) -> Result<Option<(IoBuf, usize)>, FsError> {
+async fn read_across_gap(file: File<'_>, head: &Extent, tail: &Extent) -> Result<Option<(IoBuf, usize)>, FsError> {
+    let volume = file.volume;
     let Some((from, resumed)) = head.addr.zip(tail.addr) else { return Ok(None) };
     let gap = resumed.0.checked_sub(from.0.saturating_add(head.count)).filter(|gap| *gap <= GAP_BLOCKS_MAX);
     let Some(gap) = gap else { return Ok(None) };
@@ -81,7 +98,7 @@ async fn read_across_gap(
     if volume.rgrps.check_data(from, whole.count).is_err() {
         return Ok(None);
     }
-    let mut buf = read_except(volume, ino, &whole, head.count..head.count + gap).await?;
+    let mut buf = read_except(file, &whole, head.count..head.count + gap).await?;
     let [head, gap, tail] =
         [head.count, gap, tail.count].map(|count| usize::try_from(count).unwrap_or(0) * volume.block_size().bytes());
     let (moved, to, start) = if head < tail { (0..head, gap, gap) } else { (head + gap..head + gap + tail, head, 0) };
@@ -91,11 +108,15 @@ async fn read_across_gap(
 
 /// The content of one extent of `ino`, which is locked: zeroes for a hole, else what memory or the disk has.
 pub(super) async fn read_extent(volume: &Volume, ino: InodeNo, extent: &Extent) -> Result<IoBuf, FsError> {
-    read_except(volume, ino, extent, 0..0).await
+    read_except(File { volume, ino, known: Some(volume.blocks(ino)) }, extent, 0..0).await
 }
 
 /// As [`read_extent`]. The blocks with the indices `unused` may be unreadable, and get any content.
-async fn read_except(volume: &Volume, ino: InodeNo, extent: &Extent, unused: Range<u64>) -> Result<IoBuf, FsError> {
+async fn read_except(
+    File { volume, ino, known }: File<'_>,
+    extent: &Extent,
+    unused: Range<u64>,
+) -> Result<IoBuf, FsError> {
     let is_used = |index: &usize| !unused.contains(&(*index as u64));
     let block_bytes = volume.disk.block_size().bytes();
     let count = usize::try_from(extent.count).unwrap_or(usize::MAX);
@@ -103,9 +124,11 @@ async fn read_except(volume: &Volume, ino: InodeNo, extent: &Extent, unused: Ran
     volume.rgrps.check_data(addr, extent.count)?;
     // Images in memory are taken before the disk is read: what is newer than the disk stays in memory until it is
     // written, so it cannot slip away between the two.
-    let (known, mut cached) = (volume.blocks(ino), Vec::<(usize, BlockImage)>::new());
+    let mut cached = Vec::<(usize, BlockImage)>::new();
     for index in (0..count).filter(is_used) {
-        if let Some(image) = known.get_prefetched(BlockAddr(addr.0 + index as u64)).await {
+        if let Some(known) = known
+            && let Some(image) = known.get_prefetched(BlockAddr(addr.0 + index as u64)).await
+        {
             cached.push((index, image));
         }
     }

@@ -1,11 +1,10 @@
 //! `O_DIRECT` reads and overwrites on several nodes at once, under [`Name::deferred`].
 //!
 //! While any node holds that mode, no node caches the file's data or attributes, and its tree cannot change. A write is
-//! durable before it returns, because no demotion orders it before a peer's. Its timestamps reach the dinode with the
+//! durable before it returns, so the demotion of a stripe needs no I/O. Its timestamps reach the dinode with the
 //! [demotion](crate::peers::deferred), and so before any stat.
 
-use block::device::{Durability, IoBuf};
-use futures_util::future::join_all;
+use block::device::Durability;
 
 use super::data::is_access_time_due;
 use super::overwrite::Write;
@@ -14,8 +13,7 @@ use crate::error::FsError;
 use crate::format::dinode::{Dinode, flags};
 use crate::glock::service::{Mode, Name};
 use crate::glock::{GlockGuard, Stamp};
-use crate::inode::map::{self, Extent};
-use crate::ranges::Access;
+use crate::inode::content;
 use crate::types::options::Synchronous;
 use crate::types::read_data::ReadData;
 use crate::types::{FileKind, InodeNo};
@@ -29,6 +27,23 @@ async fn lock(volume: &Volume, ino: InodeNo, offset: u64) -> Result<(GlockGuard<
     Ok((guard, blocks, blocks.dinode(ino).await?))
 }
 
+/// Makes a request atomic with respect to those of other nodes. The range locks do that within the node.
+async fn lock_stripes(
+    volume: &Volume,
+    ino: InodeNo,
+    (offset, len): (u64, u64),
+    mode: Mode,
+) -> Result<Vec<GlockGuard<'_>>, FsError> {
+    let mut guards = Vec::new();
+    for name in Name::stripes(ino, offset..offset.saturating_add(len)) {
+        guards.push(match mode {
+            Mode::Exclusive => volume.glocks.lock_for_node(name).await?,
+            _ => volume.glocks.lock(name, mode).await?,
+        });
+    }
+    Ok(guards)
+}
+
 /// `None`: the read needs the inode glock.
 pub(super) async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -> Result<Option<ReadData>, FsError> {
     let (_guard, blocks, dinode) = lock(volume, ino, offset).await?;
@@ -36,23 +51,10 @@ pub(super) async fn read(volume: &Volume, ino: InodeNo, offset: u64, len: u32) -
         volume.glocks.avoid_deferred(ino);
         return Ok(None);
     }
-    let (block_bytes, narrow) = (volume.block_size().bytes_u64(), |count| usize::try_from(count).unwrap_or(0));
-    let (start, end) = (offset.min(dinode.size), offset.saturating_add(len.into()).min(dinode.size));
-    let range = start / block_bytes..end.div_ceil(block_bytes);
-    let _memory = volume.disk.admit_read(len).await;
-    let _range = volume.disk.ranges.lock(ino, range.clone(), Access::Read).await;
-    let read = async |Extent { addr, count, .. }| {
-        let Some(addr) = addr else { return Ok(IoBuf::zeroed(narrow(count * block_bytes))) };
-        volume.rgrps.check_data(addr, count)?;
-        volume.disk.read_for(Some(ino), addr, narrow(count), |_| true).await
-    };
-    let extents = map::extents(&blocks, &dinode, range.start, range.end - range.start).await?;
-    let mut whole = IoBuf::with_capacity(narrow((range.end - range.start) * block_bytes));
-    for part in join_all(extents.into_iter().map(read)).await {
-        whole.extend_from_slice(&part?);
-    }
-    volume.disk.meter.file_read(narrow(end - start));
-    Ok(Some(ReadData::new(whole, narrow(start % block_bytes), narrow(end - start))))
+    let _stripes = lock_stripes(volume, ino, (offset, len.into()), Mode::Shared).await?;
+    let data = content::read_from(volume, blocks, None, &dinode, (offset, len)).await?;
+    volume.disk.meter.file_read(data.len());
+    Ok(Some(data))
 }
 
 /// Writes all of `data` and returns the dinode. `None`: the write needs the inode glock.
@@ -72,6 +74,7 @@ async fn try_write(volume: &Volume, ino: InodeNo, offset: u64, data: &[u8]) -> R
     if dinode.flags & flags::SYNC != 0 || extents.iter().any(|extent| extent.addr.is_none()) {
         return Ok(None);
     }
+    let _stripes = lock_stripes(volume, ino, (offset, data.len() as u64), Mode::Exclusive).await?;
     let _range = write.transfer(&extents, Durability::Durable).await?;
     volume.glocks.unstamped.lock().insert(ino, Stamp { written: volume.env.now(), before: dinode.ctime });
     Ok(Some(dinode))

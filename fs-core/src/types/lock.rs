@@ -1,5 +1,8 @@
 //! Names of glocks.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use super::InodeNo;
 
 /// What a glock protects; the numbers are those of the format's lock types.
@@ -26,6 +29,10 @@ const NODES_FROM: u64 = 256;
 /// Bits that turn an inode number into the number of one of its further glocks.
 const DEFERRED: u64 = 1 << 63;
 const TIMES: u64 = 1 << 62;
+const STRIPE: u64 = 1 << 61;
+/// A file's ranges of this size map to its stripes in rotation. Both numbers are part of the lock protocol.
+const STRIPE_BYTES: u64 = 1 << 20;
+const STRIPES: u64 = 4096;
 
 /// Name of a glock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -76,9 +83,27 @@ impl Name {
         }
     }
 
+    /// The glock under which waits for this one are reported: that of its file, for the glocks of deferred mode.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn subject(self) -> Self {
+        match (self.kind, self.number) {
+            (Kind::NonDisk, TIMES..) => Self { kind: Kind::Inode, number: self.number % TIMES },
+            (Kind::NonDisk, STRIPE..) => Self { kind: Kind::Inode, number: self.number % STRIPE / STRIPES },
+            _ => self,
+        }
+    }
+
     /// Held exclusively by the holder of [`Name::deferred`] that writes the inode's timestamps.
     pub(crate) const fn times(ino: InodeNo) -> Self {
         Self { kind: Kind::NonDisk, number: TIMES | ino.get() }
+    }
+
+    /// The glocks that order the I/O to `bytes` under [`Name::deferred`], in their lock order.
+    pub(crate) fn stripes(ino: InodeNo, bytes: Range<u64>) -> BTreeSet<Self> {
+        let (first, base) = (bytes.start / STRIPE_BYTES, STRIPE | (ino.get().wrapping_mul(STRIPES) % STRIPE));
+        let ranges = first..bytes.end.div_ceil(STRIPE_BYTES).min(first + STRIPES);
+        ranges.map(|range| Self { kind: Kind::NonDisk, number: base + range % STRIPES }).collect()
     }
 
     /// The lock of the resource group whose header is block `number`.
@@ -126,5 +151,19 @@ impl std::fmt::Display for Name {
             Kind::Journal => "journal",
         };
         write!(f, "{kind}/{number}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_glocks_of_deferred_mode_are_bounded_and_name_their_file() {
+        let ino = InodeNo::new(1 << 48).unwrap();
+        let count = |bytes| Name::stripes(ino, bytes).len();
+        assert_eq!([0..STRIPE_BYTES, 1..STRIPE_BYTES + 1, 7 << 30..u64::MAX].map(count), [1, 2, 4096]);
+        let mut all = Name::stripes(ino, 0..u64::MAX).into_iter().chain([Name::deferred(ino), Name::times(ino)]);
+        assert!(all.all(|name| name.subject() == Name::inode(ino) && name.as_node().is_none()));
     }
 }

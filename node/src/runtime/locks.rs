@@ -155,7 +155,7 @@ impl Locks {
     /// What operations of this node wait for, longest first: which lock, whether for it alone, and for how long.
     pub(crate) fn waits(&self) -> Vec<(Name, bool, Duration)> {
         let table = self.table.lock();
-        let asked = table.held.iter().filter_map(|(name, held)| Some((name.resource(), held.asked.as_ref()?)));
+        let asked = table.held.iter().filter_map(|(name, held)| Some((name.subject(), held.asked.as_ref()?)));
         let mut waits: Vec<_> = asked
             .map(|(name, asked)| (name, asked.mode == dlm::Mode::Exclusive, self.clock.elapsed(asked.since)))
             .collect();

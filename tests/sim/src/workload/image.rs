@@ -66,12 +66,9 @@ impl Mount {
         let (offset, all) = (IMAGE_OFFSETS[index], (0..IMAGE_OFFSETS.len()).map(block));
         match kind {
             Kind::DirectWrite => {
-                // A write that is repeated after a path failure can land twice, around a peer's concurrent one.
-                let index = if self.world().plan.is_calm() { index } else { self.process.machine };
                 let (stamp, how) =
                     (self.world().history.new_stamp(), WriteFlags { direct: true, ..WriteFlags::default() });
-                let write =
-                    fs.write(ino, IMAGE_OFFSETS[index], pattern(stamp, fs.block_size_bytes() as usize), how, ROOT);
+                let write = fs.write(ino, offset, pattern(stamp, fs.block_size_bytes() as usize), how, ROOT);
                 self.change([block(index)], Action::Write(stamp), self.cache.bypass(ino, write)).await
             }
             Kind::DirectRead => {
