@@ -17,10 +17,9 @@ use std::time::Duration;
 use futures_util::future::select;
 use parking_lot::Mutex;
 
+use super::deferred::DirectUse;
 use super::service::{Kind, Mode, Name};
 use super::{GlockGuard, Glocks};
-use crate::error::FsError;
-use crate::types::InodeNo;
 
 /// The glocks with a history. Beyond this, all histories are dropped; contended glocks soon have one again.
 const HISTORIES_MAX: usize = 1024;
@@ -28,13 +27,13 @@ const HISTORIES_MAX: usize = 1024;
 const OFFSETS_MAX: usize = 64;
 /// A turn lasts as long as this many demotions, within the bounds below. A pause is this fraction of a turn.
 const TURN_FACTOR: u32 = 16;
-const TURN_MIN: Duration = Duration::from_millis(16);
+pub(super) const TURN_MIN: Duration = Duration::from_millis(16);
 const TURN_MAX: Duration = Duration::from_millis(250);
 /// The price of a deferral, in collisions.
 const DEFERRAL: u32 = 64;
 const CREDIT_MAX: u32 = 3 * DEFERRAL;
 /// A glock is contended while it changes hands within this time.
-const CONTENDED_FOR: Duration = Duration::from_secs(1);
+pub(super) const CONTENDED_FOR: Duration = Duration::from_secs(1);
 /// After this many turns have read and then made a change, the next read requests the glock exclusively.
 const UPGRADES_MIN: u32 = 2;
 
@@ -65,12 +64,7 @@ struct History {
     demoted_at: Duration,
     /// When a peer first glimpsed the latest change.
     glimpsed_at: Duration,
-    /// The last demotion from any mode, unless that was for a cached reader.
-    lost_at: Option<Duration>,
-    /// The last direct request.
-    direct_at: Option<Duration>,
-    /// When direct I/O last found that it cannot use deferred mode.
-    unsuited_at: Option<Duration>,
+    direct: DirectUse,
 }
 
 impl History {
@@ -104,6 +98,10 @@ pub(super) struct Holds(Mutex<Histories>);
 impl Holds {
     fn update<T>(&self, name: Name, change: impl FnOnce(&mut History) -> T) -> Option<T> {
         self.0.lock().by_name.get_mut(&name).map(change)
+    }
+
+    pub(super) fn direct<T>(&self, name: Name, change: impl FnOnce(&mut DirectUse) -> T) -> Option<T> {
+        self.update(name, |history| change(&mut history.direct))
     }
 
     /// The mode to request for an operation that needs `needed`.
@@ -281,47 +279,6 @@ impl Glocks {
     /// goes on using it: then after a pause, or when it has done enough with it. `pause` is how long a pause is.
     pub async fn linger<P: Future<Output = ()>>(&self, name: Name, pause: impl Fn() -> P) {
         self.defer_demotion(name, |_| pause()).await;
-    }
-
-    /// Whether direct I/O should use deferred mode: the node holds that, or a peer has just taken the glock entirely.
-    pub(crate) async fn prefers_deferred(&self, ino: InodeNo) -> Result<bool, FsError> {
-        let (name, deferred) = (Name::inode(ino), Name::deferred(ino));
-        if !self.service.has_deferred_mode() {
-            return Ok(false);
-        }
-        // A busy writer's next request arrives during the demotion, so these wait for its end.
-        if self.lock_if_granted(deferred, Mode::Shared).await?.is_some() {
-            return Ok(true);
-        }
-        let has_history = self.holds.update(name, |it| it.direct_at = Some(self.contention().now())).is_some();
-        if !has_history || self.lock_if_granted(name, Mode::Shared).await?.is_some() {
-            return Ok(false);
-        }
-        Ok(self.is_suited_since(name, |it| it.lost_at, CONTENDED_FOR))
-    }
-
-    /// Whether the node would go on in deferred mode if it lost `name`, and so needs no minimum hold time.
-    pub(crate) fn is_busy_with_direct_io(&self, name: Name) -> bool {
-        self.is_suited_since(name, |it| it.direct_at, TURN_MIN)
-    }
-
-    /// Whether `event` has happened `within` this time, and nothing has ruled out deferred mode lately.
-    fn is_suited_since(&self, name: Name, event: fn(&History) -> Option<Duration>, within: Duration) -> bool {
-        let is_recent =
-            |at: Option<Duration>, within| at.is_some_and(|at| self.contention().now().saturating_sub(at) < within);
-        self.holds.update(name, |it| is_recent(event(it), within) && !is_recent(it.unsuited_at, CONTENDED_FOR))
-            == Some(true)
-    }
-
-    /// The node demotes `name` for a request that would let it `keep` this much.
-    pub(crate) fn note_loss(&self, name: Name, keep: Mode) {
-        self.holds.update(name.resource(), |it| it.lost_at = (keep == Mode::Unlocked).then(|| self.contention().now()));
-    }
-
-    /// Direct I/O to `ino` has needed more than deferred mode, and so does without it for a while.
-    pub(crate) fn avoid_deferred(&self, ino: InodeNo) {
-        let now = self.contention().now();
-        self.holds.update(Name::inode(ino), |history| history.unsuited_at = Some(now));
     }
 
     /// Whether the node holds `name` exclusively because an operation has needed that.

@@ -26,6 +26,7 @@
 //! * Exclusive holders are alone; shared holders share.
 //! * A retained glock has no users and is not in the idle queue.
 
+mod deferred;
 pub mod demote;
 mod hold;
 mod others;
@@ -45,8 +46,9 @@ use crate::bounded::BoundedMap;
 use crate::error::FsError;
 use crate::interrupt;
 use crate::stats::Contention;
+use crate::types::InodeNo;
 use crate::types::fast::{HashMap, shrink};
-use crate::types::{InodeNo, Timestamp};
+pub(crate) use deferred::Stamp;
 use hold::Holds;
 pub use others::Outside;
 use queue::State;
@@ -71,13 +73,6 @@ pub struct Glocks {
     /// See [`Glocks::retaining`].
     is_referenced: Box<dyn Fn(InodeNo) -> bool + Send + Sync>,
     table: Mutex<Table>,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) struct Stamp {
-    /// The time of the last write, and the ctime that it has found.
-    pub(crate) written: Timestamp,
-    pub(crate) before: Timestamp,
 }
 
 #[derive(Default)]
