@@ -73,6 +73,14 @@ fn direct_writers_on_two_nodes_are_coherent() {
 }
 
 #[test]
+fn overlapping_direct_requests_of_two_nodes_are_atomic() {
+    let _watchdog = Watchdog::minutes("overlapping direct requests", 2);
+    let Some(nodes) = Mounts::new("direct-atomic", 2) else { return };
+    direct::assert_requests_are_atomic([&nodes.dir(0), &nodes.dir(1)], need::amount(500, 10_000));
+    nodes.end();
+}
+
+#[test]
 fn an_overwrite_is_flushed_with_o_dsync_and_also_committed_with_o_sync() {
     let _watchdog = Watchdog::minutes("synchronous overwrites", 2);
     let Some(nodes) = Mounts::new("aio-dsync", 1) else { return };
