@@ -365,6 +365,7 @@ async fn map_sparse(stage: &mut Stage<'_>, dinode: &mut Dinode, first: u64, end:
 /// blocks already; `stage` must then be dropped.
 pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent: &Extent) -> Result<bool, FsError> {
     let (Some(start), mut done) = (extent.addr, 0) else { return Ok(true) };
+    let furthest = dinode.goal;
     if dinode.height > 1 {
         // The place of the indirect block in a chunk.
         dinode.goal =
@@ -383,6 +384,8 @@ pub(crate) async fn fill_hole(stage: &mut Stage<'_>, dinode: &mut Dinode, extent
             done = step + 1;
         }
     }
+    // The search for the next chunk need not pass the earlier ones again.
+    dinode.goal = dinode.goal.max(furthest);
     more_blocks(dinode, extent.count).map(|()| true)
 }
 
