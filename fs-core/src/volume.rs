@@ -31,6 +31,7 @@ use crate::glock::{GlockGuard, Glocks};
 use crate::inode::refs::Refs;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
+use crate::patterns::Job;
 use crate::quota::{self, Quotas};
 use crate::stats::Stats;
 use crate::types::options::{MountOptions, Synchronous};
@@ -170,6 +171,10 @@ impl Volume {
     pub fn note_change(&self, ino: InodeNo) {
         if self.glocks.is_shared() && !self.glocks.has(Name::inode(ino), Mode::Exclusive) {
             self.walks.change(ino);
+            let next = self.disk.patterns.listings.lock().change(ino, self.env.monotonic());
+            if !next.is_empty() {
+                self.disk.patterns.submit(Job::Upgrade(next));
+            }
         }
     }
 

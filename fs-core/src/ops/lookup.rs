@@ -81,7 +81,7 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
     volume.note_entry(link.ino, parent, name);
     let (mut next, needed) = ahead::after(volume, &dir, name, link.ino).await;
     let has_neighbours =
-        !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::around(volume, &[link.ino])).await;
+        !prefetch::is_cached(volume, link.ino) && Box::pin(prefetch::follow_lookup(volume, link.ino)).await;
     if has_neighbours && needed == Mode::Shared {
         // They will come with their own neighbours.
         next.clear();

@@ -2,6 +2,7 @@
 //! disk: the first one that needs a read brings its neighbours along.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::bounded::BoundedMap;
 use crate::types::InodeNo;
@@ -14,6 +15,9 @@ const SUBDIRECTORIES_MAX: usize = 1024;
 const LEAD_MAX: usize = 16;
 /// A tree scan shows in this many descents into listed subdirectories.
 const DESCENTS_MIN: u32 = 3;
+/// A scan that changes its files shows in this many changes.
+const CHANGES_MIN: u64 = 4;
+const STREAK_GAP_MAX: Duration = Duration::from_millis(100);
 
 /// A set of inodes that forgets neighbourhoods at random once it is full.
 pub(crate) struct Neighbourhoods(BoundedMap<u64, u128>);
@@ -37,6 +41,12 @@ impl Neighbourhoods {
         self.0.get(ino.get() / SPAN).is_some_and(|bits| bits >> (ino.get() % SPAN) & 1 != 0)
     }
 
+    /// An inode of each of the `count` neighbourhoods behind that of `ino`, as far as the set has them.
+    pub(crate) fn following(&self, ino: InodeNo, count: u64) -> impl Iterator<Item = InodeNo> {
+        let keys = (1..=count).map(move |step| ino.get() / SPAN + step);
+        keys.filter_map(|key| InodeNo::new(key * SPAN + u64::from(self.0.get(key)?.trailing_zeros())))
+    }
+
     /// Removes `ino` and its neighbours, if the set has `ino`. A listing thus prefetches no inode twice.
     pub(crate) fn take_around(&mut self, ino: InodeNo) -> Vec<InodeNo> {
         let key = ino.get() / SPAN;
@@ -45,11 +55,32 @@ impl Neighbourhoods {
     }
 }
 
+/// Counts events that follow each other closely.
+#[derive(Default)]
+pub(crate) struct Streak {
+    count: u64,
+    last: Duration,
+}
+
+impl Streak {
+    /// Records an event, and returns the number of those before it.
+    pub(crate) fn extend(&mut self, now: Duration) -> u64 {
+        let before = if now.saturating_sub(self.last) < STREAK_GAP_MAX { self.count } else { 0 };
+        *self = Self { count: before + 1, last: now };
+        before
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Listings {
     /// Listed inodes whose dinodes, and listed files whose data, have not been prefetched.
     pub(crate) inodes: Neighbourhoods,
     pub(crate) files: Neighbourhoods,
+    /// Listed inodes whose glocks have not been upgraded ahead.
+    pub(crate) upgrades: Neighbourhoods,
+    /// The lookups that have found one of `inodes`, and the changes that have found one of `upgrades`.
+    pub(crate) lookups: Streak,
+    changes: Streak,
     /// The directory and the cookies that were last listed ahead of a program.
     pub(crate) ahead: Option<(InodeNo, std::ops::Range<u64>)>,
     /// In the order of a depth-first scan.
@@ -63,6 +94,12 @@ fn remove(queue: &mut VecDeque<InodeNo>, ino: InodeNo) -> bool {
 }
 
 impl Listings {
+    /// Records that a change of `ino` needs an upgrade of its glock. Returns the inodes that a scan will change too.
+    pub(crate) fn change(&mut self, ino: InodeNo, now: Duration) -> Vec<InodeNo> {
+        let is_scan = self.upgrades.contains(ino) && self.changes.extend(now) >= CHANGES_MIN;
+        if is_scan { self.upgrades.take_around(ino) } else { Vec::new() }
+    }
+
     /// Records the start of a listing of `dir`, and returns the directories that a tree scan will list next.
     pub(crate) fn descend(&mut self, dir: InodeNo, is_cached: bool, children: &[InodeNo]) -> Vec<InodeNo> {
         let is_prefetched = remove(&mut self.prefetched, dir);

@@ -20,11 +20,21 @@ pub(crate) struct Patterns {
     pub(crate) jobs: OnceLock<mpsc::Sender<Job>>,
 }
 
-/// A prefetch for the background task. It is void unless the node has kept the inode's glock since `grant`.
-pub(crate) struct Job {
-    pub(crate) ino: InodeNo,
-    pub(crate) grant: Age,
-    pub(crate) target: Target,
+impl Patterns {
+    /// Drops the job if too many wait.
+    pub(crate) fn submit(&self, job: Job) {
+        if let Some(jobs) = self.jobs.get() {
+            jobs.try_send(job).ok();
+        }
+    }
+}
+
+/// A prefetch for the background task.
+pub(crate) enum Job {
+    /// Void unless the node has kept the inode's glock since `grant`.
+    Read { ino: InodeNo, grant: Age, target: Target },
+    /// Converts shared glocks to exclusive ones.
+    Upgrade(Vec<InodeNo>),
 }
 
 pub(crate) enum Target {

@@ -20,6 +20,8 @@ use crate::volume::Volume;
 const ENTRIES_AHEAD: usize = 128;
 /// The neighbourhoods in flight.
 const BATCHES_MAX: usize = 4;
+/// The further neighbourhoods that a lookup fetches.
+const FOLLOWING_MAX: u64 = 7;
 /// The inodes that one request prefetches. They must fit into the queue of idle glocks.
 const INODES_MAX: usize = 8192;
 /// Fewer neighbours are better read concurrently with the next entries of their directory.
@@ -52,6 +54,26 @@ async fn lock_and_read(volume: &Volume, inodes: &[InodeNo]) {
     let locks = join_all(inodes.iter().copied().filter(|ino| !is_granted(volume, *ino)).map(try_lock));
     patiently(&volume.env, LOCK_WAIT_MAX, locks.map(Ok)).await.ok();
     read(volume, inodes).await;
+}
+
+/// Converts the shared glocks of `inodes` that no peer holds.
+pub(super) async fn upgrade(volume: &Volume, inodes: Vec<InodeNo>) {
+    let try_lock = async |ino| drop(volume.glocks.lock_for_node_at_once(Name::inode(ino)).await);
+    let locks = join_all(inodes.into_iter().filter(|ino| is_granted(volume, *ino)).map(try_lock));
+    patiently(&volume.env, LOCK_WAIT_MAX, locks.map(Ok)).await.ok();
+}
+
+/// As [`around`]. The longer the lookups go on, the more adjacent neighbourhoods come along.
+pub(crate) async fn follow_lookup(volume: &Volume, ino: InodeNo) -> bool {
+    let mut inodes = vec![ino];
+    {
+        let mut listings = volume.disk.patterns.listings.lock();
+        if listings.inodes.contains(ino) {
+            let count = listings.lookups.extend(volume.env.monotonic()).min(FOLLOWING_MAX);
+            inodes.extend(listings.inodes.following(ino, count));
+        }
+    }
+    around(volume, &inodes).await
 }
 
 /// Fetches those of `inodes` that have listed neighbours, and the neighbours. Returns whether there were any.
@@ -101,6 +123,7 @@ pub(crate) async fn list(
     let mut listings = volume.disk.patterns.listings.lock();
     for entry in entries.iter().filter(|entry| !entry.is_special()) {
         listings.inodes.insert(entry.ino);
+        listings.upgrades.insert(entry.ino);
         if entry.kind == FileKind::Regular {
             listings.files.insert(entry.ino);
         }

@@ -6,6 +6,7 @@ pub(crate) mod inodes;
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 
+use crate::age::Age;
 use crate::error::FsError;
 use crate::glock::service::{Mode, Name};
 use crate::patterns::{Job, Target};
@@ -20,16 +21,21 @@ pub(crate) async fn serve(volume: &Volume, stop: impl Future<Output = ()>) {
     let (sender, mut jobs) = mpsc::channel(JOBS_MAX);
     volume.disk.patterns.jobs.set(sender).ok();
     let jobs = stream::poll_fn(|context| jobs.poll_recv(context)).take_until(stop);
-    jobs.for_each_concurrent(JOBS_MAX, |job| async { drop(run(volume, job).await) }).await;
+    jobs.for_each_concurrent(JOBS_MAX, |job| run(volume, job)).await;
 }
 
 fn submit(volume: &Volume, ino: InodeNo, target: Target) {
-    if let Some(jobs) = volume.disk.patterns.jobs.get() {
-        jobs.try_send(Job { ino, grant: volume.glocks.since(Name::inode(ino)), target }).ok();
+    volume.disk.patterns.submit(Job::Read { ino, grant: volume.glocks.since(Name::inode(ino)), target });
+}
+
+async fn run(volume: &Volume, job: Job) {
+    match job {
+        Job::Read { ino, grant, target } => drop(read(volume, ino, grant, target).await),
+        Job::Upgrade(inodes) => inodes::upgrade(volume, inodes).await,
     }
 }
 
-async fn run(volume: &Volume, Job { ino, grant, target }: Job) -> Result<(), FsError> {
+async fn read(volume: &Volume, ino: InodeNo, grant: Age, target: Target) -> Result<(), FsError> {
     let Some(guard) = volume.glocks.lock_if_granted(Name::inode(ino), Mode::Shared).await? else { return Ok(()) };
     // Otherwise a peer or this node may have freed the inode.
     if !volume.glocks.has_kept(guard.name(), grant) || !volume.refs.are_there(ino) {

@@ -27,6 +27,8 @@ pub(crate) struct Others {
     are_silent: watch::Sender<bool>,
     /// Much waits to be sent to them.
     is_behind: watch::Sender<bool>,
+    /// The requests that an operation has waited for.
+    pub(crate) waits: Mutex<usize>,
     /// If set, they change nothing and return each payload with the next grant.
     pub(crate) payloads: OnceLock<Mutex<HashMap<Name, Arc<[u8]>>>>,
 }
@@ -38,6 +40,7 @@ impl Others {
             demands: OnceLock::new(),
             are_silent: watch::Sender::new(false),
             is_behind: watch::Sender::new(false),
+            waits: Mutex::default(),
             payloads: OnceLock::new(),
         })
     }
@@ -73,6 +76,7 @@ impl LockService for Others {
 
     fn acquire(&self, name: Name, mode: Mode, waits: bool) -> Answer<'_> {
         Box::pin(async move {
+            *self.waits.lock() += usize::from(waits);
             let mut are_silent = self.are_silent.subscribe();
             if *are_silent.borrow() && !waits {
                 return Ok(Grant::Refused);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Attr, DirEntry, WriteFlags};
+use fs_core::attr::{Attr, DirEntry, SetAttr, WriteFlags};
 use fs_core::fs::{Fs, MountOptions};
 use fs_core::glock::service::Name;
 use fs_core::ops::data::ReadKind;
@@ -29,6 +29,10 @@ async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>
     for name in 0..count {
         create(&fs, name, &pattern(name as u64, size)).await;
     }
+    remount(fs, disk).await
+}
+
+async fn remount(fs: Arc<Fs>, disk: Arc<ForkDisk>) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>) {
     close(fs, &disk, "files").await;
     let (device, others) = (Arc::new(YieldingDisk(Arc::clone(&disk))), Others::new());
     let env = Arc::new(TickingEnv::default());
@@ -36,8 +40,12 @@ async fn cold(count: usize, size: usize) -> (Arc<Fs>, Arc<ForkDisk>, Arc<Others>
     tokio::spawn(Arc::clone(&fs).share());
     tokio::spawn(Arc::clone(&fs).background());
     // The first background work reads too.
-    while reads(&fs, futures_util::stream::iter(0..100).for_each(|_| tokio::task::yield_now())).await.0 > 0 {}
+    settle(&fs).await;
     (fs, disk, others)
+}
+
+async fn settle(fs: &Fs) {
+    while reads(fs, futures_util::stream::iter(0..100).for_each(|_| tokio::task::yield_now())).await.0 > 0 {}
 }
 
 /// The requests and the bytes that `work` reads.
@@ -145,6 +153,42 @@ async fn a_long_listing_reads_its_dinodes_in_bulk() {
     };
     let (requests, _) = reads(&fs, list).await;
     assert!(count == 10_000 && requests < 1000, "{requests} reads");
+}
+
+/// Lists `dir` with attributes, and then lets the background work run.
+async fn children(fs: &Fs, dir: InodeNo) -> Vec<InodeNo> {
+    let mut found = Vec::new();
+    let mut note = |entry: &DirEntry, _: &Attr| {
+        found.extend((!entry.is_special()).then_some(entry.ino));
+        true
+    };
+    fs.readdirplus(dir, 0, &mut note).await.unwrap();
+    settle(fs).await;
+    found
+}
+
+#[tokio::test]
+async fn a_recursive_chown_reads_and_locks_in_bulk() {
+    let disk = volume_of_groups(4).await;
+    let fs = mount(disk.clone(), 256 << 20, false).await.unwrap();
+    let names = |count| (0..count).map(|name: u32| name.to_string().into_bytes());
+    for name in names(50) {
+        let dir = fs.mkdir(fs.root(), &name, 0o755, ROOT).await.unwrap().ino;
+        for name in names(20) {
+            fs.mknod(dir, &name, 0o100_644, (0, 0), ROOT).await.unwrap();
+        }
+    }
+    let (fs, _, others) = remount(fs, disk).await;
+    let chown = async {
+        for dir in children(&fs, fs.root()).await {
+            for file in children(&fs, dir).await {
+                fs.setattr(file, &SetAttr { uid: Some(7), ..SetAttr::default() }, ROOT).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+        }
+    };
+    let ((requests, _), waits) = (reads(&fs, chown).await, *others.waits.lock());
+    assert!(requests < 150 && waits < 300, "{requests} reads and {waits} lock waits for 1,000 files");
 }
 
 #[tokio::test]
