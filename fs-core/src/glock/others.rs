@@ -61,6 +61,11 @@ impl Glocks {
         if name.kind == Kind::Inode && !self.holds.prefers_glimpse(name, self.contention().now()) {
             return Ok(None);
         }
+        self.glimpse_anyway(name).await
+    }
+
+    /// As [`Glocks::glimpse`], also if a change is likely to follow.
+    pub(crate) async fn glimpse_anyway(&self, name: Name) -> Result<Option<Arc<[u8]>>, FsError> {
         interrupt::unless_interrupted(self.service.glimpse(name)).await
     }
 

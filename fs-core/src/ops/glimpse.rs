@@ -13,6 +13,7 @@
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::dir::Link;
 use crate::error::FsError;
 use crate::glock::service::{Kind, Mode, Name};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
@@ -109,11 +110,21 @@ impl Told {
 /// # Errors
 /// `Corrupt` if it is none any more; errors of reading.
 pub async fn see(volume: &Volume, ino: InodeNo) -> Result<Seen, FsError> {
+    see_as(volume, ino, false).await
+}
+
+/// As [`see`], for a lookup. In an open with `O_CREAT`, the kernel holds the directory's lock meanwhile. A file's glock
+/// is therefore left to the next request, so that the files of one directory change hands concurrently.
+pub(super) async fn see_entry(volume: &Volume, link: Link) -> Result<Seen, FsError> {
+    see_as(volume, link.ino, link.kind == FileKind::Regular).await
+}
+
+async fn see_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Seen, FsError> {
     // Behind a demotion the glock is gone, and a request for it would wait for the peer's minimum hold time.
     let name = Name::inode(ino);
     let _guard = match volume.glocks.lock_if_granted(name, Mode::Shared).await? {
         Some(guard) => guard,
-        None => match look(volume, ino).await? {
+        None => match look_as(volume, ino, always_glimpses).await? {
             Some(seen) => return Ok(seen),
             None => volume.glocks.lock(name, Mode::Shared).await?,
         },
@@ -127,12 +138,17 @@ pub async fn see(volume: &Volume, ino: InodeNo) -> Result<Seen, FsError> {
 /// # Errors
 /// `Interrupted`; what the lock service says.
 pub async fn look(volume: &Volume, ino: InodeNo) -> Result<Option<Seen>, FsError> {
+    look_as(volume, ino, false).await
+}
+
+async fn look_as(volume: &Volume, ino: InodeNo, always_glimpses: bool) -> Result<Option<Seen>, FsError> {
     if !volume.glocks.is_shared() || volume.glocks.has(Name::inode(ino), Mode::Shared) {
         return Ok(None);
     }
     // As long as this is held, what frees the inode waits.
     let Some(_in_use) = volume.glocks.lock_if_granted(Name::iopen(ino), Mode::Shared).await? else { return Ok(None) };
-    let told = volume.glocks.glimpse(Name::inode(ino)).await?;
+    let (glocks, name) = (&volume.glocks, Name::inode(ino));
+    let told = if always_glimpses { glocks.glimpse_anyway(name).await? } else { glocks.glimpse(name).await? };
     let told = told.and_then(|told| Told::read_from_bytes(&told).ok());
     Ok(told.and_then(|told| told.read(ino, volume.block_size().bytes_u32())))
 }

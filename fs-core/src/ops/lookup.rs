@@ -87,12 +87,12 @@ async fn find_inode(volume: &Volume, parent: InodeNo, name: &[u8]) -> Result<Opt
         next.clear();
     }
     // Not for long while the directory is locked: on a damaged volume the name may lead back up.
-    let early = patiently(&volume.env, TOGETHER_MAX, glimpse::see(volume, link.ino)).await;
+    let early = patiently(&volume.env, TOGETHER_MAX, glimpse::see_entry(volume, link)).await;
     drop(guard);
     ahead::lock_all(volume, next, needed).await;
     let seen = match early.transpose() {
         Some(seen) => seen,
-        None => glimpse::see(volume, link.ino).await,
+        None => glimpse::see_entry(volume, link).await,
     };
     // Until its inode has been locked here, another node may have removed the name and freed the inode, whose block looks as if it were there.
     // Since then others know of the reference.

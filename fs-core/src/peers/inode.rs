@@ -25,8 +25,11 @@ pub(super) async fn write_back(
         let dinode = blocks.get(ino.addr()).and_then(|image| Dinode::parse(ino, &image, volume.block_size()).ok());
         dinode.is_some_and(|dinode| dinode.nlink > 0 && dinode.flags & flags::SYSTEM == 0)
     };
-    let has_payload =
-        volume.glocks.wants_payload(lock.name()) && is_linked() && (is_unsealed || journal.has_dinode(ino));
+    // The demotion of another glock may have emptied the log. A reference then shows that the block is still a dinode.
+    let was_changed = || volume.glocks.has_for_changes(lock.name()) && volume.refs.are_there(ino);
+    let has_payload = volume.glocks.wants_payload(lock.name())
+        && is_linked()
+        && (is_unsealed || journal.has_dinode(ino) || was_changed());
     let mut data = unsealed.or_else(|| journal.dirty_blocks(ino, payload::DATA_BLOCKS_MAX)).unwrap_or_default();
     if has_payload && data.is_empty() {
         data.extend(journal.changed_leaves(ino).into_iter().take(payload::DATA_BLOCKS_MAX));

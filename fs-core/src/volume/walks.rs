@@ -9,6 +9,8 @@ use crate::types::InodeNo;
 
 /// Walks through directories that are followed at the same time.
 const WALKS_MAX: usize = 16;
+/// With this many other expectations in its directory, a match is a coincidence of random access.
+const UNMET_MAX: usize = 3;
 
 /// Walks: programs that look at one name of a directory after the other, in the order in which they are listed, and perhaps change each.
 #[derive(Debug, Default)]
@@ -28,7 +30,15 @@ pub(crate) struct Walk {
 impl Walks {
     /// The one of which it was to be expected that it looks at `ino` now.
     pub(crate) fn to(&self, dir: InodeNo, ino: InodeNo) -> Option<Walk> {
-        self.0.lock().iter().find(|walk| (walk.dir, walk.next) == (dir, ino)).copied()
+        let mut walks = self.0.lock();
+        let found = walks.iter().find(|walk| (walk.dir, walk.next) == (dir, ino)).copied()?;
+        let others: Vec<_> = walks.iter().copied().filter(|walk| walk.dir == dir && *walk != found).collect();
+        if others.len() < UNMET_MAX {
+            return Some(found);
+        }
+        // A real walk outlasts the unmet expectations.
+        walks.retain(|walk| *walk != found && Some(walk) != others.last());
+        None
     }
 
     /// A walk comes to its next step.
@@ -50,6 +60,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn after_random_access_a_walk_has_to_prove_itself() {
+        let (walks, ino) = (Walks::default(), |number| InodeNo::new(number).unwrap());
+        let is_walk = |at: u64| {
+            let found = walks.to(ino(1), ino(at));
+            walks.go_on(found, Walk { dir: ino(1), at: ino(at), next: ino(at + 1), mode: Mode::Shared });
+            found.is_some()
+        };
+        assert_eq!([10, 50, 30, 70, 20, 31, 32, 33].into_iter().position(is_walk), Some(7));
+    }
+
+    #[test]
     fn a_walk_is_known_by_its_second_step_and_by_what_it_does() {
         let (walks, ino) = (Walks::default(), |number| InodeNo::new(number).unwrap());
         let step = |dir, at, mode| Walk { dir: ino(dir), at: ino(at), next: ino(at + 1), mode };
@@ -62,10 +83,10 @@ mod tests {
         walks.go_on(first, step(1, 11, Mode::Exclusive));
         assert_eq!(walks.to(ino(1), ino(11)), None, "once");
         for number in 100..200 {
-            walks.go_on(None, step(1, number, Mode::Shared));
+            walks.go_on(None, step(number, number, Mode::Shared));
         }
-        assert_eq!(walks.to(ino(1), ino(101)), None, "forgotten for newer ones");
-        assert!(walks.to(ino(1), ino(200)).is_some());
+        assert_eq!(walks.to(ino(100), ino(101)), None, "forgotten for newer ones");
+        assert!(walks.to(ino(199), ino(200)).is_some());
         assert_eq!(walks.0.lock().len(), WALKS_MAX);
     }
 }
