@@ -12,6 +12,7 @@ mod demotion;
 mod directory_quota;
 mod flags;
 mod freeze;
+mod group_commit;
 mod growing;
 mod handles;
 mod joining;

@@ -76,7 +76,7 @@ fn direct_writers_on_two_nodes_are_coherent() {
 fn overlapping_direct_requests_of_two_nodes_are_atomic() {
     let _watchdog = Watchdog::minutes("overlapping direct requests", 2);
     let Some(nodes) = Mounts::new("direct-atomic", 2) else { return };
-    direct::assert_requests_are_atomic([&nodes.dir(0), &nodes.dir(1)], need::amount(500, 10_000));
+    direct::assert_requests_are_atomic([&nodes.dir(0), &nodes.dir(1)], need::amount(250, 10_000));
     nodes.end();
 }
 

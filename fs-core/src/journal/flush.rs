@@ -159,6 +159,7 @@ impl Journal {
         committed.await.inspect_err(|error| self.disk.health.withdraw(error))?;
         self.complete(sealed).await;
         self.written.notify_one();
+        self.committed.notify_waiters();
         Ok(())
     }
 
@@ -167,6 +168,7 @@ impl Journal {
     fn seal(&self, header: Header) -> Option<Sealed> {
         let mut state = self.state.lock();
         let state = &mut *state;
+        state.group.seal(state.running.is_empty());
         let nothing = state.running.is_empty();
         let needless = match header {
             Header::IfNeeded => nothing,
@@ -375,6 +377,7 @@ impl Journal {
         state.tail = sealed.tail;
         self.move_tail(state, sealed.header_position);
         state.sealed = None;
+        state.group.complete(self.env.monotonic(), state.pace.latency.unwrap_or_default());
         self.durable.store(sealed.number, Ordering::Release);
         self.freed(state, &sealed.freed);
         drop(checkpoint);

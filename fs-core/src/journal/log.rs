@@ -26,6 +26,7 @@ use super::activity::Activity;
 use super::change::Running;
 use super::extents::JournalMap;
 use super::flush::Header;
+use super::group::Group;
 use super::hand_over::Demotions;
 use super::owner::Owner;
 use super::pace::Pace;
@@ -50,6 +51,8 @@ pub(super) const SLACK_BLOCKS: usize = 8;
 pub(super) const CHECKPOINT_BLOCKS_MAX: usize = 4096;
 /// The dirty blocks at which writeback begins, and the size of its largest batch.
 pub(super) const DATA_BLOCKS_MAX: usize = 4096;
+/// The blocks at which a transaction is committed in the background, so that an fsync does not have to write them all.
+const RUNNING_BLOCKS_MAX: usize = 1024;
 
 /// A block whose committed image has to be written in place.
 pub(super) struct Due {
@@ -96,6 +99,7 @@ pub(super) struct State {
     pub(super) replayable: Replayable,
     pub(super) demotions: Demotions,
     pub(super) pace: Pace,
+    pub(super) group: Group,
 }
 
 impl State {
@@ -160,6 +164,8 @@ pub struct Journal {
     pub pressure: tokio::sync::Notify,
     /// Signalled after a commit, and when the last dirty data of an inode has been written.
     pub(crate) written: tokio::sync::Notify,
+    /// Wakes all of its waiters after a commit.
+    pub(super) committed: tokio::sync::Notify,
     /// Reports changes to the idle commit.
     pub(crate) activity: Activity,
 }
@@ -206,6 +212,7 @@ impl Journal {
             replayable: Replayable::default(),
             demotions: Demotions::default(),
             pace: Pace::default(),
+            group: Group::default(),
         };
         Self {
             zeroes: vec![0; disk.block_size().bytes()].into(),
@@ -232,6 +239,7 @@ impl Journal {
             discarding: tokio::sync::Mutex::new(()),
             pressure: tokio::sync::Notify::new(),
             written: tokio::sync::Notify::new(),
+            committed: tokio::sync::Notify::new(),
             activity: Activity::default(),
         }
     }
@@ -272,7 +280,9 @@ impl Journal {
     }
 
     pub(super) fn has_work(&self, state: &State) -> bool {
-        state.dirty_count > DATA_BLOCKS_MAX || self.log_is_half_full(state)
+        state.dirty_count > DATA_BLOCKS_MAX
+            || state.running.blocks.len() > RUNNING_BLOCKS_MAX
+            || self.log_is_half_full(state)
     }
 
     pub(super) fn log_is_half_full(&self, state: &State) -> bool {
@@ -286,6 +296,9 @@ impl Journal {
     pub async fn work_ahead(&self) -> Result<(), FsError> {
         if self.state.lock().dirty_count > DATA_BLOCKS_MAX {
             self.write_data(None).await?;
+        }
+        if self.state.lock().running.blocks.len() > RUNNING_BLOCKS_MAX {
+            self.make_room(false).await?;
         }
         if self.log_is_half_full(&self.state.lock()) {
             while self.checkpoint().await? {}

@@ -9,6 +9,7 @@ mod discard;
 pub mod encode;
 pub mod extents;
 mod flush;
+mod group;
 mod hand_over;
 pub mod head;
 pub(crate) mod in_place;

@@ -19,7 +19,7 @@ const SYNCING_FOR: Duration = Duration::from_secs(1);
 pub(super) struct Pace {
     pub(super) batch_blocks: usize,
     /// The shortest write of a log header.
-    latency: Option<Duration>,
+    pub(super) latency: Option<Duration>,
     last_sync: Option<(InodeNo, Duration)>,
 }
 

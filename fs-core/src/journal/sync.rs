@@ -52,6 +52,7 @@ impl Journal {
         if !mutant!(FsyncBeforeCommit)
             && let Some(number) = self.order_data(ino, scope)
         {
+            self.join_group(number).await;
             self.flush(number).await?;
             // Unless a demotion has emptied the transaction. Going on would also commit the changes made meanwhile.
             if self.durable.load(Ordering::Acquire) >= number {

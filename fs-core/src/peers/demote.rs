@@ -112,7 +112,7 @@ async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> 
     let &Demand { name, keep, is_idle, .. } = demand;
     let will_share = keep == Mode::Unlocked && volume.glocks.is_busy_with_direct_io(name);
     if !is_idle && !will_share && (matches!(name.resource().kind, Kind::Inode | Kind::Rgrp) || name == Name::RENAME) {
-        volume.glocks.defer_demotion(name, |idle| volume.env.sleep(idle)).await;
+        volume.glocks.defer_demotion(name, |idle| pause(volume, idle)).await;
     }
     let started = volume.env.monotonic();
     let mut recall =
@@ -139,6 +139,14 @@ async fn hand_over(volume: &Volume, demand: &Demand<'_>) -> Result<(), FsError> 
         volume.cache.forget(BlockAddr(name.number));
     }
     Ok(())
+}
+
+/// Sleeps for `idle`, and once more if programs then wait for a commit: their work has not paused.
+async fn pause(volume: &Volume, idle: Duration) {
+    volume.env.sleep(idle).await;
+    if volume.journal.has_syncs() {
+        volume.env.sleep(idle).await;
+    }
 }
 
 async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started: Duration) -> Result<(), FsError> {

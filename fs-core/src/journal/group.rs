@@ -1,0 +1,67 @@
+//! Group commit. Threads that sync in a loop otherwise fall into two groups, each of which waits for the other's commit
+//! before its own. Directly after a commit, the next one therefore waits briefly for the syncs that it has completed.
+
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::select;
+
+use super::log::Journal;
+
+/// The wait lasts as long as the two writes of a commit, within these bounds. Timers have no finer resolution.
+const WAIT_MIN: Duration = Duration::from_millis(1);
+const WAIT_MAX: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Group {
+    /// The syncs of the running transaction, and those of the sealed one.
+    running: usize,
+    sealed: usize,
+    /// Their sum at the end of the last commit, and the end of the wait for as many.
+    expected: usize,
+    deadline: Duration,
+}
+
+impl Group {
+    pub(super) fn seal(&mut self, is_empty: bool) {
+        (self.sealed, self.running) = (if is_empty { 0 } else { self.running }, 0);
+    }
+
+    pub(super) fn complete(&mut self, now: Duration, latency: Duration) {
+        let wait = latency.saturating_mul(2).min(WAIT_MAX);
+        self.expected = self.running + std::mem::take(&mut self.sealed);
+        self.deadline = if wait < WAIT_MIN { now } else { now + wait };
+    }
+}
+
+impl Journal {
+    /// Whether syncs wait for a commit, or one has only just completed them.
+    pub(crate) fn has_syncs(&self) -> bool {
+        let Group { running, sealed, expected, deadline } = self.state.lock().group;
+        running + sealed > 0 || expected > 0 && self.env.monotonic() < deadline
+    }
+
+    /// Returns when a sync should commit transaction `number`.
+    pub(super) async fn join_group(&self, number: u64) {
+        {
+            let mut state = self.state.lock();
+            if state.running.number != number {
+                return;
+            }
+            state.group.running += 1;
+        }
+        drop(self.flushing.lock().await);
+        let committed = self.committed.notified();
+        let left = {
+            let group = &self.state.lock().group;
+            group
+                .deadline
+                .checked_sub(self.env.monotonic())
+                .filter(|left| !left.is_zero() && group.running < group.expected)
+        };
+        if let Some(left) = left.filter(|_| self.durable.load(Ordering::Acquire) < number) {
+            select(pin!(committed), pin!(self.env.sleep(left))).await;
+        }
+    }
+}

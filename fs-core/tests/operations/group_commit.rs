@@ -1,0 +1,75 @@
+//! Concurrent fsyncs share commits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
+use fs_core::attr::Timestamp;
+use fs_core::env::Env;
+use fs_core::fs::{Fs, MountOptions};
+use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+
+use super::others::Others;
+use crate::common::{ForkDisk, ROOT, volume_of_groups, write_all};
+
+/// A disk and a clock that only its writes advance.
+struct Distant(Arc<ForkDisk>, Mutex<Duration>);
+
+impl BlockDevice for Distant {
+    fn geometry(&self) -> Geometry {
+        self.0.geometry()
+    }
+    fn read(&self, offset: u64, buf: IoBuf) -> IoFuture<'_, IoBuf> {
+        self.0.read(offset, buf)
+    }
+    fn write(&self, offset: u64, data: IoBuf, durability: Durability) -> IoFuture<'_, IoBuf> {
+        Box::pin(async move {
+            think(20).await;
+            *self.1.lock() += Duration::from_millis(5);
+            self.0.write(offset, data, durability).await
+        })
+    }
+    fn flush(&self) -> IoFuture<'_, ()> {
+        self.0.flush()
+    }
+    fn discard(&self, offset: u64, len: u64) -> IoFuture<'_, ()> {
+        self.0.discard(offset, len)
+    }
+}
+
+impl Env for Distant {
+    fn now(&self) -> Timestamp {
+        Timestamp { sec: 1_700_000_000, nsec: 0 }
+    }
+    fn monotonic(&self) -> Duration {
+        *self.1.lock()
+    }
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(think(4 * duration.as_millis()))
+    }
+}
+
+async fn think(steps: u128) {
+    for _ in 0..steps {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn threads_that_sync_in_a_loop_need_one_commit_per_round() {
+    let disk = Arc::new(Distant(volume_of_groups(4).await, Mutex::default()));
+    let fs = Fs::mount_with(disk.clone(), MountOptions::default(), disk, Others::new()).await.unwrap();
+    let append = async |thread: u8| {
+        let ino = fs.mknod(fs.root(), &[b'a' + thread], 0o100_644, (0, 0), ROOT).await.unwrap().ino;
+        for round in 0..50 {
+            think((3 + thread).into()).await;
+            write_all(&fs, ino, round * 4096, &[thread; 4096]).await.unwrap();
+            fs.fdatasync(ino).await.unwrap();
+        }
+    };
+    let before = fs.stats().io.flushes.requests;
+    join_all((0..4).map(append)).await;
+    let commits = fs.stats().io.flushes.requests - before;
+    assert!((50..60).contains(&commits), "{commits} commits");
+}
