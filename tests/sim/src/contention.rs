@@ -21,6 +21,8 @@ const TURNS: usize = 130;
 const BLOCK_BYTES: u64 = 4096;
 /// The size of each node's part of the file.
 const BLOCKS: u64 = 64;
+/// Direct requests of two nodes within such a range take turns.
+const STRIPE_BYTES: u64 = 1 << 20;
 
 /// What the two nodes do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +131,7 @@ impl Node {
             }
             Workload::DirectWrites => {
                 let (offset, how) = (
-                    (machine * BLOCKS + step % BLOCKS) * BLOCK_BYTES,
+                    machine * STRIPE_BYTES + step % BLOCKS * BLOCK_BYTES,
                     WriteFlags { direct: true, ..WriteFlags::default() },
                 );
                 let before =
@@ -176,7 +178,8 @@ impl Node {
 async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros) -> Outcome {
     let nodes = [Node::mount(world, 0).await, Node::mount(world, 1).await];
     if !matches!(workload, Workload::Appends | Workload::AppendsInTurns) {
-        nodes[0].write(nodes[0].file, Some(0), vec![0; (2 * BLOCKS * BLOCK_BYTES) as usize]).await;
+        let part = if workload == Workload::DirectWrites { STRIPE_BYTES } else { BLOCKS * BLOCK_BYTES };
+        nodes[0].write(nodes[0].file, Some(0), vec![0; 2 * part as usize]).await;
         nodes[1].fs.fsync(nodes[1].file).await.unwrap();
     }
     if matches!(workload, Workload::Creates | Workload::LinksInTurns) {
