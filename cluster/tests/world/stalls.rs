@@ -127,7 +127,9 @@ impl World {
     /// One stall within the limits, in a healthy cluster: no node is evicted and no service stops.
     pub(super) fn routine_stall(&mut self) {
         let epoch = |world: &Self| world.chain.last().map(|epoch| epoch.number);
-        let before = epoch(self);
+        // A change of the lease also makes an epoch.
+        let members = |world: &Self| world.chain.last().map(|epoch| epoch.members.clone());
+        let (before, all) = (epoch(self), members(self));
         self.run_until(self.now + 12 * S, |_| false);
         let is_calm = |machine: &super::Machine| {
             let is_well = |process: &super::Process| {
@@ -164,7 +166,7 @@ impl World {
         self.run_until(self.now + stall.max(silence) + 3 * S, |_| false);
         let mut processes = self.machines.iter().flat_map(|machine| &machine.process);
         let has_stopped = processes.any(|process| process.runs_services && process.has_stopped_services);
-        if epoch(self) != before {
+        if members(self) != all {
             self.fail("a routine stall has evicted a node".to_owned());
         } else if has_stopped {
             self.fail("a routine stall has stopped a service".to_owned());
