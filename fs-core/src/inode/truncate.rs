@@ -4,7 +4,7 @@
 //! leaves an inode whose size is right and whose mark tells the next one who changes it to finish the job.
 
 use crate::blocks::{Blocks, Edit};
-use crate::error::{CorruptKind, FsError};
+use crate::error::{CorruptKind, FsError, unless_unreadable};
 use crate::format::dinode::{Dinode, flags};
 use crate::format::indirect;
 use crate::format::meta::BlockKind;
@@ -243,6 +243,10 @@ async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     if dinode.flags & flags::TRUNC_IN_PROG == 0 {
         return Ok(true);
     }
+    if !dinode.is_stuffed() && unless_unreadable(has_tail(volume, &dinode, dinode.size).await)? == Some(true) {
+        Box::pin(volume.journal.sync_inode(ino)).await?;
+        super::content::clear_tail(&mut stage, &dinode, dinode.size).await?;
+    }
     let from = first_unneeded(volume, dinode.size);
     let done = free_step(&mut stage, &mut dinode, from).await?;
     if done {
@@ -257,13 +261,23 @@ async fn finish_step(volume: &Volume, ino: InodeNo) -> Result<bool, FsError> {
     Ok(done)
 }
 
+/// Whether the block in which byte `size` lies has data from there on.
+async fn has_tail(volume: &Volume, dinode: &Dinode, size: u64) -> Result<bool, FsError> {
+    let block = volume.block_size();
+    let padded = Dinode { size: size.checked_next_multiple_of(block.bytes_u64()).unwrap_or(size), ..dinode.clone() };
+    Ok(Box::pin(super::content::read(volume, &padded, size, block.bytes_u32())).await?.iter().any(|byte| *byte != 0))
+}
+
 /// Sets `dinode.size` to the smaller `size` in the staged transaction, and marks the inode if blocks have to be freed:
 /// then the caller calls [`finish`] after the commit. The caller writes the dinode back.
 ///
 /// # Errors
 /// Errors of reading.
 pub async fn shrink(stage: &mut Stage<'_>, dinode: &mut Dinode, size: u64) -> Result<(), FsError> {
-    super::content::clear_tail(stage, dinode, size).await?;
+    // Data in place is zeroed only once the size is durable, or a crash could leave zeroes within the old size.
+    if dinode.is_stuffed() || dinode.is_journaled() || !has_tail(stage.volume(), dinode, size).await? {
+        super::content::clear_tail(stage, dinode, size).await?;
+    }
     dinode.size = size;
     if dinode.height > 0 {
         dinode.flags |= flags::TRUNC_IN_PROG;

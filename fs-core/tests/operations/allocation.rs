@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use block::device::{BlockDevice, IoBuf};
 use fs_core::addr::InodeNo;
-use fs_core::attr::{Allocation, Caller, SeekTarget, SetAttr};
+use fs_core::attr::{Allocation, Caller, SeekTarget, SetAttr, WriteFlags};
 use fs_core::error::FsError;
 use fs_core::format::block_size::BlockSize;
 use fs_core::fs::Fs;
@@ -400,6 +400,21 @@ async fn cut_off_behind_the_end(bytes: u32, blocks: u64) -> Arc<ForkDisk> {
     }
     assert_eq!(found, blocks);
     Arc::new(before)
+}
+
+#[tokio::test]
+async fn a_crash_after_a_truncation_leaves_no_zeroes_within_the_file() {
+    let disk = Arc::new(new_volume(Maker::Lunfs, BlockSize::new(4096).unwrap()).await);
+    let fs = mount(disk.clone(), 8 << 20, false).await.unwrap();
+    let ino = new_file(&fs, "f").await;
+    write_all(&fs, ino, 0, &[1; 6000]).await.unwrap();
+    fs.sync().await.unwrap();
+    fs.setattr(ino, &SetAttr { size_bytes: Some(5000), ..SetAttr::default() }, ROOT).await.unwrap();
+    // This writes the file's data back without a commit.
+    fs.write(ino, 0, vec![1], WriteFlags { direct: true, ..WriteFlags::default() }, ROOT).await.unwrap();
+    let fs = mount(Arc::new(disk.fork()), 8 << 20, false).await.unwrap();
+    let found = read_whole(&fs, fs.lookup(fs.root(), b"f").await.unwrap().ino).await.unwrap();
+    assert!(found == [1; 5000] || found == [1; 6000]);
 }
 
 #[test]
