@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use block::device::{BlockDevice, DeviceError, Durability, IoBuf};
-use futures_util::{FutureExt, StreamExt};
+use futures_util::StreamExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::blocks::BlockImage;
@@ -369,13 +369,14 @@ impl Disk {
             let run =
                 rest.iter().zip(first.0..).take(limit).take_while(|((addr, _), expected)| addr.0 == *expected).count();
             let (now, later) = rest.split_at(run.max(1));
-            let mut data = IoBuf::with_capacity(now.len() * self.block_size.bytes());
-            for (_, image) in now {
-                data.extend_from_slice(image);
-            }
-            let bytes = data.len();
+            let bytes = now.len() * self.block_size.bytes();
             in_flight_bytes += bytes;
-            transfers.push(self.write(*first, data, Durability::Cached).map(move |written| (bytes, written)));
+            // Each transfer copies its data when it starts, so the device works while the next ones are copied.
+            transfers.push(async move {
+                let mut data = IoBuf::with_capacity(bytes);
+                now.iter().for_each(|(_, image)| data.extend_from_slice(image));
+                (bytes, self.write(*first, data, Durability::Cached).await)
+            });
             rest = later;
             while (transfers.len() >= WRITES_MAX || in_flight_bytes >= WRITES_MAX_BYTES)
                 && let Some((bytes, written)) = transfers.next().await

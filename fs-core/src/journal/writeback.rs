@@ -118,7 +118,7 @@ impl Journal {
         only: Option<InodeNo>,
         streams: &[InodeNo],
     ) -> Result<&'a [(BlockAddr, InodeNo)], FsError> {
-        let _turn = match only {
+        let turn = match only {
             Some(ino) => (Some(self.writing_data.of(ino).await), None),
             None => (None, Some(self.writing_data.of_all().await)),
         };
@@ -137,6 +137,7 @@ impl Journal {
         let began = self.env.monotonic();
         self.write_batch(&batch).await?;
         self.state.lock().pace.note_batch(cost(&batch), self.env.monotonic().saturating_sub(began));
+        drop(turn);
         batch.data().filter(|(.., ino)| streams.contains(ino)).for_each(|(addr, ..)| self.cache.forget(addr));
         Ok(todo)
     }
