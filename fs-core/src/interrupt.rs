@@ -8,6 +8,7 @@ use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -87,6 +88,17 @@ pub fn interruptible_by<F: Future + Unpin>(
         let _before = Before(NOW.replace(Some(Arc::clone(&running))));
         Pin::new(&mut operation).poll(context)
     })
+}
+
+/// Lets other tasks run between the steps of a long operation. With all its blocks cached it would never wait, and so
+/// hold up the requests and I/O completions that are queued on its thread.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        context.waker().wake_by_ref();
+        if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
 }
 
 /// Runs `operation`, which waits for each lock no longer than `patience`. `None`: it was given up for that.

@@ -13,7 +13,7 @@ use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::glock::service::{Mode, Name};
 use crate::inode::truncate;
-use crate::interrupt::{Steps, patiently, unless_interrupted};
+use crate::interrupt::{Steps, patiently, unless_interrupted, yield_now};
 use crate::quota::directory;
 use crate::stage::Stage;
 use crate::types::{FileKind, InodeNo};
@@ -45,6 +45,9 @@ impl Volume {
         let (mut left, mut unclaimed) = (self.refs.orphans(), 0);
         while left > 0 {
             if unclaimed == 0 {
+                if left > BULK_MAX {
+                    yield_now().await;
+                }
                 let count = left.min(BULK_MAX);
                 let freed = Box::pin(free_in_bulk(self, count)).await;
                 (left, unclaimed, found) = (left - freed, count - freed, found || freed > 0);
@@ -241,6 +244,7 @@ async fn free(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
         dinode.write_to(stage.edit(ino.addr(), BlockKind::DINODE).await?);
         stage.commit().await?;
         steps.done();
+        yield_now().await;
     }
 }
 
@@ -271,5 +275,6 @@ async fn free_directory(volume: &Volume, ino: InodeNo, steps: &Steps) -> Result<
         if done {
             return Ok(());
         }
+        yield_now().await;
     }
 }

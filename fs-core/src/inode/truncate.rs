@@ -11,6 +11,7 @@ use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
 use crate::inode::map::{self, Array};
+use crate::interrupt::yield_now;
 use crate::stage::Stage;
 use crate::types::{BlockAddr, FileKind, InodeNo};
 use crate::volume::Volume;
@@ -189,7 +190,7 @@ pub async fn finish(volume: &Volume, ino: InodeNo) -> Result<(), FsError> {
     loop {
         match finish_step(volume, ino).await {
             Ok(true) => return Ok(()),
-            Ok(false) => {}
+            Ok(false) => yield_now().await,
             Err(error) => volume.wait_for_lock(error).await?,
         }
     }
@@ -207,6 +208,7 @@ pub(crate) async fn finish_in_turns<'v>(
             Ok(true) => return Ok((guard, volume.dinode(ino).await?)),
             Ok(false) => {
                 drop(guard);
+                yield_now().await;
                 guard = volume.lock_inode(ino, Mode::Exclusive).await?.0;
                 guard.yield_to_peers();
             }

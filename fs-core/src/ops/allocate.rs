@@ -9,7 +9,7 @@ use crate::format::meta::BlockKind;
 use crate::glock::GlockGuard;
 use crate::glock::service::Mode;
 use crate::inode::{allocate, behind, content, map, punch, truncate};
-use crate::interrupt::Steps;
+use crate::interrupt::{Steps, yield_now};
 use crate::mount::counts;
 use crate::ops::attrs::{check_changeable, check_privileges, drop_privileges};
 use crate::ops::data::check_regular;
@@ -67,6 +67,7 @@ pub async fn fallocate(
         at = step(volume, ino, start..range.end, how, caller).await?;
         if at.is_some() {
             steps.done();
+            yield_now().await;
         }
     }
     let (guard, dinode) = volume.lock_inode(ino, Mode::Shared).await?;

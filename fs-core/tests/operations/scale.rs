@@ -147,6 +147,46 @@ fn first_create_skips_full_groups_and_stat_passes_a_truncation() {
     });
 }
 
+/// How often `work` lets other tasks run.
+async fn yields(work: impl Future<Output = ()>) -> usize {
+    let (mut work, mut count) = (std::pin::pin!(tokio::task::unconstrained(work)), 0);
+    while futures_util::poll!(&mut work).is_pending() {
+        count += 1;
+    }
+    count
+}
+
+/// The disk answers at once, as the cache does. A file of 64 MiB takes 16 transactions.
+#[test]
+fn freeing_many_blocks_or_inodes_does_not_keep_the_thread() {
+    run(async {
+        let fs = mount(volume_of_groups(16).await, 64 << 20, false).await.unwrap();
+        // statfs frees the orphans if the background work has started. That is not polled again.
+        let mut background = Arc::clone(&fs).background();
+        assert!(futures_util::poll!(&mut background).is_pending());
+        let fallocate = async |ino, how| fs.fallocate(ino, 0, 64 << 20, how, ROOT, &|| true).await.unwrap();
+        let delete = async |files: Vec<(usize, InodeNo)>| {
+            for (name, ino) in files {
+                fs.unlink(fs.root(), name.to_string().as_bytes()).await.unwrap();
+                fs.forget(ino, 1);
+            }
+            yields(async { _ = fs.statfs().await.unwrap() }).await
+        };
+        let mut files = Vec::new();
+        for name in 0..1300 {
+            files.push((name, create(&fs, name, 0).await));
+        }
+        let small = files.split_off(3);
+        for (_, ino) in &files {
+            fallocate(*ino, Allocation::Allocate { keep_size: false }).await;
+        }
+        let truncation = yields(resize(&fs, files[0].1, 0)).await;
+        let hole = yields(fallocate(files[1].1, Allocation::Punch)).await;
+        let counts = [truncation, hole, delete(vec![files[2]]).await, delete(small).await];
+        assert!(counts.iter().all(|count| *count >= 8), "{counts:?}");
+    });
+}
+
 #[test]
 fn mount_reads_no_more_with_forty_times_the_groups() {
     let reads = |groups| {

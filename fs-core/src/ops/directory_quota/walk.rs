@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -20,7 +19,7 @@ use crate::format::dinode::Dinode;
 use crate::format::directory_quota::Tag;
 use crate::glock::service::{Mode, Name};
 use crate::inode::refs::Hold;
-use crate::interrupt::{self, patiently};
+use crate::interrupt::{self, patiently, yield_now};
 use crate::ops::ahead;
 use crate::ops::lookup::{check_directory, check_target, find};
 use crate::quota::directory::{stage_tag, tag_of};
@@ -73,18 +72,8 @@ async fn tag_entries<'v>(
         for child in entries.iter().filter(|entry| !entry.is_special()) {
             pending.extend(tag_child(volume, &dir, child, top, shared).await?.map(|held| (child.ino, held)));
         }
-        // A cached tree would otherwise keep the thread for the whole walk.
         yield_now().await;
     }
-}
-
-async fn yield_now() {
-    let mut has_yielded = false;
-    std::future::poll_fn(|context| {
-        context.waker().wake_by_ref();
-        if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
 }
 
 /// Returns a reference to the inode if it is a directory that needs a visit.
