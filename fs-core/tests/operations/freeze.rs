@@ -158,7 +158,8 @@ fn who_freezes_waits_for_a_step_of_a_long_allocation_and_not_for_all() {
         };
         let how = Allocation::Allocate { keep_size: true };
         let mut allocation = fs.fallocate(one, 0, 15 << 20, how, ROOT, &freeze_at_the_second);
-        assert!((&mut allocation).now_or_never().is_none(), "it went on while the volume was frozen");
+        // It yields after each step.
+        assert!((0..100).all(|_| (&mut allocation).now_or_never().is_none()), "it went on while the volume was frozen");
         assert_looks_unmounted(&disk).await;
         assert!(fs.thaw());
         allocation.await.unwrap();
