@@ -253,7 +253,7 @@ impl Table {
                 return false;
             };
             records.retain(|_, record| record.is_live(now) && !self.is_evicted(record));
-            records.shrink_to(records.len() * 2);
+            records.shrink_to(records.len() + records.len() / 8);
             let count = records.len();
             self.records += count;
             self.named_directory(*node).records = records;

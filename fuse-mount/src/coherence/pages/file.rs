@@ -42,6 +42,8 @@ impl Ranges {
             }
             !touches
         });
+        // Most files keep one range, and a vector would start with room for four.
+        self.0.reserve_exact(usize::from(self.0.is_empty()));
         self.0.push(range);
         if self.0.len() > RANGES_MAX {
             let all = self.0.drain(..).reduce(|one, other| one.start.min(other.start)..one.end.max(other.end));

@@ -69,6 +69,10 @@ impl Drop for Reading {
             if let Some(index) = file.reading.iter().position(|range| *range == self.range) {
                 file.reading.swap_remove(index);
             }
+            // The record lasts as long as the file's pages.
+            if file.reading.is_empty() {
+                file.reading = Vec::new();
+            }
         });
     }
 }
