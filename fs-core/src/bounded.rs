@@ -5,7 +5,7 @@ use std::hash::Hash;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-use crate::types::fast::{HashMap, shrink};
+use crate::types::fast::{HashMap, make_room, shrink};
 
 /// When it is full, an insertion evicts a random entry. Evicting the oldest one would make every access of a loop miss
 /// as soon as the loop has one key too many; here the misses grow gradually with the excess.
@@ -54,7 +54,7 @@ impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
             self.remove(victim);
             Some(victim)
         };
-        self.positions.insert(key, self.entries.len());
+        make_room(&mut self.positions).insert(key, self.entries.len());
         self.entries.push((key, value));
         evicted
     }
@@ -65,8 +65,8 @@ impl<K: Copy + Eq + Hash, V> BoundedMap<K, V> {
         }
         let position = self.positions.remove(&key)?;
         let (_, value) = self.entries.swap_remove(position);
-        if let Some((moved, _)) = self.entries.get(position) {
-            self.positions.insert(*moved, position);
+        if let Some(moved) = self.entries.get(position).and_then(|(key, _)| self.positions.get_mut(key)) {
+            *moved = position;
         }
         shrink(&mut self.positions);
         if self.entries.capacity() > 4 * self.entries.len().max(64) {

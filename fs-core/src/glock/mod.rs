@@ -47,7 +47,7 @@ use crate::error::FsError;
 use crate::interrupt;
 use crate::stats::Contention;
 use crate::types::InodeNo;
-use crate::types::fast::{HashMap, shrink};
+use crate::types::fast::{HashMap, make_room, shrink};
 pub(crate) use deferred::Stamp;
 use hold::Holds;
 pub use others::Outside;
@@ -388,7 +388,7 @@ impl Glocks {
     fn take(&self, name: Name) -> Arc<Glock> {
         let mut table = self.table.lock();
         table.retained.remove(name);
-        let glock = table.glocks.entry(name).or_insert_with(|| {
+        let glock = make_room(&mut table.glocks).entry(name).or_insert_with(|| {
             Arc::new(Glock {
                 name,
                 asking: tokio::sync::Mutex::default(),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::types::InodeNo;
-use crate::types::fast::{HashMap, shrink};
+use crate::types::fast::{HashMap, make_room, shrink};
 
 /// Limits the walk to the root. Renames on other nodes can leave a cycle in the recorded entries.
 const PATH_DEPTH_MAX: usize = 64;
@@ -75,7 +75,7 @@ impl Refs {
     /// One more reference to `ino`.
     pub fn take(&self, ino: InodeNo) {
         let mut inner = self.inner.lock();
-        inner.held.entry(ino).or_default().count += 1;
+        make_room(&mut inner.held).entry(ino).or_default().count += 1;
         self.check_count(&mut inner);
     }
 

@@ -21,3 +21,39 @@ pub fn shrink<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>) {
         map.shrink_to(2 * map.len());
     }
 }
+
+/// Keeps a large map from doubling while its length is steady. To be called before an insertion.
+///
+/// Removals leave tombstones, which use up the capacity. The standard map then doubles unless it is half empty.
+#[doc(hidden)]
+pub fn make_room<K: Eq + std::hash::Hash, V>(map: &mut HashMap<K, V>) -> &mut HashMap<K, V> {
+    if map.len() == map.capacity() && map.len() > 1024 {
+        let entries: Vec<_> = map.drain().collect();
+        // The spare capacity pays for the next pass.
+        map.reserve(entries.len() + entries.len() / 32);
+        map.extend(entries);
+    }
+    map
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_map_of_steady_length_keeps_its_size_only_with_make_room() {
+        const LEN: u32 = 12_800;
+        let capacity_max = |prepare: fn(&mut HashMap<u32, ()>) -> &mut HashMap<u32, ()>| {
+            let (mut map, mut most) = (HashMap::default(), 0);
+            // Scattered keys, because consecutive ones can hash too evenly to leave tombstones.
+            let key = |number: u32| number.wrapping_mul(0x9e37_79b9).swap_bytes().wrapping_mul(0x85eb_ca6b);
+            for number in 0..20 * LEN {
+                prepare(&mut map).insert(key(number), ());
+                assert_eq!(map.remove(&key(number.wrapping_sub(LEN))).is_some(), number >= LEN);
+                most = map.capacity().max(most);
+            }
+            most
+        };
+        assert!(capacity_max(make_room) < 15_000 && capacity_max(|map| map) > 25_000);
+    }
+}

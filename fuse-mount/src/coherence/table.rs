@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::time::Duration;
 
-use fs_core::types::fast::{HashMap, shrink};
+use fs_core::types::fast::{HashMap, make_room, shrink};
 
 use super::attributes::Held;
 use super::locations::{Location, Locations};
@@ -77,7 +77,7 @@ impl Table {
     }
 
     pub(super) fn track(&mut self, node: NodeId) -> &mut Inode {
-        self.inodes
+        make_room(&mut self.inodes)
             .entry(node)
             .or_insert_with(|| Box::new(Inode { grant: Grant::since(self.untracked_lost), ..Inode::default() }))
     }

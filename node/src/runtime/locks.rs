@@ -17,7 +17,7 @@ use fs_core::glock::service::{
     Answer, Demands, Done, Grant, Kind, LockService, Mode, Name, Neighbours, NothingOutside, Question, Recall, Told,
 };
 use fs_core::interrupt;
-use fs_core::types::fast::{HashMap, shrink};
+use fs_core::types::fast::{HashMap, make_room, shrink};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -248,9 +248,8 @@ impl Locks {
         let (sender, answer) = oneshot::channel();
         let asked = self.member()?.new_lock(|lock| {
             let mut table = self.table.lock();
-            table.names.insert(lock, name);
-            table
-                .held
+            make_room(&mut table.names).insert(lock, name);
+            make_room(&mut table.held)
                 .insert(name, Held { lock, asked: Asked::at(self.clock.now(), mode, sender), lacks_value: false });
             dlm::Input::Request { lock, name: bridge::resource(name), mode, manner }
         });

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use fs_core::types::fast::{HashMap, shrink};
+use fs_core::types::fast::{HashMap, make_room, shrink};
 
 use super::super::super::takeover::{Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
@@ -270,7 +270,7 @@ impl Inodes {
         [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
             .into_iter()
             .for_each(|(w, v)| record.set(w, v));
-        if let Some(old) = self.inodes.insert(id, Box::new(Inode::new(record))) {
+        if let Some(old) = make_room(&mut self.inodes).insert(id, Box::new(Inode::new(record))) {
             self.ledger.free(Table::Inodes, old.record);
         }
         if id != node {
