@@ -4,7 +4,7 @@ const MIB: u64 = 1 << 20;
 /// Numbers without a unit below this cannot mean bytes where a size has to have megabytes.
 const MIB_NUMBER_MAX: u64 = 1 << 16;
 
-/// Parses `4096`, `512M`, `1.5G`, `2GB` or `2 GiB` into bytes. All units are powers of 1024, in either case. A fraction
+/// Parses `4096`, `512M`, `1.5G`, `2GB`, `2Gi` or `2 GiB` into bytes. All units are powers of 1024, in either case. A fraction
 /// is rounded up to a whole byte.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let shown = text.escape_debug();
@@ -13,11 +13,11 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     let number = upper.trim_end_matches(|character: char| character.is_ascii_alphabetic());
     let power = match upper.strip_prefix(number).unwrap_or_default() {
         "" | "B" => 0,
-        "K" | "KB" | "KIB" => 1,
-        "M" | "MB" | "MIB" => 2,
-        "G" | "GB" | "GIB" => 3,
-        "T" | "TB" | "TIB" => 4,
-        "P" | "PB" | "PIB" => 5,
+        "K" | "KB" | "KI" | "KIB" => 1,
+        "M" | "MB" | "MI" | "MIB" => 2,
+        "G" | "GB" | "GI" | "GIB" => 3,
+        "T" | "TB" | "TI" | "TIB" => 4,
+        "P" | "PB" | "PI" | "PIB" => 5,
         _ => return Err(wrong()),
     };
     let number = number.trim_end();
@@ -40,8 +40,9 @@ pub fn bytes_or_none(text: &str) -> Result<u64, String> {
 
 /// As [`bytes`]; a small number alone is MiB, as mkfs.gfs2 has it.
 pub fn bytes_or_mib(text: &str) -> Result<u64, String> {
-    let is_number = text.trim().bytes().all(|byte| byte.is_ascii_digit());
-    bytes(text).map(|size| if is_number && size < MIB_NUMBER_MAX { size * MIB } else { size })
+    let is_number = text.trim().bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let mib = bytes(&format!("{text}M")).ok().filter(|size| is_number && *size < MIB_NUMBER_MAX * MIB);
+    mib.map_or_else(|| bytes(text), Ok)
 }
 
 #[cfg(test)]
@@ -55,7 +56,7 @@ mod tests {
         #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
 
         #[test]
-        fn every_spelling_of_a_fraction_is_exact(thousandths in 0..9_999_999_u64, unit in " ?[gG]([iI]?[bB])? ?") {
+        fn every_spelling_of_a_fraction_is_exact(thousandths in 0..9_999_999_u64, unit in " ?[gG][iI]?[bB]? ?") {
             let text = format!("{}.{:03}{unit}", thousandths / 1000, thousandths % 1000);
             prop_assert_eq!(bytes(&text), Ok((thousandths << 30).div_ceil(1000)));
         }
@@ -102,6 +103,7 @@ mod tests {
     fn a_small_number_is_mebibytes_where_only_those_make_sense() {
         assert_eq!(bytes_or_mib("32"), Ok(32 * MIB));
         assert_eq!(bytes_or_mib("33554432"), Ok(32 * MIB));
+        assert_eq!(bytes_or_mib("8.5"), Ok(17 * MIB / 2));
         assert_eq!(bytes_or_mib("32M"), Ok(32 * MIB));
     }
 }

@@ -20,9 +20,9 @@ pub(super) struct Gfs2Options {
     /// Lock table; accepted for compatibility with mkfs.gfs2 and ignored
     #[arg(short = 't', value_name = "TABLE", hide_short_help = true)]
     table: Option<String>,
-    /// Size of each quota change file in MiB; accepted for compatibility with mkfs.gfs2 and ignored
-    #[arg(short = 'c', value_name = "MIB", hide_short_help = true)]
-    quota_change_mib: Option<u32>,
+    /// Size of each quota change file; accepted for compatibility with mkfs.gfs2 and ignored
+    #[arg(short = 'c', value_name = "SIZE", value_parser = size::bytes_or_mib, hide_short_help = true)]
+    quota_change_bytes: Option<u64>,
     /// Extended options: sunit=BYTES and swidth=BYTES give the RAID stripe unit and width to align resource groups to
     /// [default: as the device reports]; align=0 turns alignment off; format=N is ignored. "-o help" prints this help
     #[arg(short = 'o', value_name = "KEY=VALUE", value_delimiter = ',', value_parser = ExtendedParser, hide_short_help = true)]
@@ -38,7 +38,10 @@ impl Gfs2Options {
         [
             (self.protocol.is_some(), "-p is ignored: lunfs uses its own lock protocol"),
             (self.table.is_some(), "-t is ignored: lunfs needs no cluster name; use -L to set a label"),
-            (self.quota_change_mib.is_some_and(|mib| mib != 1), "-c is ignored: quota change files are always 1 MiB"),
+            (
+                self.quota_change_bytes.is_some_and(|it| it != 1 << 20),
+                "-c is ignored: quota change files are always 1 MiB",
+            ),
             (self.extended.contains(&Extended::OldFormat), "-o format is ignored: lunfs creates format 1802"),
         ]
         .into_iter()
