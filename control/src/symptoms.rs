@@ -23,6 +23,14 @@ pub struct Symptoms {
     pub memory: Option<Memory>,
 }
 
+impl Symptoms {
+    /// Whether less than 64 MiB and less than 1 % of the volume are free.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.free_bytes.is_some_and(|free| free < (self.size_bytes / 100).min(64 << 20))
+    }
+}
+
 /// The memory use of a daemon.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

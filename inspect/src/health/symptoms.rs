@@ -6,8 +6,6 @@ use monitor::Health;
 use super::faults::Description;
 use crate::text::escape;
 
-/// A volume is full below this much free space, or below 1 % if that is less.
-const FULL_BYTES: u64 = 64 << 20;
 const RUN_FULL_BYTES: u64 = 256 << 10;
 const LONG_WAIT_MS: u64 = 10_000;
 
@@ -47,7 +45,7 @@ pub(crate) fn describe(symptoms: &Symptoms, place: &str, is_blocked: bool) -> Ve
         let detail = format!("A program on this node has waited {} s for {cause}.", symptoms.request_ms / 1000);
         add(&format!("programs wait for {cause}"), detail, remedy);
     }
-    if let Some(free) = symptoms.free_bytes.filter(|free| *free < FULL_BYTES.min(symptoms.size_bytes / 100)) {
+    if let Some(free) = symptoms.free_bytes.filter(|_| symptoms.is_full()) {
         add(
             "the volume is full",
             format!("The volume is full: {} KiB are free, and writes beyond that fail with ENOSPC.", free >> 10),
