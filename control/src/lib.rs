@@ -220,6 +220,28 @@ pub enum ExtendedCommand {
         /// The subcommand.
         request: scrub::Request,
     },
+    /// Locks a directory for this node, until each holder has unlocked it. Fails with EBUSY on a conflict. No result.
+    #[doc(hidden)]
+    LockDirectory {
+        /// The client keeps it open or mounted.
+        inode: u64,
+        /// A number of the client's choice.
+        holder: u64,
+        /// Other holders on this node conflict too.
+        is_sole: bool,
+    },
+    /// Ends the directory locks of a holder, if it has any. No result.
+    #[doc(hidden)]
+    UnlockDirectory {
+        /// As in [`ExtendedCommand::LockDirectory`].
+        holder: u64,
+    },
+    /// The extent of the latest loss: a [`loss::Affected`], or null if this daemon does not know it.
+    #[doc(hidden)]
+    Affected {
+        /// The inodes of the directories to examine.
+        directories: Vec<u64>,
+    },
 }
 
 /// A command about services. Only `List` and `Review` have a result.
@@ -262,6 +284,7 @@ impl ExtendedCommand {
             Self::Scrub { request } => !matches!(request, scrub::Request::Status { .. }),
             Self::GrowChecked { .. } | Self::SetFencing { .. } | Self::TestFencing { .. } => true,
             Self::Restart { .. } | Self::Clear | Self::Forget { .. } => true,
+            Self::LockDirectory { .. } | Self::UnlockDirectory { .. } | Self::Affected { .. } => true,
             Self::Roster | Self::Readiness | Self::Symptoms => false,
         }
     }

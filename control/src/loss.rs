@@ -43,3 +43,13 @@ pub struct Process {
     /// Its command name.
     pub name: String,
 }
+
+/// The extent of a loss.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Affected {
+    /// The refused processes.
+    pub processes: Vec<u32>,
+    /// The examined directories that may have lost the change of a program which has exited.
+    pub directories: Vec<u64>,
+}

@@ -24,17 +24,19 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::bounded::{self, Unmounting};
+use crate::control::loss::Affected;
 use crate::control::restart::Takeover;
 use crate::control::{
     Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
     Space, Trimmed, VERSION, Volume, Waiting,
 };
+use crate::daemon::directory_locks::DirectoryLocks;
 use crate::daemon::faults::Keeper;
 use crate::daemon::follow::Following;
 use crate::daemon::restart::Restart;
 use crate::daemon::scrub::Scrubber;
 use crate::daemon::services::Services;
-use crate::daemon::{activity, roster, symptoms};
+use crate::daemon::{activity, roster, symptoms, trees};
 use crate::error::NOT_UNDERSTOOD;
 use crate::kernel::{NodeId, Tracker, UnderWay, Wish};
 use crate::system::settings::Settings;
@@ -50,6 +52,9 @@ const AFTER_A_FAILURE: Duration = Duration::from_millis(100);
 
 /// The share of a reply's line that one list of faults may take.
 const FAULTS_BYTES_MAX: usize = 30 << 10;
+
+/// So many process IDs fit into such a share.
+const PROCESSES_MAX: usize = FAULTS_BYTES_MAX / 8;
 
 /// How often `sync` checks whether page writeback has finished.
 const WRITEBACK_POLL: Duration = Duration::from_millis(5);
@@ -74,6 +79,7 @@ pub(crate) struct Served {
     /// `None`: the volume has no place where nodes meet.
     pub(crate) nodes: Option<Neighbourhood>,
     pub(crate) tracker: Option<Arc<Tracker>>,
+    pub(crate) directory_locks: Option<DirectoryLocks>,
     /// `None`: the mount cannot outlive this daemon.
     pub(crate) restart: Option<Arc<Restart>>,
     pub(crate) takeover: Option<Takeover>,
@@ -259,6 +265,12 @@ impl Served {
             ExtendedCommand::Scrub { request } => reply(self.scrubber.handle(request, is_root).await?),
             ExtendedCommand::Symptoms => reply(symptoms::collect(&self.fs, &self.requests, self.nodes.as_ref()).await),
             ExtendedCommand::Takeover => reply(&self.takeover),
+            ExtendedCommand::LockDirectory { inode, holder, is_sole } => {
+                let is_awaited = || !client.is_gone.load(Ordering::Relaxed);
+                reply(self.directory_locks()?.lock(NodeId(inode), (holder, is_sole), is_awaited).await?)
+            }
+            ExtendedCommand::UnlockDirectory { holder } => reply(self.directory_locks()?.unlock(holder).await?),
+            ExtendedCommand::Affected { directories } => reply(self.affected(directories).await?),
             ExtendedCommand::Space => {
                 let space = self.until_unmounting(self.space()).await?;
                 let mut space = reply(space)?;
@@ -338,6 +350,21 @@ impl Served {
     fn nodes(&self) -> Result<&Neighbourhood, Refusal> {
         let none = "this mount is not a cluster member: the volume has no cluster area (see 'lunfs adopt'), or the mount does not write to the device";
         self.nodes.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
+    }
+
+    fn directory_locks(&self) -> Result<&DirectoryLocks, Refusal> {
+        let none = "only a shared mount with the native transport can lock a directory";
+        self.directory_locks.as_ref().ok_or_else(|| refusal(Errno::OPNOTSUPP, none.to_owned()))
+    }
+
+    async fn affected(&self, directories: Vec<u64>) -> Result<Option<Affected>, Refusal> {
+        let found = self.tracker.as_ref().filter(|it| !it.has_new_loss()).and_then(|tracker| tracker.affected());
+        let Some((processes, inodes)) = found.filter(|it| it.0.len() <= PROCESSES_MAX) else { return Ok(None) };
+        let above = trees::above(&self.fs, directories.into_iter().map(NodeId).collect(), Vec::from_iter(inodes));
+        let above = self.until_unmounting(async { Ok(above.await) }).await?;
+        let mut affected = Affected::default();
+        (affected.processes, affected.directories) = (processes, above.into_iter().map(|node| node.0).collect());
+        Ok(Some(affected))
     }
 
     fn roster(&self) -> Result<&Arc<roster::Keeper>, Refusal> {

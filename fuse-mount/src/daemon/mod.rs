@@ -29,6 +29,7 @@ mod corruption;
 mod crash;
 pub mod detach;
 mod device;
+pub(crate) mod directory_locks;
 mod driver;
 #[doc(hidden)]
 pub mod events;
@@ -51,6 +52,7 @@ mod session;
 mod superblock;
 mod symptoms;
 pub(crate) mod takeover;
+mod trees;
 mod vhdx;
 pub(crate) mod volume;
 mod ward;

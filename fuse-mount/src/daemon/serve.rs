@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::attach::{Attached, log_start, start_tracking, watch_peers};
 use super::control::{Served, Socket};
+use super::directory_locks::DirectoryLocks;
 use super::events::Events;
 use super::faults::{Keeper, Sources};
 use super::follow::{Following, follow};
@@ -97,6 +98,7 @@ impl Mount {
                 mounted_on: plan.places.target.clone(),
                 nodes: volume.nodes(),
                 tracker: tracker.clone(),
+                directory_locks: volume.host.locks().zip(tracker.clone()).map(|it| DirectoryLocks::new(it.0, it.1)),
                 restart: restart.clone(),
                 takeover: inheritance.map(|inheritance| inheritance.report.clone()),
                 faults: faults.clone(),

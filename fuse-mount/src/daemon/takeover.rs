@@ -18,6 +18,7 @@ use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
+use super::directory_locks::Revocation;
 use super::restart::Note;
 use super::volume::Volume;
 use crate::control::loss::Loss;
@@ -125,7 +126,9 @@ pub(crate) async fn inherit(
     ledger.map_new_chunks()?;
     let (clock, locks) = (&*host.machine.clock, &host.locks().ok_or(io::ErrorKind::Unsupported)?);
     let reclaim = Reclaim { fs, locks, clock };
-    let Reclaimed { locks: kept, pinned, protection } = reclaim.run(ledger, note.as_ref()).await;
+    let mut reclaimed = reclaim.run(ledger, note.as_ref()).await;
+    let revocation = Revocation::find(ledger, fs, locks, &mut reclaimed).await;
+    let Reclaimed { locks: kept, pinned, protection } = reclaimed;
     clock.sleep(host.cache.until_expiry(ledger)).await;
     if let Err(error) = go.await {
         // Peers would otherwise keep their file locks waiting for the rest of the period.
@@ -133,6 +136,7 @@ pub(crate) async fn inherit(
         return Err(error);
     }
     ledger.reload()?;
+    revocation.iter().for_each(|revocation| revocation.apply(ledger));
     host.record_in(ledger);
     let is_recorded = ledger.is_extended();
     ledger.begin_incarnation();
@@ -140,7 +144,7 @@ pub(crate) async fn inherit(
     let service = handlers.successor(ledger, is_superseded, orphans_until, pinned);
     let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, host.machine.clone(), note.is_some()));
     let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
-    let lost_locks = tracker.settle_locks(&restored, is_recorded);
+    let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();
     let (open_files, revoked_files) = tracker.count_handles();
     let report = Report {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -150,7 +154,7 @@ pub(crate) async fn inherit(
         open_files,
         revoked_files,
         file_locks: kept.len(),
-        is_intact: note.as_ref().is_some_and(|note| lost_locks == 0 && (protection.is_some() || !note.has_orphans)),
+        is_intact: note.as_ref().is_some_and(|note| has_all_locks && (protection.is_some() || !note.has_orphans)),
     };
     Ok((tracker, Inheritance { orphans_until, loss: None, report }))
 }

@@ -26,6 +26,9 @@ pub(crate) struct Granted {
     pub(crate) generation: Option<u64>,
 }
 
+/// The handle of all [directory locks](crate::daemon::directory_locks). No description has it.
+pub(crate) const DIRECTORY_LOCK: u64 = u64::MAX;
+
 /// An inode that an earlier daemon gave to the kernel.
 #[derive(Debug)]
 pub(crate) struct Inherited {

@@ -120,6 +120,11 @@ impl<S: Store> Refused<S> {
         *self.seen.lock() = all;
     }
 
+    /// In ascending order.
+    pub(crate) fn members(&self) -> Vec<u32> {
+        self.pids(|_| true)
+    }
+
     /// Without the stand-ins.
     fn pids(&self, is_meant: impl Fn(&Member<S::Key>) -> bool) -> Vec<u32> {
         let members = self.members.lock();

@@ -28,10 +28,10 @@ const CENSUS_EVERY: Duration = Duration::from_millis(100);
 
 /// The locks that this node holds again.
 #[derive(Debug)]
-pub(super) struct Reclaimed {
-    pub(super) locks: Vec<Granted>,
+pub(crate) struct Reclaimed {
+    pub(crate) locks: Vec<Granted>,
     /// Their files, each with a reference that keeps it from being deallocated before its adoption.
-    pub(super) pinned: HashSet<InodeNo>,
+    pub(crate) pinned: HashSet<InodeNo>,
     /// Present if all nodes have observed the grace period of a restart.
     pub(super) protection: Option<Protection>,
 }

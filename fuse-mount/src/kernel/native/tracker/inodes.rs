@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use fs_core::types::fast::{HashMap, make_room, shrink};
 
-use super::super::super::takeover::{Granted, Inherited, Unsynced};
+use super::super::super::takeover::{DIRECTORY_LOCK, Granted, Inherited, Unsynced};
 use super::super::super::{Errno, Lock, LockKind, NodeId};
 use super::super::ledger::{Field, Ledger, Record, Slot, Table, state};
 use super::authors;
@@ -20,6 +20,7 @@ use super::subject::{PENDING, Subject};
 use crate::programs::Author;
 
 mod barred;
+mod directory_locks;
 mod inheritance;
 pub(super) mod inventory;
 mod sync_errors;
@@ -173,7 +174,7 @@ impl Ledger {
         let pending = Subject::all(self).filter(|it| !is_synced && it.has(PENDING)).map(Subject::node);
         let failed = self.requests().into_iter().filter(|slot| slot.has(state::FAILED) && slot.is_writeback());
         let lost: HashSet<NodeId> = pending.chain(failed.map(Slot::node)).collect();
-        let all = locks::recorded(self).filter(|(id, ..)| !lost.contains(id));
+        let all = locks::recorded(self).filter(|(id, handle, _)| *handle == DIRECTORY_LOCK || !lost.contains(id));
         all.map(|(id, handle, lock)| Granted { node: untagged(id), handle, lock, generation: generation(id) }).collect()
     }
 }

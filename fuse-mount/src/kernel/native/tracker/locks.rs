@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
+use super::super::super::takeover::DIRECTORY_LOCK;
 use super::super::super::{Lock, LockKind, NodeId};
 use super::super::ledger::{Ledger, Record, Table};
 
@@ -37,6 +38,17 @@ pub(super) fn recorded(ledger: &Ledger) -> impl Iterator<Item = (NodeId, u64, Lo
     ledger.records(Table::Locks).into_iter().map(|it| (NodeId(it.get(NODE)), it.get(HANDLE), lock_of(it)))
 }
 
+/// The records of directory locks, each with its inode and holder. [`Locks`] does not load them.
+pub(super) fn of_directories(ledger: &Ledger) -> impl Iterator<Item = (Record, NodeId, u64)> {
+    let records = ledger.records(Table::Locks).into_iter().filter(|it| it.get(HANDLE) == DIRECTORY_LOCK);
+    records.map(|it| (it, NodeId(it.get(NODE)), it.get(OWNER)))
+}
+
+pub(super) fn record(ledger: &Ledger, id: NodeId, handle: u64, lock: Lock) -> Record {
+    let flags = u64::from(lock.kind == LockKind::Exclusive) * EXCLUSIVE + u64::from(lock.flock) * FLOCK;
+    ledger.insert(Table::Locks, &[handle, id.0, lock.owner, lock.start, lock.end, flags, lock.pid.into()])
+}
+
 /// The inode, whether the lock is one of flock(2), its holder, and its last byte. A holder's ranges are disjoint.
 type Key = (NodeId, bool, u64, u64);
 const KEY_MIN: Key = (NodeId(0), false, 0, 0);
@@ -56,6 +68,7 @@ pub(super) struct Locks {
 impl Locks {
     pub(super) fn load(ledger: Arc<Ledger>) -> Self {
         let mut found = ledger.records(Table::Locks);
+        found.retain(|record| record.get(HANDLE) != DIRECTORY_LOCK);
         let mut locks = Self { ledger, records: BTreeMap::new(), by_handle: BTreeSet::new() };
         // A crash during a change leaves records that overlap. The stronger one counts until the request is repeated.
         found.sort_by_key(|record| record.get(FLAGS) & EXCLUSIVE);
@@ -141,11 +154,9 @@ impl Locks {
     }
 
     fn add(&mut self, id: NodeId, handle: u64, lock: Lock) {
-        let flags = u64::from(lock.kind == LockKind::Exclusive) * EXCLUSIVE + u64::from(lock.flock) * FLOCK;
-        let words = [handle, id.0, lock.owner, lock.start, lock.end, flags, lock.pid.into()];
         let key = key(id, handle, lock, lock.end);
         self.by_handle.insert((handle, key));
-        self.records.insert(key, self.ledger.insert(Table::Locks, &words));
+        self.records.insert(key, record(&self.ledger, id, handle, lock));
     }
 }
 

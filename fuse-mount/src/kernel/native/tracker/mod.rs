@@ -30,7 +30,7 @@ pub(super) use inodes::{has_unsynced, mark_unwritten};
 pub(crate) use inodes::{inventory::Inventory, listed};
 use mappings::Doubts;
 
-use crate::programs::{Authors, Recent, Refused};
+use crate::programs::{Author, Authors, Recent, Refused};
 pub(super) use request::Tracked;
 
 /// The handles of one daemon differ from those of all others in the bits from this one on.
@@ -82,6 +82,8 @@ pub(crate) struct Tracker {
     doubts: Doubts,
     authors: Authors,
     refused: Refused<authors::Members>,
+    /// The lost changes that this daemon has found.
+    lost: OnceLock<Vec<(NodeId, Author)>>,
     /// The threads that are known not to be refused.
     permitted: Recent<()>,
     refusal_ended: watch::Sender<()>,
@@ -146,6 +148,7 @@ impl Tracker {
             has_aliases: AtomicBool::new(false),
             is_synchronous: AtomicBool::new(false),
             doubts: Doubts::default(),
+            lost: OnceLock::new(),
             permitted: Recent::default(),
             refusal_ended: watch::Sender::default(),
         }

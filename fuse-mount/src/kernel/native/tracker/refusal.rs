@@ -3,7 +3,7 @@
 //!
 //! Revoking descriptors is not enough, because a program can open the rolled-back files again by name.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use super::super::ledger::Field;
 use super::inodes::{Inodes, untagged};
 use super::losses::{FOUND, SEARCHING};
 use super::{Intake, Tracker, authors};
+use crate::programs::Author;
 use crate::programs::processes::Device;
 
 /// How long requests wait for `/proc`. Afterwards they are refused.
@@ -68,6 +69,9 @@ impl Tracker {
         });
         // A new mount knows nothing of what the dead one has lost.
         let is_unknown = self.ledger.get(Field::Incarnation) == 0 || lost.iter().any(|(_, author)| author.pid == 0);
+        if self.ledger.get(Field::Incarnation) != 0 {
+            self.lost.set(lost.clone()).ok();
+        }
         let open = self.inodes.lock().open_since_loss();
         let files = self.refused.search(device, |inode| is_unknown || open.contains(&inode));
         let is_of_services = lost.iter().all(|(_, author)| author.is_service) && !self.refused.has_running_member();
@@ -102,6 +106,15 @@ impl Tracker {
         let loss = self.inodes.lock().losses.report()?;
         let (processes, process_count) = self.refused.report();
         Some(Loss { processes, process_count, ..loss })
+    }
+
+    /// The refused processes, and the inodes with a lost change for which none of them answers.
+    pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<NodeId>)> {
+        let (lost, members) = (self.lost.get()?, self.refused.members());
+        let has_exited =
+            |author: Author| author.is_hidden() || author.survivor(|pid| members.binary_search(&pid).is_ok()).is_none();
+        let inodes = lost.iter().filter(|(_, author)| has_exited(*author)).map(|(id, _)| untagged(*id)).collect();
+        Some((members, inodes))
     }
 
     /// Ends the refusal and forgets the loss, which it returns. Revoked descriptors stay revoked.

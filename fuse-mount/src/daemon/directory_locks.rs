@@ -1,0 +1,137 @@
+//! A *directory lock* is an exclusive flock(2) lock that the daemon holds on a directory, for a bind mount of it.
+//!
+//! It needs no process, and is [reclaimed](super::takeover::reclaim) like any file lock. If that fails, a peer may be
+//! using the directory. Before it serves, the new daemon therefore makes the inodes below it stale,
+//! which ends every mount, working directory and descriptor there. New lookups get other node IDs.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use fs_core::addr::InodeNo;
+use fs_core::fs::Fs;
+use tokio::sync::{Mutex, MutexGuard};
+
+use super::takeover::reclaim::Reclaimed;
+use super::trees;
+use crate::control::Refusal;
+use crate::host::FileLocks;
+use crate::kernel::takeover::DIRECTORY_LOCK;
+use crate::kernel::{Errno, Ledger, Lock, LockKind, NodeId, Tracker};
+
+/// A request can wait for a failed node, and should delay few other directories meanwhile.
+const STRIPES: usize = 251;
+/// Programs wait while a new daemon examines the inodes. Further closed files become stale wherever they are, which
+/// only a bind mount or an inotify watch of such a file notices.
+const CLOSED_EXAMINED_MAX: usize = 20_000;
+
+pub(crate) struct DirectoryLocks {
+    locks: Arc<FileLocks>,
+    tracker: Arc<Tracker>,
+    turns: Vec<Mutex<()>>,
+}
+
+fn conflict(message: &str) -> Refusal {
+    Refusal { errno: libc::EBUSY, message: message.to_owned() }
+}
+
+fn failure(errno: Errno) -> Refusal {
+    let cause = std::io::Error::from_raw_os_error(errno.0);
+    Refusal { errno: errno.0, message: format!("{cause}; a node may be failing or restarting; see 'lunfs status'") }
+}
+
+impl DirectoryLocks {
+    pub(super) fn new(locks: Arc<FileLocks>, tracker: Arc<Tracker>) -> Self {
+        Self { locks, tracker, turns: std::iter::repeat_with(Mutex::default).take(STRIPES).collect() }
+    }
+
+    async fn turn(&self, node: NodeId) -> MutexGuard<'_, ()> {
+        self.turns[usize::try_from(node.0 % STRIPES as u64).unwrap_or(0)].lock().await
+    }
+
+    fn holders(&self, node: NodeId) -> Vec<u64> {
+        self.tracker.ledger().directory_locks().filter(|it| it.0 == node).map(|(_, holder)| holder).collect()
+    }
+
+    /// `is_awaited`: the client has not given up, after which it may have sent its unlock.
+    pub(super) async fn lock(
+        &self,
+        node: NodeId,
+        (holder, is_sole): (u64, bool),
+        is_awaited: impl Fn() -> bool,
+    ) -> Result<(), Refusal> {
+        let _turn = self.turn(node).await;
+        let holders = self.holders(node);
+        if holders.contains(&holder) {
+            return Ok(());
+        }
+        if is_sole && !holders.is_empty() {
+            return Err(conflict("it is already in use on this node"));
+        }
+        let (kind, end) = (LockKind::Exclusive, u64::MAX);
+        let lock = Lock { owner: holder, start: 0, end, kind, pid: 0, flock: true };
+        let result = match self.locks.set_for_process(node, DIRECTORY_LOCK, lock, None, || async { Ok(()) }).await {
+            Ok(()) if is_awaited() => {
+                self.locks.witness.granted(node, lock);
+                self.tracker.record_directory_lock(node, lock).map_err(failure)
+            }
+            Ok(()) => Err(failure(Errno::INTR)),
+            Err(Errno::AGAIN) => Err(conflict("it is in use on another node")),
+            Err(errno) => Err(failure(errno)),
+        };
+        self.release_if_unused(node).await;
+        result
+    }
+
+    pub(super) async fn unlock(&self, holder: u64) -> Result<(), Refusal> {
+        let held: Vec<_> = self.tracker.ledger().directory_locks().filter(|it| it.1 == holder).collect();
+        for (node, _) in held {
+            let _turn = self.turn(node).await;
+            self.tracker.remove_directory_lock(node, holder).map_err(failure)?;
+            self.release_if_unused(node).await;
+        }
+        Ok(())
+    }
+
+    async fn release_if_unused(&self, node: NodeId) {
+        if self.holders(node).is_empty() {
+            self.locks.released(node, DIRECTORY_LOCK).await;
+        }
+    }
+}
+
+/// The consequences of the directory locks that a new daemon could not reclaim.
+pub(super) struct Revocation {
+    directories: HashSet<NodeId>,
+    stale: HashSet<NodeId>,
+}
+
+impl Revocation {
+    /// Also releases the reclaimed locks of the inodes that become stale. `None`: no directory lock was lost.
+    pub(super) async fn find(ledger: &Ledger, fs: &Fs, locks: &FileLocks, kept: &mut Reclaimed) -> Option<Self> {
+        let mut directories: HashSet<NodeId> = ledger.directory_locks().map(|(node, _)| node).collect();
+        kept.locks.iter().for_each(|granted| _ = directories.remove(&granted.node));
+        if directories.is_empty() {
+            return None;
+        }
+        tracing::warn!(
+            directories = directories.len(),
+            "lost directory locks; their mounts and open files become stale"
+        );
+        let [mut examined, mut closed] = ledger.used_and_closed();
+        examined.extend(closed.drain(..closed.len().min(CLOSED_EXAMINED_MAX)));
+        let mut stale = trees::below(fs, examined, directories.iter().copied().collect()).await;
+        stale.extend(closed);
+        for granted in kept.locks.extract_if(.., |it| stale.contains(&it.node)).collect::<Vec<_>>() {
+            locks.released(granted.node, granted.handle).await;
+            directories.insert(granted.node);
+            if let Some(ino) = InodeNo::new(granted.node.0).filter(|ino| kept.pinned.remove(ino)) {
+                fs.forget(ino, 1);
+            }
+        }
+        Some(Self { directories, stale })
+    }
+
+    pub(super) fn apply(&self, ledger: &Ledger) {
+        ledger.revoke_directories(&self.directories, &self.stale);
+    }
+}

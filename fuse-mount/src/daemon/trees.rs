@@ -1,0 +1,64 @@
+//! Decides which inodes may lie below a directory. An inode has no parent pointer, but it names its directory quota.
+
+use std::collections::{BTreeSet, HashSet};
+
+use fs_core::addr::InodeNo;
+use fs_core::error::FsError;
+use fs_core::fs::Fs;
+use futures_util::{StreamExt, stream};
+
+use crate::kernel::NodeId;
+
+const INODES_AT_ONCE: usize = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tree {
+    Quota(u32),
+    NoQuota,
+    Deleted,
+    Unknown,
+}
+
+impl Tree {
+    async fn of(fs: &Fs, node: NodeId) -> Self {
+        let Some(ino) = InodeNo::new(node.0).filter(|_| node != NodeId::ROOT) else { return Self::NoQuota };
+        match fs.lookup(ino, b".").await {
+            Ok(_) => {}
+            Err(FsError::Stale) => return Self::Deleted,
+            Err(_) => return Self::Unknown,
+        }
+        let account = fs.directory_account(ino).await;
+        fs.forget(ino, 1);
+        account.map_or(Self::Unknown, |account| account.map_or(Self::NoQuota, |it| Self::Quota(it.id.id)))
+    }
+
+    fn may_contain(self, inode: Self) -> bool {
+        match (self, inode) {
+            (Self::Deleted, _) | (_, Self::Deleted) => false,
+            (Self::NoQuota | Self::Unknown, _) | (_, Self::Unknown) => true,
+            _ => self == inode,
+        }
+    }
+}
+
+async fn locate(fs: &Fs, nodes: Vec<NodeId>) -> Vec<(NodeId, Tree)> {
+    let trees = stream::iter(nodes).map(|node| async move { (node, Tree::of(fs, node).await) });
+    trees.buffer_unordered(INODES_AT_ONCE).collect().await
+}
+
+/// Those of `nodes` whose tree is in `relation` with that of one of `others`.
+async fn select(fs: &Fs, nodes: Vec<NodeId>, others: Vec<NodeId>, relation: fn(Tree, Tree) -> bool) -> HashSet<NodeId> {
+    let others: BTreeSet<Tree> = locate(fs, others).await.into_iter().map(|(_, tree)| tree).collect();
+    let nodes = locate(fs, nodes).await.into_iter();
+    nodes.filter(|(_, tree)| others.iter().any(|other| relation(*tree, *other))).map(|(node, _)| node).collect()
+}
+
+/// Those of `inodes` that may lie below one of `directories`.
+pub(super) async fn below(fs: &Fs, inodes: Vec<NodeId>, directories: Vec<NodeId>) -> HashSet<NodeId> {
+    select(fs, inodes, directories, |inode, directory| directory.may_contain(inode)).await
+}
+
+/// Those of `directories` that may contain one of `inodes`.
+pub(super) async fn above(fs: &Fs, directories: Vec<NodeId>, inodes: Vec<NodeId>) -> HashSet<NodeId> {
+    select(fs, directories, inodes, Tree::may_contain).await
+}
