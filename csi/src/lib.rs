@@ -7,6 +7,7 @@
 
 #[doc(hidden)]
 pub mod agent;
+mod demand;
 #[doc(hidden)]
 pub mod driver;
 mod status;

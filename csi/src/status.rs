@@ -1,7 +1,7 @@
-//! The state of the pool's mount, from the mount table and the control socket. Nothing here accesses the mount.
+//! The state of the pool's mount, from the mount table and the control socket. Only [`is_stale`] accesses it.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use control::faults::Faults;
@@ -11,6 +11,8 @@ use fuse_mount::mount::mountinfo::{self, Mount};
 use inspect::health::mount::{ask, assess, failure, no_daemon};
 use inspect::health::summarize;
 use monitor::Health;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use rustix::io::Errno;
 
 /// A daemon gives up on its peers and on the disk before this.
 const REPLY_MAX: Duration = Duration::from_secs(9);
@@ -27,6 +29,16 @@ pub(crate) fn daemon(point: &Path) -> Option<Daemon> {
 /// The changes and locks that this node has lost.
 pub(crate) fn own_loss(faults: Faults) -> Option<Loss> {
     faults.reports.into_iter().find(|report| report.is_local)?.loss
+}
+
+/// Whether a new daemon has revoked the directory that is mounted on `target`. Blocks.
+pub(crate) fn is_stale(target: &Path) -> bool {
+    rustix::fs::statx(CWD, target, AtFlags::STATX_FORCE_SYNC, StatxFlags::MODE).err() == Some(Errno::STALE)
+}
+
+/// A file that exists while the node has left the pool because it is drained.
+pub(crate) fn has_left(point: &Path) -> PathBuf {
+    point.with_added_extension("left")
 }
 
 pub(crate) fn not_mounted(point: &Path) -> String {
@@ -49,6 +61,8 @@ impl Condition {
         let Ok(Some(mount)) = mount(point) else {
             return Self { is_abnormal: true, message: not_mounted(point), refuses_since_s: None };
         };
+        let symptoms = daemon(point).and_then(|daemon| daemon.symptoms().ok());
+        let is_full = symptoms.is_some_and(|symptoms| symptoms.is_full());
         let place = point.to_string_lossy();
         let ((problems, healthy), faults) = match daemon(point).map(|daemon| ask(&daemon)) {
             None => ((vec![no_daemon(&place, &mount)], String::new()), None),
@@ -58,8 +72,12 @@ impl Condition {
         let refuses_since_s = faults.and_then(own_loss).filter(|loss| loss.is_refusing).map(|loss| loss.time_s);
         let (health, summary) = summarize(&problems, &healthy);
         Self {
-            is_abnormal: refuses_since_s.is_some() || !matches!(health, Health::Healthy | Health::Degraded),
-            message: format!("the pool is {}: {summary}", health.word().to_uppercase()),
+            is_abnormal: is_full || refuses_since_s.is_some() || !matches!(health, Health::Healthy | Health::Degraded),
+            message: format!(
+                "the pool is {}{}: {summary}",
+                if is_full { "full and " } else { "" },
+                health.word().to_uppercase()
+            ),
             refuses_since_s,
         }
     }

@@ -15,11 +15,18 @@ mountOptions: []
 # The nodes that have the disk.
 nodeSelector:
   kubernetes.io/os: linux
+# Their usual taints. Any other taint makes a node leave the pool once no pod needs it there.
 tolerations: []
 
+# If either is set, they replace the pool's fencing policy.
+fencing:
+  # Arguments of `lunfs fence set`, such as [watchdog=/dev/watchdog] or [no-reservation].
+  methods: []
+  # A Secret whose key agent.toml configures a fence agent. The agent's program must be installed on the hosts.
+  agentSecret: ""
 # Accept the taint node.kubernetes.io/out-of-service as confirmation that a failed node is powered off.
 fenceOnTaint: true
-# After a node has lost unsynced changes or file locks, kill its pods that have a volume of the pool.
+# Kill the pods that have lost unsynced changes, file locks or a ReadWriteOnce volume.
 restartOnLoss: true
 
 storageClass:
@@ -28,6 +35,17 @@ storageClass:
   name: ""
   default: false
   reclaimPolicy: Delete
+  # uid, gid, mode, directoryName and onDelete, as strings. Kubernetes does not let them change in an existing class.
+  parameters: {}
+
+# Run the snapshotter, and create a VolumeSnapshotClass. The cluster needs the snapshot CRDs and their controller.
+snapshots: false
+
+controllerReplicas: 2
+# Serve /metrics on this port of each node from its next mount, behind the Service RELEASE-metrics. 0: do not.
+metricsPort: 0
+# Overrides fields of the plugins' liveness probes, such as {periodSeconds: 60}.
+livenessProbe: {}
 
 kubeletDir: /var/lib/kubelet
 # STATEDIR/RELEASE on each host holds the program and the pool's mount point. It must allow execution.
@@ -36,6 +54,7 @@ stateDir: /var/lib/lunfs
 sidecars:
   provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v1.14.0
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.3.0
 
 # For each container. The pool's daemon runs outside the pods.
 resources:

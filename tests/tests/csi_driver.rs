@@ -1,8 +1,11 @@
 //! `lunfs csi` over its sockets, on real mounts and without Kubernetes. `tests/kubernetes` runs it in a cluster.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
+mod access;
+mod copies;
 mod grpc;
 mod plugins;
+mod settings;
 
 use std::fs;
 use std::io::ErrorKind;
@@ -78,10 +81,7 @@ fn a_volume_is_limited_expanded_and_deleted_by_idempotent_calls() {
     assert_eq!(mounts_below(&site.scratch.path("pods")), 2);
     assert_eq!(write(&reader, 1), Err(ErrorKind::ReadOnlyFilesystem));
     assert_eq!(write(&target, 8 << 20), Err(ErrorKind::QuotaExceeded));
-    assert_eq!(
-        ["", "file", "old"].map(|name| fs::metadata(format!("{reader}/{name}")).unwrap().gid()),
-        [2000, 2000, 0]
-    );
+    assert_eq!(["", "file", "old"].map(|name| fs::metadata(format!("{reader}/{name}")).unwrap().gid()), [2000; 3]);
 
     assert_eq!(site.ok(&expand("a", 16 * MIB)).number(1), 16 * MIB);
     assert_eq!(site.ok(&expand("a", MIB)).number(1), 16 * MIB);
@@ -148,14 +148,14 @@ fn invalid_requests_get_the_codes_of_the_specification() {
         (NOT_FOUND, publish("b", &other, writable())),
         (INVALID_ARGUMENT, publish("a", &other, with_group("4294967295"))),
         (INVALID_ARGUMENT, publish("a", &other, capability(0, EMPTY))),
-        (INVALID_ARGUMENT, publish("a", &other, capability(1, EMPTY.with(1, "ext4")))),
-        (INVALID_ARGUMENT, publish("a", &other, capability(1, EMPTY.with(2, "nodev,hard")))),
+        (FAILED_PRECONDITION, publish("a", &other, capability(1, EMPTY.with(1, "ext4")))),
+        (FAILED_PRECONDITION, publish("a", &other, capability(1, EMPTY.with(2, "nodev,hard")))),
         (FAILED_PRECONDITION, publish("a", &site.target("no/parent"), writable())),
         (ALREADY_EXISTS, publish("a", &target, capability(MULTI_NODE_READER_ONLY, EMPTY))),
         (ALREADY_EXISTS, publish("/", &target, writable())),
         (NOT_FOUND, stats("a", &other)),
         (NOT_FOUND, stats("b", &target)),
-        (UNIMPLEMENTED, Call("Controller/CreateSnapshot", EMPTY)),
+        (UNIMPLEMENTED, Call("Controller/ListSnapshots", EMPTY)),
     ] {
         site.fails(code, &call);
     }
@@ -204,12 +204,19 @@ fn a_missing_mount_yields_no_directory_and_the_plugin_still_registers() {
     let mut site = Site::new("csi-missing");
     site.ok(&create("a", MIB));
     site.mounts.drain(..).for_each(Detached::umount);
+    assert_eq!(site.ok(&Call("Identity/Probe", EMPTY)).message(1).number(1), 0);
+    run(need::lunfs(), ["csi".as_ref(), "alive".as_ref(), site.scratch.path("node.sock").as_os_str()]).ok();
     let target = site.target("a");
     for call in [create("b", MIB), delete("a"), expand("a", MIB), publish("/", &target, writable())] {
         assert!(site.fails(UNAVAILABLE, &call).contains("not mounted"));
     }
+    let is_demanded = || fs::File::open(site.scratch.path("node.demand")).unwrap().try_lock().is_err();
+    assert!(is_demanded());
     site.ok(&unpublish("a", &target));
+    assert!(!is_demanded(), "a deleted pod would keep a drained node in the pool");
     assert_eq!(["controller", "node", "pods"].map(|directory| site.count(directory)), [0; 3]);
+    fs::remove_dir(site.scratch.path("node")).unwrap();
+    assert_eq!(site.ok(&Call("Node/NodeGetInfo", EMPTY)), EMPTY.with(1, "node"), "a node without the disk has a label");
 
     let socket = site.scratch.path("plugins_registry/test.sock");
     let info = call(&socket, "pluginregistration.Registration/GetInfo", &EMPTY).unwrap();
@@ -243,7 +250,7 @@ fn a_plugin_killed_at_each_step_of_each_call_leaves_nothing_behind() {
     site.interrupt(("ioctl", 2), &expand("a", 2 * MIB));
     assert_eq!(site.ok(&expand("a", 2 * MIB)).number(1), 2 * MIB);
     let publish = publish("a", &target, with_group("7"));
-    for step in ["fchown", "fchmod", "open_tree", "mount_setattr", "mkdirat", "move_mount"] {
+    for step in ["/chown", "/chmod", "open_tree", "mount_setattr", "mkdirat", "move_mount"] {
         site.interrupt((step, 1), &publish);
         assert_eq!(mounts_below(&pods), 0);
     }

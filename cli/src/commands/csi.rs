@@ -1,6 +1,7 @@
 //! `lunfs csi`: the processes of the Kubernetes driver.
 
 use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub(crate) struct Csi {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Serve the CSI controller service, which creates, expands and deletes volumes
+    /// Serve the CSI controller service, which creates, copies, expands and deletes volumes
     Controller(Plugin),
     /// Serve the CSI node service, which mounts volumes for pods, and register it with the kubelet
     Node {
@@ -40,8 +41,27 @@ enum Action {
     },
     /// From a privileged pod, mount the pool on the host, upgrade its daemon, and handle failures
     Agent(Agent),
-    /// Exit with status 0 if the agent has the pool mounted and upgraded, and otherwise print why not
+    /// Exit with status 0 if the agent has the pool mounted and upgraded or does not need it, and otherwise print why not
     Ready(StatusFile),
+    /// Exit with status 0 if a plugin responds
+    Alive {
+        /// Its socket
+        socket: PathBuf,
+    },
+    /// Have systemd run 'leave' before the host's network stops
+    #[command(hide = true)]
+    LeaveAtShutdown {
+        /// A lasting path of this program
+        program: PathBuf,
+        /// Mount point of the pool
+        pool: PathBuf,
+    },
+    /// Leave the cluster, even if containers still use the pool
+    #[command(hide = true)]
+    Leave {
+        /// Mount point of the pool
+        pool: PathBuf,
+    },
     /// Execute a program of the host outside this pod
     #[command(hide = true)]
     Host {
@@ -60,9 +80,9 @@ struct Plugin {
     /// Mount point of the pool
     #[arg(long, value_name = "DIR")]
     pool: PathBuf,
-    /// Unix socket to listen on
-    #[arg(long, value_name = "PATH")]
-    socket: PathBuf,
+    /// Unix socket to listen on [default: that of CSI_ENDPOINT=unix://PATH]
+    #[arg(long, value_name = "PATH", required = endpoint().is_none())]
+    socket: Option<PathBuf>,
     /// Time after which a call on a blocked pool fails
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = fuse_mount::units::duration::parse_ms)]
     timeout: u64,
@@ -85,13 +105,31 @@ struct Agent {
     /// Comma-separated mount options
     #[arg(short, long, value_name = "OPTIONS")]
     options: Vec<String>,
+    /// Add the mount option metrics= for this IPv4 or IPv6 address
+    #[arg(long, value_name = "ADDR")]
+    metrics_address: Option<IpAddr>,
+    /// Its port
+    #[arg(long, value_name = "PORT", default_value_t = 9745, requires = "metrics_address")]
+    metrics_port: u16,
     /// Format the disk if it is blank and the pool has never been mounted
     #[arg(long)]
     format: bool,
+    /// Format only while holding the Lease lunfs-format in this namespace
+    #[arg(long, value_name = "NAME")]
+    format_lease_namespace: Option<String>,
+    /// Unmount the pool while no pod needs it, if the node is cordoned or has a taint other than these; '*' is any
+    #[arg(long, value_name = "KEYS", value_delimiter = ',', num_args = 0..)]
+    leave_when_drained: Option<Vec<String>>,
+    /// Set this fencing method, as 'lunfs fence set' does; can be repeated
+    #[arg(long, value_name = "METHOD")]
+    fence: Vec<String>,
+    /// Add the fence agent that this file configures
+    #[arg(long, value_name = "FILE")]
+    fence_agent: Option<PathBuf>,
     /// Accept the taint node.kubernetes.io/out-of-service as confirmation that an evicted node is dead
     #[arg(long)]
     fence_on_taint: bool,
-    /// After this node has lost changes or locks, kill its pods that have a volume of the pool
+    /// Kill the pods that have lost changes, locks or a volume
     #[arg(long)]
     restart_on_loss: bool,
     #[command(flatten)]
@@ -114,6 +152,9 @@ impl Run for Csi {
             }
             Action::Agent(options) => logged(|| options.serve())?,
             Action::Ready(status) => agent::check_ready(&status.status_file)?,
+            Action::Alive { socket } => driver::check_alive(&socket)?,
+            Action::LeaveAtShutdown { program, pool } => agent::shutdown::register(&program, &pool)?,
+            Action::Leave { pool } => agent::shutdown::leave(&pool)?,
             Action::Host { program, arguments } => match agent::escape::exec_on_host(&program, &arguments)? {},
         }
         Ok(ExitCode::SUCCESS)
@@ -127,23 +168,33 @@ fn logged(serve: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     result
 }
 
+fn endpoint() -> Option<PathBuf> {
+    std::env::var("CSI_ENDPOINT").ok()?.strip_prefix("unix://").map(PathBuf::from)
+}
+
 impl Plugin {
     fn serve(self, node: Option<driver::NodeConfig>) -> anyhow::Result<()> {
         let Self { driver_name, pool, socket, timeout } = self;
+        let socket = socket.or_else(endpoint).unwrap_or_default();
         driver::run(driver::Config { driver_name, pool, socket, timeout: Duration::from_millis(timeout), node })
     }
 }
 
 impl Agent {
     fn serve(self) -> anyhow::Result<()> {
+        let metrics = self.metrics_address.map(|it| format!("metrics={}", SocketAddr::new(it, self.metrics_port)));
         agent::run(agent::Config {
             device: std::path::absolute(self.device)?,
             state_dir: std::path::absolute(self.state_dir)?,
             node: self.node,
-            mount_options: self.options,
+            mount_options: metrics.into_iter().chain(self.options).collect(),
             config_map: self.config_map,
             status_file: self.status.status_file,
             may_format: self.format,
+            format_lease_namespace: self.format_lease_namespace,
+            tolerated_taints: self.leave_when_drained,
+            fence_methods: self.fence,
+            fence_agent_file: self.fence_agent,
             fences_on_taint: self.fence_on_taint,
             restarts_containers: self.restart_on_loss,
         })

@@ -160,6 +160,10 @@ pub(crate) fn main(arguments: Vec<OsString>) -> ExitCode {
     {
         return fuse_mount::daemon::proxy::run_as_proxy(rest).into();
     }
+    if let Err(error) = ::csi::agent::escape::forward(arguments.get(1..).unwrap_or_default()) {
+        eprintln!("lunfs: {error:#}");
+        return ExitCode::FAILURE;
+    }
     let called = arguments.first().and_then(|path| Path::new(path).file_name()?.to_str()).unwrap_or("lunfs");
     let called = match called {
         fsck::dispatch::NAME if fsck::dispatch::is_for_lunfs(&arguments) => "fsck.lunfs",

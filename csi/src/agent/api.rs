@@ -43,6 +43,15 @@ impl Api {
         self.request("PATCH", path, &patch.to_string(), 409)
     }
 
+    /// Replaces an object, or creates a Lease. `None`: as for [`Api::patch`].
+    pub(super) fn put(&self, path: &str, object: &Value) -> anyhow::Result<Option<Value>> {
+        self.request("PUT", path, &object.to_string(), 409)
+    }
+
+    pub(super) fn node(&self, name: &str) -> anyhow::Result<Option<Value>> {
+        self.get(&format!("/api/v1/nodes/{name}"))
+    }
+
     fn request(&self, method: &str, path: &str, body: &str, expected_failure: u16) -> anyhow::Result<Option<Value>> {
         let reply = self.exchange(method, path, body).and_then(|reply| parse(&reply, expected_failure));
         reply.with_context(|| format!("{method} {path} at the Kubernetes API server {} failed", self.host))
@@ -51,9 +60,10 @@ impl Api {
     /// With HTTP/1.0, the reply is not chunked and ends with the connection.
     fn exchange(&self, method: &str, path: &str, body: &str) -> anyhow::Result<Vec<u8>> {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
+        let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let request = format!(
-            "{method} /api/v1/{path} HTTP/1.0\r\nHost: {host}:{}\r\nAuthorization: Bearer {}\r\nUser-Agent: lunfs\r\n\
-             Accept: application/json\r\nContent-Type: application/merge-patch+json\r\nContent-Length: {}\r\n\r\n{body}",
+            "{method} {path} HTTP/1.0\r\nHost: {host}:{}\r\nAuthorization: Bearer {}\r\nUser-Agent: lunfs\r\n\
+             Accept: application/json\r\nContent-Type: application/{kind}\r\nContent-Length: {}\r\n\r\n{body}",
             self.port,
             account("token")?,
             body.len()
@@ -96,7 +106,7 @@ fn parse(reply: &[u8], expected_failure: u16) -> anyhow::Result<Option<Value>> {
     let (head, body) = std::str::from_utf8(reply)?.split_once("\r\n\r\n").context("incomplete reply")?;
     let object = serde_json::from_str::<Value>(body);
     match head.split(' ').nth(1).and_then(|code| code.parse::<u16>().ok()).context("the reply is not HTTP")? {
-        200 => Ok(Some(object.context("invalid reply")?)),
+        200 | 201 => Ok(Some(object.context("invalid reply")?)),
         code if code == expected_failure => Ok(None),
         code => bail!("status {code}: {:.300}", object.unwrap_or_default()["message"].as_str().unwrap_or(body)),
     }
@@ -121,7 +131,7 @@ mod tests {
             let reply = format!("HTTP/1.0 {code} X\r\nA: b\r\n\r\n{object}").into_bytes();
             let parsed = parse(&reply[..reply.len().saturating_sub(missing)], 404).ok();
             prop_assert!(parsed != Some(None) || code == 404);
-            prop_assert_eq!(parsed.flatten(), (code == 200 && missing == 0).then_some(object));
+            prop_assert_eq!(parsed.flatten(), (matches!(code, 200 | 201) && missing == 0).then_some(object));
         }
     }
 }

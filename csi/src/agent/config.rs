@@ -14,6 +14,12 @@ pub struct Config {
     pub config_map: String,
     pub status_file: PathBuf,
     pub may_format: bool,
+    pub format_lease_namespace: Option<String>,
+    /// `None`: the node never leaves the pool. Otherwise the keys of the taints that do not drain it; `*` is any.
+    pub tolerated_taints: Option<Vec<String>>,
+    /// The arguments of `lunfs fence set`.
+    pub fence_methods: Vec<String>,
+    pub fence_agent_file: Option<PathBuf>,
     pub fences_on_taint: bool,
     pub restarts_containers: bool,
 }

@@ -1,4 +1,4 @@
-//! After a loss of state, kills this node's pods that have a volume of the pool, so that the kubelet restarts them.
+//! After a loss of state, kills the pods that have lost something, so that the kubelet restarts them.
 //!
 //! The node refuses a program that has lost something until it has exited, and a program that only logs its errors
 //! never does. Whole pods are killed, with their sandbox, because none may go on over the lost writes of a command or
@@ -9,7 +9,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use control::ExtendedCommand;
+use control::loss::Affected;
+use fuse_mount::daemon::registry::Registered;
 use fuse_mount::mount::mountinfo::{self, FsId, Mount};
+use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::process::{Pid, PidfdFlags, Signal};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -17,8 +21,16 @@ use crate::status;
 
 pub(super) struct Restarter {
     point: PathBuf,
-    /// The pool's filesystem and the time of its last loss, for which no container is left to kill.
-    handled: Option<(FsId, Option<u64>)>,
+    /// The daemon for which no pod with a dead mount is left.
+    examined_pid: Option<u32>,
+}
+
+/// A pod that has a volume of the pool.
+#[derive(Default)]
+struct Pod {
+    processes: BTreeSet<Process>,
+    /// The inodes of the volumes that it can write.
+    volumes: Vec<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,43 +42,75 @@ struct Process {
 
 impl Restarter {
     pub(super) const fn new(point: PathBuf) -> Self {
-        Self { point, handled: None }
+        Self { point, examined_pid: None }
     }
 
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
         let Some((pool, daemon)) = status::mount(&self.point)?.zip(status::daemon(&self.point)) else { return Ok(()) };
         // The daemon may be exiting. Its successor has to be asked without the delay that follows an error.
         let Ok(faults) = daemon.faults() else { return Ok(()) };
-        let lost_s = status::own_loss(faults).map(|loss| loss.time_s);
-        if self.handled == Some((pool.fs, lost_s)) {
-            return Ok(());
+        if let Some(loss) = status::own_loss(faults) {
+            // It outlives the agent. The authors of the loss exit in the first round, so a second would kill more.
+            let (handled, time) = (format!("/run/lunfs/{}.restarted", pool.fs), loss.time_s.to_string());
+            if fs::read_to_string(&handled).ok().as_ref() != Some(&time) {
+                self.kill_affected(&pool, loss_ticks(pool.fs, loss.time_s))?;
+                fs::write(handled, time)?;
+            } else if !loss.processes.is_empty() {
+                kill(&pods(&pool)?, |_, process| loss.processes.iter().any(|refused| refused.pid == process.pid))?;
+            }
         }
-        let lost = lost_s.map(|time_s| loss_ticks(pool.fs, time_s));
-        let mut containers = containers(&pool)?;
-        containers.retain(|_, processes| processes.iter().any(|process| process.is_affected(&pool, lost)));
-        // Parents first, so that none sees its child fail.
-        containers.values().flatten().try_for_each(|process| process.kill())?;
-        for pod in containers.keys() {
-            tracing::warn!(pod, "this node has lost changes or locks; killed a pod that used the pool");
+        let pid = Registered::of(pool.fs).map(|daemon| daemon.record.pid);
+        if pid != self.examined_pid {
+            kill(&pods(&pool)?, |_, process| process.has_dead_mount(&pool))?;
+            self.examined_pid = pid;
         }
-        self.handled = Some((pool.fs, lost_s));
         Ok(())
+    }
+
+    /// If the daemon cannot tell in time, all pods from before the loss are affected.
+    fn kill_affected(&self, pool: &Mount, lost_ticks: u64) -> anyhow::Result<()> {
+        let pods = pods(pool)?;
+        let directories = pods.values().flat_map(|pod| &pod.volumes).copied().collect();
+        let reply = status::daemon(&self.point).map(|it| it.call_extended(ExtendedCommand::Affected { directories }));
+        let affected = reply.and_then(|reply| serde_json::from_value::<Affected>(reply.ok()?).ok());
+        kill(&pods, |pod, process| {
+            let has_lost_volume = |it: &Affected| pod.volumes.iter().any(|volume| it.directories.contains(volume));
+            affected.as_ref().is_some_and(|it| it.processes.contains(&process.pid))
+                || process.started < lost_ticks && affected.as_ref().is_none_or(has_lost_volume)
+        })
     }
 }
 
-/// The processes of the pods that have a volume of the pool, by pod UID.
-fn containers(pool: &Mount) -> anyhow::Result<BTreeMap<String, BTreeSet<Process>>> {
-    let mounts = mountinfo::of_process(1)?;
-    let pods: BTreeSet<&str> =
-        mounts.iter().filter(|mount| is_of(pool, mount)).filter_map(|mount| pod_of(&mount.point)).collect();
-    let mut containers = BTreeMap::<_, BTreeSet<_>>::new();
-    for pid in fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+/// Kills each pod that has an affected process.
+fn kill(pods: &BTreeMap<String, Pod>, is_affected: impl Fn(&Pod, Process) -> bool) -> anyhow::Result<()> {
+    for (uid, pod) in pods.iter().filter(|(_, pod)| pod.processes.iter().any(|it| is_affected(pod, *it))) {
+        // Parents first, so that none sees its child fail.
+        pod.processes.iter().try_for_each(|process| process.kill())?;
+        tracing::warn!(pod = uid, "killed a pod that has lost changes, locks or a volume");
+    }
+    Ok(())
+}
+
+/// By UID.
+fn pods(pool: &Mount) -> anyhow::Result<BTreeMap<String, Pod>> {
+    let mut pods = BTreeMap::<String, Pod>::new();
+    for mount in mountinfo::of_process(1)?.iter().filter(|mount| is_of(pool, mount)) {
+        let Some(uid) = pod_of(&mount.point) else { continue };
+        let top = rustix::fs::statx(CWD, seen_by(1, mount), AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+        let writable = top.ok().filter(|_| mount.options.starts_with("rw")).map(|top| top.stx_ino);
+        pods.entry(uid.to_owned()).or_default().volumes.extend(writable);
+    }
+    for pid in super::host::pids()? {
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        if let Some(pod) = pods.iter().find(|pod| is_in_pod(&groups, pod)) {
-            containers.entry((*pod).to_owned()).or_default().extend(Process::read(pid));
+        if let Some((_, pod)) = pods.iter_mut().find(|(uid, _)| is_in_pod(&groups, uid)) {
+            pod.processes.extend(Process::read(pid));
         }
     }
-    Ok(containers)
+    Ok(pods)
+}
+
+fn seen_by(pid: u32, mount: &Mount) -> PathBuf {
+    Path::new(&format!("/proc/{pid}/root")).iter().chain(mount.point.iter().skip(1)).collect()
 }
 
 /// Includes the dead mounts from before the pool was mounted again.
@@ -114,14 +158,13 @@ impl Process {
         Some(Self { started, pid })
     }
 
-    /// Whether it has run since before the loss, or has a dead mount of it.
-    fn is_affected(self, pool: &Mount, lost: Option<u64>) -> bool {
+    fn has_dead_mount(self, pool: &Mount) -> bool {
         let mut mounts = mountinfo::of_process(self.pid).unwrap_or_default();
         mounts.retain(|mount| is_of(pool, mount));
         // A container that sees the kubelet's directory also sees the dead mounts of other pods.
         let is_own =
             |mount: &Mount| !mount.point.iter().any(|part| part == "kubernetes.io~csi" || part == "volume-subpaths");
-        Some(self.started) < lost || mounts.iter().any(|mount| mount.fs != pool.fs && is_own(mount))
+        mounts.iter().any(|mount| is_own(mount) && (mount.fs != pool.fs || status::is_stale(&seen_by(self.pid, mount))))
     }
 
     fn kill(self) -> anyhow::Result<()> {

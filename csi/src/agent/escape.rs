@@ -14,6 +14,24 @@ use fuse_mount::mount::mountinfo::{self, Mount};
 /// The mount namespace comes last, because it changes `/proc`.
 const NAMESPACES: [&str; 5] = ["cgroup", "ipc", "uts", "net", "mnt"];
 const HIERARCHIES: &str = "/sys/fs/cgroup";
+/// For systemd's programs and for fence agents.
+const HOST_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// In the agent's container, it names the program on the host.
+const PROGRAM_VARIABLE: &str = "LUNFS_HOST_PROGRAM";
+/// The commands that use the host's files, identity or mounts.
+const HOST_COMMANDS: [&str; 6] = ["doctor", "evict", "fence", "mount", "restart", "umount"];
+
+/// In the agent's container, executes a command that needs the host there. Otherwise it returns.
+///
+/// # Errors
+/// As [`exec_on_host`].
+pub fn forward(arguments: &[OsString]) -> anyhow::Result<()> {
+    let needs_host = arguments.first().is_some_and(|command| HOST_COMMANDS.iter().any(|it| command == it));
+    match std::env::var_os(PROGRAM_VARIABLE).filter(|_| needs_host) {
+        Some(program) => match exec_on_host(program.as_ref(), arguments)? {},
+        None => Ok(()),
+    }
+}
 
 /// Executes `program` in the namespaces of PID 1 and outside the pod's control groups. The caller must have one thread.
 ///
@@ -34,9 +52,9 @@ pub fn exec_on_host(program: &Path, arguments: &[OsString]) -> anyhow::Result<In
     }
     fuse_mount::daemon::enter_own_scope();
     rustix::process::setsid().ok();
-    Err(Command::new(program).args(arguments).exec()).with_context(|| {
-        format!("the host cannot execute {}; it must be static, on a filesystem without noexec", program.display())
-    })
+    Err(Command::new(program).args(arguments).env_remove(PROGRAM_VARIABLE).env("PATH", HOST_PATH).exec()).with_context(
+        || format!("the host cannot execute {}; it must be static, on a filesystem without noexec", program.display()),
+    )
 }
 
 /// The group to join, if `mount` is a hierarchy. systemd alone would not do: it ignores some hierarchies of version 1.

@@ -58,7 +58,7 @@ impl Fencer {
     }
 
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
-        if Instant::now() < self.next_round {
+        if Instant::now() < self.next_round || status::has_left(&self.config.mount_point()).exists() {
             return Ok(());
         }
         let (uuid, all) = self.incarnations()?;
@@ -118,7 +118,7 @@ impl Fencer {
 
     fn is_dead(&mut self, node: &Incarnation, is_unique: bool, record: &mut Record<'_>) -> anyhow::Result<bool> {
         let is_named = is_unique && is_object_name(&node.name);
-        let object = if is_named { self.api.get(&format!("nodes/{}", node.name))? } else { None };
+        let object = if is_named { self.api.node(&node.name)? } else { None };
         let Some(machine) = object.as_ref().map(Machine::parse) else {
             self.advise(
                 node,

@@ -12,8 +12,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 const THIS_PROGRAM: &str = "/proc/self/exe";
-/// For systemd's busctl and for fence agents.
-const HOST_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const POLL: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
@@ -48,7 +46,15 @@ impl Host {
         if !program.exists() {
             copy().with_context(|| format!("cannot install {}", program.display()))?;
         }
-        Ok(Self { state_dir: state_dir.to_owned(), program })
+        let host = Self { state_dir: state_dir.to_owned(), program };
+        fs::remove_file(&new).ok();
+        std::os::unix::fs::symlink(&host.program, &new).and_then(|()| fs::rename(&new, host.link()))?;
+        Ok(host)
+    }
+
+    /// Leads to the program of the current release.
+    pub(super) fn link(&self) -> PathBuf {
+        self.state_dir.join("lunfs")
     }
 
     /// Whether a process runs this release.
@@ -78,12 +84,7 @@ impl Session<'_> {
         let (output, mut reader) = (File::create(self.host.output())?, File::open(self.host.output())?);
         let mut child = Command::new(THIS_PROGRAM);
         child.arg0("lunfs").args(["csi", "host", "--"]).arg(&self.host.program).arg(command).args(arguments);
-        child
-            .env_clear()
-            .env("PATH", HOST_PATH)
-            .stdin(self.lock.try_clone()?)
-            .stdout(output.try_clone()?)
-            .stderr(output);
+        child.env_clear().stdin(self.lock.try_clone()?).stdout(output.try_clone()?).stderr(output);
         let (mut child, mut last, mut unread) = (child.spawn()?, String::new(), Vec::new());
         loop {
             let status = child.try_wait()?;
@@ -110,6 +111,10 @@ impl Session<'_> {
         }
         Ok(())
     }
+}
+
+pub(super) fn pids() -> io::Result<impl Iterator<Item = u32>> {
+    Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
 }
 
 fn is_same_file(one: impl AsRef<Path>, other: impl AsRef<Path>) -> io::Result<bool> {

@@ -8,11 +8,15 @@ mod api;
 mod config;
 mod containers;
 mod disk;
+mod drain;
 pub mod escape;
 mod fencing;
+mod format_lock;
 mod host;
 mod mounter;
+mod policy;
 mod record;
+pub mod shutdown;
 mod taint;
 
 use std::path::Path;
@@ -30,7 +34,7 @@ use self::mounter::Mounter;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// The content of the status file while the pool is mounted by a daemon of this release.
+/// The content of the status file while the pool is mounted by a daemon of this release, or is not needed.
 const READY: &str = "ready";
 
 /// Runs until SIGTERM or SIGINT, and leaves the pool mounted.

@@ -1,4 +1,4 @@
-//! Formats the disk once, keeps the pool mounted, and upgrades its daemon.
+//! Formats the disk once, keeps the pool mounted while the node needs it, and upgrades its daemon.
 
 use anyhow::{Context, bail, ensure};
 use fuse_mount::daemon::registry::{self, Registered, State, awaits_daemon};
@@ -8,10 +8,12 @@ use uuid::Uuid;
 
 use super::api::Api;
 use super::config::Config;
-use super::disk;
+use super::drain::{self, Cordon};
 use super::host::{Host, Session};
+use super::policy::Policy;
 use super::record::{FORMATTER, Record, UUID};
-use crate::status;
+use super::{disk, format_lock};
+use crate::{demand, status};
 
 const CONFLICT: &str = "another agent has changed the ConfigMap; will retry";
 
@@ -19,6 +21,10 @@ pub(super) struct Mounter {
     config: Config,
     api: Api,
     host: Host,
+    cordon: Cordon,
+    policy: Policy,
+    /// What was last logged about the node's need for the pool.
+    notice: Option<&'static str>,
     /// The daemon that is known to serve the right volume with this release.
     verified_pid: Option<u32>,
     /// The daemon that this agent has asked to restart.
@@ -26,18 +32,62 @@ pub(super) struct Mounter {
 }
 
 impl Mounter {
-    pub(super) const fn new(config: Config, api: Api, host: Host) -> Self {
-        Self { config, api, host, verified_pid: None, restarted_pid: None }
+    pub(super) fn new(config: Config, api: Api, host: Host) -> Self {
+        let (cordon, policy) = Default::default();
+        Self { config, api, host, cordon, policy, notice: None, verified_pid: None, restarted_pid: None }
     }
 
-    /// Succeeds if a daemon of this release serves the pool.
+    /// Succeeds if a daemon of this release serves the pool, or the node does not need it.
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
+        let (point, is_closed) = (self.config.mount_point(), self.cordon.is_closed(&self.api, &self.config)?);
+        // The mount point stays unless the node leaves cleanly. After a crash, only a mount confirms its fencing.
+        let is_out = status::mount(&point)?.is_none() && !point.exists();
+        let idle = if is_out && is_closed && demand::exclude(&point)?.is_some() {
+            Some("this node is cordoned or tainted, and stays out of the pool until a pod needs it")
+        } else if is_out && !self.config.device.exists() && !status::has_left(&point).exists() {
+            Some("the device does not exist on this node, which therefore gets no label, volume or controller")
+        } else {
+            None
+        };
+        let closed = "this node is cordoned or tainted, and leaves the pool when no pod or controller here uses it";
+        let notice = idle.or(is_closed.then_some(closed));
+        if std::mem::replace(&mut self.notice, notice) != notice {
+            notice.inspect(|notice| tracing::warn!(device = %self.config.device.display(), "{notice}"));
+        }
+        if idle.is_some() {
+            return Ok(());
+        }
+        let served = self.serve().and_then(|()| self.policy.apply(&self.config, &self.host, &point));
+        if is_closed { self.leave_if_unused().and(served) } else { served }
+    }
+
+    fn leave_if_unused(&self) -> anyhow::Result<()> {
+        let point = self.config.mount_point();
+        let Some(pool) = status::mount(&point)? else { return Ok(()) };
+        // The lock delays the plugins, so it follows a first look.
+        let excluded = if drain::is_used(&pool)? { None } else { demand::exclude(&point)? };
+        if excluded.is_none() || drain::is_used(&pool)? || self.daemon().is_err() {
+            return Ok(());
+        }
+        self.host.session()?.run("umount", &[point.as_ref()])?;
+        std::fs::write(status::has_left(&point), "")?;
+        // This also detaches the copies of the mount in containers without mount propagation.
+        std::fs::remove_dir(&point).with_context(|| point.display().to_string())
+    }
+
+    fn serve(&mut self) -> anyhow::Result<()> {
         if self.daemon().is_ok_and(|daemon| Some(daemon.pid) == self.verified_pid) {
             return Ok(());
         }
         let (host, point) = (self.host.clone(), self.config.mount_point());
+        let uuid = self.identify(&host.session()?)?;
+        if status::mount(&point)?.is_none() {
+            // A mount decides on reservations. This fails on a reserved disk, and is then repeated afterwards.
+            self.policy.apply(&self.config, &host, &self.config.device).ok();
+        }
         let session = host.session()?;
-        let uuid = self.identify(&session)?;
+        format_lock::set(&self.api, &self.config, false)?;
+        session.run("csi", &["leave-at-shutdown".as_ref(), host.link().as_ref(), point.as_ref()])?;
         if status::mount(&point)?.is_none_or(|mount| is_abandoned(&mount)) {
             self.mount(&session)?;
         }
@@ -98,7 +148,13 @@ impl Mounter {
         let Config { device, node, may_format, .. } = &self.config;
         ensure!(*may_format, "{} is blank; to format it, set the chart's value format=true", device.display());
         ensure!(record.set(FORMATTER, Some(node))?, CONFLICT);
-        session.run("mkfs", &[device.as_ref()])?;
+        format_lock::set(&self.api, &self.config, true)?;
+        // Another release may have formatted it.
+        let formatted = disk::identify(device).and_then(|found| match found {
+            Some(_) => Ok(()),
+            None => session.run("mkfs", &[device.as_ref()]),
+        });
+        formatted.and(format_lock::set(&self.api, &self.config, false))?;
         disk::identify(device)?.context("the disk is still blank after formatting")
     }
 
@@ -107,6 +163,7 @@ impl Mounter {
         if status::mount(&point)?.is_none() {
             std::fs::create_dir_all(&point).with_context(|| point.display().to_string())?;
         }
+        std::fs::remove_file(status::has_left(&point)).ok();
         // The name comes last, because fencing by taint depends on it.
         let options = [&mount_options[..], &[format!("_netdev,node={node}")]].concat().join(",");
         session.run("mount", &["-o".as_ref(), options.as_ref(), device.as_ref(), point.as_ref()])

@@ -23,7 +23,7 @@ pub(super) struct Record<'a> {
 
 impl<'a> Record<'a> {
     pub(super) fn read(api: &'a Api, name: &str) -> anyhow::Result<Self> {
-        let path = format!("namespaces/{}/configmaps/{name}", api.namespace);
+        let path = format!("/api/v1/namespaces/{}/configmaps/{name}", api.namespace);
         let object =
             api.get(&path)?.with_context(|| format!("ConfigMap {name} is missing; 'helm upgrade' restores it"))?;
         Ok(Self { api, path, object })

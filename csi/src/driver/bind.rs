@@ -8,11 +8,11 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use fuse_mount::mount::mountinfo::{self, Mount};
-use rustix::fs::{CWD, Mode};
+use rustix::fs::{CWD, IFlags, Mode};
 use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
-use super::pool::ignore;
+use super::pool::{ignore, open_beneath};
 
 /// The flag of a mount option that can differ between the mounts of one filesystem.
 pub(super) fn flag(option: &str) -> Option<MountAttrFlags> {
@@ -63,10 +63,41 @@ impl Detached {
     }
 
     /// Creates `target` and mounts on it. A symbolic link is not followed.
-    pub(super) fn attach(self, target: &Path) -> Result<(), Errno> {
+    pub(super) fn attach(&self, target: &Path) -> Result<(), Errno> {
         ignore(Errno::EXIST, rustix::fs::mkdir(target, Mode::empty()))?;
         rustix::mount::move_mount(&self.0, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
             .inspect_err(|_| _ = rustix::fs::rmdir(target))
+    }
+
+    /// Takes the place of a dead mount. That stays below if possible, or a container that starts just now would get
+    /// the bare directory.
+    pub(super) fn cover(&self, target: &Path) -> Result<(), Errno> {
+        loop {
+            match self.attach(target) {
+                // The kernel mounts nothing on a dentry that it has dropped.
+                Err(Errno::NOENT) => set_immutable(target, true).and_then(|()| unmount(target))?,
+                result => return result,
+            }
+        }
+    }
+}
+
+/// Changes the bare directory below the mounts on `target`.
+fn set_immutable(target: &Path, is_immutable: bool) -> Result<(), Errno> {
+    let (parent, name) = target.parent().zip(target.file_name()).ok_or(Errno::INVAL)?;
+    let parent =
+        rustix::mount::open_tree(CWD, parent, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    let directory = open_beneath(&parent, name)?;
+    let mut flags = rustix::fs::ioctl_getflags(&directory)?;
+    flags.set(IFlags::IMMUTABLE, is_immutable);
+    rustix::fs::ioctl_setflags(&directory, flags)
+}
+
+/// Removes a target without mounts, if it exists.
+pub(super) fn remove(target: &Path) -> Result<(), Errno> {
+    match rustix::fs::rmdir(target) {
+        Err(Errno::PERM) => set_immutable(target, false).and_then(|()| rustix::fs::rmdir(target)),
+        result => ignore(Errno::NOENT, result),
     }
 }
 

@@ -6,54 +6,71 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fuse_mount::quota::directory as quota;
-use rustix::fs::{Mode, fsync};
+use rustix::fs::{Mode, RenameFlags, fsync};
 use rustix::io::Errno;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::capability::Access;
+use super::capability::{Access, is_read_write_many};
 use super::capacity::{Range, signed};
+use super::copies::{self, Copies};
+use super::labels;
 use super::messages::{
     CapabilitiesResponse, Confirmed, ControllerExpandVolumeRequest, ControllerExpandVolumeResponse,
-    CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest, Topology, ValidateVolumeCapabilitiesRequest,
-    ValidateVolumeCapabilitiesResponse, Volume, VolumeCapability,
+    CreateSnapshotRequest, CreateSnapshotResponse, CreateVolumeRequest, CreateVolumeResponse, Reference, Snapshot,
+    Timestamp, Topology, ValidateVolumeCapabilitiesRequest, ValidateVolumeCapabilitiesResponse, Volume,
+    VolumeCapability, VolumeContentSource,
 };
+use super::parameters::{OF_SIDECARS, Parameters};
 use super::pool::{OrStatus, Pool, create_beneath, ignore, open_beneath};
-use super::trash::{TRASH, Trash};
-use super::volume_id::{VOLUMES, VolumeId};
+use super::trash::{self, TRASH, Trash};
+use super::volume_id::{ARCHIVE, SNAPSHOTS, VOLUMES, VolumeId};
 use super::workers::Workers;
 
 const CREATE_DELETE_VOLUME: i32 = 1;
+const CREATE_DELETE_SNAPSHOT: i32 = 5;
+const CLONE_VOLUME: i32 = 7;
 const EXPAND_VOLUME: i32 = 9;
 const SINGLE_NODE_MULTI_WRITER: i32 = 13;
-/// Begins the parameters that external-provisioner adds.
-const SIDECAR_PARAMETERS: &str = "csi.storage.k8s.io/";
 
 pub(super) struct Controller {
     workers: Workers,
+    copies: Copies,
     trash: Trash,
     topology: Topology,
 }
 
 impl Controller {
     pub(super) fn start(pool: Arc<Pool>, topology: Topology, timeout: Duration) -> io::Result<Self> {
-        Ok(Self { trash: Trash::start(Arc::clone(&pool))?, workers: Workers::new(pool, timeout), topology })
+        let trash = Trash::start(Arc::clone(&pool))?;
+        Ok(Self {
+            copies: Copies::new(Arc::clone(&pool), trash.clone(), timeout),
+            trash,
+            workers: Workers::new(pool, timeout),
+            topology,
+        })
     }
 
     pub(super) fn capabilities() -> CapabilitiesResponse {
-        CapabilitiesResponse::of(&[CREATE_DELETE_VOLUME, EXPAND_VOLUME, SINGLE_NODE_MULTI_WRITER])
+        CapabilitiesResponse::of(&[
+            CREATE_DELETE_VOLUME,
+            CREATE_DELETE_SNAPSHOT,
+            CLONE_VOLUME,
+            EXPAND_VOLUME,
+            SINGLE_NODE_MULTI_WRITER,
+        ])
     }
 
     pub(super) async fn create(&self, request: CreateVolumeRequest) -> tonic::Result<CreateVolumeResponse> {
-        let volume_id = VolumeId::of_name(&request.name)?.to_string();
+        let mut parameters = Parameters::parse(&request.parameters)?;
+        if request.volume_capabilities.iter().skip(1).any(is_read_write_many) {
+            parameters.labels.insert(labels::SHARED, "true".to_owned());
+        }
+        let volume_id = parameters.id_of(&request.name)?.to_string();
         check(required(&request.volume_capabilities)?)?;
-        if request.volume_content_source.is_some() {
-            return Err(Status::invalid_argument("snapshots and clones are not supported; remove the dataSource"));
-        }
-        let mut parameters = request.parameters.keys().chain(request.mutable_parameters.keys());
-        if let Some(key) = parameters.find(|key| !key.starts_with(SIDECAR_PARAMETERS)) {
-            return Err(Status::invalid_argument(format!("unknown parameter '{key:.64}': this driver takes none")));
-        }
+        refuse_parameters(request.mutable_parameters.keys())?;
+        let content_source = request.volume_content_source;
+        let source = content_source.as_ref().map(source_of).transpose()?;
         let requisite = request.accessibility_requirements.unwrap_or_default().requisite;
         let has_pool =
             |it: &Topology| self.topology.segments.iter().all(|(key, value)| it.segments.get(key) == Some(value));
@@ -61,15 +78,23 @@ impl Controller {
             return Err(Status::resource_exhausted("the requested topology contains no node of the pool"));
         }
         let (range, name) = (Range::parse(&request.capacity_range.unwrap_or_default())?, volume_id.clone());
-        let bytes = self.workers.run(name.clone(), move |pool| create(&pool.open_root()?, &name, range)).await?;
+        let work = move |pool: &Pool| create(pool, &name, range, &parameters, source.as_ref());
+        let bytes = match content_source {
+            Some(_) => self.copies.run(&volume_id, work).await?,
+            None => self.workers.run(volume_id.clone(), work).await?,
+        };
         tracing::info!(volume = volume_id, bytes, "created");
-        let volume =
-            Volume { capacity_bytes: signed(bytes), volume_id, accessible_topology: vec![self.topology.clone()] };
+        let volume = Volume {
+            capacity_bytes: signed(bytes),
+            volume_id,
+            content_source,
+            accessible_topology: vec![self.topology.clone()],
+        };
         Ok(CreateVolumeResponse { volume: Some(volume) })
     }
 
-    pub(super) async fn delete(&self, request: DeleteVolumeRequest) -> tonic::Result<()> {
-        let name = match VolumeId::parse(&request.volume_id) {
+    pub(super) async fn delete(&self, request: Reference) -> tonic::Result<()> {
+        let name = match VolumeId::parse(&request.id) {
             Ok(VolumeId::Provisioned(name)) => name,
             Ok(VolumeId::Static(_)) => {
                 return Err(Status::invalid_argument(
@@ -79,12 +104,41 @@ impl Controller {
             Err(status) if status.code() == Code::NotFound => return Ok(()),
             Err(status) => return Err(status),
         };
-        self.workers
-            .run(name.clone(), move |pool| delete(&pool.open_root()?, &name).or_status("delete the volume"))
-            .await?;
+        self.remove(VOLUMES, name).await
+    }
+
+    async fn remove(&self, parent: &'static str, name: String) -> tonic::Result<()> {
+        let id = name.clone();
+        let work = move |pool: &Pool| delete(&pool.open_root()?, parent, &name).or_status("delete the directory");
+        self.workers.run(id.clone(), work).await?;
         self.trash.wake();
-        tracing::info!(volume = request.volume_id, "deleted");
+        tracing::info!(volume = id, "deleted");
         Ok(())
+    }
+
+    /// Succeeds only when the copy is complete, because the caller may then resume the application.
+    pub(super) async fn create_snapshot(
+        &self,
+        request: CreateSnapshotRequest,
+    ) -> tonic::Result<CreateSnapshotResponse> {
+        let (name, source) =
+            (VolumeId::of_name(&request.name)?.to_string(), VolumeId::parse(&request.source_volume_id)?);
+        refuse_parameters(request.parameters.keys())?;
+        let snapshot = self.copies.run(&name.clone(), move |pool| snapshot(pool, name, &source)).await;
+        // The snapshotter takes that code for work in progress, and would not let the user delete the snapshot.
+        let snapshot = snapshot.map_err(|status| match status.code() {
+            Code::ResourceExhausted => Status::failed_precondition(status.message()),
+            _ => status,
+        })?;
+        tracing::info!(snapshot = snapshot.snapshot_id, volume = snapshot.source_volume_id, "created");
+        Ok(CreateSnapshotResponse { snapshot: Some(snapshot) })
+    }
+
+    pub(super) async fn delete_snapshot(&self, request: Reference) -> tonic::Result<()> {
+        match VolumeId::parse_snapshot(&request.id) {
+            Err(status) if status.code() == Code::NotFound => Ok(()),
+            name => self.remove(SNAPSHOTS, name?).await,
+        }
     }
 
     pub(super) async fn expand(
@@ -122,22 +176,69 @@ fn required(capabilities: &[VolumeCapability]) -> tonic::Result<&[VolumeCapabili
 }
 
 fn check(capabilities: &[VolumeCapability]) -> tonic::Result<()> {
-    capabilities.iter().try_for_each(|capability| Access::parse(capability).map(drop))
+    capabilities.iter().try_for_each(|capability| Access::parse(capability, Code::InvalidArgument).map(drop))
+}
+
+fn refuse_parameters<'a>(mut keys: impl Iterator<Item = &'a String>) -> tonic::Result<()> {
+    let unknown = keys.find(|key| !key.starts_with(OF_SIDECARS));
+    unknown.map_or(Ok(()), |key| Err(Status::invalid_argument(format!("unknown parameter '{key:.64}'"))))
+}
+
+fn source_of(source: &VolumeContentSource) -> tonic::Result<VolumeId> {
+    match (&source.snapshot, &source.volume) {
+        (Some(it), None) => Ok(VolumeId::Static(format!("/{SNAPSHOTS}/{}", VolumeId::parse_snapshot(&it.id)?))),
+        (None, Some(it)) => VolumeId::parse(&it.id),
+        _ => Err(Status::invalid_argument("the content source must be either a snapshot or a volume")),
+    }
+}
+
+/// Opens a directory that this call or an earlier one has made from `source`.
+fn open_created(parent: &OwnedFd, name: &str, source: Option<&VolumeId>) -> tonic::Result<OwnedFd> {
+    let directory = open_beneath(parent, name).or_status("open the new directory")?;
+    if labels::get(&directory, labels::SOURCE).or_status("read the new directory")? != source.map(copies::label_of) {
+        return Err(Status::already_exists(format!("{name} exists with another source")));
+    }
+    Ok(directory)
+}
+
+fn snapshot(pool: &Pool, name: String, source: &VolumeId) -> tonic::Result<Snapshot> {
+    let snapshots = create_beneath(&pool.open_root()?, SNAPSHOTS).or_status("create the directory of the snapshots")?;
+    copies::ensure(pool, source, &snapshots, &name, u64::MAX)?;
+    fsync(&snapshots).or_status("sync the snapshot")?;
+    let directory = open_created(&snapshots, &name, Some(source))?;
+    let number = |label| labels::number(&directory, label).map(signed).or_status("read the snapshot");
+    Ok(Snapshot {
+        size_bytes: number(labels::SIZE)?,
+        snapshot_id: name,
+        source_volume_id: source.to_string(),
+        creation_time: Some(Timestamp { seconds: number(labels::TIME)? }),
+        ready_to_use: true,
+    })
 }
 
 /// Returns the size. A directory without a quota is left from an interrupted call.
-fn create(root: &OwnedFd, name: &str, range: Range) -> tonic::Result<u64> {
+fn create(
+    pool: &Pool,
+    name: &str,
+    range: Range,
+    parameters: &Parameters,
+    source: Option<&VolumeId>,
+) -> tonic::Result<u64> {
+    let root = &pool.open_root()?;
     let bytes = range.choose(pool_bytes(root)?)?;
-    // A full pool could not create it, and so could not delete a volume.
-    create_beneath(root, TRASH).or_status("create the trash directory")?;
+    // A full pool could not create these, and so could not delete a volume.
+    create_beneath(root, TRASH).and(create_beneath(root, ARCHIVE)).or_status("create the trash directory")?;
     let volumes = create_beneath(root, VOLUMES).or_status("create the directory of the volumes")?;
-    ignore(Errno::EXIST, rustix::fs::mkdirat(&volumes, name, Mode::RWXU)).or_status("create the volume")?;
+    match source {
+        Some(source) => copies::ensure(pool, source, &volumes, name, bytes)?,
+        None => ignore(Errno::EXIST, rustix::fs::mkdirat(&volumes, name, Mode::RWXU)).or_status("create the volume")?,
+    }
+    let volume = open_created(&volumes, name, source)?;
     // From here on a final error code would make Kubernetes abandon the directory.
     let finish = || {
-        let volume = open_beneath(&volumes, name)?;
         let old = quota::get(volume.as_fd())?.map(|quota| quota.limit_bytes);
         if old.is_none() {
-            rustix::fs::fchmod(&volume, Mode::from_raw_mode(0o755))?;
+            parameters.apply(&volume, source.is_some())?;
         }
         // Also if it exists: an interrupted call may have left it uncounted.
         quota::set(volume.as_fd(), old.unwrap_or(bytes))?;
@@ -147,18 +248,28 @@ fn create(root: &OwnedFd, name: &str, range: Range) -> tonic::Result<u64> {
     match finish() {
         Ok(bytes) if range.contains(bytes) => Ok(bytes),
         Ok(bytes) => Err(Status::already_exists(format!("volume {name} exists with a size of {bytes} bytes"))),
-        Err(error) => Err(Status::unavailable(format!("cannot set the directory quota of volume {name}: {error}"))),
+        Err(error) => Err(Status::unavailable(format!("cannot set up volume {name}: {error}"))),
     }
 }
 
-fn delete(root: &OwnedFd, name: &str) -> Result<(), Errno> {
-    let volumes = match open_beneath(root, VOLUMES) {
+fn delete(root: &OwnedFd, parent: &str, name: &str) -> Result<(), Errno> {
+    let parent = match open_beneath(root, parent) {
         Err(Errno::NOENT) => return Ok(()),
         result => result?,
     };
-    let trash = create_beneath(root, TRASH)?;
-    ignore(Errno::NOENT, rustix::fs::renameat(&volumes, name, &trash, format!("{name}.{}", Uuid::new_v4())))?;
-    fsync(&volumes)
+    match open_beneath(&parent, name).and_then(|directory| labels::get(&directory, labels::ARCHIVE)) {
+        Ok(Some(_)) => {
+            let archive = create_beneath(root, ARCHIVE)?;
+            let rename = |new: &str| rustix::fs::renameat_with(&parent, name, &archive, new, RenameFlags::NOREPLACE);
+            match rename(name) {
+                Err(Errno::EXIST) => rename(&format!("{name}.{}", Uuid::new_v4()))?,
+                result => result?,
+            }
+        }
+        Ok(None) => trash::discard(root, &parent, name)?,
+        Err(error) => ignore(Errno::NOENT, Err(error))?,
+    }
+    fsync(&parent)
 }
 
 /// Returns the size, which never shrinks.

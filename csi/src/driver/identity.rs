@@ -1,8 +1,11 @@
 //! The identity service.
 
+use std::sync::Arc;
+
 use anyhow::ensure;
 
-use super::messages::{CapabilitiesResponse, Capability, Enumerated, GetPluginInfoResponse, Topology};
+use super::messages::{CapabilitiesResponse, Capability, Enumerated, GetPluginInfoResponse, ProbeResponse, Topology};
+use super::pool::Pool;
 
 const CONTROLLER_SERVICE: i32 = 1;
 const VOLUME_ACCESSIBILITY_CONSTRAINTS: i32 = 2;
@@ -10,10 +13,11 @@ const ONLINE_EXPANSION: i32 = 1;
 
 pub(super) struct Identity {
     name: String,
+    pool: Arc<Pool>,
 }
 
 impl Identity {
-    pub(super) fn new(name: &str) -> anyhow::Result<Self> {
+    pub(super) fn new(name: &str, pool: Arc<Pool>) -> anyhow::Result<Self> {
         let is_label = |label: &str| {
             !label.is_empty()
                 && label.trim_matches('-') == label
@@ -23,11 +27,16 @@ impl Identity {
             name.len() <= 63 && name.split('.').all(is_label),
             "invalid driver name '{name}': expected a lower-case domain name of at most 63 characters"
         );
-        Ok(Self { name: name.to_owned() })
+        Ok(Self { name: name.to_owned(), pool })
     }
 
     pub(super) fn info(&self) -> GetPluginInfoResponse {
         GetPluginInfoResponse { name: self.name.clone(), vendor_version: env!("CARGO_PKG_VERSION").to_owned() }
+    }
+
+    /// The sidecars wait for this before they stand for election.
+    pub(super) fn probe(&self) -> ProbeResponse {
+        ProbeResponse { ready: Some(self.pool.daemon().is_ok()) }
     }
 
     pub(super) fn capabilities() -> CapabilitiesResponse {

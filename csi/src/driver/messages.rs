@@ -95,7 +95,7 @@ pub(crate) struct CreateVolumeRequest {
     #[prost(btree_map = "string, string", tag = "4")]
     pub(crate) parameters: BTreeMap<String, String>,
     #[prost(message, optional, tag = "6")]
-    pub(crate) volume_content_source: Option<()>,
+    pub(crate) volume_content_source: Option<VolumeContentSource>,
     #[prost(message, optional, tag = "7")]
     pub(crate) accessibility_requirements: Option<TopologyRequirement>,
     #[prost(btree_map = "string, string", tag = "8")]
@@ -114,14 +114,62 @@ pub(crate) struct Volume {
     pub(crate) capacity_bytes: i64,
     #[prost(string, tag = "2")]
     pub(crate) volume_id: String,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) content_source: Option<VolumeContentSource>,
     #[prost(message, repeated, tag = "5")]
     pub(crate) accessible_topology: Vec<Topology>,
 }
 
+/// The fields are a `oneof`.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct DeleteVolumeRequest {
+pub(crate) struct VolumeContentSource {
+    #[prost(message, optional, tag = "1")]
+    pub(crate) snapshot: Option<Reference>,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) volume: Option<Reference>,
+}
+
+/// Each message that only names a volume or a snapshot: a source, or a request for deletion.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Reference {
     #[prost(string, tag = "1")]
-    pub(crate) volume_id: String,
+    pub(crate) id: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct CreateSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub(crate) source_volume_id: String,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub(crate) parameters: BTreeMap<String, String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct CreateSnapshotResponse {
+    #[prost(message, optional, tag = "1")]
+    pub(crate) snapshot: Option<Snapshot>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Snapshot {
+    #[prost(int64, tag = "1")]
+    pub(crate) size_bytes: i64,
+    #[prost(string, tag = "2")]
+    pub(crate) snapshot_id: String,
+    #[prost(string, tag = "3")]
+    pub(crate) source_volume_id: String,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) creation_time: Option<Timestamp>,
+    #[prost(bool, tag = "5")]
+    pub(crate) ready_to_use: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Timestamp {
+    #[prost(int64, tag = "1")]
+    pub(crate) seconds: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -1,23 +1,32 @@
-//! The CSI plugin of one pool. Its only state is the pool's directories and the mount table.
+//! The CSI plugin of one pool. Its state is in the pool, the daemon and the host, so it can be killed at any time.
 
 mod bind;
 mod capability;
 mod capacity;
 mod controller;
+mod copies;
+mod copy;
+mod group;
+mod holders;
 mod identity;
+mod labels;
 mod messages;
 mod node;
+mod parameters;
 mod pool;
 mod registration;
 mod server;
 mod trash;
+mod tree;
 mod volume_id;
 mod workers;
 
 use std::convert::Infallible;
+use std::io::Read;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, ensure};
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,8 +36,12 @@ use self::identity::Identity;
 use self::node::Node;
 use self::pool::Pool;
 use self::server::{Service, Socket};
+use crate::demand;
 
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
+/// A controller without a daemon exits after this time, and so its sidecars yield to those of another replica.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+const GREETING_MAX: Duration = Duration::from_secs(10);
 
 /// The options of `lunfs csi controller` and `lunfs csi node`.
 #[derive(Debug)]
@@ -63,9 +76,9 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 
 async fn serve(config: Config) -> anyhow::Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let identity = Identity::new(&config.driver_name)?;
     let point = bind::resolve(&std::path::absolute(&config.pool)?).with_context(|| name(&config.pool))?;
     let (pool, started_s) = (Arc::new(Pool::new(point)), SystemTime::UNIX_EPOCH.elapsed()?.as_secs());
+    let identity = Identity::new(&config.driver_name, Arc::clone(&pool))?;
     let endpoint = std::path::absolute(&config.socket)?;
     let socket = Socket::bind(&endpoint)?;
     let (service, registry) = match config.node {
@@ -73,26 +86,75 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         Some(node) => {
             let pods = node.kubelet_dir.join("pods");
             let pods = pods.canonicalize().with_context(|| name(&pods))?;
-            // Also without a mounted pool: the kubelet needs the plugin to remove pods.
-            let registry =
-                Socket::bind(&node.kubelet_dir.join(format!("plugins_registry/{}.sock", config.driver_name)))?;
-            let node = Node::new(Arc::clone(&pool), node.name, identity.topology(), pods, config.timeout);
-            (Service::Node(node), Some(registry))
+            let registry = node.kubelet_dir.join(format!("plugins_registry/{}.sock", config.driver_name));
+            let node = Arc::new(Node::new(Arc::clone(&pool), node.name, identity.topology(), pods, config.timeout));
+            (Service::Node(Arc::clone(&node)), Some((node, Socket::bind(&registry)?)))
         }
     };
     tracing::info!(driver = config.driver_name, socket = %endpoint.display(), "serving");
-    let register = async {
-        match &registry {
-            Some(registry) => registration::serve(registry, &config.driver_name, &endpoint).await,
-            None => std::future::pending().await,
+    let duties = async {
+        let Some((node, registry)) = registry else { return keep_pool(&pool).await };
+        tokio::select! {
+            ended = register(&node, registry, &config.driver_name, &endpoint) => ended,
+            ended = maintain(&node) => ended,
         }
     };
     tokio::select! {
         Err(error) = server::serve(&socket, identity, service) => Err(error),
-        Err(error) = register => Err(error),
-        Err(error) = follow_health(pool, started_s) => Err(error),
+        Err(error) = duties => Err(error),
+        Err(error) = follow_health(Arc::clone(&pool), started_s) => Err(error),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
+    }
+}
+
+/// The liveness probe: a plugin greets each connection with its HTTP/2 settings, whatever the state of the pool.
+///
+/// # Errors
+/// The plugin does not respond.
+pub fn check_alive(socket: &Path) -> anyhow::Result<()> {
+    let mut stream = UnixStream::connect(socket).with_context(|| name(socket))?;
+    stream.set_read_timeout(Some(GREETING_MAX))?;
+    stream.read_exact(&mut [0]).context("the plugin does not respond")
+}
+
+/// Registers also without a pool, because the kubelet needs the plugin to remove pods. A new socket then makes the
+/// kubelet ask for the node's topology again.
+async fn register(node: &Node, mut socket: Socket, driver_name: &str, endpoint: &Path) -> anyhow::Result<Infallible> {
+    if !node.has_disk() {
+        let mounted = async {
+            while !node.has_disk() {
+                tokio::time::sleep(HEALTH_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            Err(error) = registration::serve(&socket, driver_name, endpoint) => return Err(error),
+            () = mounted => {}
+        }
+        socket = socket.rebind()?;
+    }
+    registration::serve(&socket, driver_name, endpoint).await
+}
+
+async fn maintain(node: &Arc<Node>) -> anyhow::Result<Infallible> {
+    loop {
+        let node = Arc::clone(node);
+        tokio::task::spawn_blocking(move || node.maintain()).await?;
+        tokio::time::sleep(HEALTH_INTERVAL).await;
+    }
+}
+
+/// A controller needs the pool for as long as it runs, also on a cordoned node.
+async fn keep_pool(pool: &Pool) -> anyhow::Result<Infallible> {
+    let (mut demand, mut last_served) = (None, None);
+    loop {
+        demand = demand.or_else(|| demand::raise(&pool.point).ok().flatten());
+        last_served = pool.daemon().map_or(last_served, |_| Some(Instant::now()));
+        ensure!(
+            last_served.is_none_or(|time| time.elapsed() < OUTAGE_MAX),
+            "this node has lost the pool; exiting, so that another controller takes over"
+        );
+        tokio::time::sleep(HEALTH_INTERVAL).await;
     }
 }
 

@@ -3,30 +3,34 @@
 //! Only the server's one thread changes the mount table, and it never waits for the pool. A call that has timed out
 //! therefore mounts nothing later, and a volume of a blocked pool can be unpublished.
 
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuse_mount::daemon::registry::{Registered, awaits_daemon};
 use fuse_mount::mount::mountinfo::{self, Mount};
 use fuse_mount::quota::directory as quota;
-use rustix::fs::{Gid, Mode, StatVfs};
-use rustix::io::Errno;
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, StatVfs};
 use rustix::mount::MountAttrFlags;
 use tonic::{Code, Status};
 
 use super::bind::{self, Detached};
 use super::capability::Access;
 use super::capacity::signed;
+use super::group;
+use super::holders::Holders;
 use super::messages::{
     CapabilitiesResponse, NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
     NodePublishVolumeRequest, NodeUnpublishVolumeRequest, Topology, VolumeCondition, VolumeUsage,
 };
-use super::pool::{OrStatus, Pool, ignore};
+use super::pool::{OrStatus, Pool};
 use super::volume_id::VolumeId;
 use super::workers::Workers;
+use crate::{demand, status};
 
 const GET_VOLUME_STATS: i32 = 2;
 const VOLUME_CONDITION: i32 = 4;
@@ -36,8 +40,16 @@ const VOLUME_MOUNT_GROUP: i32 = 6;
 const BYTES: i32 = 1;
 const INODES: i32 = 2;
 
+/// More than the kubelet's longest pause between two attempts.
+const DEMAND_MAX: Duration = Duration::from_secs(150);
+/// How long unpublishing waits for the release of the volume, which goes on in the background.
+const RELEASE_MAX: Duration = Duration::from_secs(5);
+
 pub(super) struct Node {
     pool: Arc<Pool>,
+    holders: Arc<Holders>,
+    /// Since a call has found the pool unmounted.
+    demand: Mutex<Option<(File, Instant)>>,
     info: NodeGetInfoResponse,
     /// All target paths are below it.
     pods: PathBuf,
@@ -50,33 +62,84 @@ impl Node {
     pub(super) fn new(pool: Arc<Pool>, name: String, topology: Topology, pods: PathBuf, timeout: Duration) -> Self {
         let [publishers, observers] = [(); 2].map(|()| Workers::new(Arc::clone(&pool), timeout));
         let info = NodeGetInfoResponse { node_id: name, accessible_topology: Some(topology) };
-        Self { pool, info, pods, publishers, observers }
+        Self {
+            holders: Arc::new(Holders::new(Arc::clone(&pool))),
+            demand: Mutex::default(),
+            pool,
+            info,
+            pods,
+            publishers,
+            observers,
+        }
     }
 
     pub(super) fn capabilities() -> CapabilitiesResponse {
         CapabilitiesResponse::of(&[GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER, VOLUME_MOUNT_GROUP])
     }
 
+    /// The kubelet turns the topology into the node's label, and keeps that when a later reply lacks it.
     pub(super) fn info(&self) -> NodeGetInfoResponse {
-        self.info.clone()
+        let accessible_topology = self.info.accessible_topology.clone().filter(|_| self.has_disk());
+        NodeGetInfoResponse { accessible_topology, ..self.info.clone() }
     }
 
-    /// The kubelet repeats this call for running pods, which covers the mounts of an aborted FUSE connection.
+    /// The agent creates the mount point once it has found the pool on the disk.
+    pub(super) fn has_disk(&self) -> bool {
+        self.pool.mount().is_ok() || self.pool.point.exists() || status::has_left(&self.pool.point).exists()
+    }
+
+    /// To be called every few seconds. Blocks.
+    pub(super) fn maintain(&self) {
+        self.demand.lock().take_if(|(_, since)| since.elapsed() > DEMAND_MAX);
+        self.holders.release_all();
+    }
+
+    /// Keeps the pool mounted, or has the agent mount it for a later attempt.
+    fn demand_pool(&self) -> tonic::Result<(Mount, File)> {
+        let demand = demand::raise(&self.pool.point).or_status("ask the agent for the pool")?;
+        let demand = demand.ok_or_else(|| Status::unavailable("this node is leaving the pool, and will return"))?;
+        let pool = self.pool.mount();
+        *self.demand.lock() = demand.try_clone().ok().filter(|_| pool.is_err()).map(|file| (file, Instant::now()));
+        Ok((pool?, demand))
+    }
+
+    /// Whether an existing mount still works. Takes the lock that a release without locks has omitted.
+    async fn confirm(&self, target: &Path, access: Access) -> tonic::Result<bool> {
+        let (holders, path) = (Arc::clone(&self.holders), target.to_owned());
+        let confirm = move |_: &Pool| {
+            if status::is_stale(&path) {
+                return Ok(false);
+            }
+            let volume = rustix::fs::open(&path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+            holders.lock(&volume.or_status("open the target path")?, &path, access).map(|_| true)
+        };
+        self.observers.run(format!("the mount on {}", target.display()), confirm).await.map_err(transient)
+    }
+
+    /// The kubelet repeats this call for running pods, which covers the mounts that are dead or stale.
     pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> tonic::Result<()> {
         let capability =
             request.volume_capability.ok_or_else(|| Status::invalid_argument("the volume capability is missing"))?;
-        let mut access = Access::parse(&capability)?;
+        let mut access = Access::parse(&capability, Code::FailedPrecondition)?;
         let target = self.target(&request.target_path)?;
         let target =
             target.ok_or_else(|| Status::failed_precondition("the parent of the target path does not exist"))?;
-        let (id, pool) = (VolumeId::parse(&request.volume_id)?, self.pool.mount()?);
+        let (id, (pool, _demand)) = (VolumeId::parse(&request.volume_id)?, self.demand_pool()?);
+        if id.path() == Path::new("/") {
+            // The daemon could not revoke the root from a former holder.
+            access = access.shared();
+        }
         access.flags |= bind::flags_of(&pool);
         if request.readonly {
             access.flags |= MountAttrFlags::MOUNT_ATTR_RDONLY;
         }
         let old = mount_at(&target)?;
+        let is_requested = |mount: &Mount, root: &Path| {
+            mount.fs == pool.fs && shows(root, &id) && bind::flags_of(mount) == access.flags
+        };
         match &old {
-            Some((mount, root)) if mount.fs == pool.fs && shows(root, &id) && bind::flags_of(mount) == access.flags => {
+            Some((mount, root)) if is_requested(mount, root) && !self.confirm(&target, access).await? => {}
+            Some((mount, root)) if is_requested(mount, root) => {
                 if *root != id.path() {
                     // A container runtime cannot bind a dropped dentry. A lookup restores it.
                     let path = id.path();
@@ -94,16 +157,22 @@ impl Node {
             }
             _ => {}
         }
-        let new =
-            self.publishers.run(request.target_path, move |pool| prepare(&pool.open_volume(&id)?, access)).await?;
+        let (holders, path) = (Arc::clone(&self.holders), target.clone());
+        let prepare = move |pool: &Pool| {
+            let volume = pool.open_volume(&id)?;
+            Ok((holders.lock(&volume, &path, access)?, prepare(&volume, access)?))
+        };
+        let prepared = self.publishers.run(request.target_path, prepare).await;
+        let (_call, new) = if old.is_some() { prepared.map_err(transient)? } else { prepared? };
         if mount_at(&target)? != old {
             return Err(Status::aborted("another call has changed the target path meanwhile"));
         }
         if let Some((dead, _)) = &old {
             self.unmount_sub_paths(dead).or_status("unmount the pod's dead subPath mounts")?;
+            new.cover(&target).or_status("replace the dead mount, so the pod has to be deleted").map_err(transient)?;
+        } else {
+            new.attach(&target).or_status("mount on the target path")?;
         }
-        // A dead mount stays below, or a container that starts just now would get the bare directory.
-        new.attach(&target).or_status("mount on the target path")?;
         tracing::info!(volume = request.volume_id, target = %target.display(), "published");
         Ok(())
     }
@@ -117,10 +186,12 @@ impl Node {
     }
 
     /// Succeeds also if the volume has been renamed or deleted, because its pod could not end otherwise.
-    pub(super) fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> tonic::Result<()> {
+    pub(super) async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> tonic::Result<()> {
         if request.volume_id.is_empty() {
             return Err(Status::invalid_argument("the volume ID is missing"));
         }
+        // Other waiting pods raise it again.
+        self.demand.lock().take();
         let Some(target) = self.target(&request.target_path)? else { return Ok(()) };
         while let Some((mount, _)) = mount_at(&target)? {
             if !mount.is_ours() {
@@ -129,7 +200,10 @@ impl Node {
             bind::unmount(&target).or_status("unmount the target path")?;
             tracing::info!(volume = request.volume_id, target = %target.display(), "unpublished");
         }
-        ignore(Errno::NOENT, rustix::fs::rmdir(&target)).or_status("remove the target path")
+        bind::remove(&target).or_status("remove the target path")?;
+        let holders = Arc::clone(&self.holders);
+        tokio::time::timeout(RELEASE_MAX, tokio::task::spawn_blocking(move || holders.release(&target))).await.ok();
+        Ok(())
     }
 
     pub(super) async fn stats(&self, request: NodeGetVolumeStatsRequest) -> tonic::Result<NodeGetVolumeStatsResponse> {
@@ -145,7 +219,8 @@ impl Node {
             // A blocked statfs(2) falls back to the figures of the pool.
             if let Some(quota) = quota::get(pool.open_volume(&id)?.as_fd()).or_status("read the directory quota")? {
                 let free = quota.limit_bytes.saturating_sub(quota.used_bytes);
-                (space.f_frsize, space.f_blocks, space.f_bfree, space.f_bavail) = (1, quota.limit_bytes, free, free);
+                space.f_bavail = free.min(space.f_bavail.saturating_mul(space.f_frsize));
+                (space.f_frsize, space.f_blocks, space.f_bfree) = (1, quota.limit_bytes, free);
             }
             Ok(space)
         };
@@ -171,6 +246,11 @@ impl Node {
     }
 }
 
+/// After a final error, the kubelet removes its record of a volume even if that is mounted.
+fn transient(status: Status) -> Status {
+    Status::unavailable(status.message())
+}
+
 fn mount_at(target: &Path) -> tonic::Result<Option<(Mount, PathBuf)>> {
     bind::at(target).or_status("read the mount table")
 }
@@ -185,21 +265,10 @@ fn is_dead(mount: &Mount) -> bool {
 }
 
 fn prepare(volume: &OwnedFd, access: Access) -> tonic::Result<Detached> {
-    if let Some(group) = access.group.filter(|_| !access.flags.contains(MountAttrFlags::MOUNT_ATTR_RDONLY)) {
-        give_to_group(volume, group).or_status("apply the fsGroup")?;
+    if let Some(group) = access.group.filter(|_| access.is_writable()) {
+        group::apply(volume, group).or_status("apply the fsGroup")?;
     }
     Detached::new(volume, access.flags).or_status("create a bind mount (needs Linux 5.12)")
-}
-
-/// Changes only the top directory. New files inherit its group.
-fn give_to_group(volume: &OwnedFd, group: Gid) -> Result<(), Errno> {
-    let stat = rustix::fs::fstat(volume)?;
-    let (mode, needed) = (Mode::from_raw_mode(stat.st_mode), Mode::RWXG | Mode::SGID);
-    if stat.st_gid != group.as_raw() || !mode.contains(needed) {
-        rustix::fs::fchown(volume, None, Some(group))?;
-        rustix::fs::fchmod(volume, mode | needed)?;
-    }
-    rustix::fs::fsync(volume)
 }
 
 fn usage(space: &StatVfs) -> Vec<VolumeUsage> {

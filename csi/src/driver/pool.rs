@@ -1,10 +1,12 @@
 //! Opens directories of the pool. No path leaves the pool, and a bare mount point never passes for it.
 
 use std::io;
-use std::io::ErrorKind::{QuotaExceeded, StorageFull, TooManyLinks};
+use std::io::ErrorKind::{QuotaExceeded, ResourceBusy, StorageFull, TooManyLinks};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use fuse_mount::control::client::Daemon;
+use fuse_mount::daemon::registry::Registered;
 use fuse_mount::mount::mountinfo::Mount;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
@@ -18,7 +20,7 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 
 /// Holds no descriptor between calls, which would keep the mount busy.
 pub(super) struct Pool {
-    point: PathBuf,
+    pub(super) point: PathBuf,
     condition: Mutex<Condition>,
 }
 
@@ -43,6 +45,14 @@ impl Pool {
     /// Does not access the pool.
     pub(super) fn mount(&self) -> tonic::Result<Mount> {
         status::mount(&self.point).or_status("read the mount table")?.ok_or_else(|| self.not_mounted())
+    }
+
+    pub(super) fn daemon(&self) -> tonic::Result<Daemon> {
+        Daemon::at(&self.point).ok_or_else(|| Status::unavailable("the pool has no daemon; see 'lunfs status'"))
+    }
+
+    pub(super) fn daemon_pid(&self) -> tonic::Result<Option<u32>> {
+        Ok(Registered::of(self.mount()?.fs).map(|daemon| daemon.record.pid))
     }
 
     pub(super) fn open_root(&self) -> tonic::Result<OwnedFd> {
@@ -101,6 +111,7 @@ impl<T, E: Into<io::Error>> OrStatus<T> for Result<T, E> {
             let error = error.into();
             let code = match Errno::from_io_error(&error) {
                 _ if matches!(error.kind(), StorageFull | QuotaExceeded | TooManyLinks) => Code::ResourceExhausted,
+                _ if error.kind() == ResourceBusy => Code::FailedPrecondition,
                 // The change may have taken effect. This code makes Kubernetes retry until it knows.
                 Some(Errno::IO | Errno::NOTCONN | Errno::CONNABORTED | Errno::STALE | Errno::INTR) => Code::Unavailable,
                 _ => Code::Internal,

@@ -21,7 +21,6 @@ use tonic_prost::ProstCodec;
 
 use super::controller::Controller;
 use super::identity::Identity;
-use super::messages::ProbeResponse;
 use super::node::Node;
 
 /// The specification limits each map to 4 KiB.
@@ -30,7 +29,7 @@ const REQUEST_MAX_BYTES: usize = 256 << 10;
 /// The service beside the identity service.
 pub(super) enum Service {
     Controller(Controller),
-    Node(Node),
+    Node(Arc<Node>),
 }
 
 /// A listening socket that is removed when it is dropped.
@@ -52,6 +51,12 @@ impl Socket {
             anyhow::Ok(Self { listener, path: path.to_owned(), inode: path.metadata()?.ino() })
         };
         bind().with_context(|| format!("cannot listen on {}", path.display()))
+    }
+
+    pub(super) fn rebind(self) -> anyhow::Result<Self> {
+        let path = self.path.clone();
+        drop(self);
+        Self::bind(&path)
     }
 
     pub(super) async fn accept(&self) -> anyhow::Result<UnixStream> {
@@ -86,17 +91,18 @@ async fn route(identity: &Identity, service: &Service, call: Request<Incoming>) 
     let response = match (path.strip_prefix("/csi.v1.").unwrap_or_default(), service) {
         ("Identity/GetPluginInfo", _) => constant(call, identity.info()).await,
         ("Identity/GetPluginCapabilities", _) => constant(call, Identity::capabilities()).await,
-        // A restart of the plugin repairs no pool, and each call reports the pool's problem to its own caller.
-        ("Identity/Probe", _) => constant(call, ProbeResponse { ready: Some(true) }).await,
+        ("Identity/Probe", _) => constant(call, identity.probe()).await,
         ("Controller/ControllerGetCapabilities", C(_)) => constant(call, Controller::capabilities()).await,
         ("Controller/CreateVolume", C(it)) => unary(call, |request| it.create(request)).await,
         ("Controller/DeleteVolume", C(it)) => unary(call, |request| it.delete(request)).await,
+        ("Controller/CreateSnapshot", C(it)) => unary(call, |request| it.create_snapshot(request)).await,
+        ("Controller/DeleteSnapshot", C(it)) => unary(call, |request| it.delete_snapshot(request)).await,
         ("Controller/ControllerExpandVolume", C(it)) => unary(call, |request| it.expand(request)).await,
         ("Controller/ValidateVolumeCapabilities", C(it)) => unary(call, |request| it.validate(request)).await,
         ("Node/NodeGetCapabilities", N(_)) => constant(call, Node::capabilities()).await,
         ("Node/NodeGetInfo", N(it)) => constant(call, it.info()).await,
         ("Node/NodePublishVolume", N(it)) => unary(call, |request| it.publish(request)).await,
-        ("Node/NodeUnpublishVolume", N(it)) => unary(call, |request| std::future::ready(it.unpublish(&request))).await,
+        ("Node/NodeUnpublishVolume", N(it)) => unary(call, |request| it.unpublish(request)).await,
         ("Node/NodeGetVolumeStats", N(it)) => unary(call, |request| it.stats(request)).await,
         _ => Status::unimplemented(format!("this plugin does not serve {path}")).into_http(),
     };

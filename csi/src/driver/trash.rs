@@ -1,4 +1,4 @@
-//! Removes the files of deleted volumes in the background. Several controllers may do so at once.
+//! Removes the files of deleted volumes and abandoned copies in the background. Several controllers may do so at once.
 
 use std::ffi::CStr;
 use std::io;
@@ -6,19 +6,23 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Dir};
+use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::pool::{OrStatus, Pool, ignore, open_beneath};
+use super::pool::{OrStatus, Pool, create_beneath, ignore, open_beneath};
 
 /// The directory of the deleted volumes, from the root of the pool.
 pub(super) const TRASH: &str = ".lunfs-csi/trash";
+/// The directory of the unfinished copies, and the file that each running copy locks shared.
+const STAGING: &str = ".lunfs-csi/staging";
+const STAGING_LOCK: &str = ".lunfs-csi/staging.lock";
 /// Limits the stack and the open descriptors, however deep a pod has nested its directories.
 const DEPTH_MAX: usize = 32;
 /// For retries, and for the leftovers of another controller.
 const INTERVAL: Duration = Duration::from_secs(30);
 
+#[derive(Clone)]
 pub(super) struct Trash(mpsc::SyncSender<()>);
 
 impl Trash {
@@ -42,17 +46,54 @@ impl Trash {
     }
 }
 
-fn empty(root: &OwnedFd) -> Result<(), Errno> {
-    let emptied = open_beneath(root, TRASH).and_then(|trash| for_each(&trash, |name| remove_volume(&trash, name)));
-    ignore(Errno::NOENT, emptied)
+/// Keeps the unfinished copies out of the trash.
+pub(super) struct Staging {
+    pub(super) directory: OwnedFd,
+    _lock: OwnedFd,
 }
 
-fn remove_volume(trash: &OwnedFd, name: &CStr) -> Result<(), Errno> {
-    let (top, mut has_moved) = (open_beneath(trash, name)?, true);
+impl Staging {
+    pub(super) fn enter(root: &OwnedFd) -> Result<Self, Errno> {
+        discard_abandoned(root)?;
+        create_beneath(root, TRASH)?;
+        Self::lock(root, create_beneath(root, STAGING)?, FlockOperation::LockShared)
+    }
+
+    fn lock(root: &OwnedFd, directory: OwnedFd, how: FlockOperation) -> Result<Self, Errno> {
+        let lock =
+            rustix::fs::openat(root, STAGING_LOCK, OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RUSR)?;
+        rustix::fs::flock(&lock, how)?;
+        Ok(Self { directory, _lock: lock })
+    }
+}
+
+/// Moves a directory into the trash, if it exists.
+pub(super) fn discard(root: &OwnedFd, parent: &OwnedFd, name: &str) -> Result<(), Errno> {
+    let trash = create_beneath(root, TRASH)?;
+    ignore(Errno::NOENT, rustix::fs::renameat(parent, name, &trash, format!("{name}.{}", Uuid::new_v4())))
+}
+
+/// By a rename, so that a copy which has lost its lock cannot be given its name afterwards.
+fn discard_abandoned(root: &OwnedFd) -> Result<(), Errno> {
+    match open_beneath(root, STAGING).and_then(|it| Staging::lock(root, it, FlockOperation::NonBlockingLockExclusive)) {
+        Ok(staging) => for_each(&staging.directory, |name| discard(root, &staging.directory, &name.to_string_lossy())),
+        Err(Errno::NOENT | Errno::AGAIN) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn empty(root: &OwnedFd) -> Result<(), Errno> {
+    let discarded = discard_abandoned(root);
+    let emptied = open_beneath(root, TRASH).and_then(|trash| for_each(&trash, |name| remove_tree(&trash, name)));
+    ignore(Errno::NOENT, emptied).and(discarded)
+}
+
+pub(super) fn remove_tree(parent: &OwnedFd, name: impl rustix::path::Arg + Copy) -> Result<(), Errno> {
+    let (top, mut has_moved) = (open_beneath(parent, name)?, true);
     while std::mem::take(&mut has_moved) {
         for_each(&top, |name| remove(&top, &top, name, 0, &mut has_moved))?;
     }
-    rustix::fs::unlinkat(trash, name, AtFlags::REMOVEDIR)
+    rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR)
 }
 
 /// Directories below [`DEPTH_MAX`] are moved to `top` for another pass.

@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 
 use tonic::Status;
 
-/// The directory of the provisioned volumes, from the root of the pool.
+/// The directories of the driver, from the root of the pool.
+pub(super) const PRIVATE: &str = ".lunfs-csi";
 pub(super) const VOLUMES: &str = ".lunfs-csi/volumes";
+pub(super) const SNAPSHOTS: &str = ".lunfs-csi/snapshots";
+pub(super) const ARCHIVE: &str = ".lunfs-csi/archive";
 /// The specification's limit for a string.
 const NAME_MAX_BYTES: usize = 128;
 const PATH_MAX_BYTES: usize = 1024;
@@ -44,6 +47,15 @@ impl VolumeId {
             Err(Status::not_found(
                 "no such volume: the volumeHandle of a static volume is a path in the pool that begins with '/' and has no '..'",
             ))
+        }
+    }
+
+    /// The file name of a snapshot in [`SNAPSHOTS`], which is its ID.
+    pub(super) fn parse_snapshot(id: &str) -> tonic::Result<String> {
+        match Self::parse(id) {
+            Ok(Self::Provisioned(name)) => Ok(name),
+            _ if id.is_empty() => Err(Status::invalid_argument("the snapshot ID is missing")),
+            _ => Err(Status::not_found("no such snapshot")),
         }
     }
 

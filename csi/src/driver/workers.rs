@@ -42,7 +42,7 @@ impl Workers {
         if !self.pending.lock().insert(subject.clone()) {
             return Err(self.with_health(Code::Aborted, &format!("an earlier call for {subject} is still running")));
         }
-        let (pending, pool) = (Pending(Arc::clone(&self.pending), subject), Arc::clone(&self.pool));
+        let (pending, pool) = (Pending(Arc::clone(&self.pending), subject.clone()), Arc::clone(&self.pool));
         let done = async {
             let thread = Arc::clone(&self.threads).acquire_owned().await;
             let work = move || {
@@ -52,7 +52,7 @@ impl Workers {
             tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?
         };
         tokio::time::timeout(self.timeout, done).await.unwrap_or_else(|_| {
-            let failure = format!("the pool did not respond within {} s", self.timeout.as_secs_f32());
+            let failure = format!("the call for {subject} is still running after {} s", self.timeout.as_secs_f32());
             Err(self.with_health(Code::DeadlineExceeded, &failure))
         })
     }

@@ -17,7 +17,6 @@ nodeSelector:
   {{- range $label, $value := .Values.nodeSelector }}
   {{ quote $label }}: {{ quote $value }}
   {{- end }}
-tolerations: {{ toJson .Values.tolerations }}
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 {{- end }}
 
@@ -26,6 +25,13 @@ image: {{ required "set image to the image built from packaging/Containerfile" .
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 resources: {{ toJson .Values.resources }}
 terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* Takes the values and a socket. Each value that 0.2.0 lacks can be missing after --reuse-values. */}}
+{{- define "lunfs.livenessProbe" -}}
+{{- $exec := dict "command" (list "lunfs" "csi" "alive" (last .)) }}
+{{- $defaults := dict "exec" $exec "periodSeconds" 20 "timeoutSeconds" 15 -}}
+livenessProbe: {{ merge (dict) ((first .).livenessProbe | default dict) $defaults | toJson }}
 {{- end }}
 
 {{/* The parent of the mount point: a container can then start while the pool is blocked, and sees later mounts. */}}

@@ -1,3 +1,7 @@
+{{- $sidecars := omit .Values.sidecars "snapshotter" }}
+{{- if .Values.snapshots }}
+{{- $_ := required "upgrade with --reset-then-reuse-values" .Values.sidecars.snapshotter | set $sidecars "snapshotter" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -5,7 +9,9 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "lunfs.labels" . | nindent 4 }}
 spec:
-  replicas: 1
+  replicas: {{ hasKey .Values "controllerReplicas" | ternary .Values.controllerReplicas 2 }}
+  strategy:
+    rollingUpdate: {maxUnavailable: 100%, maxSurge: 0}
   selector:
     matchLabels: {{- include "lunfs.labels" . | nindent 6 }}
       app.kubernetes.io/component: controller
@@ -17,6 +23,25 @@ spec:
         kubectl.kubernetes.io/default-container: plugin
     spec:
       {{- include "lunfs.pod" . | nindent 6 }}
+      tolerations:
+        {{- range .Values.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
+        # Instead of 300 s, which a single replica would wait.
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: {{ include "lunfs.driver" . }}/attached, operator: Exists}]
+        # Strictly, or all replicas would start on the first node that gets the label.
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "lunfs.labels" . | nindent 18 }}
+                  app.kubernetes.io/component: controller
       serviceAccountName: {{ .Release.Name }}-controller
       priorityClassName: system-cluster-critical
       securityContext:
@@ -32,14 +57,15 @@ spec:
             - --driver-name={{ include "lunfs.driver" . }}
             - --pool={{ include "lunfs.stateDir" . }}/mount
             - --socket=/csi/csi.sock
+          {{- include "lunfs.livenessProbe" (list .Values "/csi/csi.sock") | nindent 10 }}
           securityContext:
             readOnlyRootFilesystem: true
-            # To set quotas, and to remove the files of any user.
-            capabilities: {drop: [ALL], add: [SYS_ADMIN, DAC_OVERRIDE, FOWNER]}
+            # To set quotas, and to copy and remove the files of any user.
+            capabilities: {drop: [ALL], add: [SYS_ADMIN, DAC_OVERRIDE, FOWNER, CHOWN, FSETID, MKNOD, SETFCAP]}
           volumeMounts:
             {{- include "lunfs.poolMounts" . | nindent 12 }}
             - {name: socket, mountPath: /csi}
-        {{- range $name, $image := .Values.sidecars }}
+        {{- range $name, $image := $sidecars }}
         - name: {{ $name }}
           image: {{ quote $image }}
           imagePullPolicy: {{ $.Values.imagePullPolicy }}
@@ -49,7 +75,9 @@ spec:
             - --leader-election
             # Longer than the plugin's own, whose error says why the pool is blocked.
             - --timeout=30s
-            {{- if eq $name "resizer" }}
+            {{- if eq $name "provisioner" }}
+            - --extra-create-metadata
+            {{- else if eq $name "resizer" }}
             # Expansion is online, so the resizer need not watch all pods.
             - --handle-volume-inuse-error=false
             {{- end }}

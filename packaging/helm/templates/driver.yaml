@@ -5,7 +5,7 @@ metadata:
   labels: {{- include "lunfs.labels" . | nindent 4 }}
 spec:
   attachRequired: false
-  # The driver applies fsGroup itself, to the top directory only.
+  # The driver applies fsGroup itself.
   fsGroupPolicy: File
   # Replaces the dead mounts of running pods after the pool had to be mounted again.
   requiresRepublish: true
@@ -29,4 +29,36 @@ metadata:
 provisioner: {{ include "lunfs.driver" . }}
 reclaimPolicy: {{ .Values.storageClass.reclaimPolicy }}
 allowVolumeExpansion: true
+{{- with .Values.storageClass.parameters }}
+parameters:
+  {{- range $name, $value := . }}
+  {{ $name }}: {{ kindIs "string" $value | ternary $value (int64 $value) | quote }}
+  {{- end }}
+{{- end }}
+{{- end }}
+{{- if .Values.snapshots }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ .Values.storageClass.name | default .Release.Name | quote }}
+  labels: {{- include "lunfs.labels" . | nindent 4 }}
+driver: {{ include "lunfs.driver" . }}
+deletionPolicy: Delete
+{{- end }}
+{{- if .Values.metricsPort }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-metrics
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "lunfs.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "lunfs.labels" . | nindent 4 }}
+    app.kubernetes.io/component: node
+  ports:
+    - {name: metrics, port: {{ .Values.metricsPort }}}
 {{- end }}

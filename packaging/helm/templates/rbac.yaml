@@ -3,8 +3,9 @@
 {{- end }}
 
 {{- define "lunfs.rules.node.ClusterRole" }}
-{{- if .Values.fenceOnTaint }}
 - {apiGroups: [""], resources: [nodes], verbs: [get]}
+{{- if .Values.format }}
+- {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [lunfs-format], verbs: [get, create, update]}
 {{- end }}
 {{- end }}
 
@@ -20,6 +21,11 @@
 - {apiGroups: [""], resources: [events], verbs: [create, update, patch]}
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get, list, watch]}
+{{- if .Values.snapshots }}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots, volumesnapshotclasses], verbs: [get, list, watch]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
+{{- end }}
 {{- end }}
 
 {{- range $component := list "node" "controller" }}

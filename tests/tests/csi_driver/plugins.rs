@@ -39,18 +39,30 @@ pub(super) struct Plugin {
 impl Plugin {
     /// Serves the pool on `dir/ROLE`, with `dir` as the kubelet's directory.
     pub(super) fn start(dir: &Path, role: &str, timeout: &str) -> Self {
-        let (socket, mut command) = (dir.join(format!("{role}.sock")), Command::new(need::lunfs()));
-        command.current_dir(dir).args(["csi", role, "--driver-name=test", "--timeout", timeout, "--pool", role]);
+        Self::start_on(dir, role, role, timeout)
+    }
+
+    /// A node plugin on the controller's node.
+    pub(super) fn peer(site: &Site) -> Self {
+        Self::start_on(site.scratch.dir(), "node", "controller", "120")
+    }
+
+    fn start_on(dir: &Path, role: &str, pool: &str, timeout: &str) -> Self {
+        let name = if role == pool { role } else { "peer" };
+        let (socket, mut command) = (dir.join(format!("{name}.sock")), Command::new(need::lunfs()));
+        command.current_dir(dir).args(["csi", role, "--driver-name=test", "--timeout", timeout, "--pool", pool]);
         if role == "node" {
             command.args(["--node=node", "--kubelet-dir=."]);
         }
-        let process = command.arg("--socket").arg(&socket).spawn().unwrap();
+        // The plugin that this one replaces must not answer the probe.
+        fs::remove_file(&socket).ok();
+        let process = command.env("CSI_ENDPOINT", format!("unix://{}", socket.display())).spawn().unwrap();
         let plugin = Self { _running: Guard::new(Leftover::Daemon(process.id())), process, socket };
         until("the plugin serves", PATIENCE, || plugin.call(&Call("Identity/Probe", EMPTY)).is_ok());
         plugin
     }
 
-    fn call(&self, call: &Call) -> Reply {
+    pub(super) fn call(&self, call: &Call) -> Reply {
         grpc::call(&self.socket, &format!("csi.v1.{}", call.0), &call.1)
     }
 

@@ -1,0 +1,29 @@
+//! The Lease that lets one agent of all releases format at a time, because a blank disk has no identity. It never
+//! expires, because a paused node could still write.
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+
+use super::api::Api;
+use super::config::Config;
+
+const NAME: &str = "lunfs-format";
+
+/// Takes or releases it, if the agent has one.
+pub(super) fn set(api: &Api, config: &Config, is_held: bool) -> anyhow::Result<()> {
+    let Some(namespace) = &config.format_lease_namespace else { return Ok(()) };
+    let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{NAME}");
+    let (lease, me) = (api.get(&path)?.unwrap_or(Value::Null), [&api.namespace, &config.config_map, &config.node]);
+    let (holder, me) = (lease["spec"]["holderIdentity"].as_str().unwrap_or_default(), me.map(String::as_str).join("/"));
+    if is_held == (holder == me) {
+        return Ok(());
+    }
+    ensure!(
+        !is_held || holder.is_empty(),
+        "waiting for {holder} to format a disk; if that agent is gone for good, delete Lease {NAME} in {namespace}"
+    );
+    let metadata = json!({ "name": NAME, "resourceVersion": lease["metadata"]["resourceVersion"] });
+    let lease = json!({ "metadata": metadata, "spec": { "holderIdentity": is_held.then_some(me) } });
+    ensure!(api.put(&path, &lease)?.is_some(), "another agent has changed Lease {NAME}; will retry");
+    Ok(())
+}

@@ -1,0 +1,26 @@
+//! The plugins' need for the pool: a shared lock on a file beside its mount point. While one holds it, the agent of a
+//! drained node mounts the pool and keeps it mounted.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+fn lock(point: &Path, try_lock: fn(&File) -> Result<(), TryLockError>) -> io::Result<Option<File>> {
+    let file = File::options().append(true).create(true).mode(0o600).open(point.with_added_extension("demand"))?;
+    match try_lock(&file) {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// `None`: the agent may be unmounting the pool.
+pub(crate) fn raise(point: &Path) -> io::Result<Option<File>> {
+    lock(point, File::try_lock_shared)
+}
+
+/// `None`: a plugin needs the pool.
+pub(crate) fn exclude(point: &Path) -> io::Result<Option<File>> {
+    lock(point, File::try_lock)
+}

@@ -1,0 +1,97 @@
+//! Enforces access modes: each target path of an exclusive volume holds a directory lock in the daemon.
+//!
+//! A symbolic link on the host records the target before it gets the lock. The lock ends when the target's directory is
+//! gone and no call is about to create it. That covers failed calls, a killed plugin and an absent daemon alike. A
+//! missing mount would not do, because a shutdown unmounts the targets of running containers.
+
+use std::collections::HashMap;
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use control::ExtendedCommand;
+use fuse_mount::control::client::ControlError;
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use rustix::io::Errno;
+use tonic::Status;
+
+use super::capability::Access;
+use super::labels;
+use super::pool::{OrStatus, Pool, ignore};
+use crate::status;
+
+pub(super) struct Holders {
+    pool: Arc<Pool>,
+    links: PathBuf,
+    /// Locked during an unlock.
+    calls: Mutex<HashMap<u64, Weak<()>>>,
+}
+
+/// Keeps the lock of a target that does not exist yet.
+pub(super) type Call = Arc<()>;
+
+fn holder_of(target: &Path) -> u64 {
+    let hash = blake3::hash(target.as_os_str().as_encoded_bytes());
+    u64::from_le_bytes(hash.as_bytes().first_chunk().copied().unwrap_or_default())
+}
+
+impl Holders {
+    pub(super) fn new(pool: Arc<Pool>) -> Self {
+        Self { links: pool.point.with_added_extension("holders"), pool, calls: Mutex::default() }
+    }
+
+    /// Locks the volume, if `access` is exclusive. Blocks.
+    pub(super) fn lock(&self, volume: &OwnedFd, target: &Path, access: Access) -> tonic::Result<Option<Call>> {
+        if !access.excludes_nodes() || labels::get(volume, labels::SHARED).or_status("read the volume")?.is_some() {
+            return Ok(None);
+        }
+        let (holder, mut calls) = (holder_of(target), self.calls.lock());
+        let call = calls.get(&holder).and_then(Weak::upgrade).unwrap_or_default();
+        calls.insert(holder, Arc::downgrade(&call));
+        drop(calls);
+        fs::create_dir_all(&self.links).or_status("record the target path")?;
+        ignore(Errno::EXIST, rustix::fs::symlink(target, self.link(target))).or_status("record the target path")?;
+        let (inode, is_sole) = (rustix::fs::fstat(volume).or_status("open the volume")?.st_ino, access.excludes_pods());
+        match self.pool.daemon()?.call_extended(ExtendedCommand::LockDirectory { inode, holder, is_sole }) {
+            Ok(_) => Ok(Some(call)),
+            Err(ControlError::Refused { errno: libc::EBUSY, message }) => Err(Status::failed_precondition(format!(
+                "the volume's first access mode admits one {}, and {message}; it is free once that pod has ended or its node \
+                 is fenced. A Deployment needs the strategy Recreate",
+                if is_sole { "pod" } else { "node" }
+            ))),
+            Err(error) if error.is_unknown_command() => {
+                Err(Status::unavailable("cannot lock the volume until the agent has upgraded the pool's daemon"))
+            }
+            Err(error) => Err(Status::unavailable(format!("cannot lock the volume: {error}"))),
+        }
+    }
+
+    fn link(&self, target: &Path) -> PathBuf {
+        self.links.join(holder_of(target).to_string())
+    }
+
+    /// Ends the lock of a target that is gone. Blocks for a few seconds at most, and leaves a failure to the next call.
+    pub(super) fn release(&self, target: &Path) {
+        let (holder, mut calls) = (holder_of(target), self.calls.lock());
+        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::SYMLINK_NOFOLLOW;
+        // In this order: a call creates its target before it ends.
+        if calls.get(&holder).is_some_and(|call| call.strong_count() > 0)
+            || rustix::fs::statx(CWD, target, flags, StatxFlags::empty()).err() != Some(Errno::NOENT)
+            || !self.link(target).is_symlink()
+        {
+            return;
+        }
+        let daemon = status::daemon(&self.pool.point);
+        if daemon.is_some_and(|daemon| daemon.call_extended(ExtendedCommand::UnlockDirectory { holder }).is_ok()) {
+            calls.remove(&holder);
+            fs::remove_file(self.link(target)).ok();
+        }
+    }
+
+    pub(super) fn release_all(&self) {
+        let links = fs::read_dir(&self.links).into_iter().flatten().flatten();
+        links.filter_map(|link| link.path().read_link().ok()).for_each(|target| self.release(&target));
+    }
+}

@@ -1,0 +1,37 @@
+//! What the driver records on the directory of a volume or snapshot, in extended attributes that pods cannot see.
+
+use std::os::fd::OwnedFd;
+
+use rustix::fs::XattrFlags;
+use rustix::io::Errno;
+
+pub(super) const PREFIX: &str = "trusted.lunfs-csi.";
+pub(super) const VALUE_MAX_BYTES: usize = 2048;
+
+pub(super) const CLAIM: &str = "claim";
+pub(super) const NAMESPACE: &str = "namespace";
+/// Present if deletion archives the volume.
+pub(super) const ARCHIVE: &str = "archive";
+/// Present if ReadWriteMany is among the access modes. The kubelet passes on only the first one.
+pub(super) const SHARED: &str = "shared";
+/// Of a copy: the path of its source in the pool, its size and usage in bytes, and the moment in seconds since 1970.
+pub(super) const SOURCE: &str = "source";
+pub(super) const SIZE: &str = "size";
+pub(super) const USED: &str = "used";
+pub(super) const TIME: &str = "time";
+
+pub(super) fn set(directory: &OwnedFd, label: &str, value: &str) -> Result<(), Errno> {
+    rustix::fs::fsetxattr(directory, format!("{PREFIX}{label}"), value.as_bytes(), XattrFlags::empty())
+}
+
+pub(super) fn get(directory: &OwnedFd, label: &str) -> Result<Option<String>, Errno> {
+    let mut value = [0; VALUE_MAX_BYTES];
+    match rustix::fs::fgetxattr(directory, format!("{PREFIX}{label}"), &mut value) {
+        Err(Errno::NODATA) => Ok(None),
+        len => Ok(Some(String::from_utf8_lossy(&value[..len?]).into_owned())),
+    }
+}
+
+pub(super) fn number(directory: &OwnedFd, label: &str) -> Result<u64, Errno> {
+    Ok(get(directory, label)?.and_then(|text| text.parse().ok()).unwrap_or(0))
+}

@@ -1,0 +1,107 @@
+//! Clones and snapshots.
+
+use std::os::unix::fs::FileExt;
+
+use super::*;
+
+const SNAPSHOT: u32 = 1;
+const VOLUME: u32 = 2;
+
+const FILL: &str = r#"cd "$1"; mkdir -p shared/empty; head -c 3000001 /dev/urandom >shared/data; ln shared/data link
+    truncate -s 1T sparse; printf x | dd of=sparse bs=1M seek=9 conv=notrunc; echo text >$'odd\n\xff'
+    ln -s /etc/passwd absolute; mkfifo pipe; mknod null c 1 3; ln pipe shared/pipe; chown -hR 7:8 .; chmod 6751 link .
+    setfattr -n user.note -v text link; setfattr -h -n trusted.note -v text absolute; setfacl -m d:u:9:rx,u:9:r shared
+    touch -h -d '1960-01-01 00:00:00.123456789' absolute shared"#;
+const DESCRIBE: &str = r#"cd "$1"; find . -printf '%p %y %m %U:%G %n %T@ %l\n' -type f -printf '%p %s %b\n' | sort
+    getfattr -h -d -m - * shared/*; stat -c %t:%T null; head -c 20M link sparse odd* | cksum; [ link -ef shared/data ]"#;
+
+fn snapshot(name: &str, source: &str) -> Call {
+    Call("Controller/CreateSnapshot", EMPTY.with(1, source).with(2, name))
+}
+
+fn copy(name: &str, bytes: u64, kind: u32, source: &str) -> Call {
+    create(name, bytes).with(6, EMPTY.with(kind, EMPTY.with(1, source)))
+}
+
+fn volume(site: &Site, id: &str) -> std::path::PathBuf {
+    site.scratch.path("node/.lunfs-csi/volumes").join(id)
+}
+
+#[test]
+fn a_clone_and_a_restored_snapshot_equal_their_source_also_after_kills() {
+    need::tools(&["strace", "getfattr", "setfacl"]);
+    let mut site = Site::new("csi-copies");
+    site.ok(&create("a", 8 * MIB));
+    bash(FILL, [volume(&site, "a")]).ok();
+    let original = bash(DESCRIBE, [volume(&site, "a")]).ok().stdout;
+    for step in [("pwrite64", 2), ("fsetxattr", 1), ("fsetxattr", 4), ("ioctl", 3)] {
+        site.interrupt(step, &copy("clone", 8 * MIB, VOLUME, "a"));
+    }
+    assert_eq!(site.ok(&copy("clone", 8 * MIB, VOLUME, "a")).message(1).message(4).message(VOLUME).text(1), "a");
+    site.interrupt(("linkat", 3), &snapshot("s", "a"));
+    let taken = site.ok(&snapshot("s", "a")).message(1);
+    assert_eq!((taken.number(1), taken.text(3), taken.number(5)), (8 * MIB, "a".to_owned(), 1));
+    site.mounts[0].crash();
+    site.controller = Plugin::start(site.scratch.dir(), "controller", "120");
+    for (code, call) in [
+        (ALREADY_EXISTS, snapshot("s", "clone")),
+        (ALREADY_EXISTS, create("clone", 8 * MIB)),
+        (NOT_FOUND, snapshot("t", "missing")),
+        (NOT_FOUND, copy("b", 8 * MIB, SNAPSHOT, "../volumes/a")),
+        (OUT_OF_RANGE, copy("b", 4 * MIB, SNAPSHOT, "s")),
+        (INVALID_ARGUMENT, copy("b", 8 * MIB, VOLUME, "/")),
+    ] {
+        site.fails(code, &call);
+    }
+    site.ok(&delete("a"));
+    site.ok(&copy("restored", 8 * MIB, SNAPSHOT, "s"));
+    site.ok(&Call("Controller/DeleteSnapshot", EMPTY.with(1, "s")));
+    for id in ["clone", "restored"] {
+        assert_eq!(bash(DESCRIBE, [volume(&site, id)]).ok().stdout, original);
+        assert_eq!(write(volume(&site, id).to_str().unwrap(), 7 << 20), Err(ErrorKind::QuotaExceeded));
+        site.ok(&delete(id));
+    }
+    assert_eq!(["snapshots", "staging"].map(|name| site.count(&format!("node/.lunfs-csi/{name}"))), [0; 2]);
+    site.end();
+}
+
+#[test]
+fn a_snapshot_beside_a_writer_shows_one_moment_or_says_why_not() {
+    let mut site = Site::new("csi-torn");
+    site.ok(&create("a", 8 * MIB));
+    // Each copy outlasts its call.
+    site.controller = Plugin::start(site.scratch.dir(), "controller", "1ms");
+    let files = Vec::from_iter((0..40).map(|it| fs::File::create(volume(&site, "a").join(it.to_string())).unwrap()));
+    let mut taken = 0;
+    let mut is_refused = || match site.call(&snapshot(&taken.to_string(), "a")) {
+        Err((code, message)) => code == FAILED_PRECONDITION && message.contains("changed"),
+        Ok(_) => {
+            let read = |file| fs::read(site.scratch.path(&format!("node/.lunfs-csi/snapshots/{taken}/{file}")));
+            let mut rounds = Vec::from_iter((0..files.len()).map(|file| read(file).unwrap()));
+            rounds.dedup();
+            assert!(rounds.len() <= 2 && rounds.first() >= rounds.last(), "{rounds:?}");
+            taken += 1;
+            false
+        }
+    };
+    std::thread::scope(|scope| {
+        let caller = scope.spawn(|| (0..5).for_each(|_| until("a snapshot is refused", PATIENCE, &mut is_refused)));
+        for round in (0..u64::MAX).take_while(|_| !caller.is_finished()) {
+            files.iter().for_each(|file| file.write_all_at(&round.to_be_bytes(), 0).unwrap());
+        }
+    });
+    drop(files);
+    site.controller = Plugin::start(site.scratch.dir(), "controller", "120");
+    site.ok(&snapshot("quiet", "a"));
+    site.ok(&delete("a"));
+    until("the failed copies are gone", PATIENCE, || site.count("node/.lunfs-csi/staging") == 0);
+    site.end();
+}
+
+#[test]
+fn a_copy_of_unknown_size_stops_before_the_pool_is_full() {
+    let site = Site::new("csi-no-space");
+    bash("mkdir $1; head -c 130M /dev/zero >$1/large; sync $1/large", [site.scratch.path("controller/site")]).ok();
+    assert!(site.fails(FAILED_PRECONDITION, &snapshot("s", "/site")).contains("too little free space"));
+    assert_eq!(site.count("node/.lunfs-csi/staging"), 0);
+}
