@@ -60,9 +60,11 @@ def lose_state(claim: str, node: str, kill: str) -> float:
         while :; do echo $n >>/data/run$run && n=$((n + 1)); sleep 0.01; done"""
     (SHARE / claim).write_text("")
     pod, idle = Pod(claim, node, claim, script), IdlePod(f"{claim}-idle", node, claim, "cd /data")
-    began = time.monotonic()
-    # This change is certain to be lost, whereas the pod's may have been committed just now.
-    on(node, f"pids={kill}; sync {POOL}; echo lost >{POOL}/{claim}; kill -KILL $pids")
+    sidecars.provision(f"{claim}-other", MIB, "ReadWriteOnce")
+    neighbour = Pod(f"{claim}-other", node, f"{claim}-other", "exec 3>/data/file; echo >&3; sync /data/file")
+    began, volume = time.monotonic(), f"{POOL}/.lunfs-csi/volumes/{sidecars.handle_of(claim)}"
+    # This change is certain to be lost. Its author exits, so it could have been a command of any pod of the claim.
+    on(node, f"pids={kill}; sync {POOL}; setsid -w touch {volume}/part/lost; kill -KILL $pids")
     until("the restarted pod writes", lambda: peer.run("cat /data/run[2-9]"))
     seconds = time.monotonic() - began
     old = peer.run("cat /data/run1 || :").split()
@@ -70,16 +72,18 @@ def lose_state(claim: str, node: str, kill: str) -> float:
     until("the idle pod writes", lambda: idle.restarts() and idle.run("touch /data/idle /part/idle; echo ok"))
     assert peer.run("ls /data/part") == "idle"
     assert kube.get("pod", idle.name)["status"]["initContainerStatuses"][0]["restartCount"]
-    until("the node accepts changes", lambda: on(node, f"rm -f {POOL}/{claim}; touch {POOL}; echo ok"))
+    until("the node accepts changes", lambda: on(node, f"touch {POOL}; echo ok"))
     peer.await_progress()
     assert pod.restarts() and not peer.restarts() and not (SHARE / f"{claim}.empty").exists()
     assert kube.get("pod", f"{claim}-bystander")["status"]["containerStatuses"][0]["restartCount"] == 0
+    until("the other claim is writable", lambda: neighbour.run("touch /data/new; echo ok"))
+    until("only a dead mount restarts its pod", lambda: bool(neighbour.restarts()) == (claim == "remount"))
     sidecars.delete_all()
     return seconds
 
 
 def loss() -> str:
-    """After a daemon has lost changes, its node's pods restart and write again, with and without cgroup v2."""
+    """After a daemon has lost changes, only the pods of that claim restart, with and without cgroup v2."""
     seconds = [lose_state(f"loss-{node}", node, str(kube.daemon(node))) for node in NODES]
     return f"writing again after {seconds[0]:.1f} s on node1 and {seconds[1]:.1f} s on node2"
 
@@ -115,6 +119,7 @@ def failover() -> str:
     taint("node2")
     survivor.await_progress()
     resumed = time.monotonic() - tainted
+    sidecars.provision("afterwards", MIB)
     count = kube.assert_nothing_lost(survivor, survivor, victim)
     assert survivor.restarts() == 0
     restore("node2")
@@ -140,6 +145,8 @@ def stale() -> str:
 def outage() -> str:
     """Both nodes lose power and one returns. Its pod waits for the pool, which mounts once the other is tainted."""
     sidecars.provision("outage", 64 * MIB)
+    sidecars.provision("outage-once", MIB, "ReadWriteOnce")
+    holder = Writer("holder", "node1", "outage-once")
     writers = [Writer(node, node, "outage") for node in NODES]
     until("the agents know node2", lambda: is_watched("node2"))
     kube.rig("kill", "node1")
@@ -152,6 +159,8 @@ def outage() -> str:
     taint("node2")
     writers[0].await_progress()
     resumed = time.monotonic() - tainted
+    holder.await_progress()
+    assert "rejected the plugin" not in str(kube.driver_pod("node", "node1")["status"])
     count = until("the pod can be entered", lambda: kube.assert_nothing_lost(writers[0], *writers))
     restore("node2")
     return f"writing {resumed:.0f} s after the taint; all {count} synced appends kept"

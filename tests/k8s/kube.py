@@ -54,7 +54,8 @@ def get(*arguments: str) -> Any:
 
 
 def create(kind: str, name: str, spec: dict[str, Any]) -> None:
-    manifest = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+    version = "apps/v1" if kind == "Deployment" else "v1"
+    manifest = {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}
     rig("kubectl", "create", "-f", "-", stdin=json.dumps(manifest))
 
 
@@ -70,24 +71,34 @@ def daemon(node: str) -> int:
     return int(on(node, "pgrep -f -- '/lunfs mount .*--detached$'").split()[-1])
 
 
-def new_image() -> str:
+def new_image(source: Path = SHARE / "lunfs") -> str:
     """Each has a different program file, as a new release would."""
     name, program = f"lunfs-{time.time_ns()}", STATE / "images/lunfs"
-    program.write_bytes((SHARE / "lunfs").read_bytes() + name.encode())
+    program.write_bytes(source.read_bytes() + name.encode())
     program.chmod(0o755)
     rig("image", name, program)
     return f"localhost/{name}:rig"
 
 
-def helm_upgrade(values: str) -> None:
+def helm_upgrade(values: str, chart: Path = REPOSITORY / "packaging/helm") -> None:
     sidecars = f"sidecars.provisioner={BUSYBOX},sidecars.resizer={BUSYBOX}"
     options = ["-n", "lunfs", "--create-namespace", "--reuse-values", "--set", f"{sidecars},{values}"]
-    rig("helm", "upgrade", "--install", "lunfs", REPOSITORY / "packaging/helm", *options)
+    rig("helm", "upgrade", "--install", "lunfs", chart, *options)
+
+
+def uninstall() -> None:
+    """Follows the manual, and checks the disk."""
+    rig("helm", "uninstall", "-n", "lunfs", "lunfs")
+    until("the driver is gone", lambda: not get("-n", "lunfs", "pods")["items"])
+    for node in NODES:
+        on(node, f"/var/lib/lunfs/lunfs/bin/*/lunfs umount {POOL}")
+    lunfs("node1", "fsck -n -f /dev/shared")
 
 
 def driver_pod(component: str, node: Optional[str] = None) -> Any:
     for pod in get("-n", "lunfs", "pods", "-l", f"app.kubernetes.io/component={component}")["items"]:
-        if "deletionTimestamp" not in pod["metadata"] and node in (None, pod["spec"].get("nodeName")):
+        placed = pod["spec"].get("nodeName")
+        if "deletionTimestamp" not in pod["metadata"] and placed and node in (None, placed):
             return pod
     raise Failure(f"no {component} pod")
 

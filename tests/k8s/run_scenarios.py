@@ -16,6 +16,7 @@ from pathlib import Path
 
 import failures
 import kube
+import operations
 import sidecars
 import volumes
 
@@ -24,6 +25,8 @@ SCENARIOS: dict[str, Callable[[], str]] = {
     for scenario in (
         *(volumes.identity, volumes.protocol, volumes.manual, volumes.share, volumes.static, volumes.size),
         *(volumes.scale, volumes.kills, volumes.upgrade),
+        *(operations.settings, operations.rollout, operations.drain, operations.taint, operations.copies),
+        *(operations.released, operations.fenced),
         *(failures.loss, failures.remount, failures.failover, failures.stale, failures.outage),
     )
 }
@@ -42,16 +45,6 @@ def run(scenario: Callable[[], str]) -> None:
     sidecars.delete_all()
     volumes.await_no_leftovers()
     print(f"ok {scenario.__name__} ({time.monotonic() - began:.0f} s): {figures}", flush=True)
-
-
-def uninstall() -> None:
-    """Follows the manual, and checks the disk."""
-    kube.rig("helm", "uninstall", "-n", "lunfs", "lunfs")
-    kube.until("the driver is gone", lambda: not kube.get("-n", "lunfs", "pods")["items"])
-    for node in kube.NODES:
-        kube.on(node, f"/var/lib/lunfs/lunfs/bin/*/lunfs umount {kube.POOL}")
-    kube.lunfs("node1", "fsck -n -f /dev/shared")
-    print("ok uninstall: fsck finds no error")
 
 
 def save_logs() -> None:
@@ -93,7 +86,8 @@ def main() -> int:
         for name in arguments.scenario or SCENARIOS:
             run(SCENARIOS[name])
         if not arguments.keep:
-            uninstall()
+            kube.uninstall()
+            print("ok uninstall: fsck finds no error")
     except Exception:
         save_logs()
         raise

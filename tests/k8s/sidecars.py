@@ -78,15 +78,15 @@ def creation(name: str, size: int) -> dict[str, Any]:
     return {"name": name, "capacity_range": {"required_bytes": size}, "volume_capabilities": [READ_WRITE_MANY]}
 
 
-def create_claim(claim: str, size: int, storage_class: str) -> None:
-    spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": size}}}
+def create_claim(claim: str, size: int, storage_class: str, mode: str = "ReadWriteMany") -> None:
+    spec = {"accessModes": [mode], "resources": {"requests": {"storage": size}}}
     create("PersistentVolumeClaim", claim, {**spec, "storageClassName": storage_class})
 
 
 def bind(claim: str, handle: str, size: int, **more: Any) -> None:
     """Creates a PersistentVolume with the name of the claim."""
     spec = {
-        "accessModes": ["ReadWriteMany"],
+        "accessModes": get("pvc", claim)["spec"]["accessModes"],
         "capacity": {"storage": size},
         "claimRef": {"namespace": "default", "name": claim, "uid": get("pvc", claim)["metadata"]["uid"]},
         "csi": {"driver": DRIVER, "volumeHandle": handle},
@@ -97,12 +97,12 @@ def bind(claim: str, handle: str, size: int, **more: Any) -> None:
     until(f"claim {claim} is bound", lambda: get("pvc", claim)["status"]["phase"] == "Bound")
 
 
-def provision(claim: str, size: int) -> None:
-    create_claim(claim, size, "lunfs")
-    provide(claim, size)
+def provision(claim: str, size: int, mode: str = "ReadWriteMany", **fields: Any) -> None:
+    create_claim(claim, size, "lunfs", mode)
+    provide(claim, size, **fields)
 
 
-def provide(claim: str, size: int) -> None:
+def provide(claim: str, size: int, **fields: Any) -> None:
     """Creates the volume of an existing claim."""
     assert get(ACCOUNT, "storageclass", "lunfs")["provisioner"] == DRIVER
     [key] = until("node1 has the driver", lambda: get(ACCOUNT, "csinode", "node1")["spec"]["drivers"])[0][
@@ -110,8 +110,10 @@ def provide(claim: str, size: int) -> None:
     ]
     topology = [{"segments": {key: get(ACCOUNT, "node", "node1")["metadata"]["labels"][key]}}]
     request = creation(f"pvc-{get(ACCOUNT, 'pvc', claim)['metadata']['uid']}", size)
+    names = {"csi.storage.k8s.io/pvc/name": claim, "csi.storage.k8s.io/pvc/namespace": "default"}
+    request["parameters"] = get("storageclass", "lunfs").get("parameters", {}) | names
     request["accessibility_requirements"] = {"requisite": topology, "preferred": topology}
-    volume = controller().retry("Controller/CreateVolume", **request)["volume"]
+    volume = controller().retry("Controller/CreateVolume", **request, **fields)["volume"]
     term = {"key": key, "operator": "In", "values": [volume["accessible_topology"][0]["segments"][key]]}
     affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}}
     bind(claim, volume["volume_id"], int(volume["capacity_bytes"]), storageClassName="lunfs", nodeAffinity=affinity)

@@ -27,7 +27,7 @@ def await_no_leftovers() -> None:
 
 
 def install() -> str:
-    """Only a blank disk is formatted, only on request, and by one node."""
+    """Only a blank disk is formatted, only on request, and by one node. A node without it gets no label."""
     on("node1", "printf data | dd of=/dev/shared bs=1M seek=3 conv=fsync")
     kube.helm_upgrade(f"image={kube.new_image()},device=/dev/shared,format=true")
     for node in NODES:
@@ -38,11 +38,24 @@ def install() -> str:
     on("node1", "dd if=/dev/zero of=/dev/shared bs=1M count=4 conv=fsync")
     for node in NODES:
         kube.await_agent(node, "format=true")
-    began = time.monotonic()
+    # As an agent of another release, which may have the same disk.
+    lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "spec": {"holderIdentity": "another/release"}}
+    lease["metadata"] = {"namespace": "kube-system", "name": "lunfs-format"}
+    kube.rig("kubectl", "create", "-f", "-", stdin=json.dumps(lease))
+    on("node2", "mv /dev/shared /dev/hidden")
     kube.helm_upgrade("format=true")
+    kube.await_agent("node1", "waiting for another/release")
+    on("node1", "cmp -n 8M /dev/shared /dev/zero")
+    kubectl("-n", "kube-system", "delete", "lease", "lunfs-format")
+    kube.await_agent("node2", "the device does not exist")
+    until("node2 has the plugin", lambda: kube.get("csinode", "node2")["spec"]["drivers"])
+    assert sidecars.controller().node == "node1"
+    assert kubectl("get", "nodes", "-l", f"{kube.DRIVER}/attached", "-o", "name") == "node/node1"
+    began = time.monotonic()
+    on("node2", "mv /dev/hidden /dev/shared")
     kube.await_driver()
     assert sum("resource_groups" in kube.agent_log(node).replace(" ", "_") for node in NODES) == 1
-    return f"both nodes ready {time.monotonic() - began:.0f} s after helm"
+    return f"node2 has its label and a controller {time.monotonic() - began:.0f} s after its disk"
 
 
 def identity() -> str:
@@ -72,7 +85,11 @@ def protocol() -> str:
     assert plugin.call("Identity/GetPluginInfo")["name"] == kube.DRIVER
     for server, method, expected in (
         (plugin, "Identity/GetPluginCapabilities", "CONTROLLER_SERVICE VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE"),
-        (plugin, "Controller/ControllerGetCapabilities", "CREATE_DELETE_VOLUME EXPAND_VOLUME SINGLE_NODE_MULTI_WRITER"),
+        (
+            plugin,
+            "Controller/ControllerGetCapabilities",
+            "CREATE_DELETE_VOLUME CREATE_DELETE_SNAPSHOT CLONE_VOLUME EXPAND_VOLUME SINGLE_NODE_MULTI_WRITER",
+        ),
         (
             sidecars.node_plugin("node1"),
             "Node/NodeGetCapabilities",
@@ -86,7 +103,7 @@ def protocol() -> str:
         rights = kubectl("auth", "can-i", "--list", "-n", "lunfs", f"--as=system:serviceaccount:lunfs:lunfs-{account}")
         assert re.search(r"^nodes .*\[get( list watch)?\]", rights, re.M), rights
         assert not re.search(r"^(secrets|pods|\*)", rights, re.M), rights
-    assert "node2" in kubectl("-n", "lunfs", "exec", "daemonset/lunfs-node", "--", "lunfs", "status")
+    assert "node2" in kubectl("-n", "lunfs", "exec", "deployment/lunfs-controller", "--", "lunfs", "status")
     return "the replies match the kubelet's csi.proto"
 
 
@@ -115,7 +132,7 @@ def share() -> str:
     assert words[::2] == [str(number) for number in range(1000)]
     turns = sum(words[index] != words[index + 2] for index in range(1, 1999, 2))
     assert turns > 10, turns
-    assert reader.run("stat -c %u:%g /data /data/log /data/old").split() == ["0:2000", "1000:2000", "0:0"]
+    assert reader.run("stat -c %u:%g /data /data/log /data/old").split() == ["0:2000", "1000:2000", "0:2000"]
     assert "Read-only" in reader.error("touch /data/new")
     return f"1000 of 1000 appends by a non-root user, with {turns} changes of node"
 
