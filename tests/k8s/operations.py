@@ -45,7 +45,8 @@ class Load:
         healthy = self.writers[0]
         healthy.await_progress()
         assert not healthy.restarts() and not kubectl("logs", healthy.name)
-        return f"{self.database.finish(moves)}, and all {kube.assert_nothing_lost(healthy, *self.writers)} synced appends"
+        appends = kube.assert_nothing_lost(healthy, *self.writers)
+        return f"{self.database.finish(moves)}, and all {appends} synced appends"
 
 
 def await_departure(node: str) -> None:
