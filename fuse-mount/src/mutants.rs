@@ -95,8 +95,6 @@ mutant::declare! {
 
     /// Not faults, but conditions that a test cannot otherwise bring about.
     CONDITIONS {
-        /// The directory barrier cannot tell that a thread holds the inode lock, as when its stack is hidden.
-        BlockLockHolder,
         /// The mount behaves as on a kernel that cannot map a direct open.
         NoDirectMappings,
         /// A write-through begins late, which leaves time for a refill.

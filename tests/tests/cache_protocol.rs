@@ -97,27 +97,15 @@ fn the_barrier_follows_a_local_rename() {
 }
 
 #[test]
-fn the_barrier_lets_the_holder_of_the_directory_pass() {
-    let _watchdog = Watchdog::minutes("a directory that two nodes change", 5);
-    if std::fs::read("/proc/self/stack").is_err() {
-        need::skip("needs /proc/PID/stack");
-    }
-    let Some(nodes) = nodes_with("") else { return };
-    assert!(!is_stale(&nodes, "sessions"));
-    assert!(!nodes.mounts[0].log().contains("waited for cached names to expire"));
-    nodes.end();
-}
-
-#[test]
 fn the_barrier_drops_names_while_the_directory_is_locked() {
     assert_needed("locked_directory", "SlowTruncation", &["SkipForcedLookups"]);
-    assert_needed("locked_root", "SlowTruncation,BlockLockHolder", &[]);
+    assert_needed("locked_root", "SlowTruncation", &[]);
 }
 
 #[test]
-fn the_barrier_waits_for_no_timeout_if_stacks_are_hidden() {
+fn the_barrier_lets_the_holder_of_the_directory_pass() {
     let _watchdog = Watchdog::minutes("a directory that two nodes change", 5);
-    let Some(nodes) = nodes_with("BlockLockHolder") else { return };
+    let Some(nodes) = nodes_with("") else { return };
     assert!(!is_stale(&nodes, "sessions"));
     assert_eq!(nodes.mounts[0].log().lines().find(|line| line.contains("cached names")), None);
     nodes.end();

@@ -3,8 +3,7 @@
 //! Invalidating a dentry takes the directory's inode lock, which a local request may hold while it waits for a peer. A
 //! demotion therefore invalidates only the directory's attributes. The kernel refreshes them before it uses a dentry,
 //! and that request waits here, holding no glock. A create or an unlink refreshes them once more, with the inode lock
-//! held. That request uses no further dentry, so it passes a blocked barrier, and gets attributes without a timeout.
-//! [`super::blockage`] covers the requests that the daemon cannot recognise.
+//! held, and so can block the invalidation that it waits for. [`super::blockage`] resolves that.
 
 use fs_core::addr::InodeNo;
 use fs_core::attr::Attr;
@@ -15,7 +14,6 @@ use futures_util::FutureExt;
 
 use super::blockage::Outcome;
 use super::cache::{KernelCache, POLL};
-use super::kernel::Origin;
 use super::metadata::{Dentries, Step, Ticket};
 use super::pages::ALL;
 use crate::kernel::{NO_NAME, NodeId, requester};
@@ -89,15 +87,7 @@ impl KernelCache {
 
     /// Ready after a moment if the running request need not wait for the barrier, and otherwise never.
     async fn until_exempt(&self, is_lookup: bool) {
-        self.clock.sleep(POLL).await;
-        let is_exempt = is_lookup || self.origin().await == Some(Origin::Other) || mutant!(ExemptPathWalk);
-        if !is_exempt || mutant!(BlockLockHolder) {
-            std::future::pending::<()>().await;
-        }
-    }
-
-    pub(super) async fn origin(&self) -> Option<Origin> {
-        self.kernel()?.origin(requester::thread()).await
+        if is_lookup || mutant!(ExemptPathWalk) { self.clock.sleep(POLL).await } else { std::future::pending().await }
     }
 
     pub(super) async fn changed_dentries(

@@ -25,7 +25,8 @@ use super::metadata::{Dentries, GRACE, TIMEOUT_MAX, Ticket};
 use super::table::Time;
 use crate::kernel::NodeId;
 
-const BLOCKED_AFTER: Duration = Duration::from_millis(50);
+const BLOCKED_AFTER: Duration = Duration::from_millis(5);
+const FORCE_AGAIN_AFTER: Duration = Duration::from_millis(50);
 /// No short timeout lasts longer.
 const BLOCKED_MAX: Duration = TIMEOUT_MAX.saturating_add(GRACE);
 /// Each forced lookup occupies a thread until the lock is free.
@@ -121,7 +122,7 @@ impl KernelCache {
                 );
                 return Err(FsError::Stale);
             }
-            if let Some(outcome) = self.clock.timeout(BLOCKED_AFTER, &mut wait).await {
+            if let Some(outcome) = self.clock.timeout(FORCE_AGAIN_AFTER, &mut wait).await {
                 return Ok(outcome);
             }
         }

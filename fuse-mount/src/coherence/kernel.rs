@@ -52,24 +52,10 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(false))
     }
 
-    /// Where the request of `thread` comes from, if the daemon can see that.
-    fn origin(&self, thread: u32) -> Call<Option<Origin>>;
+    /// Whether `thread` is in rename(2) or a variant of it, if the daemon can see its call.
+    fn is_in_rename(&self, thread: u32) -> Call<Option<bool>>;
     /// Whether the connection has ended while a process may still use the mount.
     fn is_aborted_and_mounted(&self) -> bool;
-}
-
-/// The step of a system call that sends a GETATTR or a LOOKUP. The request itself does not tell.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Origin {
-    /// The walk through the directories of a path.
-    Path,
-    /// The lookup of one of the two last names of a rename. If a revalidation fails, the kernel looks the name up again.
-    Rename { is_revalidation: bool },
-    /// Another lookup.
-    Name,
-    /// A step that uses no dentry, such as the permission check of a create or an unlink.
-    Other,
 }
 
 /// System calls that the daemon has a thread make on its own mount. FUSE never tells a server whether the kernel

@@ -47,7 +47,9 @@ impl KernelCache {
         match attr.kind {
             FileKind::Directory => {
                 if !is_lookup {
-                    self.table.lock().adopt_dentries(node, self.now());
+                    let mut table = self.table.lock();
+                    table.adopt_dentries(node, self.now());
+                    table.lookups.note_walk(requester::thread());
                 }
                 self.directory_barrier(fs, (node, attr), ticket, is_lookup).await.map_err(Errno::from)
             }
@@ -59,23 +61,23 @@ impl KernelCache {
 
     async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
         let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
-        let is_file = attr.kind != FileKind::Directory && name.1 != b".";
+        if thread == 0 || attr.kind == FileKind::Directory || name.1 == b"." || mutant!(IgnoreOldName) {
+            return Verdict::Show;
+        }
         let (is_repetition, is_moved, is_doubtful) = {
             let (table, now) = (self.table.lock(), self.now());
             let is_repetition = table.repeats_rename(thread, name);
-            if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
-                return Verdict::Show;
-            }
-            let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
+            let has_old_name = table.may_hold_old_name(thread, name, node, now);
             // The old name may be another link. The record of a dentry may have ended during a long lookup.
             let is_doubtful = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
                 || now >= began + GRACE / 2
                 || table.may_continue_call(thread, name, requester::intent().sequence);
             (is_repetition, has_old_name && attr.nlink == 1, is_doubtful && !is_repetition)
         };
-        let origin = if is_moved || is_doubtful || is_repetition { self.origin().await } else { None };
-        let is_moved = is_moved || is_doubtful && origin.is_some();
-        self.table.lock().judge_lookup((thread, origin), name, (node, is_moved), self.now())
+        let kernel = self.kernel().filter(|_| is_moved || is_doubtful || is_repetition);
+        let is_rename = OptionFuture::from(kernel.map(|kernel| kernel.is_in_rename(thread))).await.flatten();
+        let is_moved = is_moved || is_doubtful && is_rename.is_some();
+        self.table.lock().judge_lookup((thread, is_rename), name, (node, attr.kind, is_moved), self.now())
     }
 
     async fn locate(&self, (parent, name): Name<'_>, entry: &Entry) {
@@ -214,6 +216,7 @@ impl Coherence {
             return if verdict == Verdict::Hide {
                 Ok(Found::Nothing { valid: Duration::ZERO })
             } else {
+                self.invalidate_attributes(name.0);
                 Err(Errno::STALE)
             };
         }

@@ -37,13 +37,12 @@ pub(super) fn check(daemon: Option<&Daemon>) -> Vec<Finding> {
             ));
         }
     }
-    let forbids_ptrace = std::fs::read("/proc/sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope == b"3\n");
-    if forbids_ptrace || std::fs::metadata("/proc/self/stack").is_err() {
+    if std::fs::read("/proc/sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope == b"3\n") {
         findings.push(Finding::warning(
             CHECK,
-            "The daemon cannot inspect calling threads. Directories that several nodes change can stall, and a failed \
-             direct write can discard another node's appends.",
-            "Boot with sysctl kernel.yama.ptrace_scope at 2 or less, and a kernel with CONFIG_STACKTRACE.",
+            "The daemon cannot see the system calls of programs. A rename that races with another node's can fail with \
+             ESTALE, and a truncation after a failed write with EINTR.",
+            "Boot with sysctl kernel.yama.ptrace_scope at 2 or less.",
         ));
     }
     findings

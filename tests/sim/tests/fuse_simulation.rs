@@ -1,9 +1,9 @@
 //! The simulation of whole mounts, for `LUNFS_FUSE_SEEDS` consecutive seeds from `LUNFS_FUSE_SEED`.
 
-use lunfs_sim::fuse::{Focus, Generation, Race, Script, check_script, check_traces, run, setup};
+use lunfs_sim::fuse::{Focus, Generation, Script, check_script, check_traces, run, setup};
 use lunfs_sim::{Counts, Scenario};
 use parking_lot::Mutex;
-use test_kit::seeds::{self, first_failure, setting};
+use test_kit::seeds::{self, first_failure};
 
 #[test]
 fn no_seed_breaks_a_guarantee() {
@@ -55,7 +55,7 @@ fn scripted_races_detect_their_mutant_on_each_affected_kernel() {
         (Script::Setgid, "KeepSetgid", None),
         (Script::Sticky, "TrustStickyCheck", None),
         (Script::Mtime, "LoseMappedMtime", None),
-        (Script::Stall, "BlockLockHolder,SkipForcedLookups", None),
+        (Script::Stall, "SkipForcedLookups", None),
         (Script::Pause, "RetainOpenFile", None),
         (Script::Move, "MoveOutdatedDentry", None),
         (Script::Kill, "GuardianKeepsAttributes", None),
@@ -94,18 +94,6 @@ fn cached_read_write_descriptors_lose_no_data_on_current_kernels() {
     for seed in (seeds::first()..).filter(is_suitable).take(6) {
         assert_eq!(run(seed, "CacheReadWrite").violation, None, "seed {seed}");
     }
-}
-
-#[test]
-fn the_barrier_needs_no_stack_to_pass_the_holder_of_a_directory() {
-    for generation in GENERATIONS {
-        assert_eq!(check_script(Script::Stall, generation, "BlockLockHolder"), Ok(()), "{generation:?}");
-    }
-    let has_names = |seed: &u64| matches!(setup(*seed).focus, Focus::Names | Focus::Race(Race::Rename | Race::Unlink));
-    let count = setting("LUNFS_FUSE_HIDDEN_SEEDS", 3);
-    let seeds: Vec<u64> = (seeds::first()..).filter(has_names).take(count as usize).collect();
-    let failure = first_failure(0..count, |index| run(seeds[index as usize], "BlockLockHolder").violation);
-    assert_eq!(failure.map(|(index, violation)| (seeds[index as usize], violation)), None);
 }
 
 pub(crate) const OLD: Option<Generation> = Some(Generation::WriteThrough);

@@ -76,11 +76,7 @@ pub(crate) fn scripts() -> Vec<String> {
 }
 
 pub(crate) fn run(mutant: &str, candidate: &str) -> Option<String> {
-    let switches = match mutant {
-        _ if !mutant.split(',').all(mutant::is_enabled) => "",
-        "SkipForcedLookups" => "SkipForcedLookups,BlockLockHolder",
-        _ => mutant,
-    };
+    let switches = if mutant.split(',').all(mutant::is_enabled) { mutant } else { "" };
     // The first run formats the volume of all later ones.
     mutant::enable("");
     match named_scripts().find(|(name, ..)| name == candidate) {

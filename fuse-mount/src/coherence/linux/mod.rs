@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use node::runtime::platform::Clock;
 use tokio::runtime::Handle;
 
-use super::kernel::{Call, Destination, Failure, Finding, Kernel, Origin, Probe};
+use super::kernel::{Call, Destination, Failure, Finding, Kernel, Probe};
 use crate::kernel::{NodeId, Notifier, Protocol};
 use crate::programs::processes::is_in_call;
 use crate::system::connection;
@@ -118,8 +118,8 @@ impl Kernel for Linux {
         self.call(move |_| is_in_call(thread, &[libc::SYS_statx, libc::SYS_newfstatat]))
     }
 
-    fn origin(&self, thread: u32) -> Call<Option<Origin>> {
-        self.call(move |_| thread::origin(thread))
+    fn is_in_rename(&self, thread: u32) -> Call<Option<bool>> {
+        self.call(move |_| thread::is_in_rename(thread))
     }
 
     fn is_aborted_and_mounted(&self) -> bool {

@@ -154,7 +154,8 @@ impl Table {
         now: Time,
     ) -> Duration {
         let is_directory = attr.kind == FileKind::Directory;
-        if limit.is_zero() || attr.is_passing || is_directory && self.is_unchecked(node) {
+        let needs_request = is_directory && (self.is_unchecked(node) || self.lookups.awaits_walk(node, now));
+        if limit.is_zero() || attr.is_passing || needs_request {
             return Duration::ZERO;
         }
         let Some(grant) = self.grant(node) else { return Duration::ZERO };

@@ -6,12 +6,15 @@
 //! It does so only once. If the repetition loses the same race, the new name is hidden, so that the daemon decides.
 //!
 //! If the revalidation of a dentry fails, the kernel looks that name up again. The second lookup replaces the first.
+//! A repeated call can begin with the same lookup, but checks the directory's permissions first. To tell the two apart,
+//! the directory's attributes get no timeout after an ESTALE, until the thread has sent a GETATTR.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
+use fs_core::attr::FileKind;
+
 use super::{CONTENDED, Check, Table, Time};
-use crate::coherence::kernel::Origin;
 use crate::kernel::NodeId;
 
 /// Old entries are dropped each time that the table has grown by this many threads.
@@ -23,6 +26,8 @@ const FIRST_REQUESTS: u64 = 1024;
 #[derive(Debug, Default)]
 pub(in super::super) struct Lookups {
     by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
+    /// The threads whose repeated call has not begun, each with the directory and the time of its ESTALE.
+    failed: HashMap<u32, (NodeId, Time)>,
     hasher: RandomState,
 }
 
@@ -51,6 +56,21 @@ impl Lookups {
     fn before(&self, thread: u32, name: (NodeId, &[u8])) -> Option<Lookup> {
         let (last, earlier) = self.by_thread.get(&thread)?;
         if last.name == self.hasher.hash_one(name) && !mutant!(ForgetOldName) { *earlier } else { Some(*last) }
+    }
+
+    pub(super) fn awaits_walk(&self, directory: NodeId, now: Time) -> bool {
+        self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
+    }
+
+    /// `thread` has sent a GETATTR for a directory, so its next lookup does not replace its last one.
+    pub(in super::super) fn note_walk(&mut self, thread: u32) {
+        self.failed.remove(&thread);
+        if let Some((last, earlier)) = self.by_thread.get_mut(&thread)
+            && (last.repeated > 0 || earlier.is_some_and(|it| it.repeated > 0))
+        {
+            last.node = NodeId(0);
+            *earlier = Some(*last);
+        }
     }
 
     fn record(&mut self, thread: u32, lookup: Lookup, earlier: Option<Lookup>) {
@@ -85,31 +105,32 @@ impl Table {
         self.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
     }
 
-    /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`].
+    /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`]. After [`Verdict::Repeat`], the
+    /// directory's attributes must be invalidated.
     pub(in super::super) fn judge_lookup(
         &mut self,
-        (thread, origin): (u32, Option<Origin>),
+        (thread, is_rename): (u32, Option<bool>),
         name: (NodeId, &[u8]),
-        (node, is_moved): (NodeId, bool),
+        (node, kind, is_moved): (NodeId, FileKind, bool),
         now: Time,
     ) -> Verdict {
         let last = self.lookups.before(thread, name);
-        let (repetition, name) =
-            (last.filter(|_| self.repeats_rename(thread, name)), self.lookups.hasher.hash_one(name));
-        let failure = if repetition.is_some() { Verdict::Hide } else { Verdict::Repeat };
-        let (verdict, repeated) = match origin {
-            Some(Origin::Path) => return Verdict::Show,
-            // The old name.
-            Some(Origin::Rename { .. }) if repetition.is_some_and(|it| it.repeated == 2) => (Verdict::Show, 1),
-            Some(Origin::Rename { is_revalidation: true }) if is_moved => return failure,
-            Some(Origin::Rename { .. }) if is_moved => (failure, if repetition.is_some() { 0 } else { 2 }),
-            Some(_) => (Verdict::Show, 0),
-            None if is_moved => (Verdict::Repeat, 2),
-            None => (Verdict::Show, last.map_or(0, |last| last.repeated.saturating_sub(1))),
+        let left = last.map_or(0, |last| last.repeated);
+        let (verdict, node, repeated) = match is_rename {
+            Some(false) => (Verdict::Show, node, 0),
+            Some(true) if is_moved && self.repeats_rename(thread, name) => (Verdict::Hide, node, 0),
+            _ if is_moved => (Verdict::Repeat, NodeId(0), 2),
+            // The path may lead through it.
+            _ if kind == FileKind::Symlink => (Verdict::Show, node, left),
+            _ => (Verdict::Show, node, left.saturating_sub(1)),
         };
-        let lookup = Lookup { node, name, at: now, repeated, is_rename: origin.is_some() };
-        let is_final = origin.map_or(is_moved, |origin| origin != Origin::Rename { is_revalidation: true });
-        self.lookups.record(thread, lookup, if is_final { Some(lookup) } else { last });
+        if verdict == Verdict::Repeat {
+            self.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
+            self.lookups.failed.insert(thread, (name.0, now));
+        }
+        let name = self.lookups.hasher.hash_one(name);
+        let lookup = Lookup { node, name, at: now, repeated, is_rename: is_rename == Some(true) };
+        self.lookups.record(thread, lookup, if is_rename == Some(false) { Some(lookup) } else { last });
         verdict
     }
 

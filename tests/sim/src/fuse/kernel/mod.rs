@@ -21,7 +21,7 @@ use std::time::Duration;
 use cluster::id::Tick;
 use fs_core::attr::Caller;
 use fuse_mount::kernel::{Errno, NodeId};
-use fuse_mount::simulation::{Host, Origin, State};
+use fuse_mount::simulation::{Host, State};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -125,8 +125,8 @@ pub(super) struct Kernel {
     mapped_buffers: Mutex<BTreeMap<u32, (NodeId, u64)>>,
     /// The offset and the data of the last write-through of each thread.
     write_buffers: Mutex<BTreeMap<u32, (u64, Vec<u8>)>>,
-    /// Where the last request of each thread has come from.
-    origins: Mutex<BTreeMap<u32, Origin>>,
+    /// Whether the last request of each thread has come from a rename.
+    renamers: Mutex<BTreeMap<u32, bool>>,
     /// See [`Thread::applying`].
     appliers: Mutex<BTreeMap<u32, Weak<()>>>,
     last_thread: AtomicU32,
@@ -162,7 +162,7 @@ impl Kernel {
             rename_lock: tokio::sync::Mutex::default(),
             mapped_buffers: Mutex::default(),
             write_buffers: Mutex::default(),
-            origins: Mutex::default(),
+            renamers: Mutex::default(),
             appliers: Mutex::default(),
             last_thread: AtomicU32::new(0),
             queue: Mutex::default(),
@@ -208,7 +208,7 @@ impl Kernel {
             may_have_changed: Arc::default(),
             caller,
             is_repeating: false,
-            origin: Origin::Other,
+            is_renaming: false,
             delays: (0, 0),
         }
     }
@@ -282,7 +282,7 @@ pub(super) struct Thread {
     pub(super) caller: Caller,
     /// It repeats a call that has failed with ESTALE, and trusts no dentry.
     is_repeating: bool,
-    origin: Origin,
+    is_renaming: bool,
     delays: (Micros, Micros),
     /// The daemon that has executed the change of its running call, or 0.
     changed_by: Arc<AtomicU32>,

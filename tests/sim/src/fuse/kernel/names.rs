@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use cluster::id::Tick;
 use fuse_mount::kernel::{Errno, NodeId};
-use fuse_mount::simulation::Origin;
 
 use super::files::File;
 use super::inode::{Inode, fields};
@@ -135,19 +134,10 @@ impl Thread {
         Self { is_repeating: true, ..self.clone() }
     }
 
-    fn at(&self, origin: Origin) -> Self {
-        Self { origin, ..self.clone() }
-    }
-
     /// Sends LOOKUP. Also returns the attribute version at which it was issued.
-    async fn lookup(&self, (parent, name): Name<'_>, is_revalidation: bool) -> (Result<Entry, Errno>, u64) {
-        let thread = self.at(match self.origin {
-            Origin::Rename { .. } => Origin::Rename { is_revalidation },
-            Origin::Path => Origin::Path,
-            _ => Origin::Name,
-        });
+    async fn lookup(&self, (parent, name): Name<'_>) -> (Result<Entry, Errno>, u64) {
         let issued = self.kernel.attribute_version();
-        (thread.request(Request::new("LOOKUP", parent.node).name(name)).await.map(|mut reply| reply.entry()), issued)
+        (self.request(Request::new("LOOKUP", parent.node).name(name)).await.map(|mut reply| reply.entry()), issued)
     }
 
     /// The cached dentry of a name, if it is valid or a LOOKUP confirms it. This takes no lock.
@@ -158,7 +148,7 @@ impl Thread {
             return Some(dentry);
         }
         if let Some(inode) = &dentry.target
-            && let (Ok(entry), issued) = self.lookup(name, true).await
+            && let (Ok(entry), issued) = self.lookup(name).await
             && entry.node.0 != 0
         {
             if entry.node == inode.node {
@@ -174,7 +164,7 @@ impl Thread {
     /// Looks up a name that the cache lacks. The caller holds the directory's lock.
     async fn look_up_new(&self, name: Name<'_>) -> Result<Arc<Dentry>, Errno> {
         let _applying = self.applying();
-        let (found, issued) = self.lookup(name, false).await;
+        let (found, issued) = self.lookup(name).await;
         let entry = found?;
         let target = if entry.node.0 == 0 { None } else { Some(self.kernel.enter(&entry, Some(issued)).await) };
         Ok(self.kernel.add_dentry(name, target, entry.valid))
@@ -190,7 +180,7 @@ impl Thread {
 
     /// One step of a path walk.
     async fn step(&self, name @ (parent, _): Name<'_>) -> Result<Arc<Inode>, Errno> {
-        self.at(Origin::Path).check_access(parent).await?;
+        self.check_access(parent).await?;
         let mut dentry = self.revalidate(name, false).await;
         if dentry.is_none() {
             let _lock = parent.lock.read().await;
@@ -233,9 +223,8 @@ impl Thread {
     /// Resolves the directory of a path's last name.
     async fn walk_to_parent<'a>(&self, path: &[&'a [u8]]) -> Result<(Arc<Inode>, &'a [u8]), Errno> {
         let (name, directories) = path.split_last().unwrap();
-        let walker = self.at(Origin::Path);
-        let parent = walker.walk(directories).await?;
-        walker.check_access(&parent).await?;
+        let parent = self.walk(directories).await?;
+        self.check_access(&parent).await?;
         Ok((parent, name))
     }
 
@@ -323,8 +312,9 @@ impl Thread {
 
     /// rename(2) of a regular file.
     pub(in super::super) async fn rename(&self, from: &[&[u8]], to: &[&[u8]]) -> Result<(), Errno> {
-        match self.try_rename(from, to).await {
-            Err(Errno::STALE) => self.repeating().try_rename(from, to).await,
+        let renamer = Self { is_renaming: true, ..self.clone() };
+        match renamer.try_rename(from, to).await {
+            Err(Errno::STALE) => renamer.repeating().try_rename(from, to).await,
             result => result,
         }
     }
@@ -335,10 +325,9 @@ impl Thread {
         let _rename = if is_move { Some(self.kernel.rename_lock.lock().await) } else { None };
         let _source = source.lock.write().await;
         let _target = if is_move { Some(target.lock.write().await) } else { None };
-        let renamer = self.at(Origin::Rename { is_revalidation: false });
-        let moved = renamer.look_up_locked((&source, old), false).await?;
+        let moved = self.look_up_locked((&source, old), false).await?;
         let inode = moved.target.as_ref().ok_or(Errno::NOENT)?;
-        let replaced = renamer.look_up_locked((&target, new), true).await?;
+        let replaced = self.look_up_locked((&target, new), true).await?;
         // The kernel takes the names for two links of one file, and returns 0 without a request.
         if replaced.target.as_ref().is_some_and(|other| other.node == inode.node) {
             tracing::debug!(thread = self.id, "both names lead to one file");

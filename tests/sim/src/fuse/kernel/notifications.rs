@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use fs_core::attr::{Caller, Ownership};
 use fuse_mount::kernel::NodeId;
-use fuse_mount::simulation::{self, Action, Call, Destination, Failure, Finding, Origin, Probe, Protocol, Session};
+use fuse_mount::simulation::{self, Action, Call, Destination, Failure, Finding, Probe, Protocol, Session};
 use tokio::sync::oneshot;
 
 use super::inode::{Inode, fields};
@@ -211,8 +211,8 @@ impl simulation::Kernel for Connection {
         }))
     }
 
-    fn origin(&self, thread: u32) -> Call<Option<Origin>> {
-        or_default(self.call(NodeId::ROOT, async move |kernel, _| kernel.origins.lock().get(&thread).copied()))
+    fn is_in_rename(&self, thread: u32) -> Call<Option<bool>> {
+        or_default(self.call(NodeId::ROOT, async move |kernel, _| kernel.renamers.lock().get(&thread).copied()))
     }
 
     /// The model has no asynchronous I/O, whose failure causes such a truncation.
