@@ -5,10 +5,10 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use fuse_mount::control::client::Daemon;
 use inspect::health::Problem;
 use inspect::health::mount::{ask, assess};
 use monitor::Health;
+use mounts::client::Daemon;
 
 use crate::output::escape;
 

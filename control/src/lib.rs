@@ -52,6 +52,11 @@ pub mod symptoms;
 
 /// Version of the protocol. It rises when a field changes its meaning or goes away.
 pub const VERSION: u32 = 1;
+/// The layout of the ledger, which a daemon passes to its successor.
+pub const LEDGER_VERSION: u64 = 1;
+/// That and the extensions which this release maintains, for [`ExtendedCommand::Restart`].
+#[doc(hidden)]
+pub const LEDGER_VERSIONS: [u64; 3] = [LEDGER_VERSION, 2, 3];
 /// Longest line, in bytes.
 #[doc(hidden)]
 pub const LINE_MAX_BYTES: u64 = 64 << 10;

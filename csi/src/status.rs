@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use control::faults::Faults;
 use control::loss::Loss;
-use fuse_mount::control::client::Daemon;
-use fuse_mount::mount::mountinfo::{self, Mount};
 use inspect::health::mount::{ask, assess, failure, no_daemon};
 use inspect::health::summarize;
 use monitor::Health;
+use mounts::client::Daemon;
+use mounts::mountinfo::{self, Mount};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
 

@@ -9,7 +9,6 @@ use cluster::area::{Area, copy};
 use fs_core::format::marker::{self, RawMarker};
 use fs_core::format::superblock::{RawSuperblock, Superblock};
 use pollster::block_on;
-use uuid::Uuid;
 use zerocopy::IntoBytes;
 
 use crate::disk::block_with;
@@ -38,9 +37,7 @@ async fn reseal(view: &Arc<Overlay>, area: &Area, uuid: [u8; 16]) -> Result<()> 
     let (extent, shift, policy) = (area.extent(), view.size().shift(), area.policy().await?.policy);
     let mut bytes = area.read_range(0, extent.len_bytes).await?;
     let mut pointer = view.read(POINTER_BYTES, IoBuf::zeroed(POINTER_LEN_BYTES)).await?;
-    let mut key = [0; 32];
-    key.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
-    copy::detach_as(&mut bytes, &mut pointer, Some(uuid), key);
+    copy::detach_as(&mut bytes, &mut pointer, Some(uuid), cluster::area::random_key());
     view.put(extent.offset_bytes >> shift, &bytes)?;
     view.put(POINTER_BYTES >> shift, &pointer)?;
     if policy != Policy::default() {

@@ -1,6 +1,15 @@
-//! The public paths of release 0.1.0 that now belong to the `node` crate.
+//! Released paths whose items belong to other crates.
 
 pub use node::admin::{adopt, offline};
+pub use support::log;
+#[doc(hidden)]
+pub use {mounts::faults, support::units};
+
+/// See [`::control`] and [`mounts`].
+pub mod control {
+    pub use ::control::*;
+    pub use mounts::{client, restart, sync};
+}
 
 /// See [`node::runtime::member`].
 pub mod member {

@@ -1,5 +1,8 @@
 //! The real world of one mounted node: FUSE, the daemon behind a mount, and what mount(8) and umount(8) call.
 //!
+//! From the bottom: [`kernel`] speaks FUSE, `takeover` lets a connection outlive its daemon, `coherence` keeps the
+//! kernel's caches correct, [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
+//!
 //! Laws
 //! * [`kernel`] is the only module that knows a FUSE library. It turns what arrives into calls of [`handlers`], and
 //!   their answers into bytes.
@@ -14,15 +17,11 @@ extern crate mutant;
 mod bounded;
 mod coherence;
 mod compat;
-pub mod control;
 pub mod daemon;
-#[doc(hidden)]
-pub mod faults;
 mod guardian;
 pub mod handlers;
 mod host;
 pub mod kernel;
-pub mod log;
 pub mod mount;
 #[doc(hidden)]
 pub mod mutants;
@@ -32,8 +31,8 @@ pub mod quota;
 #[doc(hidden)]
 pub mod simulation;
 mod system;
-#[doc(hidden)]
-pub mod units;
+mod takeover;
+
+pub use node::error;
 
 pub use compat::*;
-pub use node::error;

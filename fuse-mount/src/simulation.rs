@@ -22,10 +22,10 @@ use crate::daemon::volume::is_superseded;
 use crate::handlers::Handlers;
 use crate::host::KernelHost;
 pub use crate::kernel::Protocol;
-pub use crate::kernel::stepped::{Replies, Standby, State};
-use crate::kernel::{Tracker, stepped, takeover};
 pub use crate::programs::processes::{Device, Family, Processes, Running};
 use crate::system::mountinfo::FsId;
+pub use crate::takeover::stepped::{Replies, Standby, State};
+use crate::takeover::{self, Tracker, stepped};
 
 pub mod guardian {
     pub use crate::guardian::machine::{Action, Backoff, Ending, Event, Guardian};

@@ -15,9 +15,9 @@ use cluster::times::Lease;
 use fsck::area::Inspection;
 use fsck::undo::UndoFile;
 use fsck::{Error, Identity};
-use fuse_mount::error::{MountError, REPAIR_NODE_PREFIX};
-use fuse_mount::mount::spec;
-use fuse_mount::offline::Exclusion;
+use mounts::spec;
+use node::admin::offline::Exclusion;
+use node::error::{MountError, REPAIR_NODE_PREFIX};
 
 use crate::presence::{self, Node, Presence};
 use crate::text::escape;

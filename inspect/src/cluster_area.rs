@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster::area::person::Person;
 use cluster::area::survey::Survey;
 use cluster::area::{Area, AreaError, Flaw};
-pub use fuse_mount::share::find_area as find;
+pub use node::linux::find_area as find;
 
 /// Whether `error` means that the volume has no cluster area, as opposed to an unusable one.
 pub const fn is_absent(error: &AreaError) -> bool {

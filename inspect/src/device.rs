@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use block::OpenOptions;
 use block::device::BlockDevice;
+use support::proc;
 
 use crate::text::escape;
 use crate::{cluster_area, presence};
@@ -40,14 +41,14 @@ fn is_claimed(path: &Path) -> bool {
     let Ok(file) = std::fs::metadata(path) else { return false };
     let (major, minor) = (rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
     let number = format!("{major:02x}:{minor:02x}:{}", file.ino());
-    let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+    let locks = proc::system("locks").unwrap_or_default();
     locks.lines().any(|lock| lock.split_ascii_whitespace().any(|word| word == number))
 }
 
 /// Where the kernel says that the device is mounted.
 fn mounted_at(path: &Path) -> Option<String> {
     let path = path.canonicalize().ok()?;
-    let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
+    let mounts = proc::text("self", "mounts").ok()?;
     let mount = mounts.lines().find(|line| line.split(' ').next() == path.to_str())?;
     mount.split(' ').nth(1).map(str::to_owned)
 }

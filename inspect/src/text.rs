@@ -1,6 +1,7 @@
 //! Names and times as people read them.
 
 use std::fmt::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
 
 use fs_core::attr::Timestamp;
 
@@ -30,26 +31,12 @@ const fn is_invisible(char: char) -> bool {
 
 /// `time` as a date in UTC, in the form of ISO 8601.
 pub fn date(time: Timestamp) -> String {
-    let (days, second) = (time.sec.div_euclid(86400), time.sec.rem_euclid(86400));
-    let (year, month, day) = civil(days);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:09}Z", time.nsec)
-}
-
-/// Year, month and day of a day counted from 1970-01-01, by the Gregorian calendar. Years are counted from March, so that
-/// the leap day is the last one, and in eras of 400 years, which all have 146097 days.
-fn civil(days: i64) -> (i64, i64, i64) {
-    let days = i128::from(days) + 719_468;
-    let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = year_of_era + era * 400 + i128::from(month <= 2);
-    // All days of a 64-bit number of seconds are in years of far less than 64 bits.
-    let small = |number: i128| i64::try_from(number).unwrap_or(i64::MAX);
-    (small(year), small(month), small(day))
+    // The calendar repeats every 400 years, and humantime knows only the years from 1970 to 9999.
+    const ERA_S: i64 = 146_097 * 86_400;
+    let in_first_era = UNIX_EPOCH + Duration::from_secs(time.sec.rem_euclid(ERA_S).unsigned_abs());
+    let text = humantime::format_rfc3339_seconds(in_first_era).to_string();
+    let (year, rest) = text.trim_end_matches('Z').split_once('-').unwrap_or_default();
+    format!("{:04}-{rest}.{:09}Z", year.parse().unwrap_or(0) + time.sec.div_euclid(ERA_S) * 400, time.nsec)
 }
 
 #[cfg(test)]

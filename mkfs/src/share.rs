@@ -5,7 +5,6 @@ use std::sync::Arc;
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use cluster::area::{Area, AreaError, Seal};
 use cluster::times::Lease;
-use uuid::Uuid;
 
 use crate::error::MkfsError;
 use crate::options::Identity;
@@ -22,9 +21,7 @@ pub async fn make_shareable(device: Arc<dyn BlockDevice>, plan: &Plan, identity:
     }
     // The area must match the gap that the plan left. Readers take its layout from its header, as on a grown device.
     let device = Arc::new(VolumeExtent { device, size_bytes: plan.size_bytes });
-    let key = [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes);
-    let mut seal = Seal { cluster: identity.uuid.into_bytes(), key: [0; 32] };
-    seal.key.copy_from_slice(key.as_flattened());
+    let seal = Seal { cluster: identity.uuid.into_bytes(), key: cluster::area::random_key() };
     match Area::create(device, seal, Lease::DEFAULT, &[]).await {
         Ok(_) => Ok(true),
         Err(AreaError::Device(source)) => Err(MkfsError::Device { doing: "creating the cluster area", source }),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use support::proc;
 
 /// A killed process never runs again, but its exit can wait for the volume indefinitely.
 pub(crate) const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +22,7 @@ const GROUPS_MAX: usize = 4096;
 
 /// The groups of this process, the preferred hierarchy first.
 pub(crate) fn own() -> Vec<PathBuf> {
-    let memberships = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let memberships = proc::text("self", "cgroup").unwrap_or_default();
     let group = |(hierarchy, controllers): (&str, &str)| {
         let path =
             |line: &'_ str| Some(line.split_once(':')?.1.strip_prefix(controllers)?.strip_prefix(":/")?.to_owned());

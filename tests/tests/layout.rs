@@ -79,6 +79,12 @@ fn the_modules_of_node_and_fuse_mount_have_no_import_cycle() {
 }
 
 #[test]
+fn the_transport_imports_no_policy() {
+    let imports = imports("fuse-mount");
+    assert_eq!(Vec::from_iter(below(&imports, "kernel")), ["proxy", "quota"]);
+}
+
+#[test]
 fn the_lowest_modules_of_fs_core_import_nothing_above_them() {
     let imports = imports("fs-core");
     let layers: [(&str, &[&str]); 5] = [

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail, ensure};
 use block::claim::{Claim, Sharing};
 use clap::Args;
-use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::faults::{Cleared, Faults};
 use fuse_mount::mount::{leftover, target};
 use inspect::health::faults;
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
+use mounts::client::{Daemon, Place};
 
 use super::status::show_faults;
 use super::{Command, Run};
@@ -91,7 +91,7 @@ fn on_disk(path: &Path) -> anyhow::Result<Cleared> {
             Err(error) => return Err(error.into()),
         };
         let hint = "cannot clear the records; if other nodes have reserved the disk, run the command on one of them";
-        fuse_mount::faults::clear(&*device, area.as_ref(), &live).await.context(hint)
+        mounts::faults::clear(&*device, area.as_ref(), &live).await.context(hint)
     })
 }
 

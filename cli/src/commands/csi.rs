@@ -84,7 +84,7 @@ struct Plugin {
     #[arg(long, value_name = "PATH", required = endpoint().is_none())]
     socket: Option<PathBuf>,
     /// Time after which a call on a blocked pool fails
-    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = fuse_mount::units::duration::parse_ms)]
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = support::units::duration::parse_ms)]
     timeout: u64,
 }
 
@@ -162,9 +162,9 @@ impl Run for Csi {
 }
 
 fn logged(serve: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    fuse_mount::log::start(true);
+    support::log::start(true);
     let result = serve();
-    fuse_mount::log::finish();
+    support::log::finish();
     result
 }
 

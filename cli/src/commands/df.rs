@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use fuse_mount::control::client::Daemon;
 use fuse_mount::control::{Space, Volume};
+use mounts::client::Daemon;
 use serde_json::Value;
 
 use super::{Command, Run};

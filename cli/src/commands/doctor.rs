@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::control::client::Place;
 use inspect::doctor::{Finding, Verdict, examine};
+use mounts::client::Place;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};

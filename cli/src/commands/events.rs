@@ -9,10 +9,10 @@ use anyhow::{Context, bail};
 use clap::Args;
 use cluster::area::ring::Event;
 use fs_core::attr::Timestamp;
-use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::mount::leftover;
 use inspect::cluster_area;
 use inspect::text::date;
+use mounts::client::{Daemon, Place};
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, Worded, escape};

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use fuse_mount::control::Command as Request;
-use fuse_mount::control::client::Place;
 use fuse_mount::daemon;
+use mounts::client::Place;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};

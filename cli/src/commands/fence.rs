@@ -10,11 +10,11 @@ use clap::{Args, Subcommand};
 use cluster::area::Area;
 use cluster::area::policy::Policy;
 use fuse_mount::control::Fencing;
-use fuse_mount::control::client::{ControlError, Daemon, Place};
 use fuse_mount::control::fence::FenceReport;
 use fuse_mount::member::fence::host_file::{self, HostFile};
 use fuse_mount::member::fence::methods;
 use inspect::cluster_area;
+use mounts::client::{ControlError, Daemon, Place};
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use anyhow::{Context, anyhow, bail, ensure};
 use block::claim::{Claim, Sharing};
 use clap::Args;
-use fuse_mount::control::client::Place;
 use fuse_mount::mount::{leftover, target};
 use inspect::volume::Volume;
 use inspect::{cluster_area, presence};
+use mounts::client::Place;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};

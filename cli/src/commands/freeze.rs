@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 use fuse_mount::control::Command as Request;
-use fuse_mount::control::client::Daemon;
+use mounts::client::Daemon;
 
 use super::{Command, Run};
 

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::Args;
 use fs_core::quota;
-use fuse_mount::control::client::{Daemon, Place};
 use fuse_mount::control::{Command as Request, ExtendedCommand, Grown};
 use fuse_mount::offline::{Access, Offline};
+use mounts::client::{Daemon, Place};
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use fs_core::quota;
-use fuse_mount::control::client::Place;
 use fuse_mount::control::{Command as Request, Journals as Answer};
 use fuse_mount::offline::{Access, Offline};
+use mounts::client::Place;
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};

@@ -7,10 +7,10 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use cluster::area::keys::Keys;
 use fuse_mount::control::ExtendedCommand;
-use fuse_mount::control::client::Place;
 use fuse_mount::error::MountError;
 use fuse_mount::offline::{Access, open_raw};
 use inspect::cluster_area;
+use mounts::client::Place;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};

@@ -10,9 +10,9 @@ use clap::Args;
 use fs_core::error::FsError;
 use fs_core::ops::label;
 use fuse_mount::control::Command as Request;
-use fuse_mount::control::client::Place;
 use fuse_mount::daemon::foreign;
 use fuse_mount::offline::{Access, open_raw};
+use mounts::client::Place;
 
 use super::{Command, Run};
 use crate::output::{Format, Printer, escape};

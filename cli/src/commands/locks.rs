@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use fuse_mount::control::client::Daemon;
 use fuse_mount::control::{FileLock, LockCall, Wait, Waiting};
-use fuse_mount::mount::mountinfo::{self, FsId};
 use monitor::top;
+use mounts::client::Daemon;
+use mounts::mountinfo::{self, FsId};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
 use super::monitor::source;

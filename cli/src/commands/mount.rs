@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use fuse_mount::control::client::Daemon;
 use fuse_mount::daemon::{self, MountRequest, detach, guardian};
 use fuse_mount::error::{MountError, one_line, status};
 use fuse_mount::mount::options::Options;
 use fuse_mount::mount::remount::remount;
 use fuse_mount::mount::secret_option;
+use mounts::client::Daemon;
 
 use super::monitor::companion;
 use super::{Command, Run};
@@ -198,7 +198,7 @@ impl Run for Mount {
         };
         if request.options.foreground {
             let ended = daemon::run_in_front(&request);
-            fuse_mount::log::finish();
+            support::log::finish();
             return Ok(ended.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS));
         }
         if let Err(error) = daemon::start(&request, &detach::arguments_with(DETACHED)) {

@@ -30,8 +30,7 @@ pub(crate) struct Restart {
 
 impl Run for Restart {
     fn run(self) -> anyhow::Result<ExitCode> {
-        let (mounted_on, done) =
-            fuse_mount::control::restart::restart(&self.spec).context("cannot restart the daemon")?;
+        let (mounted_on, done) = mounts::restart::restart(&self.spec).context("cannot restart the daemon")?;
         // Most mounts have no monitor.
         super::monitor::companion::upgrade(&mounted_on).ok();
         let mut out = Printer::new(self.format);

@@ -10,12 +10,12 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use fs_core::attr::Timestamp;
-use fuse_mount::control::client::{ControlError, Daemon};
 use fuse_mount::control::scrub::{Report, Request, State};
-use fuse_mount::units::size;
 use indicatif::{ProgressBar, ProgressStyle};
 use inspect::text::date;
+use mounts::client::{ControlError, Daemon};
 use signal_hook::consts::{SIGINT, SIGTERM};
+use support::units::size;
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, escape, human_bytes};

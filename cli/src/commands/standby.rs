@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use clap::Args;
-use fuse_mount::control::client::Daemon;
+use mounts::client::Daemon;
 use service::edit::Edit;
 
 use super::service::{client, report, wait};

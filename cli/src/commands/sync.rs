@@ -30,7 +30,7 @@ pub(crate) struct SyncVolume {
 impl Run for SyncVolume {
     fn run(self) -> anyhow::Result<ExitCode> {
         explain_waits(&self.spec);
-        fuse_mount::control::sync::sync(&self.spec).with_context(|| format!("cannot sync {}", self.spec.display()))?;
+        mounts::sync::sync(&self.spec).with_context(|| format!("cannot sync {}", self.spec.display()))?;
         let mut out = Printer::new(self.format);
         out.field("synced", self.spec.display().to_string())?;
         out.finish()

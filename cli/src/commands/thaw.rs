@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use fuse_mount::control::Command as Request;
-use fuse_mount::control::client::Daemon;
+use mounts::client::Daemon;
 
 use super::{Command, Run};
 

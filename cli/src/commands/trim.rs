@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use fuse_mount::control::client::Place;
 use fuse_mount::control::{Command as Request, Trimmed};
-use fuse_mount::units::size;
+use mounts::client::Place;
+use support::units::size;
 
 use super::{Command, Run};
 use crate::output::{Explained, Format, Printer, human_bytes};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use fs_core::format::superblock::Superblock;
-use fuse_mount::control::client::Place;
 use fuse_mount::daemon::foreign;
 use fuse_mount::member::fence::host_file;
 use inspect::access::{Busy, Target};
+use mounts::client::Place;
 use uuid::Uuid;
 
 use super::{Command, Run};

@@ -33,3 +33,13 @@ mod version;
 pub use device::{Area, AreaError};
 pub use layout::{Extent, Layout};
 pub use seal::{Flaw, Seal};
+
+/// A new key or salt.
+#[doc(hidden)]
+#[must_use]
+pub fn random_key() -> [u8; 32] {
+    let mut key = [0; 32];
+    #[allow(clippy::expect_used, reason = "getrandom(2) does not fail on a supported kernel")]
+    getrandom::fill(&mut key).expect("the kernel provides no random numbers");
+    key
+}

@@ -12,6 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal, test_kill_process};
+use support::proc::{self, Status};
 
 const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
@@ -39,7 +40,7 @@ impl Process {
     }
 
     fn open_in_proc(pid: Pid) -> io::Result<Option<Self>> {
-        let directory = match File::open(format!("/proc/{}", pid.as_raw_pid())) {
+        let directory = match File::open(proc::path(pid, "")) {
             Ok(directory) => OwnedFd::from(directory),
             // /proc may hide a process that exists.
             Err(_) if test_kill_process(pid) == Err(Errno::SRCH) => return Ok(None),
@@ -93,16 +94,13 @@ impl Process {
     }
 }
 
-/// The main thread is a zombie as soon as it has exited, while other threads may still be writing.
 fn has_exited(directory: &OwnedFd) -> bool {
     let mut status = Vec::new();
     let opened = rustix::fs::openat(directory, "status", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
     if let Err(error) = opened.map_err(io::Error::from).and_then(|file| File::from(file).read_to_end(&mut status)) {
         return matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::SRCH));
     }
-    let status = String::from_utf8_lossy(&status);
-    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-    matches!((field("State:"), field("Threads:")), (Some("Z" | "X"), Some("0" | "1")))
+    Status::new(String::from_utf8_lossy(&status)).has_exited()
 }
 
 impl AsFd for Process {

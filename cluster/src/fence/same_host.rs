@@ -6,9 +6,10 @@
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use support::proc::{self, Stat};
 
 use super::machine::MachineId;
 use super::process::Process;
@@ -33,7 +34,7 @@ pub struct SameHostFence {
 /// # Errors
 /// It cannot be read, or there is no such process.
 pub fn host_of(pid: u32) -> io::Result<Host> {
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let boot = proc::system("sys/kernel/random/boot_id")?;
     Ok(Host {
         machine: MachineId::read().mixed,
         boot: hex16(&boot),
@@ -46,10 +47,10 @@ pub fn host_of(pid: u32) -> io::Result<Host> {
 /// [`Host::namespaces`]. Where `/proc` is that of another pid namespace, a number leads to another process, whose end would be a false proof; and
 /// clocks that were set back or forward make one process look like two.
 fn namespaces(pid: u32) -> io::Result<u64> {
-    if std::fs::read_link("/proc/self")?.to_str() != Some(&std::process::id().to_string()) {
+    if !proc::is_own()? {
         return Ok(0);
     }
-    let inode = |kind| Ok::<_, io::Error>(std::fs::metadata(format!("/proc/{pid}/ns/{kind}"))?.ino());
+    let inode = |kind| proc::namespace(pid, kind);
     // Kernels before 5.6 have one time for all.
     Ok(inode("pid")? | inode("time").unwrap_or(0) << 32)
 }
@@ -60,13 +61,8 @@ pub(super) fn hex16(text: &str) -> [u8; 16] {
     u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32).map_or([0; 16], u128::to_be_bytes)
 }
 
-/// Field 22 of `/proc/PID/stat`: ticks since boot. The name in field 2 may hold anything, also parentheses and spaces.
 fn start_time(pid: u32) -> io::Result<u64> {
-    let stat = std::fs::read(format!("/proc/{pid}/stat"))?;
-    let after_name = stat.iter().rposition(|byte| *byte == b')').and_then(|end| stat.get(end + 1..));
-    let text = after_name.and_then(|rest| std::str::from_utf8(rest).ok());
-    let field = text.and_then(|text| text.split_whitespace().nth(19)?.parse().ok());
-    field.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "/proc/PID/stat"))
+    Ok(Stat::of(pid)?.started)
 }
 
 impl SameHostFence {
@@ -159,7 +155,7 @@ impl FenceMethod for SameHostFence {
         if wait(&process, Duration::ZERO)? {
             return Ok(());
         }
-        match std::fs::read_link(format!("/proc/{}/exe", host.pid)) {
+        match proc::link(host.pid, "exe") {
             Ok(running) if is_same_program(&running, &self.executable) => {}
             Ok(_) => {
                 let reason = "the victim's PID belongs to another program".to_owned();

@@ -10,6 +10,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use support::proc;
+
 use super::{FenceError, watchdog_mux};
 
 const NAME: &str = "watchdog";
@@ -63,7 +65,7 @@ pub fn may_be_trusted(identity: &str, is_guest: bool, is_told: bool) -> Result<(
 /// Whether this machine may be a virtual one. Only x86 reports that reliably; on other architectures the answer is yes.
 #[must_use]
 pub fn is_guest() -> bool {
-    may_be_guest(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
+    may_be_guest(&proc::system("cpuinfo").unwrap_or_default())
 }
 
 fn may_be_guest(cpuinfo: &str) -> bool {

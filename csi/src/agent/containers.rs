@@ -11,11 +11,12 @@ use std::time::SystemTime;
 
 use control::ExtendedCommand;
 use control::loss::Affected;
-use fuse_mount::daemon::registry::Registered;
-use fuse_mount::mount::mountinfo::{self, FsId, Mount};
+use mounts::mountinfo::{self, FsId, Mount};
+use mounts::registry::Registered;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::process::{Pid, PidfdFlags, Signal};
 use rustix::time::{ClockId, clock_gettime};
+use support::proc::{self, Stat};
 
 use crate::status;
 
@@ -100,8 +101,8 @@ fn pods(pool: &Mount) -> anyhow::Result<BTreeMap<String, Pod>> {
         let writable = top.ok().filter(|_| mount.options.starts_with("rw")).map(|top| top.stx_ino);
         pods.entry(uid.to_owned()).or_default().volumes.extend(writable);
     }
-    for pid in super::host::pids()? {
-        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    for pid in proc::pids()? {
+        let groups = proc::text(pid, "cgroup").unwrap_or_default();
         if let Some((_, pod)) = pods.iter_mut().find(|(uid, _)| is_in_pod(&groups, uid)) {
             pod.processes.extend(Process::read(pid));
         }
@@ -110,7 +111,7 @@ fn pods(pool: &Mount) -> anyhow::Result<BTreeMap<String, Pod>> {
 }
 
 fn seen_by(pid: u32, mount: &Mount) -> PathBuf {
-    Path::new(&format!("/proc/{pid}/root")).iter().chain(mount.point.iter().skip(1)).collect()
+    proc::path(pid, "root").iter().chain(mount.point.iter().skip(1)).collect()
 }
 
 /// Includes the dead mounts from before the pool was mounted again.
@@ -152,10 +153,7 @@ fn ticks_at(time_s: u64) -> u64 {
 
 impl Process {
     fn read(pid: u32) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let started =
-            String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()?;
-        Some(Self { started, pid })
+        Some(Self { started: Stat::of(pid).ok()?.started, pid })
     }
 
     fn has_dead_mount(self, pool: &Mount) -> bool {

@@ -1,11 +1,11 @@
 //! Decides whether this node is drained. It then stays out of the pool, so that removing it blocks no other node.
 
 use std::collections::HashSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fuse_mount::mount::mountinfo::{self, Mount};
+use mounts::mountinfo::{self, Mount};
 use serde_json::Value;
+use support::proc;
 
 use super::api::Api;
 use super::config::Config;
@@ -42,8 +42,7 @@ fn is_closed(node: &Value, tolerated: &[String]) -> bool {
 /// Whether a pod has a volume or a `hostPath` in the pool. A view of the host's own mount point does not count.
 pub(super) fn is_used(pool: &Mount) -> anyhow::Result<bool> {
     let (own, mut seen) = (pool.point.strip_prefix("/")?, HashSet::new());
-    let mut pids =
-        super::host::pids()?.filter(|pid| seen.insert(Path::new(&format!("/proc/{pid}/ns/mnt")).read_link().ok()));
+    let mut pids = proc::pids()?.into_iter().filter(|pid| seen.insert(proc::namespace(pid, "mnt").ok()));
     let is_use = |mount: &Mount| mount.fs == pool.fs && !mount.point.ends_with(own);
     Ok(pids.any(|pid| mountinfo::of_process(pid).unwrap_or_default().iter().any(is_use)))
 }

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use fuse_mount::mount::mountinfo::{self, Mount};
+use mounts::mountinfo::{self, Mount};
+use support::proc;
 
 /// The mount namespace comes last, because it changes `/proc`.
 const NAMESPACES: [&str; 5] = ["cgroup", "ipc", "uts", "net", "mnt"];
@@ -39,7 +40,7 @@ pub fn forward(arguments: &[OsString]) -> anyhow::Result<()> {
 /// The container is not privileged, or the host cannot execute `program`.
 pub fn exec_on_host(program: &Path, arguments: &[OsString]) -> anyhow::Result<Infallible> {
     for name in NAMESPACES {
-        File::open(format!("/proc/1/ns/{name}"))
+        File::open(proc::path(1, "ns").join(name))
             .and_then(|namespace| Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), None)?))
             .with_context(|| format!("cannot enter the host's {name} namespace; the container must be privileged"))?;
     }

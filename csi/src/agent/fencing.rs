@@ -8,8 +8,8 @@ use std::ffi::OsStr;
 use std::time::{Duration, Instant};
 
 use control::{Command, NodeState};
-use fuse_mount::daemon::registry::Registered;
 use inspect::presence::Presence;
+use mounts::registry::Registered;
 use uuid::Uuid;
 
 use super::api::Api;

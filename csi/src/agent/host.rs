@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use support::proc;
 
 const THIS_PROGRAM: &str = "/proc/self/exe";
 const POLL: Duration = Duration::from_millis(50);
@@ -59,7 +60,7 @@ impl Host {
 
     /// Whether a process runs this release.
     pub(super) fn is_program_of(&self, pid: u32) -> io::Result<bool> {
-        is_same_file(format!("/proc/{pid}/exe"), &self.program)
+        is_same_file(proc::path(pid, "exe"), &self.program)
     }
 
     pub(super) fn session(&self) -> anyhow::Result<Session<'_>> {
@@ -111,10 +112,6 @@ impl Session<'_> {
         }
         Ok(())
     }
-}
-
-pub(super) fn pids() -> io::Result<impl Iterator<Item = u32>> {
-    Ok(fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
 }
 
 fn is_same_file(one: impl AsRef<Path>, other: impl AsRef<Path>) -> io::Result<bool> {

@@ -1,9 +1,10 @@
 //! Formats the disk once, keeps the pool mounted while the node needs it, and upgrades its daemon.
 
 use anyhow::{Context, bail, ensure};
-use fuse_mount::daemon::registry::{self, Registered, State, awaits_daemon};
 use fuse_mount::mount::leftover;
-use fuse_mount::mount::mountinfo::Mount;
+use mounts::mountinfo::Mount;
+use mounts::registry::{self, Registered, State, awaits_daemon};
+use support::proc;
 use uuid::Uuid;
 
 use super::api::Api;
@@ -185,16 +186,14 @@ impl Mounter {
 /// Whether a mount is dead, and no process of lunfs is about to replace its daemon or to mount it again.
 fn is_abandoned(mount: &Mount) -> bool {
     // Guardians and daemons have the mount point among their arguments.
-    let is_for_mount = |process: std::fs::DirEntry| {
-        let is_lunfs =
-            process.path().join("exe").read_link().is_ok_and(|path| path.to_string_lossy().contains("/lunfs"));
+    let is_for_mount = |pid: u32| {
+        let is_lunfs = proc::link(pid, "exe").is_ok_and(|path| path.to_string_lossy().contains("/lunfs"));
         // Reading the arguments of another program could wait for a page of the pool.
-        let line =
-            if is_lunfs { std::fs::read(process.path().join("cmdline")).unwrap_or_default() } else { Vec::new() };
+        let line = if is_lunfs { proc::bytes(pid, "cmdline").unwrap_or_default() } else { Vec::new() };
         let has = |word: &[u8]| line.split(|byte| *byte == 0).any(|argument| argument == word);
         has(b"--detached") && has(mount.point.as_os_str().as_encoded_bytes())
     };
     !awaits_daemon(mount.fs)
-        && std::fs::read_dir("/proc").is_ok_and(|processes| !processes.flatten().any(is_for_mount))
+        && proc::pids().is_ok_and(|pids| !pids.into_iter().any(is_for_mount))
         && leftover::dead_at(&mount.point).is_some()
 }

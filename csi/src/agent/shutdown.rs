@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
-use fuse_mount::daemon::registry::{Registered, State};
+use mounts::registry::{Registered, State};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use control::ExtendedCommand;
-use fuse_mount::control::client::ControlError;
+use mounts::client::ControlError;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;

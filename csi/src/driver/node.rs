@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fuse_mount::daemon::registry::{Registered, awaits_daemon};
-use fuse_mount::mount::mountinfo::{self, Mount};
 use fuse_mount::quota::directory as quota;
+use mounts::mountinfo::{self, Mount};
+use mounts::registry::{Registered, awaits_daemon};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, StatVfs};
 use rustix::mount::MountAttrFlags;

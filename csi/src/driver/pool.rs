@@ -5,9 +5,9 @@ use std::io::ErrorKind::{QuotaExceeded, ResourceBusy, StorageFull, TooManyLinks}
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use fuse_mount::control::client::Daemon;
-use fuse_mount::daemon::registry::Registered;
-use fuse_mount::mount::mountinfo::Mount;
+use mounts::client::Daemon;
+use mounts::mountinfo::Mount;
+use mounts::registry::Registered;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;

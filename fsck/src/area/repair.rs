@@ -8,7 +8,6 @@ use cluster::area::pointer::POINTER_BYTES;
 use cluster::area::{Area, Seal};
 use cluster::times::Lease;
 use pollster::block_on;
-use uuid::Uuid;
 
 use super::{Inspection, extent, to_usize};
 use crate::disk::Disk;
@@ -41,8 +40,7 @@ pub(crate) fn repair(
     }
     if let Some(extent) = file.or(gap).filter(|_| identity.is_lunfs()) {
         // With a new key, a late write of a failed node does not count as a record.
-        let mut seal = Seal { cluster: identity.uuid.unwrap_or_default(), key: [0; 32] };
-        seal.key.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
+        let seal = Seal { cluster: identity.uuid.unwrap_or_default(), key: cluster::area::random_key() };
         let lease = found.area().map_or(Lease::DEFAULT, |area| area.header().lease);
         let device: Arc<dyn BlockDevice> = disk.changes.clone();
         let stored = found.area().and_then(|area| block_on(area.policy()).ok());

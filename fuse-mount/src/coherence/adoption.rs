@@ -11,8 +11,8 @@ use fs_core::ops::handle::Orphan;
 use super::files::{LISTING, MAPPER, READER, WRITER, kind_of};
 use super::pages::ALL;
 use super::{Coherence, KernelCache, Policy};
-use crate::kernel::takeover::Inherited;
-use crate::kernel::{Errno, Field, Inventory, Ledger, NodeId, StoredDentry, Tracker};
+use crate::kernel::{Errno, NodeId};
+use crate::takeover::{Field, Inherited, Inventory, Ledger, StoredDentry, Tracker};
 
 /// The kernel starts a timeout when the requester wakes up, which is later than the reply.
 const EXPIRY_SLACK: Duration = Duration::from_millis(250);

@@ -17,7 +17,8 @@ use super::locations::Location;
 use super::metadata::TIMEOUT_MAX;
 use super::pages::{ALL, Recall};
 use super::table::{Table, Time};
-use crate::kernel::{Field, Ledger, NodeId, TICK_MAX};
+use crate::kernel::{NodeId, TICK_MAX};
+use crate::takeover::{Field, Ledger};
 
 /// The interval of polls for something that the kernel does not signal.
 pub(super) const POLL: Duration = Duration::from_millis(1);

@@ -21,7 +21,7 @@
 //! | 6.18 | The reply | `PRUNE` | `Kernel::prune` evicts all unused inodes |
 
 use crate::kernel::requester::{Access, Intent};
-use crate::kernel::{MINOR_WRITES_THROUGH, Protocol};
+use crate::kernel::{Protocol, supports_shared_mappings};
 
 /// How a kernel can provide `MAP_SHARED` on a shared mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Mappings {
     pub(super) fn of(protocol: Protocol) -> Self {
         if protocol.maps_direct_opens && !mutant!(NoDirectMappings) {
             Self::Direct
-        } else if protocol.minor >= MINOR_WRITES_THROUGH && protocol.orders_writeback {
+        } else if supports_shared_mappings(protocol.minor) && protocol.orders_writeback {
             Self::WriteThrough
         } else {
             Self::ReadOnly

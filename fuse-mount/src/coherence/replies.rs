@@ -13,7 +13,8 @@ use super::metadata::{GRACE, HeldName, TIMEOUT_LONG, Ticket, Verdict};
 use super::size::Effect;
 use super::table::Time;
 use super::{Coherence, KernelCache, Policy};
-use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, Process, StoredDentry, requester};
+use crate::kernel::{Attributes, Entry, Errno, Found, NodeId, Process, requester};
+use crate::takeover::StoredDentry;
 
 /// The kernel itself drops what its own requests change.
 pub(super) const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);

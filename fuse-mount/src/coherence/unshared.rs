@@ -14,7 +14,8 @@ use super::kernel::Kernel;
 use super::pages::ALL;
 use super::replies::{FOREVER, SHORT};
 use crate::kernel::requester::{self, Access};
-use crate::kernel::{Inventory, NodeId, Opened};
+use crate::kernel::{NodeId, Opened};
+use crate::takeover::Inventory;
 
 #[derive(Debug)]
 pub(super) struct Unshared {

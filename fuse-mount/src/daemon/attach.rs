@@ -27,11 +27,12 @@ use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::handlers::Handlers;
 use crate::host::{FileLocks, KernelHost};
-use crate::kernel::{Ledger, Session, Tracker, TransportOptions};
+use crate::kernel::{Session, TransportOptions};
 use crate::system::leftover;
 use crate::system::mountinfo::FsId;
 use crate::system::options::{Options, flags_of};
 use crate::system::syscall::{self, FsType};
+use crate::takeover::{Ledger, Tracker};
 
 /// How many lost files, and how many processes, the log names.
 const LOGGED_MAX: usize = 10;
@@ -74,7 +75,8 @@ pub(super) fn take_over(
     inheritance.loss = apply_policy(&tracker, fs, plan);
     let ledger = Some(Arc::clone(tracker.ledger()));
     let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(&plan.options));
-    let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
+    let session =
+        Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone().map(|it| it as _))?;
     Ok(Attached { session, fs, mount_id: found.mount_id, kind, ledger, tracker, inheritance })
 }
 
@@ -149,7 +151,13 @@ pub(super) fn attach(
         };
         let tracker = ledger.clone().filter(|_| !options.single).map(track).transpose()?;
         let options = transport_options(&options);
-        let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone())?;
+        let session = Session::open_tracked(
+            fuse,
+            handlers,
+            runtime.handle().clone(),
+            options,
+            tracker.clone().map(|it| it as _),
+        )?;
         // With several requests in flight, the device reads while the daemon copies.
         syscall::set_readahead(mount.fs, options.write_max_bytes.saturating_mul(4));
         Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, ledger, tracker, inheritance: None })

@@ -14,6 +14,7 @@ use fs_core::fs::Fs;
 use fs_core::interrupt::interruptible;
 use fs_core::mount::peers::Unreported;
 use futures_util::future::{Either, select};
+use mounts::restart::Takeover;
 use node::runtime::Neighbourhood;
 use rustix::io::Errno;
 use serde::Serialize;
@@ -25,7 +26,6 @@ use tokio::time::timeout;
 
 use crate::bounded::{self, Unmounting};
 use crate::control::loss::Affected;
-use crate::control::restart::Takeover;
 use crate::control::{
     Command, ExtendedCommand, ExtendedRequest, Grown, Journals, LINE_MAX_BYTES, Outcome, Refusal, Request, Response,
     Space, Trimmed, VERSION, Volume, Waiting,
@@ -38,8 +38,9 @@ use crate::daemon::scrub::Scrubber;
 use crate::daemon::services::Services;
 use crate::daemon::{activity, roster, symptoms, trees};
 use crate::error::NOT_UNDERSTOOD;
-use crate::kernel::{NodeId, Tracker, UnderWay, Wish};
+use crate::kernel::{NodeId, UnderWay, Wish};
 use crate::system::settings::Settings;
+use crate::takeover::Tracker;
 
 /// Connections of users without privileges that are served at a time.
 const CLIENTS_MAX: usize = 32;

@@ -10,11 +10,11 @@ use fs_core::format::repair_state::RepairState;
 use fs_core::fs::{Fs, Replay};
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::OptionFuture;
+use mounts::faults::{corruption, now_s, shortened};
 use node::runtime::Neighbourhood;
 use tokio::sync::OnceCell;
 
 use crate::control::faults::Corruption;
-use crate::faults::{corruption, now_s, shortened};
 
 /// The write waits for the lease, which must not delay a withdrawal or an unmount for long.
 const WRITE_MAX: Duration = Duration::from_secs(5);

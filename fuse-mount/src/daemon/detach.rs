@@ -15,6 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
+use support::proc;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
@@ -170,8 +171,7 @@ fn leave_limits() {
 
 /// Closes what a shell or a lock file left open, so that the daemon does not keep it for ever.
 pub(super) fn close_inherited(kept: &[i32]) {
-    let Ok(folder) = std::fs::read_dir("/proc/self/fd") else { return };
-    let open: Vec<i32> = folder.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok()).collect();
+    let open: Vec<i32> = proc::numbers("self", "fd").unwrap_or_default();
     // The descriptor through which the folder was read is among them, and closed by now.
     let is_open = |fd: &i32| std::fs::symlink_metadata(format!("/proc/self/fd/{fd}")).is_ok();
     for fd in open.into_iter().filter(|fd| *fd > 2 && !kept.contains(fd) && is_open(fd)) {

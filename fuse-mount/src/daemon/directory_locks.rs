@@ -15,8 +15,8 @@ use super::takeover::reclaim::Reclaimed;
 use super::trees;
 use crate::control::Refusal;
 use crate::host::FileLocks;
-use crate::kernel::takeover::DIRECTORY_LOCK;
-use crate::kernel::{Errno, Ledger, Lock, LockKind, NodeId, Tracker};
+use crate::kernel::{Errno, Lock, LockKind, NodeId};
+use crate::takeover::{DIRECTORY_LOCK, Ledger, Tracker};
 
 /// A request can wait for a failed node, and should delay few other directories meanwhile.
 const STRIPES: usize = 251;

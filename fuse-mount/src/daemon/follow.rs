@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use fs_core::error::{FsError, one_line};
 use fs_core::fs::Fs;
+use support::proc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Mutex, MutexGuard, Notify};
@@ -88,7 +89,7 @@ pub(super) async fn follow(volume: Arc<Fs>, fs: FsId, mount_id: u32, following: 
 
 /// To be made within the runtime.
 fn events() -> io::Result<AsyncFd<File>> {
-    let file = File::open("/proc/self/mountinfo")?;
+    let file = File::open(proc::path("self", "mountinfo"))?;
     // SAFETY: a `File` keeps its descriptor open, and is the same one, until it is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(file, Interest::PRIORITY) }?)
 }

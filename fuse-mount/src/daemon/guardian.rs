@@ -9,7 +9,7 @@ pub use crate::guardian::link::GUARD;
 /// Guards the daemon that has started this process, until that is gone. `request` is the daemon's. Returns the exit status.
 #[must_use]
 pub fn run_as_guardian(request: &MountRequest) -> u8 {
-    crate::log::start(request.options.foreground);
+    support::log::start(request.options.foreground);
     super::memory::stay();
     // A service manager signals all processes of a unit. The handlers outlive the listeners, and ignore the signals.
     let signals =

@@ -8,6 +8,7 @@
 
 use rustix::mm::{MapFlags, MlockAllFlags, ProtFlags, mmap_anonymous, munmap};
 use rustix::process::{Resource, getrlimit};
+use support::proc;
 
 /// Buffers up to this size stay with the process when they are freed, in bytes: more than one request carries.
 #[cfg(target_env = "gnu")]
@@ -39,7 +40,7 @@ fn stay_with(current: MlockAllFlags) {
     if let Err(error) = lock(current) {
         tracing::debug!(%error, "cannot lock memory; the daemon may be paged out");
     }
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
+    if let Err(error) = std::fs::write(proc::path("self", "oom_score_adj"), "-1000") {
         tracing::debug!(%error, "cannot set oom_score_adj; the OOM killer may choose the daemon");
     }
     // SAFETY: sets a flag of this thread, which those that it starts inherit.
@@ -91,7 +92,7 @@ pub(super) fn trim() {
         let (start, end) = line.split_once(" rw-p 00000000 00:00 0")?.0.split_once('-')?;
         Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
     };
-    for range in std::fs::read_to_string("/proc/self/maps").unwrap_or_default().lines().filter_map(anonymous) {
+    for range in proc::text("self", "maps").unwrap_or_default().lines().filter_map(anonymous) {
         // SAFETY: changes no content, and fails if the range is no longer mapped.
         unsafe { libc::munlock(std::ptr::without_provenance(range.start), range.len()) };
     }
@@ -107,6 +108,6 @@ pub(super) fn trim() {
 
 /// The resident set of this process; 0 without `/proc`.
 pub(super) fn resident_bytes() -> u64 {
-    let pages = std::fs::read_to_string("/proc/self/statm").ok().and_then(|it| it.split(' ').nth(1)?.parse().ok());
+    let pages = proc::text("self", "statm").ok().and_then(|it| it.split(' ').nth(1)?.parse().ok());
     pages.unwrap_or(0_u64).saturating_mul(rustix::param::page_size() as u64)
 }

@@ -106,7 +106,7 @@ pub fn start(request: &MountRequest, daemon_arguments: &[OsString]) -> Result<()
 /// # Errors
 /// Whatever stops the mount, and what keeps it from ending clean.
 pub fn run_in_front(request: &MountRequest) -> Result<(), MountError> {
-    crate::log::start(true);
+    support::log::start(true);
     driver::run(request, Role::First, &mut Reporter::nobody())
 }
 
@@ -115,7 +115,7 @@ pub fn detach_companion() {
     detach::close_inherited(&[]);
     rustix::process::setsid().ok();
     std::env::set_current_dir("/").ok();
-    crate::log::start(false);
+    support::log::start(false);
     session::leave();
 }
 
@@ -127,7 +127,7 @@ pub fn run_as_daemon(request: &MountRequest) -> u8 {
     let inherited = backoff.and_then(|_| takeover::descriptors());
     let kept = inherited.as_ref().map_or(&[][..], |descriptors| descriptors);
     let Ok(mut reporter) = Reporter::of_daemon_keeping(kept) else { return status::SYSTEM };
-    crate::log::start(false);
+    support::log::start(false);
     session::leave();
     let ended = if let Some(backoff) = backoff {
         replace(request, inherited, backoff, &mut reporter)

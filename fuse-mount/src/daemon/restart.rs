@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::LEDGER_VERSION;
 use fs_core::fs::Fs;
 use node::linux::clock::now;
 use parking_lot::Mutex;
@@ -18,7 +19,8 @@ use super::ward::Guardian;
 use crate::coherence::KernelCache;
 use crate::guardian::machine::Ending;
 use crate::host::{FileLocks, HeldLock, Protection};
-use crate::kernel::{LEDGER_VERSION, Ledger, Notifier, Tracker};
+use crate::kernel::Notifier;
+use crate::takeover::{Ledger, Tracker};
 
 /// A running request may depend on a deferred one, so a pause that does not come to rest ends, and is tried again.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);

@@ -9,6 +9,7 @@ use block::device::DeviceError;
 use cluster::area::roster::Roster;
 use cluster::engine::notice::Notice;
 use fs_core::error::one_line;
+use mounts::faults::now_s;
 use node::runtime::Neighbourhood;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -16,7 +17,6 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::control::{self, Refusal};
-use crate::faults::now_s;
 
 /// How long a mount, an unmount and a status wait for the disk.
 const WAIT_MAX: Duration = Duration::from_secs(1);

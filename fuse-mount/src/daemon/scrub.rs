@@ -11,6 +11,7 @@ use fs_core::fs::Fs;
 use fs_core::interrupt::{Interrupt, interruptible};
 use fs_core::scrub::{self, Progress, Scrub};
 use futures_util::future::{BoxFuture, FutureExt, join};
+use mounts::faults::{now_s, shortened};
 use node::linux::clock::Clock;
 use node::runtime::Neighbourhood;
 use parking_lot::Mutex;
@@ -24,7 +25,6 @@ use super::volume::Volume;
 use crate::control::Refusal;
 use crate::control::faults::Corruption;
 use crate::control::scrub::{Finding, PAGE, Report, Request, State};
-use crate::faults::{now_s, shortened};
 
 /// How often new findings are recorded.
 const RECORD_EVERY: Duration = Duration::from_secs(1);

@@ -22,9 +22,9 @@ use super::volume::Volume;
 use super::ward::Guardian;
 use crate::coherence::Mode;
 use crate::guardian::link::Message;
-use crate::kernel::Tracker;
 use crate::system::mountinfo::FsId;
 use crate::system::{connection, settings, utab};
+use crate::takeover::Tracker;
 
 pub(super) struct Mount {
     pub(super) fs: FsId,

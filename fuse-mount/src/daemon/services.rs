@@ -16,6 +16,7 @@ use service::catalog::Rejection;
 use service::definition::Program;
 use service::edit::Edit;
 use service::manager::{Manager, Settings};
+use support::proc;
 use tokio::time::timeout;
 
 use crate::control::{Refusal, ServiceRequest};
@@ -37,8 +38,8 @@ const RESUME_AFTER: Duration = Duration::from_secs(30);
 /// As [`service::supervisor::run`].
 pub fn run_as_supervisor() -> io::Result<()> {
     // The daemon passes on its standard error only if it runs in the foreground.
-    let is_null = std::fs::read_link("/proc/self/fd/2").is_ok_and(|target| target == Path::new("/dev/null"));
-    crate::log::start(!is_null);
+    let is_null = proc::link("self", "fd/2").is_ok_and(|target| target == Path::new("/dev/null"));
+    support::log::start(!is_null);
     super::memory::stay_beside_daemon();
     service::supervisor::run()
 }

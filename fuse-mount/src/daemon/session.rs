@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use support::proc;
+
 /// Where systemd is at work.
 const SYSTEMD: &str = "/run/systemd/system";
 /// The control groups of sessions and of what users start are below this one.
@@ -35,7 +37,7 @@ pub fn enter_own_scope() {
     let asked = ask.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     let started = Instant::now();
     while asked.as_ref().is_ok_and(std::process::ExitStatus::success) && started.elapsed() < PATIENCE {
-        if std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| groups.contains(&unit)) {
+        if proc::text("self", "cgroup").is_ok_and(|groups| groups.contains(&unit)) {
             return;
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -48,8 +50,8 @@ pub fn enter_own_scope() {
 }
 
 fn must_leave() -> bool {
-    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let namespace = |process: &str| proc::link(process, "ns/mnt").ok();
+    let groups = proc::text("self", "cgroup").unwrap_or_default();
     is_stopped_with_caller(&groups, namespace("self") == namespace("1"))
 }
 

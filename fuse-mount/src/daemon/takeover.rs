@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use cluster::id::Tick;
 use fs_core::fs::Fs;
+use mounts::restart::Takeover as Report;
 use node::linux::clock::now;
 use rustix::fs::FileType;
 use rustix::io::FdFlags;
@@ -22,12 +23,11 @@ use super::directory_locks::Revocation;
 use super::restart::Note;
 use super::volume::Volume;
 use crate::control::loss::Loss;
-use crate::control::restart::Takeover as Report;
 use crate::guardian::successor::{GO, READY, STOPPED};
 use crate::handlers::{Handlers, IsSuperseded};
 use crate::host::KernelHost;
-use crate::kernel::{Field, Ledger, Tracker};
 use crate::system::mountinfo::FsId;
+use crate::takeover::{Field, Ledger, Tracker};
 use reclaim::{Reclaim, Reclaimed};
 
 /// What the first daemon of a mount records for all later ones. Part of the ledger's version.
@@ -145,17 +145,13 @@ pub(crate) async fn inherit(
     let tracker = Arc::new(Tracker::inherit(Arc::clone(ledger), service, host.machine.clone(), note.is_some()));
     let restored: Vec<_> = kept.iter().map(|granted| (granted.handle, granted.lock)).collect();
     let has_all_locks = tracker.settle_locks(&restored, is_recorded) == 0 && revocation.is_none();
-    let (open_files, revoked_files) = tracker.count_handles();
-    let report = Report {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        pid: std::process::id(),
-        is_restart: note.is_some(),
-        pause_ms: note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms()),
-        open_files,
-        revoked_files,
-        file_locks: kept.len(),
-        is_intact: note.as_ref().is_some_and(|note| has_all_locks && (protection.is_some() || !note.has_orphans)),
-    };
+    let mut report = Report::default();
+    (report.version, report.pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
+    (report.open_files, report.revoked_files) = tracker.count_handles();
+    report.is_restart = note.is_some();
+    report.pause_ms = note.as_ref().map(|note| now().since(Tick(note.paused_at)).as_ms());
+    report.file_locks = kept.len();
+    report.is_intact = note.as_ref().is_some_and(|note| has_all_locks && (protection.is_some() || !note.has_orphans));
     Ok((tracker, Inheritance { orphans_until, loss: None, report }))
 }
 

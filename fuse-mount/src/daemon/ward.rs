@@ -14,9 +14,10 @@ use tokio::runtime::Runtime;
 
 use crate::guardian::link::{CacheNote, DESCRIPTORS, FOLDER, GUARD, Message};
 use crate::guardian::machine::Ending;
-use crate::kernel::{Ledger, Notifier};
+use crate::kernel::Notifier;
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
+use crate::takeover::Ledger;
 
 /// Until a guardian is started again that could not be.
 const PAUSE: Duration = Duration::from_secs(10);

@@ -17,17 +17,19 @@ use node::linux::clock::now;
 use node::linux::under_way::Notes;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal};
+use support::proc::{self, Stat};
 
 use super::link::{CacheNote, DESCRIPTORS, FOLDER, Message};
 use super::machine::{Action, Backoff, Ending, Event, Guardian};
 use super::successor::{self, GO, READY, STOPPED};
 use super::unmount::UnmountWatch;
 use crate::coherence::TIMEOUT_MAX;
-use crate::kernel::{Field, Ledger, NodeId, Notifier, READER_NAME, Standby, listed, state_of};
+use crate::kernel::{NodeId, Notifier, READER_NAME};
 use crate::system::connection;
 use crate::system::mountinfo::FsId;
 use crate::system::options::Options;
 use crate::system::registry::StandbySign;
+use crate::takeover::{Field, Ledger, Standby, listed};
 
 /// How often the connection is checked once the daemon has ended, and the daemon while it is silent.
 const POLL: Duration = Duration::from_millis(20);
@@ -140,7 +142,7 @@ impl<'a> Driver<'a> {
                 Ok(Message::Ends(ending)) => self.ended(ending),
                 Err(RecvTimeoutError::Disconnected) => self.ended(Ending::Died),
                 // One of its threads waits for the disk, and keeps the pipe open.
-                _ if state_of(&text(format!("/proc/{}/stat", self.pid))) == Some('Z') => self.ended(Ending::Died),
+                _ if Stat::of(self.pid).is_ok_and(|stat| stat.state == 'Z') => self.ended(Ending::Died),
                 _ if matches!(&self.awaited, Awaited::Pages(pages) if has_ended(pages)) => Event::PagesInvalidated,
                 _ => Event::Timer,
             };
@@ -336,16 +338,10 @@ impl<'a> Driver<'a> {
     }
 }
 
-fn text(path: impl AsRef<Path>) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
-}
-
 /// Whether a thread of the daemon `pid` may still read a request or send a reply.
 fn may_use_connection(pid: u32, ending: Ending) -> bool {
-    std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().any(|thread| {
-        text(thread.path().join("comm")).starts_with(READER_NAME)
-            || ending.is_abrupt() && state_of(&text(thread.path().join("stat"))) == Some('R')
-    })
+    let mut threads = proc::numbers(pid, "task").into_iter().flatten().flat_map(Stat::of);
+    threads.any(|thread| thread.name.starts_with(READER_NAME) || ending.is_abrupt() && thread.state == 'R')
 }
 
 fn has_ended(pages: &Receiver<()>) -> bool {

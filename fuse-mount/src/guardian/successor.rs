@@ -21,7 +21,7 @@ use rustix::io::FdFlags;
 
 use super::link::GUARD;
 use super::machine::Backoff;
-use crate::kernel::Ledger;
+use crate::takeover::Ledger;
 
 pub(crate) const READY: u8 = b'r';
 pub(crate) const GO: u8 = b'g';

@@ -97,7 +97,7 @@ impl Handlers {
     }
 
     /// Lists the kernel's inodes in the ledger of a `single` mount.
-    pub(crate) fn record_in(&self, ledger: &Arc<crate::kernel::Ledger>) {
+    pub(crate) fn record_in(&self, ledger: &Arc<crate::takeover::Ledger>) {
         self.coherence.record_in(ledger);
     }
 

@@ -8,6 +8,7 @@ use fs_core::addr::InodeNo;
 use fs_core::fs::Fs;
 use fs_core::interrupt::{self, interruptible};
 use node::runtime::platform::Clock;
+use support::proc;
 use tokio::sync::watch;
 
 use super::{Handlers, refused};
@@ -26,7 +27,7 @@ pub(super) async fn unless_df_waits<T>(
     let mut request = pin!(interruptible(Box::new(given_up), request));
     let is_late_df = async {
         clock.sleep(DF_WAIT_MAX).await;
-        std::fs::read(format!("/proc/{}/comm", requester::thread())).is_ok_and(|name| name == b"df\n")
+        proc::bytes(requester::thread(), "comm").is_ok_and(|name| name == b"df\n")
     };
     let is_timed_out = tokio::select! {
         biased;

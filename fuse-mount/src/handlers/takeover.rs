@@ -13,8 +13,8 @@ use node::linux::clock::now;
 use parking_lot::Mutex;
 
 use super::Handlers;
-use crate::kernel::takeover::{Inherited, Successor, Unsynced};
-use crate::kernel::{Errno, Ledger, NodeId};
+use crate::kernel::{Errno, NodeId};
+use crate::takeover::{Inherited, Ledger, Successor, Unsynced};
 
 /// Whether the daemon fails all operations, and another one will replace it.
 pub(crate) type IsSuperseded = Box<dyn Fn() -> bool + Send + Sync>;

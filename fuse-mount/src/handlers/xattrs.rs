@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use fs_core::attr::{Caller, SetXattr};
 use fs_core::error::FsError;
 use service::catalog::ATTRIBUTE;
+use support::proc;
 
 use super::{Handlers, refused};
 use crate::kernel::{Errno, NodeId, Process};
@@ -17,7 +18,7 @@ const INERT: &[u8] = b"trusted.lunfs.services.inert";
 const LABEL: &[u8] = b"security.selinux";
 
 static LACKS_SELINUX: LazyLock<bool> =
-    LazyLock::new(|| std::fs::read_to_string("/proc/filesystems").is_ok_and(|types| !types.contains("selinuxfs")));
+    LazyLock::new(|| proc::system("filesystems").is_ok_and(|types| !types.contains("selinuxfs")));
 
 #[allow(clippy::missing_errors_doc)] // all return what the operation's error says
 impl Handlers {

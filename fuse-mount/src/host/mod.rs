@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache, Uptime};
-use crate::kernel::{Ledger, Tracker, takeover};
 use crate::programs::processes::Proc;
+use crate::takeover::{self, Ledger, Tracker};
 pub(crate) use file_locks::{FileLocks, HeldLock};
 pub(crate) use grace::Protection;
 pub(crate) use witness::{Census, Witness};

@@ -1,8 +1,7 @@
 //! Capabilities of the process behind a request, which FUSE does not send.
 
-use std::os::unix::fs::MetadataExt;
-
 use fs_core::attr::{Capabilities, Ownership};
+use support::proc::{self, Status};
 
 /// Numbers of capabilities (capabilities(7)).
 const CHOWN: u32 = 0;
@@ -18,27 +17,18 @@ pub(super) fn of(pid: u32, uid: u32) -> Capabilities {
     if pid == 0 {
         return unknown;
     }
-    let Some(status) = status(pid) else { return unknown };
-    if user_namespace(&pid.to_string()) != user_namespace("self") {
+    let Some(status) = Status::of(pid) else { return unknown };
+    if proc::namespace(pid, "user").ok() != proc::namespace("self", "user").ok() {
         return Capabilities::default();
     }
     parse(&status).unwrap_or(unknown)
 }
 
-/// What the system tells of process `pid`. Its name is whatever it has chosen, not always text.
-pub(super) fn status(pid: u32) -> Option<String> {
-    let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
-    Some(String::from_utf8_lossy(&status).into_owned())
-}
-
 /// Whether process `pid` counts as the owner of what belongs to others: in a user namespace of its own only if both have a number there
 /// (`user_namespaces(7)`).
 pub(super) fn counts_as(pid: u32, owner: Ownership) -> bool {
-    let is_known = |map: &str, id| {
-        let map = std::fs::read_to_string(format!("/proc/{pid}/{map}")).unwrap_or_default();
-        has_number(&map, id)
-    };
-    let effective = status(pid).and_then(|status| effective(&status)).unwrap_or(0);
+    let is_known = |map: &str, id| has_number(&proc::text(pid, map).unwrap_or_default(), id);
+    let effective = Status::of(pid).and_then(|status| status.mask("CapEff")).unwrap_or(0);
     let has_any = [CHOWN, FOWNER, FSETID].iter().any(|number| effective >> number & 1 != 0);
     pid != 0 && has_any && is_known("uid_map", owner.uid) && is_known("gid_map", owner.gid)
 }
@@ -52,19 +42,8 @@ fn has_number(map: &str, id: u32) -> bool {
     })
 }
 
-/// Which user namespace a process is in.
-fn user_namespace(process: &str) -> Option<(u64, u64)> {
-    let namespace = std::fs::metadata(format!("/proc/{process}/ns/user")).ok()?;
-    Some((namespace.dev(), namespace.ino()))
-}
-
-fn effective(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
-    u64::from_str_radix(line.trim(), 16).ok()
-}
-
-fn parse(status: &str) -> Option<Capabilities> {
-    let effective = effective(status)?;
+fn parse(status: &Status) -> Option<Capabilities> {
+    let effective = status.mask("CapEff")?;
     let has = |number: u32| effective >> number & 1 != 0;
     Some(Capabilities { owner: has(FOWNER), immutable: has(LINUX_IMMUTABLE), system: has(SYS_ADMIN) })
 }
@@ -75,6 +54,7 @@ mod tests {
 
     #[test]
     fn capabilities_are_read_from_the_status_of_a_process() {
+        let parse = |text| parse(&Status::new(text));
         assert_eq!(parse("CapPrm:\t0\nCapEff:\t000001ffffffffff\n"), Some(Capabilities::ALL));
         assert_eq!(parse("CapEff:\t0000000000000000\n"), Some(Capabilities::default()));
         let one = Capabilities { immutable: true, ..Capabilities::default() };

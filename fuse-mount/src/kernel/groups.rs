@@ -1,8 +1,7 @@
 //! Groups of the process behind a request, which FUSE does not send.
 
 use fs_core::attr::Setgid;
-
-use super::capabilities;
+use support::proc::Status;
 
 /// The attribute for which it matters who sets it.
 const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
@@ -14,12 +13,7 @@ pub(super) fn setgid(name: &[u8], pid: u32) -> Setgid {
 
 /// The supplementary groups of process `pid`; none if it cannot be found, for example in another process namespace.
 pub(super) fn of_process(pid: u32) -> Vec<u32> {
-    capabilities::status(pid).map(|status| parse(&status)).unwrap_or_default()
-}
-
-fn parse(status: &str) -> Vec<u32> {
-    let line = status.lines().find_map(|line| line.strip_prefix("Groups:"));
-    line.unwrap_or_default().split_ascii_whitespace().filter_map(|group| group.parse().ok()).collect()
+    Status::of(pid).map(|status| status.numbers("Groups").collect()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -28,6 +22,7 @@ mod tests {
 
     #[test]
     fn groups_are_read_from_the_status_of_a_process() {
+        let parse = |text| Vec::from_iter(Status::new(text).numbers("Groups"));
         assert_eq!(parse("Gid:\t1\t2\t3\t4\nGroups:\t4 24 1000 \nNStgid:\t1\n"), [4, 24, 1000]);
         assert!(parse("Name:\tx\nGroups:\t\n").is_empty());
         assert!(of_process(u32::MAX).is_empty());

@@ -103,7 +103,7 @@ pub struct Asker {
 }
 
 /// Whether an ioctl changes the volume. Its direction does not tell, because queries have an input too.
-pub(super) fn is_change(command: u32, data: &[u8]) -> bool {
+pub(crate) fn is_change(command: u32, data: &[u8]) -> bool {
     match command {
         quota::directory::COMMAND => number(data, 0) == Ok(quota::directory::SET),
         _ => matches!(command, SETFLAGS | SETFLAGS_32 | FSSETXATTR | SETFSLABEL | quota::command::SET),

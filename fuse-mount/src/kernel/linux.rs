@@ -102,11 +102,6 @@ pub(super) fn device_parts(number: u32) -> (u32, u32) {
     ((number >> 8) & 0xfff, (number & 0xff) | ((number >> 12) & 0xf_ff00))
 }
 
-/// The letter for the state of a process or thread, from the text of its `stat` in /proc. Its name comes before, and may contain anything.
-pub(crate) fn state_of(stat: &str) -> Option<char> {
-    stat.rsplit(')').next()?.trim_start().chars().next()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

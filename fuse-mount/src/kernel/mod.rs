@@ -3,9 +3,9 @@
 //! Everything outside of this folder speaks in the types of this file and of `fs-core`. A transport turns the protocol
 //! into calls of a [`Service`], and the results into answers. There are two, and no handler knows which one is in use.
 
-use control::{latency, loss};
 use std::time::Duration;
 
+use control::latency;
 use fs_core::attr::{Attr, Caller, Ownership};
 use fs_core::error::FsError;
 
@@ -14,24 +14,23 @@ mod drive;
 mod fuser;
 mod groups;
 mod interruption;
-mod ioctl;
+pub(crate) mod ioctl;
 mod linux;
 mod lock;
-mod native;
-mod patience;
+pub(crate) mod native;
+pub(crate) mod patience;
 pub(crate) mod requester;
 mod service;
 mod session;
-pub(crate) mod takeover;
+
+pub use control::LEDGER_VERSION;
+pub use mounts::features::{FUSE_MINOR_OLDEST, supports_shared_mappings};
 
 pub use interruption::{Interruption, UnderWay, Wish};
 pub use ioctl::{Asker, Ioctl, IoctlAnswer, Trim};
-pub(crate) use linux::state_of;
 pub use lock::{Lock, LockKind};
-pub(crate) use native::{
-    DentryStore, Field, Inventory, Ledger, READER_NAME, Standby, StoredDentry, Tracker, listed, stepped,
-};
-pub use native::{FUSE_MINOR_OLDEST, LEDGER_VERSION, Notifier, Pages, supports_shared_mappings};
+pub(crate) use native::READER_NAME;
+pub use native::{Notifier, Pages};
 pub(crate) use patience::is_killed;
 pub use service::Service;
 pub use session::{Ended, Session};
@@ -131,9 +130,6 @@ pub struct Protocol {
     /// The daemon can wait for the writeback of invalidated pages.
     pub orders_writeback: bool,
 }
-
-/// From this version (Linux 5.14), a cached write keeps at most its last page locked until the reply.
-pub(crate) const MINOR_WRITES_THROUGH: u32 = 34;
 
 /// The kernel's clock ticks at least so often, and it believes until the tick after the time that it was given.
 pub(crate) const TICK_MAX: Duration = Duration::from_millis(10);

@@ -8,8 +8,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use fs_core::interrupt::Interrupt;
+use support::proc::Status;
 
-use super::capabilities;
 use super::interruption::Interruption;
 
 /// How often a process that has been interrupted is looked at.
@@ -34,30 +34,27 @@ impl Interrupt for Waiting {
 
 /// Whether a signal waits for the thread that will end it. One that cannot be seen is believed to have got such a signal.
 pub(super) fn is_dying(pid: u32) -> bool {
-    capabilities::status(pid).is_none_or(|status| ends(&status))
+    Status::of(pid).is_none_or(|status| ends(&status))
 }
 
 /// Whether the process is visible from here, and a signal is ending it.
 pub(crate) fn is_killed(pid: u32) -> bool {
-    capabilities::status(pid).is_some_and(|status| ends(&status))
+    Status::of(pid).is_some_and(|status| ends(&status))
 }
 
 /// Whether the thread is being killed, has released its memory in exit(2), or cannot be seen. `/proc/PID/stat` would
 /// tell more, but blocks while the process closes files in exec(2).
-pub(super) fn is_exiting(pid: u32) -> bool {
-    capabilities::status(pid).is_none_or(|status| ends(&status) || !status.contains("\nVmSize:"))
+pub(crate) fn is_exiting(pid: u32) -> bool {
+    Status::of(pid).is_none_or(|status| ends(&status) || status.field("VmSize").is_none())
 }
 
 /// Whether a fatal signal is pending, from the text of `/proc/PID/status`: masks of signals, the first one in the
 /// lowest bit.
-fn ends(status: &str) -> bool {
-    let mask = |name: &str| {
-        let text = status.lines().find_map(|line| line.strip_prefix(name));
-        text.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()).unwrap_or(0)
-    };
+fn ends(status: &Status) -> bool {
+    let mask = |name| status.mask(name).unwrap_or(0);
     let harmless = HARMLESS.iter().fold(0, |mask, number| mask | 1_u64 << (number - 1));
-    let pending = mask("SigPnd:") | mask("ShdPnd:");
-    pending & !(mask("SigBlk:") | mask("SigIgn:") | mask("SigCgt:") | harmless) != 0
+    let pending = mask("SigPnd") | mask("ShdPnd");
+    pending & !(mask("SigBlk") | mask("SigIgn") | mask("SigCgt") | harmless) != 0
 }
 
 #[cfg(test)]
@@ -71,6 +68,7 @@ mod tests {
                 "Name:\tcat\nSigPnd:\t{pending:016x}\nShdPnd:\t0000000000000000\nSigBlk:\t0\nSigIgn:\t0\nSigCgt:\t{caught:016x}\n"
             )
         };
+        let ends = |text: &str| ends(&Status::new(text));
         let (int, kill, child) = (1 << 1, 1 << 8, 1 << 16);
         assert!(ends(&status(int, 0)) && ends(&status(kill, int)));
         assert!(!ends(&status(int, int)), "it handles it");

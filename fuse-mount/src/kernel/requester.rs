@@ -3,8 +3,9 @@
 use std::cell::Cell;
 
 use fs_core::attr::Caller;
+use support::proc::Status;
 
-use super::{Process, capabilities};
+use super::Process;
 
 /// The user and group of a request that creates no inode, once the mount allows idmapped mounts.
 pub(super) const UNKNOWN_ID: u32 = u32::MAX;
@@ -95,15 +96,13 @@ pub(super) fn identify(caller: Caller, thread: u32) -> Caller {
     if caller.uid != UNKNOWN_ID {
         return caller;
     }
-    let ids = capabilities::status(thread).and_then(|status| filesystem_ids(&status));
+    let ids = Status::of(thread).and_then(|status| filesystem_ids(&status));
     ids.map_or(caller, |(uid, gid)| Caller { uid, gid, ..caller })
 }
 
-fn filesystem_ids(status: &str) -> Option<(u32, u32)> {
-    let field = |name: &str, index: usize| -> Option<u32> {
-        status.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().nth(index)?.parse().ok()
-    };
-    if field("Kthread:", 0) == Some(1) { None } else { field("Uid:", 3).zip(field("Gid:", 3)) }
+fn filesystem_ids(status: &Status) -> Option<(u32, u32)> {
+    let field = |name, index| status.numbers(name).nth(index);
+    if field("Kthread", 0) == Some(1) { None } else { field("Uid", 3).zip(field("Gid", 3)) }
 }
 
 #[cfg(test)]
@@ -112,6 +111,7 @@ mod tests {
 
     #[test]
     fn omitted_credentials_come_from_the_status_of_a_user_thread() {
+        let filesystem_ids = |text: &str| filesystem_ids(&Status::new(text));
         let status = "Name:\tUid: 0 0 0 0\nUid:\t1\t2\t3\t4\nGid:\t5\t6\t7\t8\n";
         assert_eq!(filesystem_ids(status), Some((4, 8)));
         assert_eq!(filesystem_ids(&format!("{status}Kthread:\t1\n")), None);

@@ -9,7 +9,8 @@ use tokio::runtime::Handle;
 use super::drive::Driver;
 use super::fuser::FuserSession;
 use super::interruption::UnderWay;
-use super::native::{NativeSession, Notifier, Tracker, Waiting};
+use super::native::intercept::Interceptor;
+use super::native::{NativeSession, Notifier, Waiting};
 use super::service::Service;
 use super::{Transport, TransportOptions};
 
@@ -42,18 +43,18 @@ impl<S: Service> Session<S> {
         Self::open_tracked(fuse, service, runtime, options, None)
     }
 
-    /// The same for a connection with a ledger, which may be one that an earlier daemon has opened.
+    /// The same with an interceptor. The connection may be one that an earlier daemon has opened.
     pub(crate) fn open_tracked(
         fuse: OwnedFd,
         service: Arc<S>,
         runtime: Handle,
         options: TransportOptions,
-        tracker: Option<Arc<Tracker>>,
+        interceptor: Option<Arc<dyn Interceptor>>,
     ) -> io::Result<Self> {
         let driver = Driver::new(runtime);
         let inner = match options.transport {
             Transport::Native => {
-                Inner::Native(NativeSession::open(fuse, Arc::clone(&service), driver.clone(), options, tracker)?)
+                Inner::Native(NativeSession::open(fuse, Arc::clone(&service), driver.clone(), options, interceptor)?)
             }
             Transport::Fuser => Inner::Fuser(FuserSession::open(fuse, Arc::clone(&service), driver.clone(), options)?),
         };

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use mounts::client::{ControlError, Daemon};
 use node::linux::supervisors;
 
-use crate::control::client::{ControlError, Daemon};
 use crate::control::{ExtendedCommand, ServiceRequest};
 use crate::system::registry::Record;
 

@@ -1,11 +1,11 @@
 //! `mount -o remount`: read-only, writable again, times of last access, and the flags that are the kernel's.
 
+use mounts::client::{ControlError, Daemon};
 use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 
 use crate::control::Command;
-use crate::control::client::{ControlError, Daemon};
 use crate::daemon::MountRequest;
 use crate::error::MountError;
 use crate::system::settings::{self, Settings};

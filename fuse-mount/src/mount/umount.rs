@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use mounts::client::Daemon;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 use super::drain;
-use crate::control::client::Daemon;
 use crate::error::MountError;
 use crate::system::mountinfo::{self, FsId};
 use crate::system::registry::{Registered, StandbySign, State};

@@ -1,12 +1,12 @@
 //! The processes of this host, as `/proc` shows them. All calls may block, and none sends a request to a FUSE mount.
 
 use std::collections::HashSet;
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::time::{ClockId, clock_gettime};
+use support::proc::{self, Stat, Status};
 
 /// Where cgroup v2 is mounted: alone, or beside v1.
 const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
@@ -72,26 +72,25 @@ pub(crate) struct Proc(pub(crate) tokio::runtime::Handle);
 
 impl Processes for Proc {
     fn all(&self) -> Vec<u32> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+        proc::pids().unwrap_or_default()
     }
 
     fn running(&self, pid: u32) -> Option<Running> {
-        parse_stat(pid, &text(pid, "stat")?)
+        let Stat { parent, started, name, has_exited, .. } = Stat::of(pid).ok()?;
+        (!has_exited).then_some(Running { pid, parent, started, name })
     }
 
     fn family(&self, thread: u32) -> Option<Family> {
-        let status = text(thread, "status")?;
-        let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
-        let number = |name| field(name)?.split_ascii_whitespace().next()?.parse().ok();
-        let (process, parent, session) = (number("Tgid:")?, number("PPid:")?, number("NSsid:").unwrap_or(0));
-        let is_kernel = parent == KTHREADD && field("VmSize:").is_none() && number("Kthread:") != Some(0);
-        Some(Family { process, parent, session, name: field("Name:")?.to_owned(), is_kernel })
+        let status = Status::of(thread)?;
+        let (field, number) = (|name| status.field(name), |name| status.number(name));
+        let (process, parent, session) = (number("Tgid")?, number("PPid")?, number("NSsid").unwrap_or(0));
+        let is_kernel = parent == KTHREADD && field("VmSize").is_none() && number("Kthread") != Some(0);
+        Some(Family { process, parent, session, name: field("Name")?.to_owned(), is_kernel })
     }
 
     fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)> {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path());
-        let links = ["cwd", "root", "exe"].into_iter().map(|link| format!("/proc/{pid}/{link}").into()).chain(files);
+        let files = proc::open_files(pid).unwrap_or_default();
+        let links = ["cwd", "root", "exe"].into_iter().map(|link| proc::path(pid, link)).chain(files);
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
         let describe = |link: PathBuf| {
             let stat = rustix::fs::statx(CWD, &link, flags, StatxFlags::empty()).ok()?;
@@ -102,19 +101,12 @@ impl Processes for Proc {
         links.filter_map(describe).collect()
     }
 
-    fn mappings(&self, pid: u32, (major, minor): Device) -> Vec<(u64, bool)> {
-        let device = format!("{major:02x}:{minor:02x}");
-        let mapping = |line: &str| match line.split(' ').take(5).collect::<Vec<_>>()[..] {
-            [_, access, _, on, inode] if on == device => {
-                Some((inode.parse().ok()?, access.contains('w') && access.ends_with('s')))
-            }
-            _ => None,
-        };
-        text(pid, "maps").unwrap_or_default().lines().filter_map(mapping).collect()
+    fn mappings(&self, pid: u32, device: Device) -> Vec<(u64, bool)> {
+        proc::Mapping::all(pid, device).iter().map(|it| (it.ino, it.can_store)).collect()
     }
 
     fn control_group(&self, thread: u32) -> Option<u64> {
-        let groups = text(thread, "cgroup")?;
+        let groups = proc::text(thread, "cgroup").ok()?;
         let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
         // The group is outside this cgroup namespace.
         if path.components().any(|part| part == Component::ParentDir) {
@@ -139,55 +131,24 @@ pub(super) fn now_ticks() -> u64 {
     now.tv_sec.unsigned_abs() * rate + now.tv_nsec.unsigned_abs() * rate / 1_000_000_000
 }
 
-pub(crate) fn text(pid: u32, file: &str) -> Option<String> {
-    fs::read(format!("/proc/{pid}/{file}")).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-}
-
-fn parse_stat(pid: u32, stat: &str) -> Option<Running> {
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-    let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
-    // A process whose main thread has ended looks like a zombie.
-    let has_exited = matches!(*fields.first()?, "Z" | "X") && matches!(*fields.get(17)?, "0" | "1");
-    let (parent, started) = (fields.get(1)?.parse().ok()?, fields.get(19)?.parse().ok()?);
-    (!has_exited).then(|| Running { pid, parent, started, name: name.to_owned() })
-}
-
 /// Whether a thread is blocked in one of these system calls.
 pub(crate) fn is_in_call(thread: u32, calls: &[libc::c_long]) -> bool {
-    text(thread, "syscall")
+    proc::text(thread, "syscall")
+        .ok()
         .and_then(|call| call.split(' ').next()?.parse().ok())
         .is_some_and(|call| calls.contains(&call))
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
-    fn stat(name: &str, state: char, threads: u32) -> String {
-        format!("7 ({name}) {state} 3 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 4711 0 0\n")
-    }
-
     #[test]
-    fn a_zombie_has_exited_unless_it_has_other_threads() {
-        assert_eq!(parse_stat(7, &stat("a", 'Z', 1)), None);
-        assert!(parse_stat(7, &stat("a", 'Z', 2)).is_some());
+    fn a_thread_belongs_to_its_running_process() {
         let proc = Proc(node::admin::runtime().unwrap().handle().clone());
         let own = proc.running(std::process::id()).unwrap();
         let family = proc.family(rustix::thread::gettid().as_raw_pid().cast_unsigned()).unwrap();
         assert_eq!((family.process, family.parent), (own.pid, own.parent));
         assert!(own.started <= now_ticks());
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
-
-        #[test]
-        fn a_name_cannot_forge_the_other_fields(name in "[() Z0-9\n]{0,15}", cut in 0_usize..80) {
-            let stat = stat(&name, 'S', 1);
-            prop_assert_eq!(parse_stat(7, &stat), Some(Running { pid: 7, parent: 3, started: 4711, name }));
-            parse_stat(7, stat.get(..cut).unwrap_or_default());
-        }
     }
 }

@@ -24,6 +24,7 @@ use block::ofd::{self, Lock, Range};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal};
+use support::proc;
 
 use socket::{MESSAGE_MAX_BYTES, Socket};
 
@@ -101,7 +102,7 @@ pub(crate) fn enable(served: BorrowedFd<'_>, clone: OwnedFd, number: u32, is_laz
 
 /// Whether a request of `thread` comes from this daemon: from a worker on its behalf, or from one of its threads.
 pub(crate) fn is_own(thread: u32) -> bool {
-    WORKING.lock().contains(&thread) || std::path::Path::new(&format!("/proc/self/task/{thread}")).exists()
+    WORKING.lock().contains(&thread) || proc::path("self", &format!("task/{thread}")).exists()
 }
 
 /// Has a worker execute `request`, and returns its result. `None`: this process has no proxy. Blocks, killably.

@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use block::ofd::{self, Lock};
+use support::proc;
 
 use super::socket::Socket;
 use super::{Kind, sign};
@@ -74,8 +75,7 @@ fn isolate(kept: RawFd) -> io::Result<Socket> {
     if unsafe { libc::unshare(libc::CLONE_FILES | libc::CLONE_FS) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    let links = std::fs::read_dir("/proc/thread-self/fd")?.flatten();
-    let copies: Vec<RawFd> = links.filter_map(|link| link.file_name().to_str()?.parse().ok()).collect();
+    let copies: Vec<RawFd> = proc::numbers("thread-self", "fd")?;
     for fd in copies.into_iter().filter(|fd| ![kept, libc::STDERR_FILENO].contains(fd)) {
         // SAFETY: the table is this thread's copy, and no value on this thread owns one of its descriptors.
         unsafe { libc::close(fd) };

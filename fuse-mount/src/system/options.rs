@@ -12,12 +12,12 @@ use fs_core::quota;
 use node::linux::Identity;
 use node::linux::fence::Method;
 use rustix::mount::MountFlags;
+use support::units::{duration, size};
 
 use crate::error::MountError;
 use crate::kernel::Transport;
 use crate::system::mountinfo::Mount;
 use crate::system::settings;
-use crate::units::{duration, size};
 
 /// What the options say.
 #[derive(Debug, Clone)]

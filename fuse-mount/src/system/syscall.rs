@@ -6,39 +6,13 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
+pub use mounts::features::open_fuse;
+pub use mounts::mountinfo::{FsType, is_covered};
+use rustix::fs::CWD;
 use rustix::mount::{FsPickFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
 use super::mountinfo::{self, FsId};
 use super::options::Options;
-
-/// How a volume is mounted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FsType {
-    /// The kernel knows nothing of a device.
-    Fuse,
-    /// The kernel holds the device exclusively, passes syncfs(2) on, and umount(2) waits for the daemon.
-    FuseBlk,
-}
-
-impl FsType {
-    /// Type and subtype. umount(8) looks for a helper of this name.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Fuse => "fuse.lunfs",
-            Self::FuseBlk => "fuseblk.lunfs",
-        }
-    }
-}
-
-/// Opens a new connection to the kernel.
-///
-/// # Errors
-/// What the operating system says.
-pub fn open_fuse() -> io::Result<OwnedFd> {
-    Ok(rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
-}
 
 /// What is mounted.
 #[derive(Debug, Clone, Copy)]
@@ -151,14 +125,6 @@ pub fn unmount_all(fs: FsId, flags: UnmountFlags) -> io::Result<()> {
         result = result.and(unmounted);
     }
     result
-}
-
-/// Whether something else is mounted over a mount. Unmounting by its path would take away what is on top.
-pub fn is_covered(mount: &mountinfo::Mount) -> bool {
-    // Without asking the filesystem's server, who may not answer.
-    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
-    rustix::fs::statx(CWD, &mount.point, flags, StatxFlags::empty())
-        .is_ok_and(|stat| (FsId { major: stat.stx_dev_major, minor: stat.stx_dev_minor }) != mount.fs)
 }
 
 /// Makes the kernel send what it holds back for one filesystem.

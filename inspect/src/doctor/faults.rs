@@ -1,6 +1,6 @@
 //! The faults on record: corruption, unreadable blocks, and lost changes and locks.
 
-use fuse_mount::control::faults::Faults;
+use control::faults::Faults;
 use monitor::FaultRow;
 
 use super::Finding;

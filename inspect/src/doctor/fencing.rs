@@ -5,7 +5,7 @@ use std::path::Path;
 use cluster::area::Area;
 use cluster::area::person::Fences;
 use cluster::id::Span;
-use fuse_mount::control::client::Daemon;
+use mounts::client::Daemon;
 use node::linux::fence::methods::{SILENCE_WARNING, watchdog_warning};
 
 use super::{Finding, label, text};

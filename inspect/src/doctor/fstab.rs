@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use fuse_mount::control::client::Place;
+use mounts::client::Place;
 use serde_json::Value;
 
 use super::Finding;

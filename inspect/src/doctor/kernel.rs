@@ -1,7 +1,8 @@
 //! Checks the kernel features that a mount uses.
 
-use fuse_mount::control::client::Daemon;
-use fuse_mount::mount::{features, mountinfo};
+use mounts::client::Daemon;
+use mounts::{features, mountinfo};
+use support::proc;
 
 use super::Finding;
 
@@ -27,7 +28,7 @@ pub(super) fn check(daemon: Option<&Daemon>) -> Vec<Finding> {
         ),
     });
     for (name, limit) in [("default_request_timeout", "18 hours"), ("max_request_timeout", "that time")] {
-        if std::fs::read(format!("/proc/sys/fs/fuse/{name}")).is_ok_and(|seconds| seconds.trim_ascii() != b"0") {
+        if proc::system(&format!("sys/fs/fuse/{name}")).is_ok_and(|seconds| seconds.trim() != "0") {
             let detail =
                 format!("fs.fuse.{name} is set, so the kernel aborts the mount if a program waits {limit} for a lock.");
             findings.push(Finding::warning(
@@ -37,7 +38,7 @@ pub(super) fn check(daemon: Option<&Daemon>) -> Vec<Finding> {
             ));
         }
     }
-    if std::fs::read("/proc/sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope == b"3\n") {
+    if proc::system("sys/kernel/yama/ptrace_scope").is_ok_and(|scope| scope == "3\n") {
         findings.push(Finding::warning(
             CHECK,
             "The daemon cannot see the system calls of programs. A rename that races with another node's can fail with \
@@ -58,7 +59,7 @@ fn fuse((major, minor): (u32, u32)) -> Vec<Finding> {
         Finding::warning(
             CHECK,
             "MAP_SHARED fails with ENODEV on a shared mount, which breaks SQLite WAL and LMDB.",
-            "Use Linux 5.14 or later with /proc mounted, or mount with -o single.",
+            "Use Linux 5.14 or later, or mount with -o single.",
         )
     };
     vec![Finding::ok(CHECK, format!("FUSE {major}.{minor} is supported.")), mappings]

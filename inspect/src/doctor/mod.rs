@@ -16,14 +16,13 @@ use std::sync::Arc;
 use anyhow::Context;
 use block::device::BlockDevice;
 use cluster::area::Area;
-use fuse_mount::control::client::Daemon;
-use fuse_mount::control::faults::Faults;
+use control::faults::Faults;
+use mounts::client::Daemon;
 
-use crate::cluster_area;
-use crate::device;
 use crate::presence::{self, Node};
 use crate::text::escape;
 use crate::volume::Volume;
+use crate::{cluster_area, device};
 
 /// The outcome of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,7 +146,7 @@ async fn recorded_faults(
     let found = match daemon.and_then(crate::health::faults::of_daemon) {
         Some(found) => found,
         None => {
-            let read = fuse_mount::faults::read(device, area, &presence::live_ids(nodes)).await;
+            let read = mounts::faults::read(device, area, &presence::live_ids(nodes)).await;
             read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape)
         }
     };

@@ -8,9 +8,9 @@ use cluster::area::Area;
 use cluster::area::beat::{Beat, State};
 use cluster::area::survey::Survey;
 use cluster::id::NodeId;
-use fuse_mount::member::ports::firewall_commands;
-use fuse_mount::member::reachability::{self, Reachability};
 use futures_util::future::join_all;
+use node::linux::ports::firewall_commands;
+use node::linux::reachability::{self, Reachability};
 
 use super::{Finding, label};
 use crate::cluster_area;

@@ -7,17 +7,16 @@ use anyhow::Context;
 use block::device::BlockDevice;
 use cluster::area::Area;
 use cluster::area::survey::Survey;
+use control::faults::Faults;
+use control::roster::Roster;
 use fs_core::format::log::{LogHeader, Writer};
 use fs_core::journal::head;
-use fuse_mount::control::faults::Faults;
-use fuse_mount::control::roster::Roster;
 
 use super::{Health, Problem, add_faults, roster};
-use crate::cluster_area;
-use crate::device;
 use crate::presence::{self, Node, Presence};
 use crate::text::escape;
 use crate::volume::Volume;
+use crate::{cluster_area, device};
 
 /// What the disk shows.
 #[non_exhaustive]
@@ -89,7 +88,7 @@ impl DiskStatus {
         self.problems.extend(problems);
         self.read_journals(&volume).await;
         self.problems.extend(roster::problems(&self.roster, &self.device));
-        let read = fuse_mount::faults::read(&*device, usable_area.as_ref(), &presence::live_ids(&self.nodes)).await;
+        let read = mounts::faults::read(&*device, usable_area.as_ref(), &presence::live_ids(&self.nodes)).await;
         self.faults = read.unwrap_or_else(|error| Faults::unknown(error.to_string())).escaped(escape);
         // A repair sets the flag as well.
         self.faults.is_corrupt &= !volume.superblock.is_being_repaired();

@@ -1,10 +1,10 @@
 //! The faults on record, as `lunfs status`, `lunfs doctor` and `lunfs clear` describe them.
 
+use control::faults::{Faults, Report, Unreadable};
+use control::loss::Loss;
 use fs_core::attr::Timestamp;
-use fuse_mount::control::client::Daemon;
-use fuse_mount::control::faults::{Faults, Report, Unreadable};
-use fuse_mount::control::loss::Loss;
 use monitor::Health;
+use mounts::client::Daemon;
 
 use crate::text::{date, escape};
 

@@ -8,7 +8,7 @@ pub mod services;
 pub(crate) mod symptoms;
 pub mod view;
 
-use fuse_mount::control::faults::Faults;
+use control::faults::Faults;
 use monitor::Health;
 
 /// Something that is wrong with a volume.

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use fuse_mount::control::client::Daemon;
-use fuse_mount::control::faults::Faults;
-use fuse_mount::control::fence::FenceReport;
-use fuse_mount::control::roster::Roster;
-use fuse_mount::control::{ExtendedCommand, NodeState, NodeStatus, Nodes};
-use fuse_mount::mount::mountinfo::Mount;
+use control::faults::Faults;
+use control::fence::FenceReport;
+use control::roster::Roster;
+use control::{ExtendedCommand, NodeState, NodeStatus, Nodes};
+use mounts::client::Daemon;
+use mounts::mountinfo::Mount;
 use serde_json::Value;
 
 use super::services::Services;
@@ -108,10 +108,10 @@ pub fn failure(place: &str, cause: &str) -> Problem {
 }
 
 pub fn no_daemon(place: &str, mount: &Mount) -> Problem {
-    if !fuse_mount::daemon::registry::awaits_daemon(mount.fs) {
+    if !mounts::registry::awaits_daemon(mount.fs) {
         return failure(place, "the daemon has died, or has exited after an eviction");
     }
-    let cause = fuse_mount::daemon::registry::obstacle(mount.fs)
+    let cause = mounts::registry::obstacle(mount.fs)
         .map_or_else(|| "The log says what delays that (journalctl -t lunfs)".to_owned(), |reason| escape(&reason));
     let detail = format!(
         "The daemon has died, has left the cluster or is restarting. Until a new one has joined, programs that use \

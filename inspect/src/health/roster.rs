@@ -1,9 +1,9 @@
 //! The versions, the nodes in standby and the offline nodes in `lunfs status`.
 
 use cluster::area::release::UNSTATED;
-use fuse_mount::control::Nodes;
-use fuse_mount::control::client::{ControlError, Daemon};
-use fuse_mount::control::roster::{Offline, Roster};
+use control::Nodes;
+use control::roster::{Offline, Roster};
+use mounts::client::{ControlError, Daemon};
 
 use super::{Health, Problem};
 use crate::text::escape;

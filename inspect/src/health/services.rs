@@ -1,7 +1,7 @@
 //! The state and the problems of services.
 
-use fuse_mount::control::client::{ControlError, Daemon};
-use fuse_mount::control::symptoms::{Memory, Symptoms};
+use control::symptoms::{Memory, Symptoms};
+use mounts::client::{ControlError, Daemon};
 use rustix::io::Errno;
 use service::admin::{Failure, Item, Overview, Report};
 use service::status::Phase;

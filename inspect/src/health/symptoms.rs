@@ -1,6 +1,6 @@
 //! The problems that programs meet although every node is a healthy member.
 
-use fuse_mount::control::symptoms::Symptoms;
+use control::symptoms::Symptoms;
 use monitor::Health;
 
 use super::faults::Description;

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use fuse_mount::control::client::Daemon;
-use fuse_mount::control::roster::Roster;
-use fuse_mount::control::{Fencing, NodeStatus};
-use fuse_mount::mount::mountinfo;
+use control::roster::Roster;
+use control::{Fencing, NodeStatus};
 use monitor::{FenceMethod, Health, Node, Status};
+use mounts::client::Daemon;
+use mounts::mountinfo;
 
 use super::mount::{ask, assess, failure, no_daemon, state_words};
 use super::services::Services;

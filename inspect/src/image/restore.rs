@@ -7,7 +7,6 @@ use cluster::area;
 use cluster::area::pointer::POINTER_BYTES;
 use fs_core::addr::BlockAddr;
 use fs_core::format::superblock::Superblock;
-use uuid::Uuid;
 
 use super::container::{Frame, Header, ImageReader};
 
@@ -25,9 +24,7 @@ pub async fn write(image: impl Read, device: &dyn BlockDevice, is_blank: bool) -
     while let Some(frame) = reader.next()? {
         match frame {
             Frame::Area(mut copy) => {
-                let mut key = [0; 32];
-                key.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
-                area::copy::detach(&mut copy.bytes, &mut copy.pointer, key);
+                area::copy::detach(&mut copy.bytes, &mut copy.pointer, area::random_key());
                 put(device, copy.offset_bytes, IoBuf::copied_from(&copy.bytes)).await?;
                 put(device, POINTER_BYTES, IoBuf::copied_from(&copy.pointer)).await?;
             }

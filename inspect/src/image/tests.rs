@@ -13,7 +13,7 @@ use fs_core::check::{self, Options};
 use fs_core::format::block_size::BlockSize;
 use fs_core::format::meta::{self, BlockKind};
 use fs_core::fs::{Fs, MountOptions};
-use fuse_mount::daemon::clock::Clock;
+use node::linux::clock::Clock;
 use test_kit::Rng;
 
 use super::container::{Frame, ImageReader};

@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
+use support::proc;
+
 /// The two ends of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Client {
@@ -15,11 +17,14 @@ impl Client {
     /// Whether it comes from loopback, and from root or the user that runs the server.
     pub(super) fn is_local_operator(self) -> bool {
         let owner_in = |table| {
-            BufReader::new(File::open(table).ok()?).lines().map_while(Result::ok).find_map(|line| self.owner(&line))
+            BufReader::new(File::open(proc::path("self", table)).ok()?)
+                .lines()
+                .map_while(Result::ok)
+                .find_map(|line| self.owner(&line))
         };
         let is_operator = |uid| uid == 0 || uid == rustix::process::geteuid().as_raw();
         // A read of the table can skip a socket while others are being closed.
-        let mut tables = ["/proc/net/tcp", "/proc/net/tcp6"].repeat(2).into_iter();
+        let mut tables = ["net/tcp", "net/tcp6"].repeat(2).into_iter();
         self.from.ip().to_canonical().is_loopback() && tables.find_map(owner_in).is_some_and(is_operator)
     }
 

@@ -17,7 +17,6 @@ use fs_core::fs::Fs;
 use fs_core::mount::read_superblock;
 use fs_core::ops::label;
 use fs_core::quota;
-use uuid::Uuid;
 
 use super::offline::{Access, Offline, claim, open_raw};
 use super::{not_mounted, runtime};
@@ -84,9 +83,7 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
             set.map_err(|error| not_mounted(path, error))?;
         }
         if let Some(place) = place {
-            let key = [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes);
-            let mut seal = Seal { cluster: superblock.uuid, key: [0; 32] };
-            seal.key.copy_from_slice(key.as_flattened());
+            let seal = Seal { cluster: superblock.uuid, key: cluster::area::random_key() };
             let area = Area::create_in(Arc::clone(&device), place, seal, Lease::DEFAULT, &[])
                 .await
                 .map_err(MountError::Area)?;

@@ -2,7 +2,6 @@
 
 use cluster::area::keys::ORIGINAL;
 use cluster::engine::notice::Notice;
-use uuid::Uuid;
 
 use crate::runtime::Neighbourhood;
 use crate::status::Refusal;
@@ -14,11 +13,7 @@ impl Neighbourhood {
     /// # Errors
     /// A member is too old or does not reply; the disk failed. The cluster goes on, possibly with two keys.
     pub async fn rotate_key(&self, reset: bool) -> Result<(), Refusal> {
-        let mut salt = ORIGINAL;
-        if !reset {
-            salt.copy_from_slice([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).as_flattened());
-        }
-        self.change_key(salt).await?;
+        self.change_key(if reset { ORIGINAL } else { cluster::area::random_key() }).await?;
         let verb = if reset { "restored the original" } else { "rotated the" };
         let ((name, _), number) = (self.identity(), self.member.keys().rotations());
         self.log_notice(Notice::new(

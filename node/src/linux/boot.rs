@@ -6,11 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use block::device::IoBuf;
+use support::proc;
 
 use crate::linux::progress;
 
-/// Where this machine says for how long it has been running.
-const UPTIME: &str = "/proc/uptime";
 /// A machine that has been running for less than that may not be the only one that has just started.
 const RECENT: Duration = Duration::from_secs(300);
 /// How long a mount on such a machine waits for peers and networks. The manual's fstab line allows 900 s.
@@ -22,7 +21,7 @@ pub(crate) const OTHERS_COME_WITHIN: Duration = Duration::from_secs(60);
 /// Whether this machine has just started.
 #[must_use]
 pub fn is_recent() -> bool {
-    let text = std::fs::read_to_string(UPTIME).unwrap_or_default();
+    let text = proc::system("uptime").unwrap_or_default();
     let seconds = text.split(['.', ' ']).next().and_then(|seconds| seconds.parse().ok());
     seconds.is_some_and(|seconds| Duration::from_secs(seconds) < RECENT)
 }

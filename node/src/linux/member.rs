@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cluster::area::person::Host;
 use cluster::fence::same_host::{SameHostFence, host_of};
+use support::proc;
 
 use super::fence::{Fencing, Ladder, Setup};
 use super::socket::Sockets;
@@ -25,8 +26,7 @@ pub(super) fn platform(
 ) -> io::Result<(Platform, Arc<Ladder>)> {
     let network = Arc::new(Sockets::bind(settings.port, settings.is_sole)?);
     address_space::register(&host);
-    let same_host =
-        SameHostFence { own: host, executable: std::fs::read_link("/proc/self/exe")?, timeout: EXIT_TIMEOUT };
+    let same_host = SameHostFence { own: host, executable: proc::link("self", "exe")?, timeout: EXIT_TIMEOUT };
     let ladder = Arc::new(Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));
     Ok((Platform { clock: clock::current(), network, fencer: Arc::<Ladder>::clone(&ladder), seed: random() }, ladder))
 }

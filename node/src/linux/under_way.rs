@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use block::device::{BlockDevice, DeviceError, Durability, Geometry, IoBuf, IoFuture, Operation};
 use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
+use support::proc;
 
 /// The name of a process's note, by which others find it among its open files: it may have notes of its neighbours open as well.
 pub fn name(pid: u32) -> String {
@@ -115,8 +116,8 @@ impl Notes {
     pub fn of(pid: u32) -> Self {
         let target = format!("/memfd:{} (deleted)", name(pid));
         let is_note = |path: &Path| std::fs::read_link(path).is_ok_and(|found| found == Path::new(&target));
-        let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        let notes = files.map(|file| file.path()).filter(|path| is_note(path)).filter_map(|path| File::open(path).ok());
+        let files = proc::open_files(pid).into_iter().flatten();
+        let notes = files.filter(|path| is_note(path)).filter_map(|path| File::open(path).ok());
         // One may be open more than once.
         let by_inode: BTreeMap<u64, File> =
             notes.filter_map(|note| Some((note.metadata().ok()?.ino(), note))).collect();

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, setrlimit};
 use serde::{Deserialize, Serialize};
+use support::proc::{self, Status};
 
 use crate::cgroup::{self, EXIT_TIMEOUT};
 
@@ -58,11 +59,7 @@ impl Marks {
         cgroup::kill_all(|| self.limited_processes());
         let started = Instant::now();
         // A zombie holds nothing, and its new parent may be slow to reap it.
-        let is_zombie = |process: &Pid| {
-            let status = std::fs::read(format!("/proc/{}/status", process.as_raw_pid())).unwrap_or_default();
-            let status = String::from_utf8_lossy(&status);
-            status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n")
-        };
+        let is_zombie = |process: &Pid| Status::of(process).is_some_and(|status| status.has_exited());
         while !(self.remove_group() && self.limited_processes().iter().all(is_zombie))
             && started.elapsed() < EXIT_TIMEOUT
         {
@@ -74,12 +71,16 @@ impl Marks {
     fn limited_processes(&self) -> Vec<Pid> {
         let limit = self.limit.to_string();
         let is_marked = |process: &Pid| {
-            let limits = std::fs::read_to_string(format!("/proc/{}/limits", process.as_raw_pid())).unwrap_or_default();
+            let limits = proc::text(process.as_raw_pid(), "limits").unwrap_or_default();
             let mut values = limits.lines().filter_map(|line| line.strip_prefix("Max file locks"));
             values.any(|values| values.split_whitespace().next() == Some(&limit))
         };
-        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)).filter(is_marked).collect()
+        proc::pids()
+            .into_iter()
+            .flatten()
+            .filter_map(|pid| Pid::from_raw(pid.cast_signed()))
+            .filter(is_marked)
+            .collect()
     }
 }
 

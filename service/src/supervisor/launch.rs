@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
+use support::proc;
 
 use super::failsafe::Tripwire;
 use super::user;
@@ -78,7 +79,7 @@ pub fn launch(program: &OsString, arguments: &[OsString]) -> io::Result<Infallib
 /// The priority cannot be changed.
 #[doc(hidden)]
 pub fn shed_daemon_settings() -> io::Result<()> {
-    std::fs::write("/proc/self/oom_score_adj", "0").ok();
+    std::fs::write(proc::path("self", "oom_score_adj"), "0").ok();
     // SAFETY: clears a flag of this thread. It fails only without the privilege that setting the flag needs.
     unsafe { libc::prctl(PR_SET_IO_FLUSHER, 0, 0, 0, 0) };
     match rustix::process::setpriority_process(None, 0) {

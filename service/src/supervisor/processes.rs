@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use rustix::process::{
     Pid, RawPid, Signal, WaitOptions, WaitStatus, getpgid, getpid, kill_process, test_kill_process_group, waitpid,
 };
+use support::proc::{self, Status};
 
 use super::failsafe::Tripwire;
 use super::launch;
@@ -178,18 +179,12 @@ fn descendants() -> Vec<Pid> {
 /// Reads only files that stay readable while a process is blocked in execve(2) or in a page fault.
 fn children(parent: Pid) -> Vec<Pid> {
     let parse = |text: &str| Pid::from_raw(text.parse().ok()?);
-    let entries = |path: &str| std::fs::read_dir(path).into_iter().flatten().flatten();
-    if std::path::Path::new("/proc/thread-self/children").exists() {
-        let threads = entries(&format!("/proc/{}/task", parent.as_raw_pid()));
-        let lists: Vec<String> =
-            threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("children"))).collect();
+    if proc::path("thread-self", "children").exists() {
+        let threads = proc::numbers::<u32>(parent, "task").into_iter().flatten();
+        let lists = Vec::from_iter(threads.flat_map(|thread| proc::text(parent, &format!("task/{thread}/children"))));
         return lists.iter().flat_map(|list| list.split_whitespace()).filter_map(parse).collect();
     }
     // The kernel was built without CONFIG_PROC_CHILDREN.
-    let line = format!("\nPPid:\t{}\n", parent.as_raw_pid());
-    let is_child = |process: &Pid| {
-        let status = std::fs::read(format!("/proc/{}/status", process.as_raw_pid()));
-        status.is_ok_and(|status| String::from_utf8_lossy(&status).contains(&line))
-    };
-    entries("/proc").filter_map(|entry| parse(entry.file_name().to_str()?)).filter(is_child).collect()
+    let is_child = |pid: &u32| Status::of(pid).and_then(|status| parse(status.field("PPid")?)) == Some(parent);
+    proc::pids().into_iter().flatten().filter(is_child).filter_map(|pid| Pid::from_raw(pid.cast_signed())).collect()
 }

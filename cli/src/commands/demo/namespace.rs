@@ -3,14 +3,14 @@
 // `unshare` is only safe while a process has one thread, which is what is so at the place where it is called.
 #![allow(unsafe_code)]
 
-use std::fs;
-use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::{fs, io};
 
 use anyhow::{Context, anyhow};
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::thread::{CapabilitySet, UnshareFlags};
+use support::proc;
 
 use super::place::Place;
 
@@ -47,7 +47,7 @@ fn try_enter(place: &Place) -> anyhow::Result<std::convert::Infallible> {
     // SAFETY: no other thread has been started: commands are run from `main`, and the demo starts its threads later.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUSER | UnshareFlags::NEWNS) }.context("unshare")?;
     let write = |name: &str, text: String| {
-        fs::write(format!("/proc/self/{name}"), text).with_context(|| format!("cannot write {name}"))
+        fs::write(proc::path("self", name), text).with_context(|| format!("cannot write {name}"))
     };
     write("setgroups", "deny".to_owned())?;
     write("uid_map", format!("0 {uid} 1"))?;

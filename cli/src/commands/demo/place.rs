@@ -11,10 +11,11 @@ use std::sync::Mutex;
 use anyhow::{Context, bail};
 use cluster::fence::process::Process;
 use fuse_mount::daemon::guardian::GUARD;
-use fuse_mount::daemon::registry::Registered;
+use mounts::registry::Registered;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal, kill_process};
+use support::proc::{self, Status};
 
 /// Space that has to be free below the temporary folder, in bytes.
 const SPACE_MIN_BYTES: u64 = 700 << 20;
@@ -142,8 +143,8 @@ impl Place {
         let process =
             Process::open(number).context("cannot open the daemon's process")?.context("the daemon has exited")?;
         // Nobody else may be hit, should the number have been given away meanwhile.
-        let file = |path: &str| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-        if file(&format!("/proc/{number}/exe")) != file("/proc/self/exe") {
+        let file = |path: PathBuf| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+        if file(proc::path(number, "exe")) != file(proc::path("self", "exe")) {
             bail!("process {number} is not the daemon of the volume");
         }
         let guardian = kill_guardian(number);
@@ -214,11 +215,10 @@ impl Place {
 /// Stops a daemon and kills its guardian, which would otherwise bring the node back at once.
 fn kill_guardian(daemon: u32) -> anyhow::Result<()> {
     kill_process(Pid::from_raw(daemon.try_into()?).context("invalid PID")?, Signal::STOP)?;
-    for pid in fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
-        let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+    for pid in proc::pids()? {
         // The stopped daemon reaps no child, so the PID cannot be reused.
-        if read("status").contains(&format!("\nPPid:\t{daemon}\n"))
-            && read("cmdline").split('\0').any(|argument| argument == GUARD)
+        if Status::of(pid).and_then(|status| status.number("PPid")) == Some(daemon)
+            && proc::text(pid, "cmdline").unwrap_or_default().split('\0').any(|argument| argument == GUARD)
             && let Some(guardian) = Process::open(pid)?
         {
             guardian.kill()?;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, CWD, Gid, Timespec, Timestamps, Uid};
+use support::proc;
 
 use super::{content, interrupt};
 
@@ -174,7 +175,7 @@ impl Copied {
 
 /// Owners can only be given away by root, who has all of them.
 fn owners_count() -> bool {
-    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.split_whitespace().nth(2) == Some("4294967295"))
+    proc::text("self", "uid_map").is_ok_and(|map| map.split_whitespace().nth(2) == Some("4294967295"))
         && rustix::process::geteuid().is_root()
 }
 

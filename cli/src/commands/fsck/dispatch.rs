@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use block::OpenOptions;
+use support::proc;
 
 use super::report::FAILED;
 
@@ -18,7 +19,7 @@ pub(crate) const NAME: &str = "fsck.gfs2";
 
 /// Whether fsck(8) has started this process for a volume with the lunfs lock protocol.
 pub(crate) fn is_for_lunfs(arguments: &[OsString]) -> bool {
-    let parent = std::fs::read_to_string(format!("/proc/{}/comm", parent_id())).unwrap_or_default();
+    let parent = proc::text(parent_id(), "comm").unwrap_or_default();
     let is_lunfs = |device: &OsString| {
         let device = block::open(Path::new(device), OpenOptions { read_only: true, io_uring: false });
         device.is_ok_and(|device| ::fsck::identify(&device).is_ok_and(|identity| identity.is_lunfs()))

@@ -6,8 +6,8 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::TypedValueParser;
 use fs_core::format::superblock::{FORMAT_MAX, FORMAT_MIN};
-use fuse_mount::units::size;
 use mkfs::stripe::{Stripe, WIDTH_BYTES_MAX};
+use support::units::size;
 
 use super::topology;
 

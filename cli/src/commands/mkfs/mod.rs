@@ -20,13 +20,13 @@ use fs_core::attr::Timestamp;
 use fs_core::format::block_size::BlockSize;
 use fuse_mount::error::{MountError, one_line};
 use fuse_mount::share::refuse_if_used;
-use fuse_mount::units::size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mkfs::error::PlanError;
 use mkfs::options::{Identity, Options};
 use mkfs::plan::Plan;
 use mkfs::signature::{self, Signature};
 use mkfs::{Progress, Report, Stage};
+use support::units::size;
 use uuid::Uuid;
 
 use self::gfs2::Gfs2Options;

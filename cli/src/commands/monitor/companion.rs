@@ -23,13 +23,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
-use fuse_mount::control::client::Daemon;
 use fuse_mount::daemon::{self, MountRequest, registry};
 use fuse_mount::mount::{mountinfo, secret_option, spec, target};
 use monitor::Collector;
 use monitor::http::{self, Token};
+use mounts::client::Daemon;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::Mode;
+use support::proc::{self, Stat};
 
 use super::source::MountSource;
 
@@ -104,11 +105,9 @@ pub(crate) fn upgrade(point: &Path) -> io::Result<()> {
     let peer = runtime.block_on(tokio::net::UnixStream::connect(socket_of(point)))?.peer_cred()?;
     // A process in another PID namespace has no ID here.
     let Some(server) = peer.pid().and_then(rustix::process::Pid::from_raw) else { return Ok(()) };
-    let process = PathBuf::from(format!("/proc/{}", server.as_raw_nonzero()));
-    let status = std::fs::read_to_string(process.join("status"))?;
-    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap_or_default().trim();
-    let is_supervised = std::fs::read(format!("/proc/{parent}/cmdline"))?.starts_with(b"lunfs\0monitor\0--companion\0");
-    let is_replaced = process.join("exe").read_link()?.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
+    let parent = Stat::of(server.as_raw_pid().cast_unsigned())?.parent;
+    let is_supervised = proc::bytes(parent, "cmdline")?.starts_with(b"lunfs\0monitor\0--companion\0");
+    let is_replaced = proc::link(server, "exe")?.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
     if is_supervised && is_replaced {
         rustix::process::kill_process(server, rustix::process::Signal::KILL)?;
     }
@@ -128,7 +127,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn socket_of(point: &Path) -> PathBuf {
-    let namespace = rustix::fs::stat("/proc/self/ns/mnt").map_or(0, |stat| stat.st_ino);
+    let namespace = proc::namespace("self", "mnt").unwrap_or(0);
     let hash = crc32c::crc32c(point.as_os_str().as_encoded_bytes());
     Path::new(RUN_DIRECTORY).join(format!("{namespace}-{hash:08x}.monitor"))
 }
@@ -199,7 +198,7 @@ fn listen_for_successors(socket: &Path) -> Option<UnixListener> {
 }
 
 fn wait_for_unmount(point: &Path) -> io::Result<()> {
-    let table = File::open("/proc/self/mountinfo")?;
+    let table = File::open(proc::path("self", "mountinfo"))?;
     let is_mounted = || mountinfo::read().map(|mounts| mounts.iter().any(|it| it.point == point && it.is_ours()));
     loop {
         if !is_mounted()? {

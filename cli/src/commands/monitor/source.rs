@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use fuse_mount::control::activity::{Activity, Contention};
-use fuse_mount::control::client::{ControlError, Daemon};
 use fuse_mount::control::faults::Faults;
 use fuse_mount::control::roster::Roster;
 use fuse_mount::mount::{mountinfo, target};
 use inspect::health::{faults, view};
 use monitor::{Event, Source, Space, Status};
+use mounts::client::{ControlError, Daemon};
 
 use crate::commands::events;
 use crate::output::escape;

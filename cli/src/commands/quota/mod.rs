@@ -14,7 +14,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
 use fuse_mount::offline::Access;
-use fuse_mount::units::size;
+use support::units::size;
 
 use self::names::Names;
 use self::source::Source;

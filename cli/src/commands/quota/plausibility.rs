@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use fs_core::quota::Kind;
-use fuse_mount::control::client::Daemon;
 use fuse_mount::control::{Command, Journals};
+use mounts::client::Daemon;
 
 use super::source::Source;
 use crate::output::escape;

@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 
 use fs_core::quota::{Kind, Mode, Quota, QuotaId, SetQuota};
-use fuse_mount::daemon::registry::{Registered, State};
-use fuse_mount::mount::spec;
 use fuse_mount::offline::{Access, Offline};
 use fuse_mount::quota::{Mounted, Record, kind, mode, set};
+use mounts::registry::{Registered, State};
+use mounts::spec;
 
 /// A volume.
 pub(super) enum Source {

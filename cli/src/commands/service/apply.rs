@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use fuse_mount::control::client::Daemon;
+use mounts::client::Daemon;
 use service::admin::{Overview, Plan};
 use service::edit::{Edit, Effect};
 use service::options::Spec;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use fuse_mount::control::NodeState;
-use fuse_mount::control::client::{ControlError, Daemon};
+use mounts::client::{ControlError, Daemon};
 use service::admin::{Overview, Plan};
 use service::catalog::Rejection;
 use service::edit::Edit;

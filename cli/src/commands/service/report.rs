@@ -2,12 +2,12 @@
 
 use std::io::{self, Write};
 
-use fuse_mount::control::client::Daemon;
-use fuse_mount::units::duration;
 pub(super) use inspect::health::services::{addresses, describe, failures, find, node, problem, problems, state};
+use mounts::client::Daemon;
 use serde_json::Value;
 use service::admin::Item;
 use service::definition::Program;
+use support::units::duration;
 
 use crate::output::{Printer, Show, escape};
 

@@ -3,9 +3,9 @@
 use std::str::FromStr;
 
 use clap::Args;
-use fuse_mount::units::duration::parse_ms;
 use service::definition::{Address, Definition, Program};
 use service::options::{Options, Spec};
+use support::units::duration::parse_ms;
 
 /// A service with the default settings and no program.
 pub(super) fn blank(name: &str) -> Spec {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use fuse_mount::control::client::Daemon;
+use mounts::client::Daemon;
 use service::admin::{Item, Overview};
 use service::status::{Cause, Phase};
 

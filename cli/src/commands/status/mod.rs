@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use fuse_mount::control::client::{Daemon, Place};
-use fuse_mount::mount::mountinfo::Mount;
 use fuse_mount::mount::{leftover, target};
 use inspect::health::disk::DiskStatus;
 use inspect::health::mount::{Replies, ask, failure, hung, no_daemon};
 use monitor::Health;
+use mounts::client::{Daemon, Place};
+use mounts::mountinfo::Mount;
 use serde_json::Value;
 
 pub(super) use self::print::show_faults;

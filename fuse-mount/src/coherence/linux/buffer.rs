@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use serde::{Deserialize, Serialize};
+use support::proc;
 
 use super::thread::system_call;
 use crate::coherence::kernel::Destination;
-use crate::programs::processes::text;
 
 /// The plain call, the one with a position, and the vectored ones: with native numbers, and with those of i386.
 type Calls = [[libc::c_long; 5]; 2];
@@ -43,15 +43,6 @@ struct Mapping {
     offset: u64,
 }
 
-/// Parses a line of /proc/PID/maps.
-fn mapping(line: &str, (major, minor): (u32, u32)) -> Option<Mapping> {
-    let hex = |text| u64::from_str_radix(text, 16).ok();
-    let [addresses, access, offset, device, ino] = *line.split(' ').take(5).collect::<Vec<_>>() else { return None };
-    let (start, end) = addresses.split_once('-')?;
-    let is_wanted = access.contains('w') && access.ends_with('s') && device == format!("{major:02x}:{minor:02x}");
-    is_wanted.then_some(Mapping { addresses: hex(start)?..hex(end)?, ino: ino.parse().ok()?, offset: hex(offset)? })
-}
-
 /// The parts of `len` bytes that lie in `mappings`. The bytes follow the first `skip` of `buffers`.
 fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mapping]) -> Vec<Destination> {
     let (mut parts, mut done) = (Vec::new(), 0);
@@ -74,8 +65,9 @@ fn intersect(buffers: &[Range<u64>], mut skip: u64, len: u64, mappings: &[Mappin
 impl Transfer {
     /// `None`: the thread has such mappings, but is in no read call of the file. Its read is asynchronous.
     pub(super) fn destinations(self) -> Option<Vec<Destination>> {
-        let mappings: Vec<_> =
-            text(self.thread, "maps").unwrap_or_default().lines().filter_map(|line| mapping(line, self.fs)).collect();
+        let found = proc::Mapping::all(self.thread, self.fs).into_iter().filter(|it| it.can_store);
+        let mappings =
+            Vec::from_iter(found.map(|it| Mapping { addresses: it.addresses, ino: it.ino, offset: it.offset }));
         if mappings.is_empty() {
             return Some(Vec::new());
         }
@@ -93,7 +85,7 @@ impl Transfer {
 
     fn copy(&self, address: u64, len: u64) -> Option<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(len).ok()?];
-        File::open(format!("/proc/{}/mem", self.thread)).ok()?.read_exact_at(&mut bytes, address).ok()?;
+        File::open(proc::path(self.thread, "mem")).ok()?.read_exact_at(&mut bytes, address).ok()?;
         Some(bytes)
     }
 
@@ -116,13 +108,13 @@ impl Transfer {
             2 => (true, false),
             _ => (true, position != u64::MAX),
         };
-        let link = format!("/proc/{}/fd/{fd}", self.thread);
+        let link = proc::path(self.thread, &format!("fd/{fd}"));
         let file = rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
         if ((file.stx_dev_major, file.stx_dev_minor), file.stx_ino) != (self.fs, self.ino) {
             return None;
         }
-        let file_position =
-            || text(self.thread, &format!("fdinfo/{fd}"))?.strip_prefix("pos:")?.lines().next()?.trim().parse().ok();
+        let info = || proc::text(self.thread, &format!("fdinfo/{fd}")).ok();
+        let file_position = || info()?.strip_prefix("pos:")?.lines().next()?.trim().parse().ok();
         let buffers = if is_vector { self.vectors(address, count, word_bytes)? } else { vec![span(address, count)] };
         Some((buffers, if has_position { position } else { file_position()? }))
     }
@@ -148,25 +140,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn only_shared_writable_mappings_of_the_mount_count() {
-        let line = |access, device| format!("1000-3000 {access} 00002000 {device} 77      /mnt/a b");
-        assert_eq!(
-            mapping(&line("rw-s", "00:2d"), (0, 45)),
-            Some(Mapping { addresses: 0x1000..0x3000, ino: 77, offset: 0x2000 })
-        );
-        for (access, device) in [("r--s", "00:2d"), ("rw-p", "00:2d"), ("rw-s", "00:2e")] {
-            assert_eq!(mapping(&line(access, device), (0, 45)), None);
-        }
-    }
-
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
-
-        #[test]
-        fn any_line_parses_without_a_panic(line in "[-0-9a-frws: ]{0,60}") {
-            mapping(&line, (0, 45));
-        }
 
         #[test]
         fn each_byte_goes_to_the_offset_that_its_address_maps(

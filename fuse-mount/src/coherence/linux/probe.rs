@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, Statx, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use support::proc;
 use tokio::sync::Semaphore;
 
 use super::buffer::Transfer;
@@ -247,7 +248,7 @@ fn open_by_handle(mount: &OwnedFd, target: Call) -> io::Result<OwnedFd> {
 /// Finds the inode among the requester's descriptors. This needs neither a visible mount nor `CAP_DAC_READ_SEARCH`.
 fn open_like_requester(fs: FsId, target: Call) -> Option<OwnedFd> {
     let is_target = |stat: Statx| fs_of(&stat) == fs && stat.stx_ino == target.ino;
-    let links = std::fs::read_dir(format!("/proc/{}/fd", target.requester)).ok()?.flatten().map(|link| link.path());
+    let links = proc::open_files(target.requester).ok()?.into_iter();
     links
         .filter(|link| rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).is_ok_and(is_target))
         .filter_map(|link| open_path(&link).ok())

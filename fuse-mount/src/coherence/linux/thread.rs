@@ -1,7 +1,8 @@
 //! What /proc shows of the thread that waits for a request. All calls may block.
 
+use support::proc::{self, Stat};
+
 use crate::coherence::cache::POLL;
-use crate::programs::processes::text;
 
 /// A thread that uses this many clock ticks of CPU time is not about to wait for its request.
 const BUSY_TICKS: u64 = 3;
@@ -36,11 +37,11 @@ const RENAMES: &[libc::c_long] = &[];
 pub(super) fn system_call(thread: u32) -> Option<String> {
     let mut first_ticks = None;
     loop {
-        let call = text(thread, "syscall")?;
+        let call = proc::text(thread, "syscall").ok()?;
         if call.trim() != "running" {
             return Some(call);
         }
-        let (_, ticks) = state_and_ticks(thread)?;
+        let ticks = Stat::of(thread).ok()?.cpu_time;
         if ticks >= *first_ticks.get_or_insert(ticks) + BUSY_TICKS {
             return None;
         }
@@ -48,17 +49,12 @@ pub(super) fn system_call(thread: u32) -> Option<String> {
     }
 }
 
-fn state_and_ticks(thread: u32) -> Option<(char, u64)> {
-    let stat = text(thread, &format!("task/{thread}/stat"))?;
-    let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
-    Some((fields.next()?.chars().next()?, fields.skip(10).take(2).flat_map(str::parse::<u64>).sum()))
-}
-
 /// Whether `thread` sleeps on a directory's inode lock.  Unlike the stack, wchan needs no right to trace it.
 pub(super) fn waits_for_directory(thread: u32) -> bool {
     // With the ORC unwinder, wchan is 0 before Linux 5.16. The stack omits the scheduler's functions as it does.
-    let innermost = || functions(&text(thread, "stack")?).find(|it| !it.starts_with("rwsem_")).map(str::to_owned);
-    let function = text(thread, "wchan").filter(|function| function != "0").or_else(innermost);
+    let innermost =
+        || functions(&proc::text(thread, "stack").ok()?).find(|it| !it.starts_with("rwsem_")).map(str::to_owned);
+    let function = proc::text(thread, "wchan").ok().filter(|function| function != "0").or_else(innermost);
     function.is_some_and(|function| DIRECTORY_LOCKERS.iter().any(|part| function.contains(part)))
 }
 
@@ -66,7 +62,7 @@ pub(super) fn waits_for_directory(thread: u32) -> bool {
 pub(super) fn has_applied_reply(thread: u32) -> bool {
     let mut first_ticks = None;
     for _ in 0..RUNNING_POLLS {
-        match state_and_ticks(thread) {
+        match Stat::of(thread).ok().map(|stat| (stat.state, stat.cpu_time)) {
             Some(('R', ticks)) if ticks < *first_ticks.get_or_insert(ticks) + BUSY_TICKS => std::thread::sleep(POLL),
             Some(('D', _)) => return waits_for_directory(thread),
             _ => return true,

@@ -11,7 +11,8 @@ use super::retention::TRACKED;
 use super::{Dentries, TIMEOUT_LONG, TIMEOUT_MAX, Ticket};
 use crate::coherence::blockage::Blockage;
 use crate::coherence::table::Time;
-use crate::kernel::{NodeId, StoredDentry};
+use crate::kernel::NodeId;
+use crate::takeover::StoredDentry;
 
 /// The kernel counts a timeout from when the requester wakes up, so a record outlives its timeout by this much.
 pub(in super::super) const GRACE: Duration = Duration::from_secs(3);

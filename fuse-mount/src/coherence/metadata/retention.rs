@@ -13,7 +13,8 @@ use fs_core::attr::{Attr, FileKind};
 
 use super::directory::Records;
 use super::{Check, Record, TIMEOUT_MAX, Table, Time, Unapplied};
-use crate::kernel::{DentryStore, Ledger, NodeId, StoredDentry};
+use crate::kernel::NodeId;
+use crate::takeover::{DentryStore, Ledger, StoredDentry};
 
 pub(in super::super) const TIMEOUT_LONG: Duration = Duration::from_secs(60);
 /// How long such a dentry is tracked. The kernel starts the timeout when the requester runs, which can be much later.

@@ -97,7 +97,7 @@ fn a_reply_that_overlaps_a_demotion_gets_no_timeout() {
 #[test]
 fn a_long_timeout_that_a_stalled_thread_starts_late_is_still_checked() {
     let mut mount = Mount::new();
-    mount.metadata.open_store(&Arc::new(crate::kernel::Ledger::create().unwrap()), mount.now);
+    mount.metadata.open_store(&Arc::new(crate::takeover::Ledger::create().unwrap()), mount.now);
     assert!(mount.look_up("absent", None));
     let timeout = mount.metadata.retain_dentry((DIR, b"absent"), None, THREAD, mount.now).unwrap();
     mount.now += Duration::from_secs(200) + timeout;

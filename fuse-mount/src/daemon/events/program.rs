@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process_group};
+use support::proc;
 
 use crate::system::mountinfo;
 
@@ -62,7 +63,7 @@ fn shed_daemon_settings() {
     crate::daemon::detach::close_inherited(&[]);
     rustix::process::setsid().ok();
     // The daemon has a standard error only if it runs in the foreground.
-    crate::log::start(!std::fs::read_link("/proc/self/fd/2").is_ok_and(|target| target == Path::new("/dev/null")));
+    support::log::start(!proc::link("self", "fd/2").is_ok_and(|target| target == Path::new("/dev/null")));
     service::supervisor::shed_daemon_settings().ok();
 }
 

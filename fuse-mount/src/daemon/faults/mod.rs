@@ -17,6 +17,8 @@ use fs_core::error::one_line;
 use fs_core::fs::Fs;
 use fs_core::glock::service::{Kind, Name};
 use futures_util::future::OptionFuture;
+use mounts::faults::table::{Record, Table};
+use mounts::faults::{corruption, now_s, shortened};
 use node::runtime::Neighbourhood;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -26,9 +28,7 @@ use tokio::time::timeout;
 
 use self::own::Own;
 use crate::control::faults::{Cleared, Corruption, Faults, Report};
-use crate::faults::table::{Record, Table};
-use crate::faults::{corruption, now_s, shortened};
-use crate::kernel::Tracker;
+use crate::takeover::Tracker;
 
 /// How often the tracker and the filesystem are checked for new faults.
 const POLL: Duration = Duration::from_millis(500);

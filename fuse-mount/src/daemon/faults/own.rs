@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use mounts::faults::{now_s, shortened};
+
 use crate::control::faults::{Report, Unreadable, UnreadableBlock};
 use crate::control::loss::Loss;
-use crate::faults::{now_s, shortened};
 
 /// Further unreadable blocks are only counted.
 const LISTED_MAX: usize = 100;

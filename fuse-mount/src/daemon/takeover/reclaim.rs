@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 
 use super::super::restart::Note;
 use crate::host::{Census, FileLocks, Protection, Witness};
-use crate::kernel::takeover::Granted;
-use crate::kernel::{Field, Ledger, NodeId, Tracker};
+use crate::kernel::NodeId;
+use crate::takeover::{Field, Granted, Ledger, Tracker};
 
 /// The time without progress. Programs wait meanwhile. Only a peer that fails at the same time makes it take this long.
 const RECLAIM_MAX: Span = Span::ms(8000);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{FileLocks, RANGES};
-use crate::kernel::takeover::Granted;
 use crate::kernel::{Lock, LockKind, NodeId};
+use crate::takeover::Granted;
 
 /// A lock, with one of the descriptions through which its owner has locked the file.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

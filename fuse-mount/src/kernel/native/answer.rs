@@ -17,20 +17,18 @@ use super::abi::answers::{
 use super::abi::flags::open;
 use super::abi::requests::FileLock;
 use super::channel::Channel;
-use super::ledger::Slot;
-use super::tracker::Tracked;
+use super::intercept::{OnChange, Pending};
 
 const NSEC_MAX: u32 = 999_999_999;
 
 /// The answer that a request waits for. Dropped without one, it says that the request failed.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(crate) struct Reply {
     channel: Arc<Channel>,
     requests: Arc<UnderWay>,
     unique: u64,
     answered: bool,
-    /// Boxed, because a reply is moved about ten times.
-    tracked: Option<Box<Tracked>>,
+    tracked: Option<Box<dyn Pending>>,
 }
 
 impl Reply {
@@ -39,9 +37,9 @@ impl Reply {
         Self { channel: Arc::clone(channel), requests: Arc::clone(requests), unique, answered: false, tracked: None }
     }
 
-    /// The same for a request that is in a ledger.
-    pub(super) fn tracking(mut self, tracked: Option<Tracked>) -> Self {
-        self.tracked = tracked.map(Box::new);
+    /// The same for an intercepted request.
+    pub(super) fn tracking(mut self, tracked: Option<Box<dyn Pending>>) -> Self {
+        self.tracked = tracked;
         self
     }
 
@@ -64,8 +62,8 @@ impl Reply {
         }
     }
 
-    pub(super) fn slot(&self) -> Option<Slot> {
-        self.tracked.as_deref().map(Tracked::slot)
+    pub(super) fn watch_change(&self) -> Option<OnChange> {
+        self.tracked.as_ref()?.watch_change()
     }
 
     pub(super) const fn is_tracked(&self) -> bool {
@@ -238,7 +236,7 @@ impl Reply {
         // Before the answer: the number may be used again as soon as the kernel has it.
         self.requests.end(self.unique);
         match self.tracked.take() {
-            Some(tracked) => tracked.reply(-error, |errno| self.write(-errno, if errno == 0 { parts } else { &[] })),
+            Some(tracked) => tracked.reply(-error, &|errno| self.write(-errno, if errno == 0 { parts } else { &[] })),
             None => self.write(error, parts),
         }
     }

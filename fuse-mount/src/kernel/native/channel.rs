@@ -30,7 +30,7 @@ const PARTS_MAX: usize = 3;
 
 /// A descriptor. An answer goes out through the one that its request came in by.
 #[derive(Debug)]
-pub(in super::super) struct Channel {
+pub(crate) struct Channel {
     fuse: OwnedFd,
     /// In a simulation, it gets the replies instead of `fuse`.
     model: Option<Box<dyn Replies>>,
@@ -44,7 +44,7 @@ pub trait Replies: std::fmt::Debug + Send + Sync {
 
 /// The result of one read.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Received {
+pub(crate) enum Received {
     /// A request of this many bytes.
     Request(usize),
     Nothing,
@@ -53,11 +53,11 @@ pub(super) enum Received {
 }
 
 impl Channel {
-    pub(in super::super) fn new(fuse: OwnedFd) -> Self {
+    pub(crate) fn new(fuse: OwnedFd) -> Self {
         Self { fuse, model: None }
     }
 
-    pub(super) fn to_model(model: Box<dyn Replies>) -> io::Result<Self> {
+    pub(crate) fn to_model(model: Box<dyn Replies>) -> io::Result<Self> {
         Ok(Self { fuse: std::fs::File::open("/dev/null")?.into(), model: Some(model) })
     }
 
@@ -88,7 +88,7 @@ impl Channel {
     ///
     /// # Errors
     /// As [`Channel::receive`].
-    pub(super) fn receive_into(&self, buffer: &mut Buffer, slot: &[AtomicU64]) -> io::Result<Received> {
+    pub(crate) fn receive_into(&self, buffer: &mut Buffer, slot: &[AtomicU64]) -> io::Result<Received> {
         match buffer.read_from(&self.fuse, slot) {
             Ok(len) => Ok(Received::Request(len)),
             // The other one if the connection is aborted in the moment in which a request is taken from it.
@@ -103,7 +103,7 @@ impl Channel {
     ///
     /// # Errors
     /// What the operating system reports: for an answer, ENOENT if nobody waits for it any more.
-    pub(in super::super) fn send(&self, unique: u64, error: i32, parts: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn send(&self, unique: u64, error: i32, parts: &[&[u8]]) -> io::Result<()> {
         if let Some(model) = &self.model {
             return if model.reply(unique, -error, parts.concat()) { Ok(()) } else { Err(Errno::NOENT.into()) };
         }
@@ -131,7 +131,7 @@ impl AsFd for Channel {
 /// Where a request arrives: what precedes the data of a WRITE in one place, the data in another, so that the data can be
 /// handed on as it is.
 #[derive(Debug)]
-pub(super) struct Buffer {
+pub(crate) struct Buffer {
     head: [u8; HEAD_BYTES],
     head_len: usize,
     rest: Vec<u8>,
@@ -141,7 +141,7 @@ pub(super) struct Buffer {
 
 impl Buffer {
     /// For requests with up to `write_max_bytes` of data.
-    pub(super) fn new(write_max_bytes: u32) -> Self {
+    pub(crate) fn new(write_max_bytes: u32) -> Self {
         // Other requests are longer than data by their arguments: two names, or an extended attribute.
         let data = usize::try_from(write_max_bytes).unwrap_or(READ_BUFFER_MIN_BYTES);
         let rest_bytes = data.max(READ_BUFFER_MIN_BYTES);
@@ -149,7 +149,7 @@ impl Buffer {
     }
 
     /// A buffer that holds `request`.
-    pub(super) fn of(request: &[u8]) -> Self {
+    pub(crate) fn of(request: &[u8]) -> Self {
         let (start, rest) = request.split_at(request.len().min(HEAD_BYTES));
         let mut head = [0; HEAD_BYTES];
         head.iter_mut().zip(start).for_each(|(to, from)| *to = *from);
@@ -157,7 +157,7 @@ impl Buffer {
     }
 
     /// All bytes of the request.
-    pub(super) fn whole(&self) -> Vec<u8> {
+    pub(crate) fn whole(&self) -> Vec<u8> {
         [self.head(), &self.rest].concat()
     }
 

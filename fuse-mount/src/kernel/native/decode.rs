@@ -7,9 +7,8 @@
 use fs_core::attr::{NewTime, SetAttr, Timestamp};
 use zerocopy::{FromBytes, Immutable, KnownLayout};
 
-use super::super::NodeId;
-use super::super::Protocol;
 use super::super::lock::{Lock, LockKind};
+use super::super::{NodeId, Protocol};
 use super::abi::RECORD_ALIGN_BYTES;
 use super::abi::flags::{extension, fsync, getattr, lock, open_request, read, release, setattr, setxattr, write};
 use super::abi::opcode::Opcode;
@@ -23,21 +22,21 @@ use super::request::{CopyFileRange, Extensions, Header, Readdir, Request, Setatt
 
 /// What was agreed on in INIT, as far as it changes what requests look like or mean.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Forms {
+pub(crate) struct Forms {
     /// SETXATTR comes in its longer form.
     pub(super) setxattr_ext: bool,
     pub(super) protocol: Protocol,
 }
 
 impl Forms {
-    /// The representation in a ledger.
-    pub(super) fn to_word(self) -> u64 {
+    /// The representation that is passed to the next process.
+    pub(crate) fn to_word(self) -> u64 {
         let Protocol { minor, maps_direct_opens, orders_writeback } = self.protocol;
         let flags = [self.setxattr_ext, maps_direct_opens, orders_writeback];
         flags.into_iter().zip(32..).fold(minor.into(), |word, (is_set, bit)| word | u64::from(is_set) << bit)
     }
 
-    pub(super) fn from_word(word: u64) -> Self {
+    pub(crate) fn from_word(word: u64) -> Self {
         let [setxattr_ext, maps_direct_opens, orders_writeback] = [32, 33, 34].map(|bit| word >> bit & 1 != 0);
         let minor = u32::try_from(word & u64::from(u32::MAX)).unwrap_or(0);
         Self { setxattr_ext, protocol: Protocol { minor, maps_direct_opens, orders_writeback } }

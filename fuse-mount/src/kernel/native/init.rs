@@ -2,9 +2,10 @@
 
 use std::io;
 
+use support::proc;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::super::{Errno, MINOR_WRITES_THROUGH, Protocol, Service, TransportOptions};
+use super::super::{Errno, Protocol, Service, TransportOptions};
 use super::abi::answers::InitOut;
 use super::abi::flags::init;
 use super::abi::opcode::Opcode;
@@ -12,7 +13,6 @@ use super::abi::requests::{InitExtIn, InitIn};
 use super::abi::{MAJOR, MINOR, MINOR_OLDEST};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms};
-use super::readers::Readers;
 
 /// What is asked of the kernel, where it offers it. Reasons: docs/internals/filesystem.md.
 const WANTED: u64 = init::ASYNC_READ
@@ -128,7 +128,7 @@ pub(super) fn agree(
                     protocol: Protocol {
                         minor: offer.minor,
                         maps_direct_opens: flags & init::DIRECT_IO_ALLOW_MMAP != 0,
-                        orders_writeback: orders_writeback(offer.minor),
+                        orders_writeback: true,
                     },
                 });
             }
@@ -137,24 +137,14 @@ pub(super) fn agree(
     Err(unexpected("FUSE version negotiation with the kernel failed"))
 }
 
-/// Whether a shared mount offers `MAP_SHARED` on a kernel with this minor version of FUSE.
-#[must_use]
-pub fn supports_shared_mappings(minor: u32) -> bool {
-    minor >= MINOR_WRITES_THROUGH && orders_writeback(minor)
-}
-
-fn orders_writeback(minor: u32) -> bool {
-    waits_for_pages(minor) || Readers::can_be_known()
-}
-
 /// A kernel that writes back copies of pages counts them in /proc/vmstat, whatever its version of FUSE.
 pub(super) fn waits_for_pages(minor: u32) -> bool {
     let has_no_copies = |counters: String| !counters.contains("nr_writeback_temp");
-    minor >= MINOR_WAITS_FOR_PAGES && std::fs::read_to_string("/proc/vmstat").is_ok_and(has_no_copies)
+    minor >= MINOR_WAITS_FOR_PAGES && proc::system("vmstat").is_ok_and(has_no_copies)
 }
 
 fn wanted(options: &TransportOptions, optional: u64, minor: u32) -> u64 {
-    let maps = minor >= MINOR_MAPS_DIRECT && orders_writeback(minor);
+    let maps = minor >= MINOR_MAPS_DIRECT;
     let always = match options.shared {
         true if maps => WANTED & !ALONE,
         true => WANTED & !ALONE & !init::DIRECT_IO_ALLOW_MMAP,
@@ -187,7 +177,7 @@ fn respond(offer: &Offer, options: &TransportOptions, optional: u64) -> Response
 }
 
 fn has_default_timeout() -> bool {
-    std::fs::read("/proc/sys/fs/fuse/default_request_timeout").is_ok_and(|seconds| seconds.trim_ascii() != b"0")
+    proc::system("sys/fs/fuse/default_request_timeout").is_ok_and(|seconds| seconds.trim() != "0")
 }
 
 fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> InitOut {

@@ -8,7 +8,8 @@
 //! Laws
 //! * One thread reads at a time ([turns]).
 //! * Each thread reads through a descriptor of its own, and an answer leaves through the one that its request came in by.
-//!   A connection with a [ledger] has only one: closing a descriptor for the last time would fail its requests.
+//!   A connection with an [interceptor](intercept) has only one: closing a descriptor for the last time
+//!   would fail its requests.
 //! * Every request is answered once. What is dropped without an answer has failed with EIO.
 //! * An operation is never dropped before its end, whatever becomes of the process that waits for it.
 //! * DESTROY is answered by whoever owns the session, when everything is on disk: umount(2) waits for it on `fuseblk`.
@@ -26,13 +27,13 @@ use super::drive::Driver;
 use super::interruption::UnderWay;
 use super::service::Service;
 
-mod abi;
+pub(crate) mod abi;
 mod answer;
 mod channel;
 mod decode;
 mod init;
+pub(crate) mod intercept;
 mod late_writes;
-mod ledger;
 mod notify;
 mod polling;
 mod readers;
@@ -40,30 +41,26 @@ mod request;
 mod serve;
 mod sources;
 mod spill;
-mod standby;
-#[doc(hidden)]
-pub(crate) mod stepped;
+mod stepped;
 mod stoppable;
-mod tracker;
 mod turns;
 mod writes;
 
-pub(super) use channel::Channel;
-pub use init::supports_shared_mappings;
-pub use ledger::VERSION as LEDGER_VERSION;
-pub(crate) use ledger::{DentryStore, Field, Ledger, StoredDentry};
+pub(crate) use abi::opcode::Opcode;
+use answer::Reply;
+pub use channel::Replies;
+pub(crate) use channel::{Buffer, Channel, Received};
+pub(crate) use decode::Forms;
+use intercept::Interceptor;
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
-pub(crate) use standby::Standby;
-pub(crate) use tracker::{Inventory, Tracker, listed};
-
-use answer::Reply;
-use channel::{Buffer, Received};
-use decode::Forms;
 use readers::Readers;
-use serve::{Next, Shared};
+pub(crate) use request::{Header, Request, Setattr};
+pub(crate) use serve::Next;
+use serve::Shared;
 use sources::Sources;
-use stoppable::Stoppable;
+pub(crate) use stepped::Stepped;
+pub(crate) use stoppable::Stoppable;
 use turns::Turns;
 
 /// The start of the name of each thread that reads requests.
@@ -73,9 +70,6 @@ pub(crate) const READER_NAME: &str = "lunfs-fuse-";
 const LARGE_BYTES: usize = 64 << 10;
 /// So many consecutive requests that were already queued show that one thread does not keep up.
 const BACKLOG_MIN: u32 = 4;
-
-/// The oldest minor version of FUSE 7 that a mount accepts.
-pub const FUSE_MINOR_OLDEST: u32 = abi::MINOR_OLDEST;
 
 /// A connection whose opening messages have been exchanged.
 #[derive(Debug)]
@@ -113,7 +107,7 @@ impl Drop for Waiting {
 }
 
 impl<S: Service> NativeSession<S> {
-    /// Agrees with the kernel on what both can do, unless the ledger has the result of an earlier daemon.
+    /// Agrees with the kernel on what both can do, unless the interceptor has the result of an earlier daemon.
     ///
     /// # Errors
     /// What reading from or writing to the kernel reports, EPERM if nothing is mounted through `fuse`; `Unsupported` if
@@ -123,25 +117,22 @@ impl<S: Service> NativeSession<S> {
         service: Arc<S>,
         driver: Driver,
         options: TransportOptions,
-        tracker: Option<Arc<Tracker>>,
+        interceptor: Option<Arc<dyn Interceptor>>,
     ) -> io::Result<Self> {
         let first = Arc::new(Channel::new(fuse));
         let mut buffer = Buffer::new(options.write_max_bytes);
-        let forms = match tracker.as_ref().map_or(0, |tracker| tracker.ledger.get(Field::Forms)) {
-            0 => init::agree(&first, &mut buffer, &options, init::optional(&*service))?,
-            word => Forms::from_word(word),
-        };
-        tracker.iter().for_each(|tracker| tracker.ledger.set(Field::Forms, forms.to_word()));
+        let mut negotiate = || init::agree(&first, &mut buffer, &options, init::optional(&*service));
+        let forms = if let Some(interceptor) = &interceptor { interceptor.forms(&mut negotiate) } else { negotiate() }?;
         let shared = Shared {
             service,
             driver,
             requests: Arc::new(UnderWay::default()),
             retrievals: Arc::default(),
             late: (options.shared && !init::waits_for_pages(forms.protocol.minor)).then(Arc::default),
-            readers: (options.shared && Readers::can_be_known()).then(Arc::default),
+            readers: options.shared.then(Arc::default),
             writes: Arc::default(),
             appends: options.shared,
-            tracker,
+            interceptor,
             channels: vec![first],
             forms,
             data_max_bytes: options.write_max_bytes,
@@ -158,7 +149,7 @@ impl<S: Service> NativeSession<S> {
     pub(super) fn notifier(&self) -> Option<Notifier> {
         let first = self.shared.channels.first()?;
         let notifier = Notifier::new(Arc::clone(first), Arc::clone(&self.shared.retrievals));
-        let notifier = notifier.with_aliases(self.shared.tracker.as_ref());
+        let notifier = notifier.with_aliases(self.shared.interceptor.as_ref());
         Some(notifier.with_order(self.shared.forms.protocol, self.shared.readers.clone(), self.shared.late.clone()))
     }
 
@@ -171,15 +162,11 @@ impl<S: Service> NativeSession<S> {
         shared.open_channels(options.threads);
         let shared = Arc::new(shared);
         let (ended, ends) = mpsc::channel();
-        if let Some(tracker) = &shared.tracker {
-            let session = Arc::downgrade(&shared);
-            tracker.replay.set(Box::new(move || drop(session.upgrade().map(|session| session.replay())))).ok();
-            if let Next::Destroy(reply) = shared.replay() {
-                return Ok(Waiting(Some(reply)));
-            }
+        if let Next::Destroy(reply) = shared.replay() {
+            return Ok(Waiting(Some(reply)));
         }
         let untracked = Stoppable::default();
-        let threads = shared.tracker.as_ref().map_or(&untracked, |tracker| &tracker.readers);
+        let threads = shared.interceptor.as_ref().map_or(&untracked, |it| it.readers());
         let (count, processors) = (options.threads.max(1), std::thread::available_parallelism().map_or(1, usize::from));
         // The processes that make the requests need CPUs too.
         let spare = count.saturating_sub((processors / 2).max(1));
@@ -198,11 +185,15 @@ impl<S: Service> NativeSession<S> {
     }
 }
 
-impl<S> Shared<S> {
+impl<S: Service> Shared<S> {
+    fn replay(self: &Arc<Self>) -> Next {
+        self.interceptor.clone().map_or(Next::Continue, |it| it.replay(Arc::<Self>::clone(self)))
+    }
+
     /// A channel for each thread. Not before the session runs: when a daemon is killed, the kernel closes its youngest files
     /// first, and the mount fails from the first of these on. Whoever sees that shall find the daemon's file still locked.
     fn open_channels(&mut self, count: usize) {
-        let Some(first) = self.channels.first().cloned().filter(|_| self.tracker.is_none()) else { return };
+        let Some(first) = self.channels.first().cloned().filter(|_| self.interceptor.is_none()) else { return };
         for _ in 1..count {
             self.channels.push(match first.of_same_connection() {
                 Ok(channel) => Arc::new(channel),
@@ -233,7 +224,7 @@ fn read_requests<S: Service>(
     is_stopping: &AtomicBool,
 ) -> io::Result<End> {
     let Some(channel) = shared.channels.get(number).or(shared.channels.first()) else { return Ok(End::Unmounted) };
-    let (mut buffer, tracker) = (Buffer::new(shared.data_max_bytes), shared.tracker.as_deref());
+    let (mut buffer, interceptor) = (Buffer::new(shared.data_max_bytes), shared.interceptor.as_deref());
     let reading = shared.readers.as_deref().map(Readers::reader);
     let mut unused = None;
     aio::attend();
@@ -245,9 +236,9 @@ fn read_requests<S: Service>(
         });
         shared.writes.throttle();
         let Some(sources) = turn.value().filter(|_| !is_stopping.load(Ordering::SeqCst)) else { break };
-        let slot = unused.take().or_else(|| tracker.map(|tracker| tracker.ledger.slot()));
+        let slot = unused.take().or_else(|| interceptor.map(Interceptor::reserve));
         let read = || {
-            let received = channel.receive_into(&mut buffer, slot.map_or(&[], |slot| slot.memory()));
+            let received = channel.receive_into(&mut buffer, slot.map_or(&[], |(_, memory)| memory));
             reading.iter().for_each(|reading| reading.has_read());
             received
         };
@@ -273,10 +264,11 @@ fn read_requests<S: Service>(
         if len < LARGE_BYTES && !needs_help {
             turn.expect_return();
         }
-        if tracker.zip(slot).is_some_and(|(tracker, slot)| tracker.defers(slot, &buffer)) {
+        let receipt = slot.map(|(receipt, _)| receipt);
+        if interceptor.zip(receipt).is_some_and(|(interceptor, receipt)| interceptor.defers(receipt, &buffer)) {
             continue;
         }
-        let serve = || shared.serve(channel, (&mut buffer, len), slot, Some(turn));
+        let serve = || shared.serve(channel, (&mut buffer, len), receipt, Some(turn));
         let next = if has_backlog { plug::hold(serve) } else { serve() };
         match next.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))? {
             Next::Continue => {}

@@ -22,9 +22,9 @@ use super::abi::answers::{
 };
 use super::abi::flags::{inval_entry, notify};
 use super::channel::Channel;
+use super::intercept::Interceptor;
 use super::late_writes::LateWrites;
 use super::readers::Readers;
-use super::tracker::Tracker;
 use crate::proxy::{self, Kind};
 
 /// Notifications have no number of their own.
@@ -44,7 +44,7 @@ pub struct Pages {
 
 /// Questions for pages that the kernel has not answered yet.
 #[derive(Debug, Default)]
-pub(in super::super) struct Retrievals {
+pub(crate) struct Retrievals {
     last: AtomicU64,
     /// Notifications of any kind that are being sent.
     sending: AtomicU64,
@@ -74,23 +74,23 @@ pub struct Notifier {
     readers: Option<Arc<Readers>>,
     late: Option<Arc<LateWrites>>,
     protocol: Protocol,
-    tracker: Weak<Tracker>,
+    aliases: Option<Weak<dyn Interceptor>>,
 }
 
 #[allow(clippy::missing_errors_doc)] // All pass on what the kernel says; where that has a meaning, it is told.
 impl Notifier {
-    pub(in super::super) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
-        Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default(), tracker: Weak::new() }
+    pub(crate) fn new(channel: Arc<Channel>, retrievals: Arc<Retrievals>) -> Self {
+        Self { channel, retrievals, readers: None, late: None, protocol: Protocol::default(), aliases: None }
     }
 
     /// The same, translating the service's node IDs into the kernel's.
-    pub(super) fn with_aliases(self, tracker: Option<&Arc<Tracker>>) -> Self {
-        Self { tracker: tracker.map(Arc::downgrade).unwrap_or_default(), ..self }
+    pub(super) fn with_aliases(self, interceptor: Option<&Arc<dyn Interceptor>>) -> Self {
+        Self { aliases: interceptor.map(Arc::downgrade), ..self }
     }
 
     /// The kernel's ID of `node`. ENOENT if it knows another file by that number.
     pub(crate) fn id_of(&self, node: NodeId) -> io::Result<u64> {
-        let id = self.tracker.upgrade().map_or(Some(node), |tracker| tracker.id_of(node));
+        let id = self.aliases.as_ref().and_then(Weak::upgrade).map_or(Some(node), |aliases| aliases.id_of(node));
         Ok(id.ok_or(rustix::io::Errno::NOENT)?.0)
     }
 

@@ -18,11 +18,6 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// Whether /proc shows the system calls of threads. Older kernels need that for coherent mappings.
-    pub(super) fn can_be_known() -> bool {
-        std::fs::read(format!("/proc/self/task/{}/syscall", rustix::thread::gettid())).is_ok()
-    }
-
     /// The calling thread reads requests until the result is dropped.
     pub(super) fn reader(&self) -> Reading<'_> {
         let reader = Arc::new(Reader { rounds: AtomicU64::new(0), is_paused: AtomicBool::new(true) });
@@ -91,7 +86,6 @@ mod tests {
 
     #[test]
     fn a_thread_has_told_what_it_has_read_when_it_reads_again() {
-        assert!(Readers::can_be_known());
         let all = Arc::new(Readers::default());
         let (mut requests, mut kernel) = std::io::pipe().unwrap();
         let (told, tell) = mpsc::channel::<()>();

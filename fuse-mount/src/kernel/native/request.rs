@@ -10,26 +10,26 @@ use super::abi::requests::InHeader;
 
 /// What every request says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Header {
-    pub(super) opcode: Opcode,
+pub(crate) struct Header {
+    pub(crate) opcode: Opcode,
     /// For the answer.
-    pub(super) unique: u64,
+    pub(crate) unique: u64,
     /// Which inode, or in which directory.
-    pub(super) node: NodeId,
-    pub(super) caller: Caller,
+    pub(crate) node: NodeId,
+    pub(crate) caller: Caller,
     /// The caller's process; 0 where the kernel itself asks.
-    pub(super) pid: u32,
+    pub(crate) pid: u32,
     /// Of the extensions at the end, in bytes.
-    pub(super) extensions_len_bytes: usize,
+    pub(crate) extensions_len_bytes: usize,
 }
 
 impl Header {
     /// Who makes a new inode. Without access control lists the kernel has applied the umask, and it does not hurt twice.
-    pub(super) fn maker(&self, umask: u32) -> Caller {
+    pub(crate) fn maker(&self, umask: u32) -> Caller {
         Caller { umask, ..self.caller }
     }
 
-    pub(super) const fn process(&self) -> Process {
+    pub(crate) const fn process(&self) -> Process {
         Process { caller: self.caller, pid: self.pid }
     }
 }
@@ -49,7 +49,7 @@ impl From<InHeader> for Header {
 
 /// A request, in the order of opcodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Request {
+pub(crate) enum Request {
     Lookup {
         name: Vec<u8>,
     },
@@ -223,52 +223,52 @@ pub(super) enum Request {
 
 /// SETATTR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Setattr {
-    pub(super) change: SetAttr,
-    pub(super) handle: Option<u64>,
-    pub(super) lock_owner: Option<u64>,
+pub(crate) struct Setattr {
+    pub(crate) change: SetAttr,
+    pub(crate) handle: Option<u64>,
+    pub(crate) lock_owner: Option<u64>,
 }
 
 /// WRITE, without its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Write {
-    pub(super) handle: u64,
-    pub(super) offset_bytes: u64,
-    pub(super) len_bytes: u32,
+pub(crate) struct Write {
+    pub(crate) handle: u64,
+    pub(crate) offset_bytes: u64,
+    pub(crate) len_bytes: u32,
     /// Bits of `abi::flags::write`.
-    pub(super) write_flags: u32,
-    pub(super) owner: Option<u64>,
+    pub(crate) write_flags: u32,
+    pub(crate) owner: Option<u64>,
     /// With which the file is open.
-    pub(super) flags: u32,
+    pub(crate) flags: u32,
 }
 
 /// READDIR and READDIRPLUS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Readdir {
-    pub(super) handle: u64,
+pub(crate) struct Readdir {
+    pub(crate) handle: u64,
     /// Cookie of the entry to go on after.
-    pub(super) after: u64,
+    pub(crate) after: u64,
     /// Of the answer at most, in bytes.
-    pub(super) len_bytes: u32,
+    pub(crate) len_bytes: u32,
 }
 
 /// COPY_FILE_RANGE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct CopyFileRange {
-    pub(super) source_handle: u64,
-    pub(super) source_offset_bytes: u64,
-    pub(super) target: NodeId,
-    pub(super) target_handle: u64,
-    pub(super) target_offset_bytes: u64,
-    pub(super) len_bytes: u64,
-    pub(super) flags: u64,
+pub(crate) struct CopyFileRange {
+    pub(crate) source_handle: u64,
+    pub(crate) source_offset_bytes: u64,
+    pub(crate) target: NodeId,
+    pub(crate) target_handle: u64,
+    pub(crate) target_offset_bytes: u64,
+    pub(crate) len_bytes: u64,
+    pub(crate) flags: u64,
 }
 
 /// What can follow a request that makes an inode.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Extensions {
+pub(crate) struct Extensions {
     /// Supplementary groups of the caller that matter here.
-    pub(super) groups: Vec<u32>,
+    pub(crate) groups: Vec<u32>,
     /// Extended attributes of security modules that the new inode shall have: name and value.
-    pub(super) security: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(crate) security: Vec<(Vec<u8>, Vec<u8>)>,
 }

@@ -20,14 +20,12 @@ use super::abi::opcode::Opcode;
 use super::answer::{Listing, Reply};
 use super::channel::{Buffer, Channel};
 use super::decode::{self, Forms, Refused, Unusable};
+use super::intercept::{Executor, Interceptor, OnChange, Receipt};
 use super::late_writes::LateWrites;
-use super::ledger::{Slot, state};
 use super::notify::{Pages, Retrievals};
 use super::readers::Readers;
 use super::request::{CopyFileRange, Header, Readdir, Request, Write};
 use super::sources::Sources;
-use super::standby::suspects;
-use super::tracker::{Tracked, Tracker};
 use super::turns::Turn;
 use super::writes::{Part, Position, Running, Writes};
 
@@ -45,8 +43,7 @@ pub(super) struct Shared<S> {
     pub(super) writes: Arc<Writes>,
     /// The service chooses the offset of an append.
     pub(super) appends: bool,
-    /// Where the connection can outlive this process.
-    pub(super) tracker: Option<Arc<Tracker>>,
+    pub(super) interceptor: Option<Arc<dyn Interceptor>>,
     pub(super) channels: Vec<Arc<Channel>>,
     pub(super) forms: Forms,
     /// Longest answer with data, in bytes: the kernel does not ask for more than it was told it can get.
@@ -55,49 +52,33 @@ pub(super) struct Shared<S> {
 
 /// What becomes of the session after a request.
 #[derive(Debug)]
-pub(super) enum Next {
+pub(crate) enum Next {
     Continue,
     /// The kernel waits for this answer before it lets go of the filesystem.
     Destroy(Box<Reply>),
 }
 
-impl<S: Service> Shared<S> {
-    /// Executes the requests that were deferred, by this process or by earlier ones.
-    pub(super) fn replay(self: &Arc<Self>) -> Next {
-        let Some(tracker) = &self.tracker else { return Next::Continue };
-        let (suspected, others): (Vec<_>, _) =
-            tracker.take_deferred().into_iter().partition(|(slot, _)| suspects::is_suspect(*slot));
-        let mut next = Next::Continue;
-        for (slot, bytes) in others {
-            if let destroy @ Next::Destroy(_) = self.repeat(tracker, slot, &bytes) {
-                next = destroy;
-            }
-        }
-        if !suspected.is_empty() {
-            let (shared, tracker) = (Arc::clone(self), Arc::clone(tracker));
-            self.driver.drive(async move {
-                suspects::try_each(&tracker, suspected, |slot, bytes| drop(shared.repeat(&tracker, slot, bytes))).await;
-            });
-        }
-        next
-    }
-
-    fn repeat(&self, tracker: &Tracker, slot: Slot, bytes: &[u8]) -> Next {
+impl<S: Service> Executor for Shared<S> {
+    fn repeat(&self, receipt: Receipt, unique: u64, bytes: &[u8], is_interrupted: bool) -> Next {
         let Some(channel) = self.channels.first() else { return Next::Continue };
-        let (unique, is_interrupted) = (slot.unique(), slot.has(state::INTERRUPTED));
-        let next = self.serve(channel, (&mut Buffer::of(bytes), bytes.len()), Some(slot), None).unwrap_or_else(|_| {
+        let served = self.serve(channel, (&mut Buffer::of(bytes), bytes.len()), Some(receipt), None);
+        if served.is_err() {
             channel.send(unique, -Errno::IO.0, &[]).ok();
-            tracker.finish(slot);
-            Next::Continue
-        });
+            self.interceptor.iter().for_each(|it| it.end(receipt));
+        }
         if is_interrupted {
             self.requests.interrupt(unique);
         }
-        next
+        served.unwrap_or(Next::Continue)
     }
 
-    /// Serves what has arrived in `buffer`. `slot` is its record in the ledger. `turn` ends as soon as the order of
-    /// requests no longer matters.
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.driver.drive(task);
+    }
+}
+
+impl<S: Service> Shared<S> {
+    /// Serves what has arrived in `buffer`. `turn` ends as soon as the order of requests no longer matters.
     ///
     /// # Errors
     /// [`Unusable`]
@@ -105,7 +86,7 @@ impl<S: Service> Shared<S> {
         &self,
         channel: &Arc<Channel>,
         (buffer, len): (&mut Buffer, usize),
-        slot: Option<Slot>,
+        receipt: Option<Receipt>,
         turn: Option<Turn<'_, Sources>>,
     ) -> Result<Next, Unusable> {
         let mut header = decode::header(buffer.head(), len)?;
@@ -124,16 +105,17 @@ impl<S: Service> Shared<S> {
             _ => None,
         };
         drop(turn);
-        let tracker = self.tracker.as_ref().zip(slot);
+        let interceptor = self.interceptor.as_ref().zip(receipt);
         if header.opcode.is_unanswered() || header.opcode == Opcode::INTERRUPT {
             self.note(&header, decoded);
-            tracker.into_iter().for_each(|(tracker, slot)| tracker.finish(slot));
+            interceptor.into_iter().for_each(|(interceptor, receipt)| interceptor.end(receipt));
             return Ok(Next::Continue);
         }
         if let Ok(request) = &decoded {
             header.caller = self.caller(&header, request);
         }
-        let tracked = tracker.map(|(tracker, slot)| Tracked::begin(tracker, slot, &mut header, decoded.as_mut().ok()));
+        let tracked =
+            interceptor.map(|(it, receipt)| Arc::clone(it).begin(receipt, &mut header, decoded.as_mut().ok()));
         let wish = Wish { call: header.opcode.name(), node: header.node, pid: header.pid };
         let reply = Reply::new(channel, &self.requests, header.unique, wish).tracking(tracked);
         match (decoded, running) {
@@ -183,7 +165,7 @@ impl<S: Service> Shared<S> {
         match decoded {
             Ok(Request::Forget(forgotten)) => {
                 for (node, count) in forgotten {
-                    let own = self.tracker.as_ref().map_or(Some((node, count)), |tracker| tracker.forget(node, count));
+                    let own = self.interceptor.as_ref().map_or(Some((node, count)), |it| it.forget(node, count));
                     own.into_iter().for_each(|(node, count)| self.service.forget(node, count));
                 }
             }
@@ -199,7 +181,7 @@ impl<S: Service> Shared<S> {
     /// Then it wants to hear EAGAIN, on the channel that has the request, and sends it again. Which channel that is,
     /// nobody knows; on all others, and if the request has been answered, it hears nothing from it.
     fn interrupt(&self, of: u64) {
-        let is_deferred = self.tracker.as_ref().is_some_and(|tracker| tracker.ledger.interrupt(of));
+        let is_deferred = self.interceptor.as_ref().is_some_and(|it| it.interrupt(of));
         if !self.requests.interrupt(of) && !is_deferred {
             for channel in &self.channels {
                 channel.send(of | UNIQUE_INTERRUPT, -Errno::AGAIN.0, &[]).ok();
@@ -207,13 +189,13 @@ impl<S: Service> Shared<S> {
         }
     }
 
-    /// `is_new`: the request comes from the kernel, and not from the ledger.
+    /// `is_new`: the request comes from the kernel, and was not deferred.
     fn begin_write(&self, header: &Header, request: &Write, buffer: &Buffer, is_new: bool) -> Running {
         let flags = linux::write_flags(request.flags, request.write_flags & write::CACHE != 0, false);
         let is_append = self.appends && !flags.from_cache && flags.append;
-        if let Some(tracker) = self.tracker.as_ref().filter(|_| is_append && is_new) {
+        if let Some(interceptor) = self.interceptor.as_ref().filter(|_| is_append && is_new) {
             // Earlier parts may have been deferred.
-            tracker.await_replay();
+            interceptor.await_replay();
         }
         self.writes.begin(Part {
             start: Position { node: header.node, pid: header.pid, offset_bytes: request.offset_bytes },
@@ -237,7 +219,7 @@ impl<S: Service> Shared<S> {
             ..Intent::default()
         };
         let data = running.hold(data);
-        let slot = reply.slot();
+        let on_change = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             let written = match running.admit(data).await {
@@ -248,7 +230,7 @@ impl<S: Service> Shared<S> {
             reply.result(written, Reply::written);
             drop(late);
         });
-        self.drive(header, intent, slot, operation);
+        self.drive(header, intent, on_change, operation);
     }
 
     fn answer(&self, header: Header, request: Request, reply: Reply) {
@@ -263,7 +245,7 @@ impl<S: Service> Shared<S> {
             Request::Getattr { handle } => Intent { is_for_size: handle.is_some(), ..Intent::default() },
             _ => Intent::default(),
         };
-        let slot = reply.slot();
+        let on_change = self.service.may_wait().then(|| reply.watch_change()).flatten();
         let operation = boxed(move || async move {
             let Some(reply) = reply.admitted().await else { return };
             match request {
@@ -274,15 +256,14 @@ impl<S: Service> Shared<S> {
                 request => answer(&*service, &header, request, interruption, reply).await,
             }
         });
-        self.drive(&header, intent, slot, operation);
+        self.drive(&header, intent, on_change, operation);
     }
 
     /// Starts an operation. If it waits for long, its process can be killed.
-    fn drive(&self, header: &Header, intent: Intent, slot: Option<Slot>, operation: BoxFuture<'static, ()>) {
+    fn drive(&self, header: &Header, intent: Intent, on_change: Option<OnChange>, operation: BoxFuture<'static, ()>) {
         let operation = if self.service.may_wait() {
             let waiting = Waiting(Interruption::of(&self.requests, header.unique, header.pid));
-            let slot = slot.filter(|slot| slot.is_staged()).inspect(|slot| slot.mark(state::UNAPPLIED, true));
-            Either::Left(interruptible_by(Progress { waiting, slot }, operation))
+            Either::Left(interruptible_by(Progress { waiting, on_change }, operation))
         } else {
             Either::Right(operation)
         };
@@ -290,10 +271,10 @@ impl<S: Service> Shared<S> {
     }
 }
 
-/// Records when a request begins to change the volume. Until then, the next daemon can repeat it.
+/// Reports when a request begins to change the volume.
 struct Progress {
     waiting: Waiting,
-    slot: Option<Slot>,
+    on_change: Option<OnChange>,
 }
 
 impl Interrupt for Progress {
@@ -302,7 +283,7 @@ impl Interrupt for Progress {
     }
 
     fn on_change(&self) {
-        self.slot.inspect(|slot| slot.mark(state::UNAPPLIED, false));
+        self.on_change.iter().for_each(|report| report());
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use support::proc;
 
 const DIRECTORY: &str = "/var/tmp";
 /// Filesystems that cannot wait for this daemon.
@@ -65,7 +66,7 @@ impl Data {
 
 fn create() -> io::Result<File> {
     // Not statfs(2): the directory may be on this daemon's own mount.
-    let mounts = String::from_utf8_lossy(&std::fs::read("/proc/self/mounts")?).into_owned();
+    let mounts = proc::text("self", "mounts")?;
     let type_at = |point: &Path| {
         mounts.lines().rev().find_map(|line| {
             let mut fields = line.split(' ').skip(1);

@@ -20,14 +20,14 @@ const REPEAT_AFTER: Duration = Duration::from_micros(200);
 
 /// A group of threads.
 #[derive(Debug, Default)]
-pub(super) struct Stoppable {
+pub(crate) struct Stoppable {
     is_stopping: Arc<AtomicBool>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Stoppable {
     /// Starts a thread. It must check its argument before each read, and after EINTR.
-    pub(super) fn spawn(&self, name: String, work: impl FnOnce(&AtomicBool) + Send + 'static) -> io::Result<()> {
+    pub(crate) fn spawn(&self, name: String, work: impl FnOnce(&AtomicBool) + Send + 'static) -> io::Result<()> {
         let is_stopping = Arc::clone(&self.is_stopping);
         let mut threads = self.threads.lock();
         threads.push(std::thread::Builder::new().name(name).spawn(move || work(&is_stopping))?);
@@ -35,7 +35,7 @@ impl Stoppable {
     }
 
     /// Returns when all threads have ended.
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         install_handler();
         self.is_stopping.store(true, Ordering::SeqCst);
         let mut threads = std::mem::take(&mut *self.threads.lock());

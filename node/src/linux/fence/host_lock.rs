@@ -10,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, FlockOperation, StatxFlags, flock};
+use support::proc;
 
 use super::disk::Disk;
 
@@ -41,9 +42,10 @@ pub(super) struct Owner(Vec<File>);
 impl Owner {
     /// `None`: another node of this host is the owner.
     pub(super) fn lock(disk: &Disk) -> io::Result<Option<Self>> {
-        let sees_all = fs::metadata("/proc/self/ns/pid").is_ok_and(|it| it.ino() == INITIAL_PID_NAMESPACE);
+        let sees_all = proc::namespace("self", "pid").is_ok_and(|it| it == INITIAL_PID_NAMESPACE);
         Self::lock_in(Path::new(RUN_DIRECTORY), disk, |directory| {
-            !sees_all || is_open_in_daemon(Path::new("/proc"), directory, |fd| is_open_disk(fd, disk)).unwrap_or(true)
+            !sees_all
+                || is_open_in_daemon(Path::new(proc::ROOT), directory, |fd| is_open_disk(fd, disk)).unwrap_or(true)
         })
     }
 

@@ -15,6 +15,7 @@ use cluster::area::Area;
 use cluster::area::beat::Beat;
 use cluster::area::layout::SECTOR_BYTES;
 use cluster::id::NodeId;
+use support::proc;
 
 /// A disk that does not answer within this time says nothing.
 const READ_MAX: Duration = Duration::from_secs(1);
@@ -28,7 +29,7 @@ fn beat_seen_by(pid: &str, area: &Area, node: NodeId) -> Option<u64> {
 fn beats_seen_by<const N: usize>(pid: &str, area: &Area, nodes: [NodeId; N]) -> Option<Vec<[Option<u64>; N]>> {
     let (seal, sectors) = (area.header().seal.clone(), nodes.map(|node| area.header().layout.slot(node.slot)));
     let places: Vec<u64> = sectors.iter().map(|sector| area.place(*sector, SECTOR_BYTES)).collect::<Option<_>>()?;
-    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().map(|file| file.path());
+    let files = proc::open_files(pid).ok()?.into_iter();
     let (sender, seen) = mpsc::channel();
     // What hangs is left to itself.
     std::thread::spawn(move || {

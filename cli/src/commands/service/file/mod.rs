@@ -4,9 +4,9 @@ mod parse;
 #[cfg(test)]
 mod tests;
 
-use fuse_mount::units::duration::format_ms;
 use service::definition::Program;
 use service::options::Spec;
+use support::units::duration::format_ms;
 use toml_edit::{Array, DocumentMut, InlineTable, Table, value};
 
 pub(super) use self::parse::{BYTES_MAX, Entry, parse};

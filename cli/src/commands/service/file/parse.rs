@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use fuse_mount::units::duration::parse_ms;
 use service::catalog::{CATALOG_MAX_BYTES, SERVICES_MAX};
 use service::definition::Program;
 use service::options::Spec;
+use support::units::duration::parse_ms;
 use toml_edit::{Document, Item, TableLike, Value};
 
 use crate::commands::service::settings::{blank, parse_variable};

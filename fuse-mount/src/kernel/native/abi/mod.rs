@@ -15,7 +15,7 @@ pub(crate) const MAJOR: u32 = 7;
 /// Its newest revision that is known here.
 pub(crate) const MINOR: u32 = 45;
 /// The oldest one that is spoken here: of Linux 5.4. Up to it structures of other sizes would have to be known.
-pub(crate) const MINOR_OLDEST: u32 = 31;
+pub(crate) const MINOR_OLDEST: u32 = mounts::features::FUSE_MINOR_OLDEST;
 
 /// Bit of a request's number that says: an interruption of the request with the number without it.
 pub(crate) const UNIQUE_INTERRUPT: u64 = 1;

@@ -1,0 +1,528 @@
+//! The *ledger*: the state of a FUSE connection, in shared memory that outlives the daemon.
+//!
+//! It lists the inodes and open files that the kernel holds, and the requests that it waits for. With these, another
+//! process can continue the connection. That of a `single` mount lists only the inodes.
+//!
+//! Invariants:
+//! * One process at a time changes the ledger, and may be killed at any instruction. So a record's key is written last
+//!   and cleared first.
+//! * A record is written before the reply that it describes. A crash in between leaks a reference, and never loses one.
+//! * The layout is an interface between releases, because `lunfs restart` passes the ledger to a newer daemon. A change
+//!   needs a new [`VERSION`], unless older daemons can ignore it, as they do the [`Ledger::EXTENSION`].
+//!
+//! The file is a sequence of chunks. The first is the header; each of the others holds records of one [`Table`].
+
+#![allow(unsafe_code)] // mmap(2)
+
+mod dentries;
+mod requests;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use control::LEDGER_VERSION as VERSION;
+use node::runtime::Durable;
+use parking_lot::Mutex;
+use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
+use rustix::mm::{MapFlags, ProtFlags};
+
+pub(crate) use dentries::{DentryStore, StoredDentry};
+pub(super) use requests::{Slot, state};
+
+const CHUNK_BYTES: usize = 256 << 10;
+const CHUNK_WORDS: usize = CHUNK_BYTES / 8;
+/// Where the header has the description of the mount, and the limit of its length.
+const DESCRIPTION_AT: u64 = 4096;
+const DESCRIPTION_MAX_BYTES: usize = 64 << 10;
+
+/// The words of the header.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Field {
+    Version,
+    /// The PID of the daemon that serves the connection.
+    Owner,
+    /// The number of daemons before that one.
+    Incarnation,
+    /// Nonzero: a record could not be stored, so the connection cannot be continued.
+    IsIncomplete,
+    /// When the last short dentry or attribute timeout expires, on the clock of leases.
+    CacheExpiry,
+    /// Nonzero: changes were lost, and no SYNCFS has reported that yet.
+    OwesSyncError,
+    /// What INIT has negotiated.
+    Forms,
+    /// The position and length of the restart note in the spill file; 0 unless the daemon has exited for a restart.
+    NoteAt,
+    NoteBytes,
+    DescriptionBytes,
+    /// The end of the spill file. The guardian appends requests while the exiting daemon appends its note.
+    SpilledBytes,
+    /// One more than the incarnation of the last daemon that has maintained the [`Ledger::EXTENSION`].
+    ExtendedUntil,
+    /// When the latest loss was found, in seconds since 1970; 0 if none is on record.
+    LostAt,
+    /// The incarnation that has found it.
+    LostBefore,
+    /// The number of lost files that are no longer listed.
+    LostUnlisted,
+    /// Nonzero while the node refuses changes.
+    Refusal,
+    /// Release 0.2.0 exempts the control groups above this ID from a refusal, unless it is 0.
+    NewestGroup,
+    /// Nonzero: the disk may have lost its cache, so even completed writes count as lost unless they were flushed.
+    IsDiskInDoubt,
+    /// The last epoch in which the node certainly held its file locks; 0 while the next fields change.
+    Epoch,
+    /// The number of incarnations that the cluster had admitted by that epoch, and of its other members.
+    Admissions,
+    Peers,
+    /// The PID of the last daemon that has ended by a fatal signal of its own.
+    Crashed,
+    /// Nonzero: the kernel opens files without a request, so each one that it knows may be open.
+    OmitsOpens,
+    /// The first of the five words of [`Ledger::durable`]. An older daemon leaves them unchanged, and they stay true.
+    Durable,
+}
+
+/// The kinds of records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Table {
+    Inodes,
+    Handles,
+    Requests,
+    Locks,
+    Subjects,
+    Processes,
+    Dentries,
+    /// Dentries whose names do not fit into the previous table.
+    WideDentries,
+}
+
+impl Table {
+    const ALL: [Self; 8] = [
+        Self::Inodes,
+        Self::Handles,
+        Self::Requests,
+        Self::Locks,
+        Self::Subjects,
+        Self::Processes,
+        Self::Dentries,
+        Self::WideDentries,
+    ];
+
+    const fn words(self) -> usize {
+        match self {
+            Self::Inodes | Self::Handles | Self::Processes => 4,
+            Self::Locks => 8,
+            Self::Subjects => 32,
+            Self::Dentries => 10,
+            Self::WideDentries => 36,
+            Self::Requests => requests::SLOT_WORDS,
+        }
+    }
+
+    /// The word that is nonzero in a record that is in use.
+    const fn key(self) -> usize {
+        match self {
+            Self::Requests => requests::UNIQUE,
+            _ => 0,
+        }
+    }
+
+    /// The first word of the table's chunks.
+    const fn tag(self) -> u64 {
+        self as u64 + 1
+    }
+}
+
+/// Words in shared memory. Mappings last as long as the process.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Record(&'static [AtomicU64]);
+
+impl Record {
+    pub(super) fn get(self, word: usize) -> u64 {
+        self.0.get(word).map_or(0, |word| word.load(Ordering::Acquire))
+    }
+
+    pub(super) fn set(self, word: usize, value: u64) {
+        if let Some(word) = self.0.get(word) {
+            word.store(value, Ordering::Release);
+        }
+    }
+
+    /// Returns the previous value.
+    fn add(self, word: usize, value: u64) -> u64 {
+        self.0.get(word).map_or(0, |word| word.fetch_add(value, Ordering::AcqRel))
+    }
+
+    /// Sets or clears `bits` of a word.
+    pub(super) fn mark(self, word: usize, bits: u64, is_set: bool) {
+        match self.0.get(word) {
+            Some(word) if is_set => word.fetch_or(bits, Ordering::AcqRel),
+            Some(word) => word.fetch_and(!bits, Ordering::AcqRel),
+            None => 0,
+        };
+    }
+
+    /// Stores a length in `word`, and `bytes` in the rest of the record. `...` replaces a start that does not fit.
+    pub(super) fn set_bytes(self, word: usize, bytes: &[u8]) {
+        let room = self.0.len().saturating_sub(word + 1) * 8;
+        if bytes.len() > room {
+            return self.set_bytes(word, &[b"...", &bytes[bytes.len() - room + 3..]].concat());
+        }
+        for (index, chunk) in bytes.chunks(8).enumerate() {
+            let mut value = [0; 8];
+            value[..chunk.len()].copy_from_slice(chunk);
+            self.set(word + 1 + index, u64::from_ne_bytes(value));
+        }
+        self.set(word, bytes.len() as u64);
+    }
+
+    pub(super) fn bytes(self, word: usize) -> Vec<u8> {
+        let bytes = (word + 1..self.0.len()).flat_map(|word| self.get(word).to_ne_bytes());
+        bytes.take(usize::try_from(self.get(word)).unwrap_or(0)).collect()
+    }
+
+    /// The records of a chunk. The place of the first one holds the tag.
+    fn split(self, table: Table) -> impl DoubleEndedIterator<Item = Self> {
+        self.0.chunks_exact(table.words()).skip(1).map(Self)
+    }
+}
+
+/// One process's view of a ledger.
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    file: File,
+    /// Requests that do not fit into a slot, and the restart note.
+    spill: File,
+    header: Record,
+    pools: Mutex<Pools>,
+}
+
+#[derive(Debug, Default)]
+struct Pools {
+    /// All but the header.
+    chunks: Vec<Record>,
+    free: [Vec<Record>; Table::ALL.len()],
+}
+
+impl Ledger {
+    /// The fields from [`Field::ExtendedUntil`] on and the tables of locks, subjects and processes. A program that
+    /// maintains them lists this number among its versions.
+    pub(crate) const EXTENSION: u64 = control::LEDGER_VERSIONS[1];
+    /// The same for the tables of dentries. They must be empty before a program without this number takes over.
+    pub(crate) const DENTRIES: u64 = control::LEDGER_VERSIONS[2];
+
+    /// An empty ledger, owned by this process.
+    ///
+    /// # Errors
+    /// Those of memfd_create(2) and mmap(2).
+    pub(crate) fn create() -> io::Result<Self> {
+        let create = |name| memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
+        let (file, spill) = (create("lunfs-ledger")?, create("lunfs-spill")?);
+        let ledger = Self { header: append_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
+        ledger.set(Field::Version, VERSION);
+        ledger.set(Field::ExtendedUntil, 1);
+        ledger.set(Field::Owner, std::process::id().into());
+        Ok(ledger)
+    }
+
+    /// Maps the ledger of another process. Call [`Ledger::reload`] before using its records.
+    ///
+    /// # Errors
+    /// Those of mmap(2); `Unsupported` for another version.
+    pub(crate) fn open([file, spill]: [File; 2]) -> io::Result<Self> {
+        let ledger = Self { header: map_chunk(&file, 0)?, file, spill, pools: Mutex::default() };
+        match ledger.get(Field::Version) {
+            VERSION => Ok(ledger),
+            other => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                format!("the connection's state has version {other}, and this program supports {VERSION}"),
+            )),
+        }
+    }
+
+    /// Makes all records readable.
+    ///
+    /// # Errors
+    /// Those of mmap(2).
+    pub(crate) fn map_new_chunks(&self) -> io::Result<()> {
+        let mut pools = self.pools.lock();
+        let count = usize::try_from(self.file.metadata()?.len()).map_err(io::Error::other)? / CHUNK_BYTES;
+        for index in pools.chunks.len() + 1..count {
+            pools.chunks.push(map_chunk(&self.file, index)?);
+        }
+        Ok(())
+    }
+
+    /// Takes over from the previous process. No thread may hold a record whose key is not written yet.
+    ///
+    /// # Errors
+    /// Those of mmap(2).
+    pub(crate) fn reload(&self) -> io::Result<()> {
+        self.map_new_chunks()?;
+        let mut pools = self.pools.lock();
+        pools.free = Table::ALL.map(|table| {
+            let mut free: Vec<Record> = pools.records(table).filter(|record| record.get(table.key()) == 0).collect();
+            free.reverse();
+            free
+        });
+        Ok(())
+    }
+
+    /// Empties a ledger that is no longer in use.
+    pub(super) fn reset(&self) {
+        for table in Table::ALL {
+            self.records(table).into_iter().for_each(|record| record.set(table.key(), 0));
+        }
+        (Field::Incarnation as usize..=Field::Durable as usize).for_each(|field| self.header.set(field, 0));
+        self.set(Field::ExtendedUntil, 1);
+    }
+
+    /// Whether the previous daemon has maintained the [`Ledger::EXTENSION`].
+    pub(crate) fn is_extended(&self) -> bool {
+        self.get(Field::ExtendedUntil) > self.get(Field::Incarnation)
+    }
+
+    /// Makes this process the next daemon. Discards an extension that an older release has let go out of date.
+    pub(crate) fn begin_incarnation(&self) {
+        if !self.is_extended() {
+            for table in [Table::Locks, Table::Subjects, Table::Processes] {
+                self.records(table).into_iter().for_each(|record| self.free(table, record));
+            }
+            (Field::LostAt as usize..=Field::Peers as usize).for_each(|field| self.header.set(field, 0));
+        }
+        let incarnation = self.get(Field::Incarnation) + 1;
+        self.set(Field::ExtendedUntil, incarnation + 1);
+        self.set(Field::Incarnation, incarnation);
+    }
+
+    /// Descriptors for [`Ledger::open`] that the next child process inherits.
+    ///
+    /// # Errors
+    /// Those of open(2).
+    pub(crate) fn for_child(&self) -> io::Result<[OwnedFd; 2]> {
+        let reopen =
+            |file: &File| rustix::fs::open(format!("/proc/self/fd/{}", file.as_raw_fd()), OFlags::RDWR, Mode::empty());
+        Ok([reopen(&self.file)?, reopen(&self.spill)?])
+    }
+
+    pub(crate) fn get(&self, field: Field) -> u64 {
+        self.header.get(field as usize)
+    }
+
+    pub(crate) fn set(&self, field: Field, value: u64) {
+        self.header.set(field as usize, value);
+    }
+
+    /// Whether every record is in shared memory, so that another process can continue the connection.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.get(Field::IsIncomplete) == 0
+    }
+
+    /// What the mount has made durable.
+    pub(crate) fn durable(&self) -> Option<Durable> {
+        Durable::from_words(std::array::from_fn(|word| self.header.get(Field::Durable as usize + word)))
+    }
+
+    pub(crate) fn set_durable(&self, durable: Durable) {
+        let (words, first) = (durable.to_words(), Field::Durable as usize);
+        // Words 0 and 3 are keys, and the first covers both groups.
+        for (key, fixed) in [(0, 0..2), (3, 3..5)] {
+            if fixed.into_iter().any(|word| self.header.get(first + word) != words[word]) {
+                self.header.set(first + key, 0);
+            }
+        }
+        words.into_iter().enumerate().rev().for_each(|(word, value)| self.header.set(first + word, value));
+    }
+
+    /// Raises a field to at least `value`.
+    pub(crate) fn raise(&self, field: Field, value: u64) {
+        if let Some(word) = self.header.0.get(field as usize) {
+            word.fetch_max(value, Ordering::AcqRel);
+        }
+    }
+
+    /// Stores what every later daemon needs to know about the mount.
+    ///
+    /// # Errors
+    /// Those of write(2); `InvalidInput` for more than 64 KiB.
+    pub(crate) fn describe(&self, description: &[u8]) -> io::Result<()> {
+        if description.len() > DESCRIPTION_MAX_BYTES {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        self.file.write_all_at(description, DESCRIPTION_AT)?;
+        self.set(Field::DescriptionBytes, description.len() as u64);
+        Ok(())
+    }
+
+    /// # Errors
+    /// Those of read(2).
+    pub(crate) fn description(&self) -> io::Result<Vec<u8>> {
+        read(&self.file, DESCRIPTION_AT, self.get(Field::DescriptionBytes))
+    }
+
+    /// Leaves a note for the next daemon. It also states that every change is on the disk.
+    ///
+    /// # Errors
+    /// Those of write(2).
+    pub(crate) fn leave_note(&self, note: &[u8]) -> io::Result<()> {
+        self.set(Field::NoteAt, self.spill(note)?);
+        self.set(Field::NoteBytes, note.len() as u64);
+        Ok(())
+    }
+
+    /// The note of the previous daemon, if it has exited for a restart.
+    pub(crate) fn note(&self) -> Option<Vec<u8>> {
+        read(&self.spill, self.get(Field::NoteAt), self.get(Field::NoteBytes)).ok().filter(|note| !note.is_empty())
+    }
+
+    /// Appends to the spill file, and returns the position.
+    fn spill(&self, bytes: &[u8]) -> io::Result<u64> {
+        let at = self.header.add(Field::SpilledBytes as usize, bytes.len() as u64);
+        self.spill.write_all_at(bytes, at)?;
+        Ok(at)
+    }
+
+    /// Empties the spill file, once no request is deferred.
+    pub(super) fn clear_spill(&self) {
+        self.set(Field::NoteBytes, 0);
+        if self.spill.set_len(0).is_ok() {
+            self.set(Field::SpilledBytes, 0);
+        }
+    }
+
+    /// A record whose key is 0. If memory is short, the record is private and the ledger incomplete.
+    pub(super) fn allocate(&self, table: Table) -> Record {
+        let mut pools = self.pools.lock();
+        loop {
+            if let Some(record) = pools.free[table as usize].pop() {
+                return record;
+            }
+            let chunk = append_chunk(&self.file, pools.chunks.len() + 1).inspect(|chunk| pools.chunks.push(*chunk));
+            let chunk = chunk.unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot record the state of the mount; if the daemon exits, open files will fail");
+                self.set(Field::IsIncomplete, 1);
+                Record(Vec::leak((0..CHUNK_WORDS).map(|_| AtomicU64::new(0)).collect()))
+            });
+            chunk.set(0, table.tag());
+            pools.free[table as usize].extend(chunk.split(table).rev());
+        }
+    }
+
+    /// A new record of a table whose key is the first of `words`.
+    pub(super) fn insert(&self, table: Table, words: &[u64]) -> Record {
+        let record = self.allocate(table);
+        words.iter().enumerate().rev().for_each(|(word, value)| record.set(word, *value));
+        record
+    }
+
+    pub(super) fn free(&self, table: Table, record: Record) {
+        record.set(table.key(), 0);
+        self.pools.lock().free[table as usize].push(record);
+    }
+
+    /// The records that are in use.
+    pub(super) fn records(&self, table: Table) -> Vec<Record> {
+        self.pools.lock().records(table).filter(|record| record.get(table.key()) != 0).collect()
+    }
+}
+
+impl Pools {
+    fn records(&self, table: Table) -> impl Iterator<Item = Record> {
+        self.chunks.iter().filter(move |chunk| chunk.get(0) == table.tag()).flat_map(move |chunk| chunk.split(table))
+    }
+}
+
+/// Reads `len` bytes, and allocates no more than the file has.
+fn read(file: &File, at: u64, len: u64) -> io::Result<Vec<u8>> {
+    if at.saturating_add(len) > file.metadata()?.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, at).map(|()| bytes)
+}
+
+fn append_chunk(file: &File, index: usize) -> io::Result<Record> {
+    let end = ((index + 1) * CHUNK_BYTES) as u64;
+    // Exceeding the limit would raise SIGXFSZ.
+    if rustix::process::getrlimit(rustix::process::Resource::Fsize).current.is_some_and(|limit| limit < end) {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    file.set_len(end)?;
+    map_chunk(file, index)
+}
+
+fn map_chunk(file: &File, index: usize) -> io::Result<Record> {
+    let offset = (index * CHUNK_BYTES) as u64;
+    if file.metadata()?.len() < offset + CHUNK_BYTES as u64 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    // SAFETY: a new, page-aligned mapping of a file that never shrinks. It is never unmapped, and its words are
+    // accessed only atomically or by the kernel.
+    unsafe {
+        let start = rustix::mm::mmap(std::ptr::null_mut(), CHUNK_BYTES, protection, MapFlags::SHARED, file, offset)?;
+        Ok(Record(std::slice::from_raw_parts(start.cast(), CHUNK_WORDS)))
+    }
+}
+
+#[cfg(test)]
+impl Ledger {
+    /// The view of the next process.
+    pub(super) fn inherited(&self) -> Self {
+        let next = Self::open(self.for_child().unwrap().map(File::from)).unwrap();
+        next.reload().unwrap();
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_process_finds_the_records_in_use_and_reuses_the_others() {
+        let first = Ledger::create().unwrap();
+        let records: Vec<Record> = (1..=20_000).map(|_| first.allocate(Table::Inodes)).collect();
+        records.iter().zip(1..).for_each(|(record, key)| record.set(0, key));
+        records.iter().step_by(2).for_each(|record| first.free(Table::Inodes, *record));
+        first.allocate(Table::Handles).set(0, 7);
+        first.describe(b"mount").unwrap();
+
+        let next = first.inherited();
+        let keys = |table| next.records(table).iter().map(|record| record.get(0)).collect::<Vec<_>>();
+        assert_eq!(keys(Table::Inodes), (2..=20_000).step_by(2).collect::<Vec<_>>());
+        assert_eq!(keys(Table::Handles), [7]);
+        assert_eq!((next.description().unwrap(), next.note()), (b"mount".to_vec(), None));
+        let size = next.file.metadata().unwrap().len();
+        assert!((0..10_000).all(|_| next.allocate(Table::Inodes).get(0) == 0));
+        assert_eq!(next.file.metadata().unwrap().len(), size);
+    }
+
+    #[test]
+    fn the_note_of_an_exiting_daemon_overwrites_no_request_of_its_guardian() {
+        let daemon = Ledger::create().unwrap();
+        let guardian = daemon.inherited();
+        let first = guardian.spill(b"first").unwrap();
+        daemon.leave_note(b"note").unwrap();
+        let second = guardian.spill(b"second").unwrap();
+        assert_eq!(read(&daemon.spill, first, 5).unwrap(), b"first");
+        assert_eq!(read(&daemon.spill, second, 6).unwrap(), b"second");
+        assert_eq!(guardian.note().unwrap(), b"note");
+    }
+
+    #[test]
+    fn another_version_or_a_short_file_is_refused() {
+        let ledger = Ledger::create().unwrap();
+        ledger.set(Field::Version, VERSION + 1);
+        let opened = Ledger::open(ledger.for_child().unwrap().map(File::from));
+        assert_eq!(opened.unwrap_err().kind(), io::ErrorKind::Unsupported);
+        assert!(Ledger::open([tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap()]).is_err());
+        ledger.set(Field::NoteBytes, u64::MAX);
+        assert_eq!(ledger.note(), None);
+    }
+}

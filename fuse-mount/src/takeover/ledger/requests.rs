@@ -1,0 +1,183 @@
+//! The requests that the kernel waits for.
+//!
+//! The kernel writes the start of each request directly into a slot, so none is lost if its reader is killed.
+//! `NOTIFY_RESEND` would need Linux 6.9, and would not tell which requests have been executed.
+
+use std::io;
+use std::sync::atomic::AtomicU64;
+
+use super::{Ledger, Record, Table};
+use crate::kernel::NodeId;
+use crate::kernel::native::Opcode;
+use crate::kernel::native::abi::requests::{BatchForgetIn, InHeader};
+use crate::kernel::native::intercept::Receipt;
+
+pub(super) const SLOT_WORDS: usize = 64;
+const STATE: usize = 0;
+/// The position of the whole request in the spill file, plus 1.
+const SPILLED: usize = 1;
+/// The request's header starts here.
+const REQUEST: usize = 2;
+pub(super) const UNIQUE: usize = REQUEST + 1;
+const NODE: usize = REQUEST + 2;
+const PID: usize = REQUEST + 4;
+
+/// The flags of a slot. Without any, the request may have been executed in part or in full.
+pub(in super::super) mod state {
+    /// The request has not been executed, and is stored in full.
+    pub(in super::super::super) const DEFERRED: u64 = 1;
+    /// The kernel has its reply. The next daemon still has to execute the request.
+    pub(in super::super::super) const ANSWERED: u64 = 2;
+    /// The kernel got an error for a writeback or a direct write. The next daemon has to revoke descriptions.
+    pub(in super::super::super) const FAILED: u64 = 4;
+    /// The requester has received a signal.
+    pub(in super::super::super) const INTERRUPTED: u64 = 8;
+    /// The request is running, and has changed nothing so far.
+    pub(in super::super::super) const UNAPPLIED: u64 = 16;
+    /// Its daemon has ended in order, so the request has not crashed it.
+    pub(in super::super::super) const ABANDONED: u64 = 32;
+}
+
+/// The record of one request.
+#[derive(Debug, Clone, Copy)]
+pub(in super::super) struct Slot(Record);
+
+impl Slot {
+    pub(in super::super) const fn of(receipt: Receipt) -> Self {
+        Self(Record(receipt))
+    }
+
+    pub(in super::super) const fn receipt(self) -> Receipt {
+        self.0.0
+    }
+
+    /// Where the kernel writes the start of the request.
+    pub(in super::super) fn memory(self) -> &'static [AtomicU64] {
+        self.0.0.get(REQUEST..).unwrap_or_default()
+    }
+
+    /// The two 32-bit fields of a word.
+    fn halves(self, word: usize) -> [u32; 2] {
+        zerocopy::transmute!(self.0.get(word))
+    }
+
+    pub(in super::super) fn opcode(self) -> Opcode {
+        Opcode(self.halves(REQUEST)[1])
+    }
+
+    pub(in super::super) fn unique(self) -> u64 {
+        self.0.get(UNIQUE)
+    }
+
+    pub(in super::super) fn node(self) -> NodeId {
+        NodeId(self.0.get(NODE))
+    }
+
+    pub(in super::super) fn pid(self) -> u32 {
+        self.halves(PID)[0]
+    }
+
+    /// The `index`th word after the header.
+    pub(in super::super) fn argument(self, index: usize) -> u64 {
+        self.0.get(PID + 1 + index)
+    }
+
+    fn len_bytes(self) -> usize {
+        self.halves(REQUEST)[0] as usize
+    }
+
+    /// Whether the slot or the spill file has the whole request.
+    pub(in super::super) fn is_complete(self) -> bool {
+        self.len_bytes() <= size_of_val(self.memory()) || self.0.get(SPILLED) != 0
+    }
+
+    /// A deferred request is about to be executed, and leaves the spill file.
+    pub(in super::super) fn start(self) {
+        self.mark(state::DEFERRED | state::UNAPPLIED | state::ABANDONED, false);
+        self.0.set(SPILLED, 0);
+    }
+
+    pub(in super::super) fn has(self, flags: u64) -> bool {
+        self.0.get(STATE) & flags != 0
+    }
+
+    pub(in super::super) fn mark(self, flags: u64, is_set: bool) {
+        self.0.mark(STATE, flags, is_set);
+    }
+}
+
+impl Ledger {
+    /// A slot for the next request.
+    pub(in super::super) fn slot(&self) -> Slot {
+        let record = self.allocate(Table::Requests);
+        record.set(STATE, 0);
+        record.set(SPILLED, 0);
+        Slot(record)
+    }
+
+    /// The request needs nothing more.
+    pub(in super::super) fn finish(&self, slot: Slot) {
+        self.free(Table::Requests, slot.0);
+    }
+
+    /// Keeps a request for later. `whole` returns all its bytes.
+    ///
+    /// # Errors
+    /// Those of write(2).
+    pub(in super::super) fn defer(&self, slot: Slot, whole: impl FnOnce() -> Vec<u8>) -> io::Result<()> {
+        if !slot.is_complete() {
+            slot.0.set(SPILLED, self.spill(&whole())? + 1);
+        }
+        slot.mark(state::DEFERRED, true);
+        Ok(())
+    }
+
+    /// The bytes of a [complete](Slot::is_complete) request.
+    ///
+    /// # Errors
+    /// Those of read(2).
+    pub(in super::super) fn load(&self, slot: Slot) -> io::Result<Vec<u8>> {
+        match slot.0.get(SPILLED).checked_sub(1) {
+            Some(at) => super::read(&self.spill, at, slot.len_bytes() as u64),
+            None => {
+                let words = (REQUEST..SLOT_WORDS).map(|word| slot.0.get(word));
+                Ok(words.flat_map(u64::to_ne_bytes).take(slot.len_bytes()).collect())
+            }
+        }
+    }
+
+    /// The node IDs in a deferred request, each with the number of references that the kernel returns.
+    pub(in super::super) fn forgets(&self, slot: Slot) -> Vec<[u64; 2]> {
+        match slot.opcode() {
+            Opcode::FORGET => vec![[slot.node().0, slot.argument(0)]],
+            Opcode::BATCH_FORGET => {
+                let bytes = self.load(slot).unwrap_or_default();
+                let entries = bytes.get(size_of::<InHeader>() + size_of::<BatchForgetIn>()..).unwrap_or_default();
+                entries.as_chunks::<16>().0.iter().map(|entry| zerocopy::transmute!(*entry)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// All requests, in the order in which the kernel has issued them.
+    pub(in super::super) fn requests(&self) -> Vec<Slot> {
+        let mut slots: Vec<Slot> = self.records(Table::Requests).into_iter().map(Slot).collect();
+        slots.sort_by_cached_key(|slot| slot.unique());
+        slots
+    }
+
+    /// The number of the latest request, or 0.
+    pub(crate) fn last_request(&self) -> u64 {
+        self.requests().last().map_or(0, |slot| slot.unique())
+    }
+
+    /// Records an INTERRUPT. Returns whether the request is deferred.
+    pub(in super::super) fn interrupt(&self, unique: u64) -> bool {
+        // Under the lock, so that the slot is not reused meanwhile.
+        let pools = self.pools.lock();
+        let is_request = |slot: &Slot| slot.unique() == unique && slot.opcode() != Opcode::NOTIFY_REPLY;
+        let Some(slot) = pools.records(Table::Requests).map(Slot).find(is_request) else { return false };
+        slot.mark(state::INTERRUPTED, true);
+        slot.has(state::DEFERRED)
+    }
+}

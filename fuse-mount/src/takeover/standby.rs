@@ -1,0 +1,425 @@
+//! Holds a connection while it has no daemon.
+//!
+//! Requests are deferred to the next daemon, and their processes wait. A standby replies only where waiting would keep
+//! a process from being killed, the kernel from dropping its caches, or an operator from unmounting.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use support::proc;
+
+use super::ledger::{Field, Ledger, Slot, state};
+use super::suspects;
+use super::tracker::{has_unsynced, listed, mark_unwritten};
+use crate::kernel::native::abi::UNIQUE_INTERRUPT;
+use crate::kernel::native::{Buffer, Channel, Notifier, Opcode, Received, Stoppable};
+use crate::kernel::patience::{is_exiting, is_killed};
+use crate::kernel::{Errno, NodeId};
+
+/// Larger than any request.
+const BUFFER_BYTES: u32 = 1 << 20;
+/// How often interrupted processes are checked for a fatal signal.
+const POLL: Duration = Duration::from_millis(50);
+/// An invalidation that makes no progress for this long is waiting for a deferred request.
+const STUCK_AFTER: Duration = Duration::from_millis(200);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
+/// The position of the lock owner among the arguments of FLUSH.
+const FLUSH_OWNER: usize = 2;
+const INVALIDATORS: usize = 8;
+const END: u64 = i64::MAX.unsigned_abs();
+/// During a restart, mount(8) and umount(8) wait for this long like other programs.
+const RESTART_MAX: Duration = Duration::from_secs(5);
+
+/// The holder of a connection.
+#[derive(Debug)]
+pub(crate) struct Standby {
+    shared: Arc<Shared>,
+    threads: Stoppable,
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    channel: Arc<Channel>,
+    pub(super) ledger: Arc<Ledger>,
+    /// The requests that the kernel waits for.
+    waiting: Mutex<Vec<Slot>>,
+    /// The previous daemon writes all its changes.
+    is_restart: bool,
+    /// The inodes that may have file locks, of whose close(2) calls the next daemon has to learn. For each, the lock
+    /// owners whose FLUSH is kept and has not been followed by a lock request.
+    locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
+    /// The kernel may still have pages of the previous daemon.
+    pub(super) has_old_pages: AtomicBool,
+    /// The files on which a write through the page cache has failed. The kernel reads its pages again even if they
+    /// are dirty, and an invalidation that went around that READ would not find the stores that it overwrites.
+    rereading: Mutex<HashSet<NodeId>>,
+    is_over: AtomicBool,
+    /// Requests fail instead of waiting.
+    pub(super) is_failing: AtomicBool,
+    /// Requests of mount(8) and umount(8), and when they stop waiting.
+    administrative: Mutex<Vec<Slot>>,
+    patient_until: Instant,
+}
+
+impl Standby {
+    /// Takes over a connection that no other process reads. `is_restart`: the daemon writes all its changes, and its
+    /// file locks will be restored. `has_old_pages`: [`Standby::invalidate_pages`] follows.
+    ///
+    /// # Errors
+    /// Those of mapping the ledger and of starting threads.
+    pub(crate) fn start(fuse: OwnedFd, ledger: Arc<Ledger>, is_restart: bool, has_old_pages: bool) -> io::Result<Self> {
+        let shared = Arc::new(Shared::new(Channel::new(fuse), ledger, is_restart, has_old_pages)?);
+        let (threads, reader, poller) = (Stoppable::default(), Arc::clone(&shared), Arc::clone(&shared));
+        threads.spawn("lunfs-standby".to_owned(), move |is_stopping| reader.read(is_stopping))?;
+        let polling = threads.spawn("lunfs-signals".to_owned(), move |is_stopping| {
+            while !is_stopping.load(Ordering::SeqCst) {
+                poller.release_killed();
+                // Unlike `std::thread::sleep`, this returns when the thread is stopped.
+                rustix::event::poll(&mut [], POLL.try_into().ok().as_ref()).ok();
+            }
+        });
+        let standby = Self { shared, threads };
+        polling.map(|()| standby)
+    }
+
+    /// Whether the volume has been unmounted, or its connection aborted.
+    pub(crate) fn is_over(&self) -> bool {
+        self.shared.is_over.load(Ordering::SeqCst)
+    }
+
+    /// Whether changes of the previous daemon may not be on the disk.
+    pub(crate) fn has_lost_changes(&self) -> bool {
+        self.shared.has_lost_changes()
+    }
+
+    /// The number of requests that wait for the next daemon.
+    pub(crate) fn waiting(&self) -> usize {
+        self.shared.waiting.lock().len()
+    }
+
+    /// Fails the requests that wait, and all later ones, with EIO.
+    pub(crate) fn fail_all(&self) {
+        self.shared.is_failing.store(true, Ordering::SeqCst);
+    }
+
+    /// Fails each request that has [ended daemons](suspects). To be called once for each daemon that did not end for
+    /// a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
+    pub(crate) fn fail_fatal_requests(&self, has_failed: bool) {
+        self.shared.fail_fatal_requests(has_failed);
+    }
+
+    /// See [`Shared::unblock_listings`].
+    pub(crate) fn unblock_listings(&self, expiry: Duration) {
+        self.shared.unblock_listings(expiry);
+    }
+
+    /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
+    pub(crate) fn invalidate_pages(&self) -> bool {
+        let (mut remaining, mut progressed) = (listed(&self.shared.ledger).1, Instant::now());
+        while !remaining.is_empty() {
+            let (done, finished) = mpsc::channel();
+            let queue = Arc::new(Mutex::new(remaining.clone()));
+            for _ in 0..remaining.len().min(INVALIDATORS) {
+                let (shared, queue, done) = (Arc::clone(&self.shared), Arc::clone(&queue), done.clone());
+                let invalidate = move || {
+                    while let Some(node) = pop(&queue) {
+                        shared.invalidate_unlocked_pages(node);
+                        done.send(node).ok();
+                    }
+                };
+                std::thread::Builder::new().spawn(invalidate).ok();
+            }
+            drop(done);
+            let mut invalidated = HashSet::new();
+            // A thread that meets the page of a new READ stays blocked. The next round goes around that page.
+            let is_blocked = loop {
+                match finished.recv_timeout(POLL) {
+                    Ok(node) => (_, progressed) = (invalidated.insert(node), Instant::now()),
+                    Err(error) => break error == RecvTimeoutError::Timeout,
+                }
+            };
+            queue.lock().clear();
+            remaining.retain(|node| !invalidated.contains(node));
+            if progressed.elapsed() > GIVE_UP_AFTER {
+                return false;
+            }
+            if is_blocked {
+                self.shared.fail_blockers(&remaining, progressed.elapsed());
+            }
+        }
+        self.shared.has_old_pages.store(false, Ordering::SeqCst);
+        true
+    }
+}
+
+/// Releases the lock before the caller uses the value.
+fn pop(queue: &Mutex<Vec<NodeId>>) -> Option<NodeId> {
+    queue.lock().pop()
+}
+
+impl Drop for Standby {
+    /// Afterwards another process may read the connection.
+    fn drop(&mut self) {
+        self.threads.stop();
+    }
+}
+
+impl Shared {
+    pub(super) fn new(
+        channel: Channel,
+        ledger: Arc<Ledger>,
+        is_restart: bool,
+        has_old_pages: bool,
+    ) -> io::Result<Self> {
+        ledger.reload()?;
+        let shared = Self {
+            channel: Arc::new(channel),
+            locked: Mutex::new(ledger.locked().map(|node| (node, HashSet::new())).collect()),
+            ledger,
+            waiting: Mutex::default(),
+            is_restart,
+            has_old_pages: AtomicBool::new(has_old_pages),
+            rereading: Mutex::default(),
+            is_over: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
+            administrative: Mutex::default(),
+            patient_until: Instant::now() + if is_restart { RESTART_MAX } else { Duration::ZERO },
+        };
+        for slot in shared.ledger.requests().into_iter().filter(|slot| !slot.has(state::ANSWERED | state::FAILED)) {
+            match slot.opcode() {
+                Opcode::INTERRUPT => shared.hold(slot),
+                // Repeating a FORGET could drop a reference that the kernel still has.
+                opcode if opcode.is_unanswered() && !slot.has(state::DEFERRED) => shared.ledger.finish(slot),
+                // The daemon was killed during its reply.
+                opcode if !opcode.is_unanswered() && !shared.is_pending(slot) => shared.ledger.finish(slot),
+                _ if slot.is_repeatable() => shared.hold(slot),
+                _ => shared.fail(slot, slot.error()),
+            }
+        }
+        Ok(shared)
+    }
+
+    pub(super) fn fail_fatal_requests(&self, has_failed: bool) {
+        let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
+        let fatal: Vec<Slot> = self.waiting.lock().extract_if(.., is_fatal).collect();
+        for slot in fatal {
+            let (request, inode, pid) = (slot.opcode().name(), slot.node().0, slot.pid());
+            self.fail(slot, Errno::IO);
+            tracing::error!(request, inode, pid, "request failed with EIO: each daemon that executed it has ended");
+        }
+    }
+
+    /// The kernel applies an entry of a READDIRPLUS, and starts the timeouts of all further ones, only when a LOOKUP of
+    /// that name has ended. So the lookups in open directories fail with ESTALE; their repetitions then wait for the
+    /// directory's invalidated attributes instead. Until `expiry`, the kernel may use those entries.
+    pub(super) fn unblock_listings(&self, expiry: Duration) {
+        let open = listed(&self.ledger).1;
+        let blocks = |slot: &mut Slot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
+        let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
+        for slot in failed {
+            self.ledger.raise(Field::CacheExpiry, u64::try_from(expiry.as_micros()).unwrap_or(0));
+            self.fail(slot, Errno::STALE);
+        }
+    }
+
+    /// The invalidation of `files` has been blocked for `time`. Fails the deferred requests that it may wait for: first
+    /// those that hold pages, since the kernel repeats a failed readahead. A truncation holds back writeback.
+    pub(super) fn fail_blockers(&self, files: &[NodeId], time: Duration) {
+        let blocks = |slot: &mut Slot| {
+            let patience = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
+            time >= patience && files.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR
+        };
+        let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
+        failed.into_iter().for_each(|slot| self.fail(slot, Errno::IO));
+    }
+
+    pub(super) fn receive(&self, slot: Slot, buffer: &Buffer) {
+        if self.ledger.defer(slot, || buffer.whole()).is_ok() { self.hold(slot) } else { self.fail(slot, Errno::IO) }
+    }
+
+    fn read(&self, is_stopping: &AtomicBool) {
+        let mut buffer = Buffer::new(BUFFER_BYTES);
+        while !is_stopping.load(Ordering::SeqCst) {
+            let slot = self.ledger.slot();
+            match self.channel.receive_into(&mut buffer, slot.memory()) {
+                Ok(Received::Request(_)) => self.receive(slot, &buffer),
+                Ok(Received::Nothing) => self.ledger.finish(slot),
+                Ok(Received::End) | Err(_) => return self.is_over.store(true, Ordering::SeqCst),
+            }
+        }
+    }
+
+    fn hold(&self, slot: Slot) {
+        // /proc/PID/exe may block while the process closes files in exec(2).
+        let is_inspected = !matches!(slot.opcode(), Opcode::FLUSH | Opcode::WRITE) && !slot.locks_pages();
+        if matches!(slot.opcode(), Opcode::SETLK | Opcode::SETLKW) {
+            self.locked.lock().insert(slot.node(), HashSet::new());
+        }
+        match slot.opcode() {
+            Opcode::FORGET | Opcode::BATCH_FORGET => {}
+            Opcode::NOTIFY_REPLY => self.ledger.finish(slot),
+            Opcode::INTERRUPT => {
+                self.ledger.interrupt(slot.argument(0));
+                self.ledger.finish(slot);
+            }
+            Opcode::DESTROY => {
+                self.is_over.store(true, Ordering::SeqCst);
+                self.answer_early(slot);
+            }
+            Opcode::RELEASE | Opcode::RELEASEDIR => self.answer_early(slot),
+            // Every exec(2) or exit(2) with a descriptor of the mount would wait.
+            Opcode::FLUSH if !self.is_restart && self.may_release_locks(slot) => self.answer_early(slot),
+            Opcode::FLUSH if !self.is_restart => self.answer(slot, 0),
+            // There is nothing left to write, and sync(2) would wait on the whole host.
+            Opcode::SYNCFS if !self.is_restart => {
+                self.answer(slot, if self.has_lost_changes() { Errno::IO.0 } else { 0 })
+            }
+            // The page was cached under a glock that is lost.
+            Opcode::WRITE if slot.is_writeback() => self.fail(slot, Errno::IO),
+            // Its last page may or may not be locked, so an invalidation can neither skip nor await it.
+            Opcode::WRITE if slot.locks_pages() && self.has_old_pages.load(Ordering::SeqCst) => {
+                self.fail(slot, slot.error());
+            }
+            Opcode::READ if slot.locks_pages() && self.may_hide_stores(slot.node()) => self.fail(slot, Errno::INTR),
+            _ if is_inspected && is_lunfs(slot.pid()) => self.fail(slot, Errno::NOTCONN),
+            _ if is_inspected && is_mount_command(slot.pid()) => self.administrative.lock().push(slot),
+            _ => self.waiting.lock().push(slot),
+        }
+    }
+
+    fn may_hide_stores(&self, node: NodeId) -> bool {
+        self.has_old_pages.load(Ordering::SeqCst) && self.rereading.lock().contains(&node)
+    }
+
+    /// Whether the next daemon needs a FLUSH. It needs only one of a series by the same lock owner.
+    fn may_release_locks(&self, flush: Slot) -> bool {
+        self.locked.lock().get_mut(&flush.node()).is_some_and(|owners| owners.insert(flush.argument(FLUSH_OWNER)))
+    }
+
+    fn send(&self, slot: Slot, errno: i32) {
+        // An error: the previous daemon has replied already.
+        self.channel.send(slot.unique(), -errno, &[]).ok();
+    }
+
+    /// Whether the kernel waits for a reply. It ignores a successful reply to an interrupt, if it knows the request.
+    fn is_pending(&self, slot: Slot) -> bool {
+        let sent = self.channel.send(slot.unique() | UNIQUE_INTERRUPT, 0, &[]);
+        !sent.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    fn answer(&self, slot: Slot, errno: i32) {
+        self.send(slot, errno);
+        self.ledger.finish(slot);
+    }
+
+    fn has_lost_changes(&self) -> bool {
+        has_unsynced(&self.ledger)
+            || self.ledger.requests().iter().any(|slot| slot.has(state::FAILED) && slot.is_writeback())
+    }
+
+    /// Replies with success, and leaves the execution to the next daemon.
+    fn answer_early(&self, slot: Slot) {
+        self.send(slot, 0);
+        slot.mark(state::ANSWERED, true);
+    }
+
+    fn fail(&self, slot: Slot, errno: Errno) {
+        if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
+            self.rereading.lock().insert(slot.node());
+        }
+        self.send(slot, errno.0);
+        if slot.opcode() == Opcode::WRITE && slot.locks_pages() {
+            mark_unwritten(&self.ledger, slot.node());
+        }
+        // After a failed direct write the kernel truncates the file, which revoking the description prevents.
+        let is_direct = slot.io().flags.cast_signed() & libc::O_DIRECT != 0;
+        if slot.opcode() == Opcode::WRITE && (is_direct || slot.is_writeback()) {
+            slot.mark(state::FAILED, true)
+        } else {
+            self.ledger.finish(slot)
+        }
+    }
+
+    /// Once a request has been read, the kernel waits for its reply even if the process is killed.
+    pub(super) fn release_killed(&self) {
+        let is_released = |slot: &mut Slot| match slot.opcode() {
+            Opcode::FLUSH => is_exiting(slot.pid()),
+            // The thread of another PID namespace cannot be inspected.
+            _ => slot.has(state::INTERRUPTED) && (slot.pid() == 0 || is_killed(slot.pid())),
+        };
+        if Instant::now() >= self.patient_until {
+            std::mem::take(&mut *self.administrative.lock())
+                .into_iter()
+                .for_each(|slot| self.fail(slot, Errno::NOTCONN));
+        }
+        let is_failing = self.is_failing.load(Ordering::SeqCst);
+        let released: Vec<Slot> = self.waiting.lock().extract_if(.., |slot| is_failing || is_released(slot)).collect();
+        for slot in released {
+            if slot.opcode() == Opcode::FLUSH {
+                self.answer_early(slot);
+            } else {
+                self.fail(slot, if is_failing { Errno::IO } else { Errno::INTR });
+            }
+        }
+    }
+
+    /// The pages of a deferred READ are locked and empty, and an invalidation would wait for them.
+    pub(super) fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
+        let range = |slot: &Slot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
+        gaps(self.waiting.lock().iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect())
+    }
+
+    fn invalidate_unlocked_pages(&self, node: NodeId) {
+        let kernel = Notifier::new(Arc::clone(&self.channel), Arc::default());
+        for gap in self.unlocked_pages(node) {
+            // An error: the kernel has evicted the inode.
+            kernel.invalidate_pages(node, gap.start, gap.end - gap.start).ok();
+        }
+    }
+}
+
+/// The whole pages of a file outside `ranges`, which start at page boundaries.
+fn gaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    let page_bytes = rustix::param::page_size() as u64;
+    ranges.sort_unstable_by_key(|range| range.start);
+    let (mut gaps, mut start) = (Vec::new(), 0);
+    for range in ranges.into_iter().chain(std::iter::once(END..END)) {
+        gaps.extend(Some(start..range.start.min(END)).filter(|gap| !gap.is_empty()));
+        start = start.max(range.end.min(END).next_multiple_of(page_bytes));
+    }
+    gaps
+}
+
+/// Whether the thread belongs to mount(8) or umount(8), which recognize a mount without a daemon by ENOTCONN.
+fn is_mount_command(thread: u32) -> bool {
+    proc::bytes(thread, "comm").is_ok_and(|name| matches!(&name[..], b"mount\n" | b"umount\n"))
+}
+
+/// The same for this program, which includes the next daemon.
+fn is_lunfs(thread: u32) -> bool {
+    let program = |process: &str| {
+        let path = proc::link(process, "exe").ok()?;
+        Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
+    };
+    program(&thread.to_string()).is_some_and(|name| name == "lunfs" || Some(name) == program("self"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_leave_out_every_page_of_a_read() {
+        let page = rustix::param::page_size() as u64;
+        assert_eq!(gaps(Vec::new()), std::slice::from_ref(&(0..END)));
+        let reads = vec![8 * page..9 * page - 1, 0..page, 2 * page..6 * page, 3 * page..4 * page];
+        assert_eq!(gaps(reads), [page..2 * page, 6 * page..8 * page, 9 * page..END]);
+    }
+}

@@ -1,0 +1,149 @@
+//! The tracker and the standby without threads or `/dev/fuse`. A simulation passes each request to them.
+
+use std::collections::HashSet;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::ledger::{Field, Ledger, Slot};
+use super::{Tracker, listed, standby};
+pub use crate::kernel::native::Replies;
+use crate::kernel::native::intercept::Interceptor;
+use crate::kernel::native::{Buffer, Channel, Stepped};
+use crate::kernel::{NodeId, Protocol, Service};
+
+/// The ledger of one connection.
+#[derive(Debug)]
+pub struct State(pub(crate) Arc<Ledger>);
+
+impl State {
+    /// A ledger is never unmapped, so this reuses one if it can.
+    pub fn new() -> io::Result<Self> {
+        static ALL: Mutex<Vec<Arc<Ledger>>> = Mutex::new(Vec::new());
+        let mut all = ALL.lock();
+        if let Some(unused) = all.iter().find(|ledger| Arc::strong_count(ledger) == 1) {
+            unused.reset();
+            return unused.reload().map(|()| Self(Arc::clone(unused)));
+        }
+        let ledger = Arc::new(Ledger::create()?);
+        all.push(Arc::clone(&ledger));
+        Ok(Self(ledger))
+    }
+
+    /// All inodes, and those with an open file.
+    pub fn listed(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+        listed(&self.0)
+    }
+
+    pub fn forgotten(&self) -> HashSet<NodeId> {
+        self.0.forgotten()
+    }
+
+    pub fn is_refusing(&self) -> bool {
+        self.0.get(Field::Refusal) != 0
+    }
+}
+
+/// Stands in for read(2).
+fn read(ledger: &Ledger, request: &[u8]) -> (Slot, Buffer) {
+    let slot = ledger.slot();
+    for (word, bytes) in slot.memory().iter().zip(request.chunks(8)) {
+        let padded = std::array::from_fn(|index| bytes.get(index).copied().unwrap_or(0));
+        word.store(u64::from_ne_bytes(padded), Ordering::Relaxed);
+    }
+    (slot, Buffer::of(request))
+}
+
+pub struct Session<S> {
+    transport: Stepped<S>,
+    tracker: Arc<Tracker>,
+}
+
+impl<S: Service> Session<S> {
+    pub(crate) fn new(
+        service: Arc<S>,
+        tracker: Arc<Tracker>,
+        protocol: Protocol,
+        kernel: Box<dyn Replies>,
+    ) -> io::Result<Self> {
+        let (kernel, clock) = ((Channel::to_model(kernel)?, protocol), Arc::clone(&tracker.host.clock));
+        Ok(Self { transport: Stepped::new((service, Arc::<Tracker>::clone(&tracker)), kernel, clock), tracker })
+    }
+
+    /// Executes the deferred requests.
+    pub fn replay(&self) {
+        self.transport.replay();
+    }
+
+    /// Returns false if the request is malformed.
+    pub fn receive(&self, request: &[u8]) -> bool {
+        let (slot, mut buffer) = read(&self.tracker.ledger, request);
+        self.tracker.defers(slot.receipt(), &buffer)
+            || self.transport.serve(slot.receipt(), (&mut buffer, request.len()))
+    }
+
+    pub fn id_of(&self, node: NodeId) -> Option<NodeId> {
+        self.tracker.id_of(node)
+    }
+
+    /// Leaves the connection to the guardian.
+    pub fn hand_over(&self) {
+        self.tracker.close();
+    }
+
+    /// A killed process runs no destructors. Those of a simulation must neither reply nor change the ledger.
+    pub fn kill(&self) {
+        let doubt = self.tracker.ledger.get(Field::IsDiskInDoubt);
+        self.tracker.close();
+        self.tracker.ledger.set(Field::IsDiskInDoubt, doubt);
+    }
+
+    /// Returns when the last request has ended.
+    pub async fn end(&self) {
+        self.transport.end(&*self.tracker.host.clock).await;
+    }
+}
+
+/// See `standby::Standby`.
+pub struct Standby(standby::Shared);
+
+impl Standby {
+    pub fn new(state: &State, kernel: Box<dyn Replies>, has_old_pages: bool) -> io::Result<Self> {
+        standby::Shared::new(Channel::to_model(kernel)?, Arc::clone(&state.0), false, has_old_pages).map(Self)
+    }
+
+    pub fn receive(&self, request: &[u8]) {
+        let (slot, buffer) = read(&self.0.ledger, request);
+        self.0.receive(slot, &buffer);
+        self.0.release_killed();
+    }
+
+    pub fn fail_fatal_requests(&self, has_failed: bool) {
+        self.0.fail_fatal_requests(has_failed);
+    }
+
+    pub fn fail_all(&self) {
+        self.0.is_failing.store(true, Ordering::SeqCst);
+        self.0.release_killed();
+    }
+
+    pub fn unblock_listings(&self, expiry: Duration) {
+        self.0.unblock_listings(expiry);
+    }
+
+    pub fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
+        self.0.unlocked_pages(node)
+    }
+
+    pub fn fail_blockers(&self, files: &[NodeId], time: Duration) {
+        self.0.fail_blockers(files, time);
+    }
+
+    pub fn note_pages_invalidated(&self) {
+        self.0.has_old_pages.store(false, Ordering::SeqCst);
+    }
+}

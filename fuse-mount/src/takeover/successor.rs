@@ -1,0 +1,87 @@
+//! What a service provides so that its connection can outlive the daemon.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use node::runtime::platform::Clock;
+
+use crate::kernel::{Errno, Lock, NodeId};
+use crate::programs::processes::Processes;
+
+/// The machine of a mount.
+#[derive(Debug, Clone)]
+pub(crate) struct Host {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) processes: Arc<dyn Processes>,
+}
+
+/// A file lock that an earlier daemon has granted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Granted {
+    pub(crate) node: NodeId,
+    pub(crate) handle: u64,
+    pub(crate) lock: Lock,
+    /// `None`: the file may be gone, or its creation may not be on the disk.
+    pub(crate) generation: Option<u64>,
+}
+
+/// The handle of all [directory locks](crate::daemon::directory_locks). No description has it.
+pub(crate) const DIRECTORY_LOCK: u64 = u64::MAX;
+
+/// An inode that an earlier daemon gave to the kernel.
+#[derive(Debug)]
+pub(crate) struct Inherited {
+    pub(crate) node: NodeId,
+    pub(crate) generation: u64,
+    /// The descriptions that earlier daemons have opened.
+    pub(crate) handles: Vec<u64>,
+    /// It has those, or one that a CREATE of this daemon has opened, or the mount omits OPEN.
+    pub(crate) is_open: bool,
+    /// It was created by TMPFILE, and has never had a name.
+    pub(crate) is_linkable: bool,
+    /// A guardian has failed a write whose data is in the page cache.
+    pub(crate) has_failed_write: bool,
+}
+
+/// The changes of an inode that a crash would lose.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Unsynced {
+    /// The last transaction with such a change; 0 if there is none.
+    pub(crate) transaction: u64,
+    /// The same, for changes of more than timestamps.
+    pub(crate) content: u64,
+    pub(crate) has_data: bool,
+    /// The last transaction that is on the disk.
+    pub(crate) durable: u64,
+}
+
+/// The filesystem behind a connection that has a ledger.
+pub(crate) trait Successor: Send + Sync {
+    /// Verifies an inherited inode, takes one reference to it and registers its descriptions. Called before the first
+    /// request that uses the inode. Fails with ESTALE if the file is gone.
+    fn adopt(&self, inode: Inherited) -> BoxFuture<'_, Result<(), Errno>>;
+
+    /// Drops the reference that [`Successor::adopt`] has taken.
+    fn release(&self, node: NodeId);
+
+    /// A write through the page cache fails without reaching the service.
+    fn write_refused(&self, node: NodeId, range: Range<u64>);
+
+    fn unsynced(&self, node: NodeId) -> Unsynced;
+
+    /// The path from the root by which this node has reached an inode; empty if it is unknown.
+    fn path(&self, node: NodeId) -> Vec<u8>;
+
+    /// Whether no other node can have an unwritten change of an inode.
+    fn holds_glock(&self, node: NodeId) -> bool;
+
+    /// Ready when changes have reached the disk since the previous call.
+    fn progress(&self) -> BoxFuture<'_, ()>;
+
+    /// The connection belongs to the next process.
+    fn handed_over(&self);
+
+    /// Whether this daemon fails all operations from now on, and another one will replace it.
+    fn is_superseded(&self) -> bool;
+}

@@ -1,0 +1,61 @@
+//! Finds a request that ends each daemon which executes it, and spares the requests that are in flight beside it.
+//!
+//! When a daemon fails, each request that was running becomes a *suspect*. The next daemon starts suspects one at a
+//! time. If it fails too, the suspect that it started last gets EIO, unless that has its reply already. A daemon that
+//! is killed from outside makes no suspects.
+
+use std::time::Duration;
+
+use super::ledger::Slot;
+use super::tracker::Tracker;
+use crate::kernel::native::Opcode;
+
+/// Flags of a slot, above those of the ledger: the request is a suspect,
+const SUSPECT: u64 = 1 << 32;
+/// which the daemon has started,
+const STARTED: u64 = 1 << 33;
+/// after all others that it has started.
+const LAST: u64 = 1 << 34;
+/// The suspect has been running at a failure without being the last. It may be slow to cause one.
+const PASSED_OVER: u64 = 1 << 35;
+/// A suspect may depend on a later one, so the next one starts after this time in any case.
+const TRIAL_MAX: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(1);
+
+pub(super) fn is_suspect(slot: Slot) -> bool {
+    slot.has(SUSPECT)
+}
+
+/// Records that a request had no reply when its daemon ended. Returns whether it must not be executed again.
+pub(super) fn convicts(slot: Slot, has_failed: bool) -> bool {
+    let (was_started, was_last) = (slot.has(STARTED), slot.has(LAST));
+    slot.mark(STARTED | LAST, false);
+    // A wait for a file lock can outlast any number of daemons.
+    if !has_failed || slot.opcode() == Opcode::SETLKW {
+        return false;
+    }
+    let is_convicted = was_last || was_started && slot.has(PASSED_OVER);
+    slot.mark(if was_started { PASSED_OVER } else { SUSPECT }, true);
+    is_convicted
+}
+
+/// Calls `start` for each suspect when the previous one has its reply.
+pub(super) async fn try_each(tracker: &Tracker, mut suspects: Vec<(Slot, Vec<u8>)>, start: impl Fn(Slot, &[u8])) {
+    // Other requests may wait for the invalidation of those pages.
+    suspects.sort_by_key(|(slot, _)| !slot.locks_pages());
+    let mut previous: Option<(Slot, u64)> = None;
+    for (slot, bytes) in suspects {
+        let running = || previous.filter(|(slot, unique)| slot.unique() == *unique).map(|(slot, _)| slot);
+        let limit = tracker.now() + TRIAL_MAX;
+        while running().is_some() && tracker.now() < limit {
+            tracker.host.clock.sleep(POLL).await;
+        }
+        if tracker.is_closed() {
+            return;
+        }
+        running().iter().for_each(|slot| slot.mark(LAST, false));
+        previous = Some((slot, slot.unique()));
+        slot.mark(STARTED | LAST, true);
+        start(slot, &bytes);
+    }
+}

@@ -1,0 +1,165 @@
+//! The changes that have been acknowledged to programs and are not on the disk, with their paths and authors.
+
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use fs_core::types::fast::HashMap;
+use rustix::process::{Pid, test_kill_process};
+
+use super::authors;
+use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, PENDING, Subject, UNREPORTED, hash};
+use crate::kernel::NodeId;
+use crate::programs::Author;
+use crate::takeover::Unsynced;
+use crate::takeover::ledger::{Ledger, Record, Table};
+
+/// An inode that never comes to rest replaces its exited authors from this number on.
+const AUTHORS_PRUNED_FROM: usize = 64;
+
+/// What is recorded of one inode.
+#[derive(Debug, Default)]
+struct Recorded {
+    /// Present while the inode has a pending change, or could lose a lock or a mapped store.
+    file: Option<Subject>,
+    /// The transaction that completes the pending change.
+    transaction: u64,
+    /// The changed entries of a directory by the hash of their name, each with its transaction.
+    entries: HashMap<u64, (Subject, u64)>,
+    /// By PID, each with its last transaction.
+    authors: HashMap<u32, (Record, u64)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Changes {
+    ledger: Arc<Ledger>,
+    of: HashMap<NodeId, Recorded>,
+}
+
+impl Changes {
+    /// Loads what the previous daemon has left. [`Changes::pending`] is then what it has lost.
+    pub(super) fn load(ledger: Arc<Ledger>) -> Self {
+        let mut of = HashMap::<_, Recorded>::default();
+        for subject in Subject::all(&ledger).filter(|subject| !subject.has(LOST_CHANGES | LOST_LOCKS | UNREPORTED)) {
+            let recorded = of.entry(subject.node()).or_default();
+            if subject.has(ENTRY) {
+                recorded.entries.insert(subject.detail(), (subject, 0));
+            } else {
+                recorded.file = Some(subject);
+            }
+        }
+        Self { ledger, of }
+    }
+
+    pub(super) fn pending(&self) -> Vec<Subject> {
+        let subjects = self.of.values().flat_map(|it| it.entries.values().map(|(entry, _)| *entry).chain(it.file));
+        subjects.filter(|subject| subject.has(PENDING)).collect()
+    }
+
+    /// Ends the pending changes of the previous daemon.
+    pub(super) fn settle(&mut self, is_open: impl Fn(NodeId) -> bool) {
+        for id in self.of.keys().copied().collect::<Vec<_>>() {
+            self.review(id, Unsynced::default(), is_open(id));
+        }
+    }
+
+    pub(super) fn path(&self, id: NodeId) -> Vec<u8> {
+        self.of.get(&id).and_then(|recorded| recorded.file).map(Subject::path).unwrap_or_default()
+    }
+
+    /// Records the path of an inode, unless it has one.
+    pub(super) fn locate(&mut self, id: NodeId, path: impl FnOnce() -> Vec<u8>) {
+        self.of.entry(id).or_default().file.get_or_insert_with(|| Subject::new(&self.ledger, id, 0, 0, &path()));
+    }
+
+    /// A change of an inode is complete with its dirty data and `transaction`.
+    pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, author: Author, path: impl FnOnce() -> Vec<u8>) {
+        let recorded = self.of.entry(id).or_default();
+        recorded.add_author(&self.ledger, id, author, transaction);
+        recorded.transaction = recorded.transaction.max(transaction);
+        match recorded.file {
+            Some(file) if file.has(PENDING) => {}
+            Some(file) => {
+                // The file may have been renamed. A daemon does not know the path of an inherited one.
+                Some(path()).filter(|path| path.starts_with(b"/")).inspect(|path| file.set_path(path));
+                file.mark(PENDING, true);
+            }
+            None => recorded.file = Some(Subject::new(&self.ledger, id, PENDING, 0, &path())),
+        }
+    }
+
+    /// `transaction` creates, removes or replaces an entry. An empty `name` stands for the listing only.
+    pub(super) fn acknowledge_entry(
+        &mut self,
+        (dir, name): (NodeId, &[u8]),
+        transaction: u64,
+        author: Author,
+        path_of_dir: impl FnOnce() -> Vec<u8>,
+    ) {
+        let recorded = self.of.entry(dir).or_default();
+        recorded.add_author(&self.ledger, dir, author, transaction);
+        match recorded.entries.entry(hash(name)) {
+            Entry::Occupied(mut entry) => entry.get_mut().1 = transaction,
+            Entry::Vacant(entry) => {
+                let path = match path_of_dir().as_slice() {
+                    b"" => [b".../", name].concat(),
+                    b"/" => [b"/", name].concat(),
+                    dir => [dir, b"/", name].concat(),
+                };
+                let subject = Subject::new(&self.ledger, dir, ENTRY | PENDING, *entry.key(), &path);
+                entry.insert((subject, transaction));
+            }
+        }
+    }
+
+    /// Ends the changes of an inode that have reached the disk.
+    pub(super) fn review(&mut self, id: NodeId, found: Unsynced, is_open: bool) {
+        let Some(recorded) = self.of.get_mut(&id) else { return };
+        // A demotion can write a change in place without a commit.
+        let is_durable = |transaction| found.transaction == 0 || found.durable >= transaction;
+        let durable = recorded.entries.extract_if(|_, (_, transaction)| is_durable(*transaction));
+        durable.for_each(|(_, (entry, _))| entry.free(&self.ledger));
+        if !found.has_data && is_durable(recorded.transaction) {
+            recorded.file.inspect(|file| file.mark(PENDING, false));
+        }
+        let is_pending = recorded.is_pending();
+        let done = recorded.authors.extract_if(|_, (_, last)| !is_pending || !found.has_data && is_durable(*last));
+        done.for_each(|(_, (record, _))| self.ledger.free(Table::Processes, record));
+        if !is_open {
+            self.closed(id);
+        }
+    }
+
+    /// The inode has no open file any more.
+    pub(super) fn closed(&mut self, id: NodeId) {
+        if self.of.get(&id).is_some_and(|recorded| !recorded.is_pending()) {
+            self.of.remove(&id).and_then(|recorded| recorded.file).inspect(|file| file.free(&self.ledger));
+        }
+    }
+}
+
+impl Recorded {
+    fn is_pending(&self) -> bool {
+        !self.entries.is_empty() || self.file.is_some_and(|file| file.has(PENDING))
+    }
+
+    fn add_author(&mut self, ledger: &Ledger, id: NodeId, author: Author, transaction: u64) {
+        let count = self.authors.len();
+        if count >= AUTHORS_PRUNED_FROM && count.is_power_of_two() && !self.authors.contains_key(&author.pid) {
+            let is_running =
+                |pid: u32| Pid::from_raw(pid.cast_signed()).is_some_and(|it| test_kill_process(it).is_ok());
+            let exited: Vec<_> = self.authors.extract_if(|pid, _| !is_running(*pid)).collect();
+            for (_, (record, last)) in exited {
+                self.insert_author(ledger, id, authors::read(record).survivor(is_running).unwrap_or_default(), last);
+                ledger.free(Table::Processes, record);
+            }
+        }
+        self.insert_author(ledger, id, author, transaction);
+    }
+
+    fn insert_author(&mut self, ledger: &Ledger, id: NodeId, author: Author, transaction: u64) {
+        if author.pid != 0 {
+            let (_, last) = self.authors.entry(author.pid).or_insert_with(|| (authors::record(ledger, author, id), 0));
+            *last = transaction.max(*last);
+        }
+    }
+}

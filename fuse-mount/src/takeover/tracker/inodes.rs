@@ -1,0 +1,547 @@
+//! The inodes and open files that the kernel holds. A state machine whose only output is the ledger.
+//!
+//! An inode that an earlier daemon gave to the kernel is *inherited*. Its file may be gone, and its block may hold
+//! another file by now. That file then gets an *alias*, a node ID with a tag above the inode number, so that a request
+//! for the old one can never reach it.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+
+use fs_core::types::fast::{HashMap, make_room, shrink};
+
+use super::authors;
+use super::changes::Changes;
+use super::locks::{self, Locks};
+use super::losses::Losses;
+use super::subject::{PENDING, Subject};
+use crate::kernel::{Errno, Lock, LockKind, NodeId};
+use crate::programs::Author;
+use crate::takeover::ledger::{Field, Ledger, Record, Slot, Table, state};
+use crate::takeover::{DIRECTORY_LOCK, Granted, Inherited, Unsynced};
+
+mod barred;
+mod directory_locks;
+mod inheritance;
+pub(super) mod inventory;
+mod sync_errors;
+
+/// The bits of a node ID that hold the inode number. No disk has more blocks.
+const NUMBER_BITS: u32 = 55;
+
+/// The words of records.
+const ID: usize = 0;
+const FLAGS: usize = 1;
+const GENERATION: usize = 2;
+const LOOKUPS: usize = 3;
+const NODE: usize = 2;
+/// The process that has created the file, or opened it for reading and writing. Older daemons leave it 0.
+const MAPPER: usize = 3;
+
+/// Flags of an inode: it may have changes that are not on the disk,
+const UNSYNCED: u64 = 1;
+/// among them its creation. A crash would let another file get the same number and generation.
+const NEW: u64 = 2;
+/// It was created by TMPFILE, and has never had a name.
+const LINKABLE: u64 = 4;
+/// Its file is gone.
+const STALE: u64 = 8;
+/// Flag of an inode or a handle: changes were lost, and the next fsync reports that.
+const OWES_ERROR: u64 = 16;
+/// Flag of an inode: it is a directory.
+const IS_DIRECTORY: u64 = 32;
+/// Flag of an inode: a guardian has failed a write whose data is in the page cache.
+const UNWRITTEN: u64 = 64;
+/// Flag of an inode that owes an error: a program that made the changes was running at their loss.
+const AUTHOR_KNOWS: u64 = 128;
+/// Flags of a handle: it is open for writing,
+const WRITABLE: u64 = 1;
+/// may hold a file lock,
+const LOCKED: u64 = 2;
+/// or may have lost writes or a lock, so that every use fails.
+const REVOKED: u64 = 4;
+/// The reply that names it may not have been sent, and then the kernel never releases it.
+const UNCONFIRMED: u64 = 8;
+/// Its last direct write was refused.
+const REFUSED: u64 = 32;
+/// During a refusal: it was open when its file lost changes or locks,
+const AT_LOSS: u64 = 64;
+/// or no refused program has its file open for writing. Release 0.2.0 never sets this.
+const CLEARED: u64 = 128;
+
+/// The node ID by which the service knows the inode.
+pub(super) const fn untagged(id: NodeId) -> NodeId {
+    NodeId(id.0 & ((1 << NUMBER_BITS) - 1))
+}
+
+/// Serialises the attempts to adopt one inherited inode.
+pub(super) type Adoption = Arc<tokio::sync::Mutex<()>>;
+
+#[derive(Debug)]
+struct Inode {
+    record: Record,
+    /// The kernel's references that the service does not know of.
+    inherited: u64,
+    is_adopted: bool,
+    adoption: Option<Adoption>,
+    /// Changes in progress.
+    changing: u32,
+    /// The transaction that creates it.
+    created_in: u64,
+    handles: Vec<u64>,
+    revoked: usize,
+}
+
+impl Inode {
+    fn new(record: Record) -> Self {
+        let (adoption, handles) = (None, Vec::new());
+        Self { record, inherited: 0, is_adopted: true, adoption, changing: 0, created_in: 0, handles, revoked: 0 }
+    }
+
+    fn has(&self, flags: u64) -> bool {
+        self.record.get(FLAGS) & flags != 0
+    }
+}
+
+#[derive(Debug)]
+struct Handle {
+    record: Record,
+    mapper: Author,
+}
+
+/// A handle whose reply is about to be sent.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Opening(Record);
+
+impl Opening {
+    pub(super) fn confirm(self) {
+        self.0.mark(FLAGS, UNCONFIRMED, false);
+    }
+}
+
+impl Handle {
+    fn has(&self, flags: u64) -> bool {
+        self.record.get(FLAGS) & flags != 0
+    }
+
+    fn node(&self) -> NodeId {
+        NodeId(self.record.get(NODE))
+    }
+}
+
+/// Whether a process may have the inode open without a handle.
+fn may_be_open_unseen(ledger: &Ledger, inode: Record) -> bool {
+    ledger.get(Field::OmitsOpens) != 0
+        && inode.get(LOOKUPS) > 0
+        && inode.get(FLAGS) & IS_DIRECTORY == 0
+        && inode.get(ID) != NodeId::ROOT.0
+}
+
+/// The node IDs in a ledger: those of all inodes, and in ascending order those with an open file.
+pub(crate) fn listed(ledger: &Ledger) -> (Vec<NodeId>, Vec<NodeId>) {
+    let mut open: BTreeSet<u64> = ledger.records(Table::Handles).iter().map(|record| record.get(NODE)).collect();
+    let inodes = ledger.records(Table::Inodes);
+    open.extend(inodes.iter().filter(|it| may_be_open_unseen(ledger, **it)).map(|it| it.get(ID)));
+    let all = inodes.into_iter().filter(|it| it.get(LOOKUPS) > 0).map(|it| NodeId(it.get(ID)));
+    (all.collect(), open.into_iter().map(NodeId).collect())
+}
+
+impl Ledger {
+    /// The listed inodes that the kernel has evicted, according to the deferred requests.
+    pub(crate) fn forgotten(&self) -> HashSet<NodeId> {
+        let mut counts = HashMap::<u64, u64>::default();
+        for slot in self.requests().into_iter().filter(|slot| slot.has(state::DEFERRED)) {
+            for [id, count] in self.forgets(slot) {
+                let sum = counts.entry(id).or_default();
+                *sum = sum.saturating_add(count);
+            }
+        }
+        let is_forgotten = |it: &Record| counts.get(&it.get(ID)).is_some_and(|count| *count >= it.get(LOOKUPS));
+        self.records(Table::Inodes).into_iter().filter(is_forgotten).map(|it| NodeId(it.get(ID))).collect()
+    }
+
+    /// The inodes that have a handle which may hold a file lock.
+    pub(in super::super) fn locked(&self) -> impl Iterator<Item = NodeId> {
+        self.records(Table::Handles).into_iter().filter(|it| it.get(FLAGS) & LOCKED != 0).map(|it| NodeId(it.get(NODE)))
+    }
+
+    /// The recorded file locks, except those of files that have lost changes: other nodes must be able to recover such
+    /// a file. `is_synced`: the daemon has written all changes.
+    pub(crate) fn granted(&self, is_synced: bool) -> Vec<Granted> {
+        let gone = if is_synced { STALE } else { STALE | NEW };
+        let inodes = self.records(Table::Inodes).into_iter().filter(|it| it.get(FLAGS) & gone == 0);
+        let generations: HashMap<u64, u64> = inodes.map(|it| (it.get(ID), it.get(GENERATION))).collect();
+        let generation = |id: NodeId| generations.get(&id.0).copied();
+        let pending = Subject::all(self).filter(|it| !is_synced && it.has(PENDING)).map(Subject::node);
+        let failed = self.requests().into_iter().filter(|slot| slot.has(state::FAILED) && slot.is_writeback());
+        let lost: HashSet<NodeId> = pending.chain(failed.map(Slot::node)).collect();
+        let all = locks::recorded(self).filter(|(id, handle, _)| *handle == DIRECTORY_LOCK || !lost.contains(id));
+        all.map(|(id, handle, lock)| Granted { node: untagged(id), handle, lock, generation: generation(id) }).collect()
+    }
+}
+
+/// Whether a ledger records changes that may not be on the disk, or a loss that no SYNCFS has reported.
+pub(in super::super) fn has_unsynced(ledger: &Ledger) -> bool {
+    ledger.get(Field::OwesSyncError) != 0
+        || ledger.records(Table::Inodes).iter().any(|it| it.get(FLAGS) & UNSYNCED != 0)
+}
+
+/// Has the next daemon drop the pages of a file.
+pub(in super::super) fn mark_unwritten(ledger: &Ledger, id: NodeId) {
+    ledger.records(Table::Inodes).iter().filter(|it| it.get(ID) == id.0).for_each(|it| it.mark(FLAGS, UNWRITTEN, true));
+}
+
+#[derive(Debug)]
+pub(super) struct Inodes {
+    ledger: Arc<Ledger>,
+    inodes: HashMap<NodeId, Box<Inode>>,
+    handles: HashMap<u64, Handle>,
+    /// The node ID of each existing file that has an alias.
+    aliases: HashMap<NodeId, NodeId>,
+    unsynced: HashSet<NodeId>,
+    locks: Locks,
+    sync_errors: sync_errors::SyncErrors,
+    pub(super) changes: Changes,
+    pub(super) losses: Losses,
+}
+
+impl Inodes {
+    fn mark(&self, id: NodeId, flags: u64, is_set: bool) {
+        if let Some(inode) = self.inodes.get(&id) {
+            inode.record.mark(FLAGS, flags, is_set);
+        }
+    }
+
+    /// Revokes the inode's handles that have one of `flags`.
+    fn revoke(&mut self, id: NodeId, flags: u64) {
+        let affected = self.handles_of(id).filter(|handle| handle.has(flags)).map(|handle| handle.record.get(ID));
+        affected.collect::<Vec<_>>().into_iter().for_each(|number| self.revoke_handle(number));
+    }
+
+    pub(super) fn revoke_handle(&mut self, number: u64) {
+        if let Some(handle) = self.handles.get(&number).filter(|handle| !handle.has(REVOKED)) {
+            handle.record.mark(FLAGS, REVOKED, true);
+            self.inodes.entry(handle.node()).and_modify(|inode| inode.revoked += 1);
+        }
+    }
+
+    fn handles_of(&self, id: NodeId) -> impl Iterator<Item = &Handle> {
+        self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles).filter_map(|handle| self.handles.get(handle))
+    }
+
+    /// The processes that may have stored to a mapping of the file. A writeback does not name them.
+    pub(super) fn mappers(&self, id: NodeId) -> Vec<Author> {
+        self.handles_of(id).map(|handle| handle.mapper).filter(|it| it.pid != 0).collect()
+    }
+
+    /// The number of open files, and of those that are revoked.
+    pub(super) fn count_handles(&self) -> (usize, usize) {
+        (self.handles.len(), self.handles.values().filter(|handle| handle.has(REVOKED)).count())
+    }
+
+    fn is_open(&self, inode: &Inode) -> bool {
+        !inode.handles.is_empty() || may_be_open_unseen(&self.ledger, inode.record)
+    }
+
+    /// The inodes that are open.
+    pub(super) fn open_inodes(&self) -> Vec<NodeId> {
+        self.inodes.iter().filter(|(_, inode)| self.is_open(inode)).map(|(id, _)| *id).collect()
+    }
+
+    /// The node ID by which the kernel knows, or would know, the existing file `node`. `None`: it knows another file
+    /// by that number.
+    pub(super) fn id_of(&self, node: NodeId) -> Option<NodeId> {
+        self.aliases.get(&node).copied().or_else(|| (!self.is_stale(node)).then_some(node))
+    }
+
+    /// Counts a reply that names the file `node`, and returns its node ID. A new inode gets `wanted` if that is free.
+    pub(super) fn bind(&mut self, node: NodeId, generation: u64, wanted: Option<NodeId>) -> NodeId {
+        let known = self.aliases.get(&node).copied().unwrap_or(node);
+        if let Some(inode) = self.inodes.get(&known).filter(|inode| !inode.has(STALE)) {
+            if inode.record.get(GENERATION) == generation {
+                inode.record.set(LOOKUPS, inode.record.get(LOOKUPS).saturating_add(1));
+                return known;
+            }
+            self.mark_stale(known);
+        }
+        self.remove_if_forgotten(known);
+        let tagged = (0..=u64::MAX >> NUMBER_BITS).map(|tag| NodeId(node.0 | tag << NUMBER_BITS));
+        // If all are taken, the kernel notices the new generation and fails the old inode.
+        let id = wanted.into_iter().chain(tagged).find(|id| !self.inodes.contains_key(id)).unwrap_or(node);
+        let record = self.ledger.allocate(Table::Inodes);
+        [(FLAGS, 0), (GENERATION, generation), (LOOKUPS, 1), (ID, id.0)]
+            .into_iter()
+            .for_each(|(w, v)| record.set(w, v));
+        if let Some(old) = make_room(&mut self.inodes).insert(id, Box::new(Inode::new(record))) {
+            self.ledger.free(Table::Inodes, old.record);
+        }
+        if id != node {
+            self.aliases.insert(node, id);
+        }
+        id
+    }
+
+    fn mark_stale(&mut self, id: NodeId) {
+        self.mark(id, STALE, true);
+        self.remove_alias(id);
+    }
+
+    fn remove_alias(&mut self, id: NodeId) {
+        if self.aliases.get(&untagged(id)) == Some(&id) {
+            self.aliases.remove(&untagged(id));
+        }
+    }
+
+    pub(super) fn is_stale(&self, id: NodeId) -> bool {
+        self.inodes.get(&id).is_some_and(|inode| inode.has(STALE))
+    }
+
+    /// FORGET. Returns the number of references that belong to the service.
+    pub(super) fn forget(&mut self, id: NodeId, count: u64) -> u64 {
+        let Some(inode) = self.inodes.get_mut(&id).filter(|_| id != NodeId::ROOT) else { return 0 };
+        let (inherited, lookups) = (inode.inherited.min(count), inode.record.get(LOOKUPS).saturating_sub(count));
+        inode.inherited -= inherited;
+        inode.record.set(LOOKUPS, lookups);
+        // The record stays until the changes are on the disk, or an fsync has reported their loss.
+        if !inode.has(UNSYNCED | OWES_ERROR) {
+            self.remove_if_forgotten(id);
+        }
+        count - inherited
+    }
+
+    fn remove_if_forgotten(&mut self, id: NodeId) {
+        let is_forgotten = self.inodes.get(&id).is_some_and(|inode| inode.record.get(LOOKUPS) == 0);
+        if let Some(inode) = is_forgotten.then(|| self.inodes.remove(&id)).flatten() {
+            self.ledger.free(Table::Inodes, inode.record);
+            shrink(&mut self.inodes);
+            self.unsynced.remove(&id);
+            self.changes.review(id, Unsynced::default(), false);
+            self.remove_alias(id);
+        }
+    }
+
+    /// Checks that a request may use the inode. Returns the lock for its adoption if that is still to be done.
+    pub(super) fn check_inode(&mut self, id: NodeId) -> Result<Option<Adoption>, Errno> {
+        match self.inodes.get_mut(&id) {
+            Some(inode) if inode.has(STALE) => Err(Errno::STALE),
+            Some(inode) if !inode.is_adopted => Ok(Some(Arc::clone(inode.adoption.get_or_insert_default()))),
+            _ => Ok(None),
+        }
+    }
+
+    /// What the service needs to adopt the inode. `None`: it has.
+    pub(super) fn inherited(&self, id: NodeId, is_inherited: impl Fn(u64) -> bool) -> Option<Inherited> {
+        let inode = self.inodes.get(&id).filter(|inode| !inode.is_adopted)?;
+        let (generation, is_linkable) = (inode.record.get(GENERATION), inode.has(LINKABLE));
+        let handles = inode.handles.iter().copied().filter(|handle| is_inherited(*handle)).collect();
+        Some(Inherited {
+            node: untagged(id),
+            generation,
+            handles,
+            is_open: self.is_open(inode),
+            is_linkable,
+            has_failed_write: inode.has(UNWRITTEN),
+        })
+    }
+
+    /// The service has taken one reference, or found that the file is gone. Returns whether that reference is surplus.
+    pub(super) fn adopted(&mut self, id: NodeId, exists: bool) -> bool {
+        if !exists {
+            self.mark_stale(id);
+            return false;
+        }
+        let Some(inode) = self.inodes.get_mut(&id) else { return true };
+        inode.record.mark(FLAGS, UNWRITTEN, false);
+        let is_surplus = inode.inherited == 0;
+        (inode.is_adopted, inode.adoption, inode.inherited) = (true, None, inode.inherited.saturating_sub(1));
+        is_surplus
+    }
+
+    /// Whether the kernel must ask before each cached read of the inode, so that a revoked handle or a lost file fails.
+    pub(super) fn is_uncached(&self, id: NodeId) -> bool {
+        self.inodes.get(&id).is_some_and(|inode| inode.revoked > 0) || self.is_lost(id)
+    }
+
+    /// Whether the refusal covers the file.
+    pub(super) fn is_lost(&self, id: NodeId) -> bool {
+        let is_lost = |inode: &Inode| self.losses.has_file(untagged(id), inode.record.get(GENERATION));
+        self.losses.is_refusing() && self.inodes.get(&id).map(Box::as_ref).is_some_and(is_lost)
+    }
+
+    /// Whether any daemon of this mount has found a loss.
+    pub(super) fn has_lost(&self) -> bool {
+        self.ledger.get(Field::LostBefore) != 0
+    }
+
+    /// Records whether the last direct write of a handle was refused. Returns the previous state.
+    pub(super) fn set_refused(&self, handle: u64, is_refused: bool) -> bool {
+        let changed = self.handles.get(&handle).filter(|handle| handle.has(REFUSED) != is_refused);
+        changed.inspect(|handle| handle.record.mark(FLAGS, REFUSED, is_refused)).is_some() != is_refused
+    }
+
+    pub(super) fn set_directory(&self, id: NodeId) {
+        self.mark(id, IS_DIRECTORY, true);
+    }
+
+    pub(super) fn is_directory(&self, id: NodeId) -> bool {
+        id == NodeId::ROOT || self.inodes.get(&id).is_some_and(|inode| inode.has(IS_DIRECTORY))
+    }
+
+    pub(super) fn is_revoked(&self, handle: u64) -> bool {
+        self.handles.get(&handle).is_some_and(|handle| handle.has(REVOKED))
+    }
+
+    /// A request begins to change the inode. Returns whether all inodes were synced until now.
+    pub(super) fn begin_change(&mut self, id: NodeId) -> bool {
+        let Some(inode) = self.inodes.get_mut(&id) else { return false };
+        inode.changing += 1;
+        if inode.has(UNSYNCED) {
+            return false;
+        }
+        inode.record.mark(FLAGS, UNSYNCED, true);
+        self.unsynced.insert(id) && self.unsynced.len() == 1
+    }
+
+    pub(super) fn end_change(&mut self, id: NodeId) {
+        self.inodes.entry(id).and_modify(|inode| inode.changing = inode.changing.saturating_sub(1));
+    }
+
+    /// The inode is created by `transaction`; 0 if that is durable already.
+    pub(super) fn created(&mut self, id: NodeId, transaction: u64, is_linkable: bool) {
+        self.mark(id, LINKABLE, is_linkable);
+        if let Some(inode) = self.inodes.get_mut(&id).filter(|_| transaction != 0) {
+            inode.created_in = transaction;
+            inode.record.mark(FLAGS, UNSYNCED | NEW, true);
+            self.unsynced.insert(id);
+        }
+    }
+
+    pub(super) fn linked(&self, id: NodeId) {
+        self.mark(id, LINKABLE, false);
+    }
+
+    /// The inodes that may have changes which are not on the disk.
+    pub(super) fn unsynced(&self) -> Vec<NodeId> {
+        self.unsynced.iter().copied().collect()
+    }
+
+    pub(super) fn count_unsynced(&self) -> usize {
+        self.unsynced.len()
+    }
+
+    /// Records what `ask` says about an inode's changes.
+    pub(super) fn review(&mut self, id: NodeId, ask: impl FnOnce(NodeId) -> Unsynced) {
+        let Some(inode) = self.inodes.get(&id).filter(|inode| inode.has(UNSYNCED)) else { return };
+        let found = ask(untagged(id));
+        self.changes.review(id, found, !inode.handles.is_empty());
+        if found.durable >= inode.created_in {
+            inode.record.mark(FLAGS, NEW, false);
+        }
+        if inode.changing == 0 && found.transaction == 0 && !found.has_data {
+            inode.record.mark(FLAGS, UNSYNCED | NEW, false);
+            let owes_error = inode.has(OWES_ERROR);
+            self.unsynced.remove(&id);
+            if !owes_error {
+                self.remove_if_forgotten(id);
+            }
+        }
+    }
+
+    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool, mapper: Author) -> Opening {
+        let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
+        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, authors::to_word(mapper)]);
+        self.insert_handle(Handle { record, mapper });
+        Opening(record)
+    }
+
+    fn insert_handle(&mut self, handle: Handle) {
+        let number = handle.record.get(ID);
+        if let Some(inode) = self.inodes.get_mut(&handle.node()) {
+            inode.handles.push(number);
+            inode.revoked += usize::from(handle.has(REVOKED));
+        }
+        self.handles.insert(number, handle);
+    }
+
+    /// RELEASE. Returns whether the handle was open.
+    pub(super) fn release(&mut self, number: u64) -> bool {
+        let Some(handle) = self.handles.remove(&number) else { return false };
+        self.locks.remove(number);
+        if let Some(inode) = self.inodes.get_mut(&handle.node()) {
+            // Recent handles are closed first.
+            if let Some(index) = inode.handles.iter().rposition(|other| *other == number) {
+                inode.handles.swap_remove(index);
+            }
+            inode.revoked = inode.revoked.saturating_sub(usize::from(handle.has(REVOKED)));
+            if inode.handles.is_empty() {
+                self.changes.closed(handle.node());
+            }
+        }
+        self.ledger.free(Table::Handles, handle.record);
+        true
+    }
+
+    /// Records a lock that has been granted, or an unlock.
+    pub(super) fn lock(&mut self, number: u64, lock: Lock) {
+        let Some(id) = self.handles.get(&number).map(Handle::node) else { return };
+        self.locks.set(id, number, lock).into_iter().chain([number]).for_each(|number| self.mark_locked(number));
+    }
+
+    /// A lock is about to be requested. flock(2) releases a shared lock before it waits for an exclusive one.
+    pub(super) fn begin_lock(&mut self, number: u64, lock: Lock) {
+        let is_converted = |held: Lock| held.flock && held.kind == LockKind::Shared;
+        if lock.flock && lock.kind == LockKind::Exclusive && self.locks.through(number).any(is_converted) {
+            self.lock(number, Lock { kind: LockKind::Unlock, ..lock });
+        }
+    }
+
+    /// FLUSH ends the owner's range locks.
+    pub(super) fn flush(&mut self, number: u64, owner: u64) {
+        self.lock(number, Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false });
+    }
+
+    pub(super) fn locked_and_writable(&self) -> Vec<NodeId> {
+        self.locks.files().filter(|id| self.handles_of(*id).any(|handle| handle.has(WRITABLE))).collect()
+    }
+
+    /// Revokes the handles that hold a lock of the file, and returns them. It also revokes the writable ones, because a
+    /// process may write through another description than the one that it has locked.
+    fn revoke_holders(&mut self, id: NodeId) -> HashSet<u64> {
+        let holders: HashSet<u64> = self.locks.handles(id).collect();
+        holders.iter().for_each(|number| self.revoke_handle(*number));
+        self.revoke(id, WRITABLE | LOCKED);
+        holders
+    }
+
+    /// Revokes the file's holders. Removes the locks of those that have no exclusive one, and returns those.
+    pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<u64> {
+        let holders = self.revoke_holders(id).into_iter();
+        let sharers: Vec<u64> =
+            holders.filter(|number| self.locks.through(*number).all(|lock| lock.kind == LockKind::Shared)).collect();
+        // One lock marks an idle user. Further ones protect work in progress.
+        let is_busy = |number: &u64| self.locks.through(*number).count() > 1;
+        self.revoke_dependants(&sharers.iter().copied().filter(is_busy).collect());
+        sharers.iter().for_each(|number| self.unlock_released(*number));
+        sharers
+    }
+
+    /// `handles` are about to lose their locks, which may protect the other files that their processes have locked. An
+    /// SQLite query in progress would go on reading a database that a checkpoint is changing.
+    fn revoke_dependants(&mut self, handles: &HashSet<u64>) {
+        self.locks.handles_of_owners(handles).into_iter().for_each(|number| self.revoke_handle(number));
+    }
+
+    fn end_locks(&mut self, id: NodeId) {
+        self.revoke_holders(id).into_iter().for_each(|number| self.locks.remove(number));
+        self.handles_of(id).for_each(|handle| handle.record.mark(FLAGS, LOCKED, false));
+    }
+
+    fn mark_locked(&self, number: u64) {
+        if let Some(handle) = self.handles.get(&number) {
+            handle.record.mark(FLAGS, LOCKED, self.locks.through(number).next().is_some());
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "inodes_test.rs"]
+mod tests;

@@ -1,0 +1,61 @@
+//! The descriptions that a refusal concerns.
+
+use std::collections::HashSet;
+
+use super::super::losses::SEARCHING;
+use super::super::{authors, incarnation_of};
+use super::{AT_LOSS, CLEARED, FLAGS, Handle, ID, Inodes, REVOKED, UNCONFIRMED, WRITABLE, untagged};
+use crate::kernel::NodeId;
+use crate::takeover::ledger::Field;
+
+impl Inodes {
+    /// Whether a handle was opened before the latest loss.
+    pub(in super::super) fn is_old(&self, handle: u64) -> bool {
+        incarnation_of(handle) < self.ledger.get(Field::LostBefore)
+    }
+
+    fn old_handles(&self) -> impl Iterator<Item = &Handle> {
+        self.handles.values().filter(|handle| self.is_old(handle.record.get(ID)) && !handle.has(UNCONFIRMED))
+    }
+
+    pub(in super::super) fn has_old_handles(&self) -> bool {
+        self.old_handles().next().is_some()
+    }
+
+    /// The numbers of the files that have been open since their loss.
+    pub(in super::super) fn open_since_loss(&self) -> HashSet<u64> {
+        self.old_handles().filter(|handle| handle.has(AT_LOSS)).map(|handle| untagged(handle.node()).0).collect()
+    }
+
+    /// Whether a refused program may have the description.
+    fn is_barred(&self, handle: &Handle) -> bool {
+        let is_cleared =
+            handle.has(CLEARED) && !handle.has(AT_LOSS | REVOKED) && self.ledger.get(Field::Refusal) != SEARCHING;
+        self.is_old(handle.record.get(ID)) && !is_cleared
+    }
+
+    /// Whether a refused program may have a writable mapping of the file.
+    pub(in super::super) fn has_barred_writer(&self, id: NodeId) -> bool {
+        self.handles_of(id).any(|it| it.has(WRITABLE) && !it.has(UNCONFIRMED) && self.is_barred(it))
+    }
+
+    /// Whether the file fails for every process, because a mapping from before its loss would share their pages.
+    pub(in super::super) fn is_unusable(&self, id: NodeId) -> bool {
+        self.is_lost(id) && self.has_barred_writer(id)
+    }
+
+    /// Records the files of the refused programs. A store to a `mapped` one cannot be refused, but the page fault
+    /// before it can, so its writable descriptions are revoked.
+    pub(in super::super) fn bar(&mut self, is_writable: impl Fn(u64) -> bool, mapped: &HashSet<u64>) {
+        let number = |handle: &Handle| untagged(handle.node()).0;
+        self.old_handles().for_each(|it| it.record.mark(FLAGS, CLEARED, !is_writable(number(it))));
+        let writers = self.old_handles().filter(|it| it.has(WRITABLE) && mapped.contains(&number(it)));
+        writers.map(|it| it.record.get(ID)).collect::<Vec<_>>().into_iter().for_each(|it| self.revoke_handle(it));
+    }
+
+    pub(in super::super) fn end_refusal(&mut self) {
+        self.losses.end_refusal();
+        authors::forget_lost(&self.ledger);
+        self.handles.values().for_each(|handle| handle.record.mark(FLAGS, AT_LOSS | CLEARED, false));
+    }
+}

@@ -1,0 +1,139 @@
+//! Loads the tables of the previous daemon, and determines what it has lost.
+//!
+//! Each loss is recorded before its evidence is removed, so the next daemon finds it if this one dies meanwhile.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+
+use super::super::authors;
+use super::super::changes::Changes;
+use super::super::locks::Locks;
+use super::super::losses::Losses;
+use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
+use super::sync_errors::SyncErrors;
+use super::{
+    AT_LOSS, FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, MAPPER, NEW, OWES_ERROR, STALE, UNSYNCED,
+    WRITABLE, untagged,
+};
+use crate::kernel::{Lock, NodeId};
+use crate::programs::Author;
+use crate::takeover::ledger::{Field, Ledger, Table};
+
+impl Inodes {
+    /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
+    pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
+        let (inodes, handles, aliases, unsynced) = Default::default();
+        let (locks, changes) = (Locks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
+        let (losses, sync_errors) = (Losses::load(Arc::clone(&ledger)), SyncErrors::load(&ledger));
+        let mut all = Self { ledger, inodes, handles, aliases, unsynced, locks, sync_errors, changes, losses };
+        for record in all.ledger.records(Table::Inodes) {
+            let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
+            if !is_synced && record.get(FLAGS) & NEW != 0 {
+                record.mark(FLAGS, STALE, true);
+            }
+            if id != untagged(id) && record.get(FLAGS) & STALE == 0 {
+                all.aliases.insert(untagged(id), id);
+            }
+            all.inodes.insert(id, Box::new(Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) }));
+        }
+        for record in all.ledger.records(Table::Handles) {
+            all.insert_handle(Handle { record, mapper: authors::from_word(record.get(MAPPER)) });
+        }
+        all.settle_changes(is_synced);
+        if !all.inodes.contains_key(&NodeId::ROOT) {
+            all.bind(NodeId::ROOT, 0, None);
+        }
+        all
+    }
+
+    fn settle_changes(&mut self, is_synced: bool) {
+        let pending = if is_synced { Vec::new() } else { self.changes.pending() };
+        for subject in &pending {
+            let id = subject.node();
+            if subject.has(ENTRY) {
+                self.losses.begin_refusal();
+                self.losses.add(untagged(id), subject.detail(), ENTRY | LOST_CHANGES | ENFORCED, &subject.path());
+                self.owe_error_of_entry(id, subject.detail());
+            } else {
+                self.lose_changes(id);
+            }
+        }
+        let is_disk_in_doubt = !is_synced && self.ledger.get(Field::IsDiskInDoubt) != 0;
+        for id in self.inodes.keys().copied().collect::<Vec<_>>() {
+            let is_unsynced = self.inodes.get(&id).is_some_and(|inode| inode.has(UNSYNCED));
+            if is_disk_in_doubt && is_unsynced && !self.is_directory(id) {
+                // A completed overwrite has no author on record.
+                let is_closed = self.inodes.get(&id).is_some_and(|inode| inode.handles.is_empty() && !inode.has(NEW));
+                if is_closed && !self.is_lost(id) {
+                    authors::record_lost(&self.ledger, Author::default(), id);
+                }
+                self.lose_changes(id);
+            }
+            if !is_synced && self.inodes.get(&id).is_some_and(|inode| inode.has(NEW)) {
+                self.revoke(id, WRITABLE);
+            }
+            self.mark(id, UNSYNCED | NEW, false);
+            if self.inodes.get(&id).is_some_and(|inode| !inode.has(OWES_ERROR)) {
+                self.remove_if_forgotten(id);
+            }
+        }
+        self.ledger.set(Field::IsDiskInDoubt, 0);
+        authors::settle(&self.ledger, !pending.is_empty());
+        self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
+    }
+
+    /// Acknowledged changes of a file may have been lost.
+    pub(in super::super) fn lose_changes(&mut self, id: NodeId) {
+        self.losses.begin_refusal();
+        self.owe_errors(id);
+        self.lose_stores(id);
+    }
+
+    /// The same within the current refusal, for the stores in a writeback that it fails.
+    pub(in super::super) fn lose_stores(&mut self, id: NodeId) {
+        self.record_loss(id, LOST_CHANGES);
+        self.revoke(id, WRITABLE);
+    }
+
+    fn record_loss(&mut self, id: NodeId, what: u64) {
+        self.handles_of(id).filter(|_| id != NodeId::ROOT).for_each(|handle| handle.record.mark(FLAGS, AT_LOSS, true));
+        let path = self.changes.path(id);
+        match self.inodes.get(&id).filter(|inode| !inode.has(STALE)) {
+            // Every path leads through the root, including that of `lunfs clear`.
+            _ if id == NodeId::ROOT => self.losses.add(id, hash(b""), ENTRY | what | ENFORCED, b"/"),
+            Some(inode) => self.losses.add(untagged(id), inode.record.get(GENERATION), what | ENFORCED, &path),
+            // A stale inode fails anyway, and another file may get its number and generation.
+            None => self.losses.add(untagged(id), u64::MAX, what, &path),
+        }
+    }
+
+    /// Ends the file locks of the previous daemon, except on the files of `restored`. Returns the number of files that
+    /// have lost locks.
+    pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
+        let kept: HashSet<NodeId> =
+            restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
+        let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.locks.handles(handle.node()).next().is_some();
+        let locked: HashSet<NodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
+        let lost: BTreeSet<NodeId> = locked.difference(&kept).copied().collect();
+        self.revoke_dependants(&lost.iter().flat_map(|id| self.locks.handles(*id)).collect());
+        for id in lost.iter().copied() {
+            self.losses.begin_refusal();
+            self.record_loss(id, LOST_LOCKS);
+            self.mappers(id)
+                .into_iter()
+                .filter(Author::is_hidden)
+                .for_each(|it| authors::record_lost(&self.ledger, it, id));
+            self.end_locks(id);
+        }
+        if !is_recorded {
+            restored.iter().for_each(|(handle, lock)| self.lock(*handle, *lock));
+        }
+        lost.len()
+    }
+
+    /// The description has given up its locks, so it cannot lose one.
+    pub(in super::super) fn unlock_released(&mut self, number: u64) {
+        self.locks.remove(number);
+        self.mark_locked(number);
+    }
+}

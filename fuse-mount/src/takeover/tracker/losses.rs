@@ -1,0 +1,135 @@
+//! The files and directory entries that have lost changes or locks with an earlier daemon.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use control::loss::{Loss, LostFile};
+
+use super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, Subject, hash};
+use crate::kernel::NodeId;
+use crate::takeover::ledger::{Field, Ledger};
+
+/// Values of [`Field::Refusal`]: the refused programs have yet to be found,
+pub(super) const SEARCHING: u64 = 1;
+/// or are in the ledger.
+pub(super) const FOUND: u64 = 2;
+
+#[derive(Debug)]
+pub(super) struct Losses {
+    ledger: Arc<Ledger>,
+    /// By inode number, detail, and whether the subject is an entry.
+    subjects: HashMap<(NodeId, u64, bool), Subject>,
+    /// The directories of enforced entries.
+    listings: HashSet<NodeId>,
+    /// An earlier daemon has left a loss on record.
+    is_inherited: bool,
+    /// The record ends with the refusal.
+    is_transient: bool,
+    /// The first files and the number of all, until the next change.
+    listed: Option<(Vec<LostFile>, usize)>,
+}
+
+fn path_of(subject: Subject) -> String {
+    match subject.path() {
+        path if path.is_empty() => format!("inode {}", subject.node().0),
+        path => String::from_utf8_lossy(&path).into_owned(),
+    }
+}
+
+impl Losses {
+    pub(super) fn load(ledger: Arc<Ledger>) -> Self {
+        let lost = Subject::all(&ledger).filter(|subject| subject.has(LOST_CHANGES | LOST_LOCKS));
+        let subjects: HashMap<_, _> = lost.map(|it| ((it.node(), it.detail(), it.has(ENTRY)), it)).collect();
+        let listings = subjects.values().filter(|it| it.has(ENTRY) && it.has(ENFORCED)).map(|it| it.node()).collect();
+        Self {
+            is_inherited: ledger.get(Field::LostAt) != 0,
+            is_transient: false,
+            ledger,
+            subjects,
+            listings,
+            listed: None,
+        }
+    }
+
+    /// Records a loss of the current refusal. `node` has no tag, and `flags` are those of a [`Subject`].
+    pub(super) fn add(&mut self, node: NodeId, detail: u64, flags: u64, path: &[u8]) {
+        let is_entry = flags & ENTRY != 0;
+        let new = || Subject::new(&self.ledger, node, flags, detail, path);
+        self.subjects.entry((node, detail, is_entry)).or_insert_with(new).mark(flags, true);
+        self.listings.extend(is_entry.then_some(node));
+        (self.listed, self.is_transient) = (None, false);
+    }
+
+    pub(super) fn begin_refusal(&self) {
+        self.ledger.set(Field::LostAt, SystemTime::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs().max(1)));
+        self.ledger.set(Field::LostBefore, self.ledger.get(Field::Incarnation));
+        self.ledger.set(Field::Refusal, SEARCHING);
+    }
+
+    pub(super) fn is_refusing(&self) -> bool {
+        self.ledger.get(Field::Refusal) != 0
+    }
+
+    pub(super) fn has_file(&self, node: NodeId, generation: u64) -> bool {
+        self.subjects.get(&(node, generation, false)).is_some_and(|subject| subject.has(ENFORCED))
+    }
+
+    pub(super) fn has_entry(&self, dir: NodeId, name: &[u8]) -> bool {
+        self.subjects.get(&(dir, hash(name), true)).is_some_and(|subject| subject.has(ENFORCED))
+    }
+
+    pub(super) fn has_listing(&self, dir: NodeId) -> bool {
+        self.listings.contains(&dir)
+    }
+
+    /// Those of the current refusal come first.
+    fn list(&self) -> (Vec<LostFile>, usize) {
+        let mut files = BTreeMap::<String, (bool, LostFile)>::new();
+        self.subjects.values().for_each(|subject| {
+            let (is_enforced, file) = files.entry(path_of(*subject)).or_default();
+            *is_enforced |= subject.has(ENFORCED);
+            file.changes |= subject.has(LOST_CHANGES);
+            file.locks |= subject.has(LOST_LOCKS);
+        });
+        let (count, mut files) = (files.len(), Vec::from_iter(files));
+        files.sort_by_key(|(_, (is_enforced, _))| !is_enforced);
+        (files.into_iter().take(Loss::LISTED_MAX).map(|(path, (_, file))| LostFile { path, ..file }).collect(), count)
+    }
+
+    /// Without the processes.
+    pub(super) fn report(&mut self) -> Option<Loss> {
+        let time_s = Some(self.ledger.get(Field::LostAt)).filter(|time| *time != 0)?;
+        let (files, count) = self.listed.take().unwrap_or_else(|| self.list());
+        self.listed = Some((files.clone(), count));
+        let file_count = count.saturating_add(usize::try_from(self.ledger.get(Field::LostUnlisted)).unwrap_or(0));
+        Some(Loss { time_s, is_refusing: self.is_refusing(), files, file_count, ..Loss::default() })
+    }
+
+    /// Only services have changed `nodes`. They recover as after a power cut, so their losses need no operator.
+    pub(super) fn excuse(&mut self, nodes: &HashSet<NodeId>) {
+        self.is_transient =
+            !self.is_inherited && !nodes.is_empty() && self.subjects.values().all(|it| nodes.contains(&it.node()));
+    }
+
+    /// Keeps only what the report shows.
+    pub(super) fn end_refusal(&mut self) {
+        if self.is_transient {
+            return self.clear();
+        }
+        self.ledger.set(Field::Refusal, 0);
+        let Some(loss) = self.report() else { return };
+        self.ledger.set(Field::LostUnlisted, (loss.file_count - loss.files.len()) as u64);
+        let listed: HashSet<String> = loss.files.into_iter().map(|file| file.path).collect();
+        self.subjects.values().for_each(|subject| subject.mark(ENFORCED, false));
+        let unlisted = self.subjects.extract_if(|_, subject| !listed.contains(&path_of(*subject)));
+        unlisted.for_each(|(_, subject)| subject.free(&self.ledger));
+        (self.listings, self.listed) = Default::default();
+    }
+
+    pub(super) fn clear(&mut self) {
+        [Field::Refusal, Field::LostAt, Field::LostUnlisted].into_iter().for_each(|field| self.ledger.set(field, 0));
+        self.subjects.drain().for_each(|(_, subject)| subject.free(&self.ledger));
+        (self.listings, self.listed) = Default::default();
+    }
+}

@@ -1,0 +1,347 @@
+//! Keeps the [ledger](super::ledger) up to date with each request, and continues from an inherited one.
+
+mod authors;
+mod changes;
+mod inodes;
+mod intercept;
+mod locks;
+mod losses;
+mod mappings;
+mod refusal;
+mod request;
+mod subject;
+mod usage;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, watch};
+
+use super::ledger::{Field, Ledger, Slot, state};
+use crate::kernel::native::intercept::{Executor, Interceptor};
+use crate::kernel::native::{Opcode, Stoppable};
+use crate::kernel::{Errno, Lock, NodeId};
+use crate::programs::{Author, Authors, Recent, Refused};
+use crate::takeover::{Host, Successor};
+use inodes::{Adoption, Inodes, untagged};
+pub(super) use inodes::{has_unsynced, mark_unwritten};
+pub(crate) use inodes::{inventory::Inventory, listed};
+use mappings::Doubts;
+
+/// The handles of one daemon differ from those of all others in the bits from this one on.
+const INCARNATION_SHIFT: u32 = 43;
+/// Marks the handles that the tracker assigns to directories. The service uses their three low bits.
+const DIRECTORY: u64 = 1 << 63;
+/// Inodes whose changes have ended are reviewed at least this often.
+const REVIEW_EVERY: Duration = Duration::from_secs(1);
+const REVIEWED_AT_ONCE: usize = 256;
+const ADOPTED_AT_ONCE: usize = 64;
+
+/// The daemon that has opened a handle.
+const fn incarnation_of(handle: u64) -> u64 {
+    (handle & !DIRECTORY) >> INCARNATION_SHIFT
+}
+
+/// What happens to new requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Intake {
+    Serving,
+    /// Requests are deferred, except those that an invalidation or a running request may wait for.
+    Paused,
+    /// The connection belongs to the next process. All requests are deferred, and no reply is sent.
+    Closed,
+}
+
+/// The daemon's side of a ledger.
+pub(crate) struct Tracker {
+    pub(super) ledger: Arc<Ledger>,
+    service: Arc<dyn Successor>,
+    pub(crate) host: Host,
+    inodes: Mutex<Inodes>,
+    /// Read-locked while a request changes the ledger or replies.
+    intake: RwLock<Intake>,
+    /// The running requests that a pause waits for.
+    running: AtomicUsize,
+    directories: AtomicU64,
+    /// Signalled when an inode becomes unsynced.
+    changed: Notify,
+    readers: Stoppable,
+    /// Executes the deferred requests.
+    session: OnceLock<Weak<dyn Executor>>,
+    /// Held from the end of a pause until the deferred requests have been started.
+    resuming: Mutex<()>,
+    /// Whether some file may have an alias or share its number with a stale inode.
+    has_aliases: AtomicBool,
+    /// No acknowledged change depends on the cache of the disk.
+    is_synchronous: AtomicBool,
+    doubts: Doubts,
+    authors: Authors,
+    refused: Refused<authors::Members>,
+    /// The lost changes that this daemon has found.
+    lost: OnceLock<Vec<(NodeId, Author)>>,
+    /// The threads that are known not to be refused.
+    permitted: Recent<()>,
+    refusal_ended: watch::Sender<()>,
+}
+
+impl std::fmt::Debug for Tracker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Tracker").finish_non_exhaustive()
+    }
+}
+
+impl Tracker {
+    /// The tracker of a new connection.
+    pub(crate) fn new(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host) -> Self {
+        Self::load(ledger, service, host, true)
+    }
+
+    /// Continues a connection that no other process reads. `is_synced`: the previous daemon has written all changes.
+    /// [`Tracker::settle_locks`] must follow.
+    pub(crate) fn inherit(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
+        let tracker = Self::load(ledger, service, host, is_synced);
+        tracker.has_aliases.store(true, Ordering::Relaxed);
+        for slot in tracker.ledger.requests() {
+            if slot.has(state::FAILED) {
+                let mut inodes = tracker.inodes.lock();
+                if slot.is_writeback() {
+                    inodes.lose_changes(slot.node());
+                    let mappers = inodes.mappers(slot.node()).into_iter();
+                    mappers.for_each(|it| authors::record_lost(&tracker.ledger, it, slot.node()));
+                } else {
+                    inodes.revoke_handle(slot.io().fh)
+                }
+                drop(inodes);
+                tracker.ledger.finish(slot);
+                continue;
+            }
+            slot.mark(state::DEFERRED, true);
+            match slot.opcode() {
+                Opcode::RELEASE => tracker.inodes.lock().unlock_released(slot.argument(0)),
+                Opcode::FLUSH => tracker.inodes.lock().flush(slot.argument(0), slot.argument(2)),
+                _ => {}
+            }
+        }
+        tracker
+    }
+
+    fn load(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
+        Self {
+            inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
+            directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
+            authors: Authors::new(Arc::clone(&host.processes)),
+            refused: Refused::load(authors::Members(Arc::clone(&ledger)), Arc::clone(&host.processes)),
+            host,
+            ledger,
+            service,
+            intake: RwLock::new(Intake::Serving),
+            running: AtomicUsize::new(0),
+            changed: Notify::new(),
+            readers: Stoppable::default(),
+            session: OnceLock::new(),
+            resuming: Mutex::new(()),
+            has_aliases: AtomicBool::new(false),
+            is_synchronous: AtomicBool::new(false),
+            doubts: Doubts::default(),
+            lost: OnceLock::new(),
+            permitted: Recent::default(),
+            refusal_ended: watch::Sender::default(),
+        }
+    }
+
+    /// The service's handles must be greater than this, by less than 2^43.
+    pub(crate) fn first_handle(ledger: &Ledger) -> u64 {
+        (ledger.get(Field::Incarnation) << INCARNATION_SHIFT) & !DIRECTORY
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        Duration::from_micros(self.host.clock.now().0)
+    }
+
+    pub(crate) const fn ledger(&self) -> &Arc<Ledger> {
+        &self.ledger
+    }
+
+    /// To be called after a sync. Whether changes were lost since the previous call.
+    pub(crate) fn take_sync_error(&self) -> bool {
+        self.review_all();
+        let is_owed = self.ledger.get(Field::OwesSyncError) != 0;
+        self.ledger.set(Field::OwesSyncError, 0);
+        is_owed
+    }
+
+    /// Records the loss of all file locks except `restored`, which are given with their handles. `is_recorded`: the
+    /// ledger has them already. Returns the number of files that have lost locks.
+    pub(crate) fn settle_locks(&self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
+        self.inodes.lock().settle_locks(restored, is_recorded)
+    }
+
+    /// The number of open descriptions, and of those that are revoked.
+    pub(crate) fn count_handles(&self) -> (usize, usize) {
+        self.inodes.lock().count_handles()
+    }
+
+    /// Adopts all open files, which protects them from deallocation. Other inodes are adopted on first use.
+    pub(crate) async fn adopt_open_files(&self) {
+        let mut open = self.inodes.lock().open_inodes();
+        open.sort_unstable();
+        let adopt = |id| async move {
+            let adoption = self.inodes.lock().check_inode(id);
+            if let Ok(Some(adoption)) = adoption {
+                self.adopt(id, adoption).await.ok();
+            }
+        };
+        futures_util::stream::iter(open).for_each_concurrent(ADOPTED_AT_ONCE, adopt).await;
+    }
+
+    async fn adopt(&self, id: NodeId, adoption: Adoption) -> Result<(), Errno> {
+        let _turn = tokio::select! {
+            biased;
+            turn = adoption.lock() => turn,
+            () = fs_core::interrupt::came() => return Err(Errno::INTR),
+        };
+        let inherited = {
+            let mut inodes = self.inodes.lock();
+            inodes.check_inode(id)?;
+            inodes.inherited(id, |handle| handle & !DIRECTORY < Self::first_handle(&self.ledger))
+        };
+        let Some(inherited) = inherited else { return Ok(()) };
+        let adopted = self.service.adopt(inherited).await;
+        if matches!(adopted, Ok(()) | Err(Errno::STALE))
+            && self.update(|inodes| inodes.adopted(id, adopted.is_ok())) == Some(true)
+        {
+            self.service.release(untagged(id));
+        }
+        adopted
+    }
+
+    /// Changes the tables, unless the ledger belongs to the next process.
+    fn update<T>(&self, change: impl FnOnce(&mut Inodes) -> T) -> Option<T> {
+        let intake = self.intake.read_recursive();
+        (*intake != Intake::Closed).then(|| change(&mut self.inodes.lock()))
+    }
+
+    /// Follows the journal, so that a crash revokes only descriptions that may have lost changes. Never returns.
+    pub(crate) async fn follow_commits(&self) {
+        loop {
+            if !self.review_all() {
+                self.changed.notified().await;
+            }
+            self.host.clock.timeout(REVIEW_EVERY, self.service.progress()).await;
+        }
+    }
+
+    /// Returns whether an inode was unsynced.
+    fn review_all(&self) -> bool {
+        let unsynced = self.inodes.lock().unsynced();
+        unsynced.chunks(REVIEWED_AT_ONCE).for_each(|ids| self.review(ids));
+        !unsynced.is_empty()
+    }
+
+    /// After an fsync of `id`. Its commit has also covered other inodes, whose review is quick if they are few.
+    fn review_synced(&self, id: NodeId) {
+        if self.inodes.lock().count_unsynced() <= REVIEWED_AT_ONCE { _ = self.review_all() } else { self.review(&[id]) }
+    }
+
+    fn review(&self, ids: &[NodeId]) {
+        // A failed change leaves no trace in the journal.
+        if self.service.is_superseded() {
+            return;
+        }
+        self.update(|inodes| ids.iter().for_each(|id| inodes.review(*id, |node| self.service.unsynced(node))));
+    }
+
+    /// Whether a pause waits for the request. The next daemon can repeat the others.
+    fn is_awaited(slot: Slot) -> bool {
+        let opcode = slot.opcode();
+        let is_reading_pages = opcode == Opcode::READ && slot.locks_pages();
+        !(opcode.is_unanswered() || matches!(opcode, Opcode::SETLKW | Opcode::INTERRUPT) || is_reading_pages)
+    }
+
+    fn count(&self, slot: Slot) {
+        if Self::is_awaited(slot) {
+            self.running.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// The request needs nothing more.
+    fn finish(&self, slot: Slot) {
+        let is_awaited = Self::is_awaited(slot);
+        self.ledger.finish(slot);
+        if is_awaited {
+            self.running.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    /// Takes the deferred requests out of the ledger's custody, with their bytes.
+    fn take_deferred(&self) -> Vec<(Slot, Vec<u8>)> {
+        let deferred = self.ledger.requests().into_iter().filter(|slot| slot.has(state::DEFERRED));
+        let take = |slot: Slot| {
+            // Without its bytes the request fails as malformed.
+            let bytes = self.ledger.load(slot).unwrap_or_default();
+            self.count(slot);
+            slot.start();
+            (slot, bytes)
+        };
+        let taken = deferred.map(take).collect();
+        self.ledger.clear_spill();
+        taken
+    }
+
+    /// Defers new requests until [`Tracker::resume`] or [`Tracker::close`].
+    pub(crate) fn pause(&self) {
+        let mut intake = self.intake.write();
+        if *intake == Intake::Serving {
+            *intake = Intake::Paused;
+        }
+    }
+
+    /// Whether no request is running, except waits for a file lock and READs for the page cache.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.running.load(Ordering::SeqCst) == 0
+    }
+
+    /// Executes the requests that were deferred during a pause.
+    pub(crate) fn resume(self: &Arc<Self>) {
+        let _resuming = self.resuming.lock();
+        let mut intake = self.intake.write();
+        if *intake == Intake::Paused {
+            *intake = Intake::Serving;
+            drop(intake);
+            self.session.get().and_then(Weak::upgrade).map(|session| Arc::clone(self).replay(session));
+        }
+    }
+
+    /// Records whether the disk may have lost its cache.
+    pub(crate) fn doubt_disk(&self, is_in_doubt: bool) {
+        let is_in_doubt = is_in_doubt && !self.is_synchronous.load(Ordering::SeqCst);
+        self.update(|_| self.ledger.set(Field::IsDiskInDoubt, is_in_doubt.into()));
+    }
+
+    /// See [`node::runtime::Host::on_synchronous`].
+    pub(crate) fn set_synchronous(&self, is_synchronous: bool) {
+        self.review_all();
+        self.is_synchronous.store(is_synchronous, Ordering::SeqCst);
+    }
+
+    /// Leaves the connection to the next process. On return the daemon neither reads nor replies. Blocks.
+    pub(crate) fn close(&self) {
+        let mut intake = self.intake.write();
+        // A withdrawal or an eviction can have the disk as its cause. A restart flushes everything.
+        if std::mem::replace(&mut *intake, Intake::Closed) != Intake::Closed {
+            self.ledger.set(Field::IsDiskInDoubt, (!self.is_synchronous.load(Ordering::SeqCst)).into());
+            self.ledger.requests().into_iter().for_each(|slot| slot.mark(state::ABANDONED, true));
+        }
+        // Before a request can end without its reply, and take that for sent.
+        self.service.handed_over();
+        drop(intake);
+        self.readers.stop();
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        *self.intake.read_recursive() == Intake::Closed
+    }
+}

@@ -1,0 +1,413 @@
+//! The ledger's view of one request, from its admission to its reply.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use fs_core::attr::{FileKind, SetAttr};
+use fs_core::types::fast::boxed;
+use futures_util::future::BoxFuture;
+
+use super::inodes::{Adoption, Inodes, Opening, untagged};
+use super::usage::Usage;
+use super::{Intake, Tracker};
+use crate::kernel::native::intercept::{OnChange, Pending};
+use crate::kernel::native::{Header, Opcode, Request, Setattr};
+use crate::kernel::{Entry, Errno, Lock, LockKind, NodeId};
+use crate::programs::{Author, processes};
+use crate::takeover::ledger::{Field, Slot, state};
+
+/// What the ledger records if the request succeeds.
+#[derive(Debug, Clone, Copy)]
+enum Effect {
+    None,
+    /// A LOOKUP of `.`, for a file handle. The kernel accepts only the node ID that it has sent.
+    ByHandle,
+    Opens {
+        is_writable: bool,
+    },
+    Locks {
+        handle: u64,
+        lock: Lock,
+    },
+    /// Also a FLUSH.
+    Unlocks {
+        handle: u64,
+    },
+    Syncs,
+    /// A SETATTR of the timestamps only.
+    Touches,
+    /// A truncation to 0.
+    Empties,
+}
+
+/// Whose request runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Clearance {
+    Anyone,
+    /// During a refusal, only that of a program which has lost nothing.
+    Exempt,
+    /// None: the writeback of a file that a refused program may have mapped.
+    Nobody,
+}
+
+/// Whether a thread is in sync(2), or in the reconfiguration by which the daemon evicts inodes. Both discard errors.
+fn is_in_sync(thread: u32) -> bool {
+    processes::is_in_call(thread, &[libc::SYS_sync, libc::SYS_fsconfig])
+}
+
+/// A request of a connection that has a ledger.
+#[derive(Debug)]
+pub(super) struct Tracked {
+    tracker: Arc<Tracker>,
+    slot: Slot,
+    opcode: Opcode,
+    usage: Usage,
+    effect: Effect,
+    /// The inodes that must be adopted first, or the error with which the request fails.
+    admission: Result<Vec<(NodeId, Adoption)>, Errno>,
+    /// The handle of a RELEASE.
+    released: Option<u64>,
+    /// The reply must not let the kernel cache attributes, or the directory's entries.
+    is_uncached: bool,
+    clearance: Clearance,
+    is_refused: bool,
+    /// The requesting process, if the request changes something, syncs a directory or opens a file `O_RDWR`.
+    author: Author,
+    opening: OnceLock<Opening>,
+    /// The name of a LOOKUP, if a lost change may concern it.
+    looked_up: Option<Vec<u8>>,
+}
+
+impl Tracked {
+    /// Checks a request against the ledger, and translates its node IDs for the service.
+    pub(super) fn begin(
+        tracker: &Arc<Tracker>,
+        slot: Slot,
+        header: &mut Header,
+        request: Option<&mut Request>,
+    ) -> Self {
+        let mut tracked = Self {
+            tracker: Arc::clone(tracker),
+            slot,
+            opcode: header.opcode,
+            usage: Usage::default(),
+            effect: Effect::None,
+            admission: Err(Errno::IO),
+            released: None,
+            is_uncached: false,
+            clearance: Clearance::Anyone,
+            is_refused: false,
+            author: Author::default(),
+            opening: OnceLock::new(),
+            looked_up: None,
+        };
+        if let Some(request) = request {
+            tracked.usage = Usage::extract(header, request);
+            let can_map =
+                matches!(request, Request::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
+            let is_writer = can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback();
+            if is_writer || header.opcode == Opcode::FSYNCDIR {
+                tracked.author = tracker.authors.of(header.pid, tracker.now());
+            }
+            tracker.update(|inodes| {
+                if is_writer && inodes.has_lost() {
+                    inodes.note_writer(tracked.author.pid);
+                }
+                tracked.admission = tracked.check(inodes, request);
+            });
+        }
+        tracked
+    }
+
+    fn id(&self) -> NodeId {
+        self.usage.nodes[0].unwrap_or(NodeId::ROOT)
+    }
+
+    fn check(&mut self, inodes: &mut Inodes, request: &Request) -> Result<Vec<(NodeId, Adoption)>, Errno> {
+        let (id, changes) = (self.id(), std::mem::take(&mut self.usage.changes));
+        self.is_uncached = match request {
+            Request::Lookup { .. } => inodes.losses.has_listing(untagged(id)),
+            _ => inodes.is_uncached(id),
+        };
+        match *request {
+            Request::Lookup { ref name } if name == b"." => self.effect = Effect::ByHandle,
+            Request::Lookup { ref name } if inodes.has_unreported_entries() => self.looked_up = Some(name.clone()),
+            Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
+                self.effect = Effect::Opens { is_writable: flags.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY };
+            }
+            // A revoked description can still release the locks that it has kept.
+            Request::Setlk { handle, lock: lock @ Lock { kind: LockKind::Unlock, .. }, .. } => {
+                inodes.lock(handle, lock);
+                self.effect = Effect::Unlocks { handle };
+                return inodes.check_inode(id).map(|_| Vec::new());
+            }
+            Request::Setlk { handle, lock, .. } => {
+                inodes.begin_lock(handle, lock);
+                self.effect = Effect::Locks { handle, lock };
+            }
+            // The kernel truncates the file to its own idea of the size after a failed direct write.
+            Request::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
+                return Err(Errno::IO);
+            }
+            Request::Setattr(Setattr {
+                change: SetAttr { permissions: None, uid: None, gid: None, size_bytes: None, .. },
+                ..
+            }) => self.effect = Effect::Touches,
+            Request::Setattr(Setattr { change: SetAttr { size_bytes: Some(0), .. }, .. }) => {
+                self.effect = Effect::Empties
+            }
+            Request::Write(write) if inodes.has_lost() => _ = inodes.set_refused(write.handle, false),
+            Request::Release { handle, .. } => self.released = Some(handle),
+            Request::Fsync { handle, .. } if inodes.take_error(id, handle, self.author.pid) => return Err(Errno::IO),
+            Request::Fsync { .. } | Request::Syncfs => self.effect = Effect::Syncs,
+            Request::Flush { handle, owner } => {
+                inodes.flush(handle, owner);
+                self.effect = Effect::Unlocks { handle };
+                // An exiting process must not wait for an adoption.
+                return inodes.check_inode(id).map(|_| Vec::new());
+            }
+            _ => {}
+        }
+        if self.usage.handles.iter().flatten().any(|handle| inodes.is_revoked(*handle)) {
+            return Err(Errno::IO);
+        }
+        let mut adoptions = Vec::new();
+        for id in self.usage.nodes.into_iter().flatten() {
+            adoptions.extend(inodes.check_inode(id)?.map(|adoption| (id, adoption)));
+        }
+        self.usage.changes = changes;
+        if inodes.losses.is_refusing() {
+            self.clearance = self.clearance(inodes, request);
+            // The kernel drops the page, so the mapping would return to its previous content without an error.
+            if self.clearance == Clearance::Nobody {
+                inodes.lose_stores(id);
+                inodes.mappers(id).into_iter().for_each(|it| self.tracker.refused.add(it.pid, it.running_at));
+            }
+        }
+        for id in changes.into_iter().flatten() {
+            if inodes.begin_change(id) {
+                self.tracker.changed.notify_one();
+            }
+        }
+        Ok(adoptions)
+    }
+
+    /// What the refusal demands of a request.
+    fn clearance(&self, inodes: &Inodes, request: &Request) -> Clearance {
+        let (id, dir) = (self.id(), untagged(self.id()));
+        // Only an exempt process can have opened a file for writing, or a lost file, since the loss.
+        let is_opened_by_exempt = self.usage.handles[0].is_some_and(|handle| !inodes.is_old(handle));
+        let is_covered = match request {
+            Request::Release { .. } | Request::Statfs | Request::Destroy => {
+                return Clearance::Anyone;
+            }
+            // The page may have been dirtied through any mapping of the file.
+            Request::Write(_) if self.slot.is_writeback() => {
+                return if inodes.has_barred_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
+            }
+            Request::Read { .. } | Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt => {
+                return Clearance::Anyone;
+            }
+            Request::Syncfs => true,
+            Request::Lookup { name } => inodes.losses.has_entry(dir, name),
+            Request::Opendir { .. } | Request::Readdir(_) | Request::Readdirplus(_) | Request::Fsync { .. } => {
+                inodes.losses.has_listing(dir)
+            }
+            _ => self.usage.changes[0].is_some() || matches!(self.effect, Effect::Opens { is_writable: true }),
+        };
+        if is_covered || self.usage.nodes.into_iter().flatten().any(|id| inodes.is_lost(id)) {
+            Clearance::Exempt
+        } else {
+            Clearance::Anyone
+        }
+    }
+
+    async fn clear(&mut self) -> Result<(), Errno> {
+        let (tracker, thread) = (&self.tracker, self.slot.pid());
+        let is_cleared = match self.clearance {
+            Clearance::Anyone => true,
+            Clearance::Exempt if tracker.host.processes.is_own(thread) => true,
+            Clearance::Exempt => !tracker.refuses(thread).await && tracker.are_released(self.usage.nodes).await,
+            Clearance::Nobody => false,
+        };
+        // The changes of other programs are synced before the error.
+        if is_cleared || self.opcode == Opcode::SYNCFS {
+            self.is_refused = !is_cleared;
+            return Ok(());
+        }
+        if self.slot.is_direct_write() {
+            self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.set_refused(handle, true)));
+        }
+        Err(Errno::IO)
+    }
+
+    /// Returns when the service may execute the request.
+    ///
+    /// # Errors
+    /// ESTALE if a file is gone, EIO for a revoked description or a refused request, or what the adoption has met.
+    async fn await_admission(&mut self) -> Result<(), Errno> {
+        let admission = std::mem::replace(&mut self.admission, Ok(Vec::new()));
+        let admitted = async {
+            let adoptions = admission?;
+            self.clear().await?;
+            for (id, adoption) in adoptions {
+                let adopted = self.tracker.adopt(id, adoption).await;
+                if self.opcode == Opcode::WRITE && adopted.is_err_and(|errno| errno != Errno::STALE) {
+                    // The kernel may truncate the file after a failed direct write, and the service does not expect
+                    // that.
+                    self.tracker.update(|inodes| self.usage.handles[0].map(|handle| inodes.revoke_handle(handle)));
+                }
+                adopted?;
+            }
+            Ok(())
+        };
+        let admitted = admitted.await;
+        if admitted.is_err() && self.opcode == Opcode::WRITE && self.slot.locks_pages() {
+            let (offset, len) = (self.slot.io().offset, self.slot.io().size);
+            self.tracker.service.write_refused(untagged(self.id()), offset..offset.saturating_add(len.into()));
+        }
+        match self.released {
+            // The kernel ignores the result. A repeated RELEASE must not reach the service twice.
+            Some(handle) => match self.tracker.update(|inodes| inodes.release(handle)) {
+                Some(true) if admitted != Err(Errno::STALE) => Ok(()),
+                _ => Err(Errno::STALE),
+            },
+            None => admitted,
+        }
+    }
+
+    fn path(&self, id: NodeId) -> Vec<u8> {
+        self.tracker.service.path(untagged(id))
+    }
+
+    /// Records the changes of a request that has succeeded, unless they are on the disk already.
+    fn acknowledge(&self, inodes: &mut Inodes) {
+        for (id, entry) in self.usage.changes.into_iter().zip(&self.usage.entries) {
+            // The source of a link keeps its content.
+            let Some(id) = id.filter(|_| entry.is_some() || self.opcode != Opcode::LINK) else { continue };
+            entry.iter().for_each(|name| inodes.resolve_entry(id, name, None));
+            let (found, path) = (self.tracker.service.unsynced(untagged(id)), || self.path(id));
+            let is_listing =
+                (matches!(self.effect, Effect::Touches) || self.opcode == Opcode::IOCTL) && inodes.is_directory(id);
+            // A write in place loses at most its timestamps, as after fdatasync(2).
+            let transaction = if self.opcode == Opcode::WRITE { found.content } else { found.transaction };
+            match entry.as_deref().or(is_listing.then_some(b"")) {
+                _ if transaction == 0 && !found.has_data => {}
+                Some(name) => inodes.changes.acknowledge_entry((id, name), transaction, self.author, path),
+                None if self.slot.is_writeback() => {
+                    for author in inodes.mappers(id).into_iter().chain([self.author]) {
+                        inodes.changes.acknowledge(id, transaction, author, path);
+                    }
+                }
+                None => inodes.changes.acknowledge(id, transaction, self.author, path),
+            }
+        }
+    }
+}
+
+impl Pending for Tracked {
+    fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>> {
+        boxed(|| self.await_admission())
+    }
+
+    /// Until then, the next daemon can repeat the request.
+    fn watch_change(&self) -> Option<OnChange> {
+        let slot = Some(self.slot).filter(|slot| slot.is_staged())?;
+        slot.mark(state::UNAPPLIED, true);
+        Some(Box::new(move || slot.mark(state::UNAPPLIED, false)))
+    }
+
+    fn bind(&self, entry: &Entry, listed: Option<&[u8]>) -> Entry {
+        let is_creation =
+            matches!(self.opcode, Opcode::CREATE | Opcode::MKDIR | Opcode::MKNOD | Opcode::SYMLINK | Opcode::TMPFILE);
+        let wanted = matches!(self.effect, Effect::ByHandle).then_some(self.id());
+        let bind = |inodes: &mut Inodes| {
+            let id = inodes.bind(entry.node, entry.attr.generation, wanted);
+            if id != entry.node {
+                self.tracker.has_aliases.store(true, Ordering::Relaxed);
+            }
+            if entry.attr.kind == FileKind::Directory {
+                inodes.set_directory(id);
+            }
+            if let Some(name) = listed.or(self.looked_up.as_deref()) {
+                inodes.resolve_entry(self.id(), name, Some((id, entry.attr.kind)));
+            }
+            if is_creation {
+                let transaction = self.tracker.service.unsynced(entry.node).transaction;
+                inodes.created(id, transaction, self.opcode == Opcode::TMPFILE);
+                self.tracker.changed.notify_one();
+            } else if self.opcode == Opcode::LINK {
+                inodes.linked(id);
+            }
+            let attr_valid = if inodes.is_uncached(id) { Duration::ZERO } else { entry.attr_valid };
+            let valid = if inodes.losses.has_listing(untagged(self.id())) { Duration::ZERO } else { entry.valid };
+            Entry { node: id, attr_valid, valid, ..*entry }
+        };
+        (entry.node.0 != 0).then(|| self.tracker.update(bind)).flatten().unwrap_or(*entry)
+    }
+
+    fn limit(&self, timeout: Duration) -> Duration {
+        if self.is_uncached { Duration::ZERO } else { timeout }
+    }
+
+    fn open(&self, created: Option<NodeId>, handle: u64) -> u64 {
+        let handle = if handle == 0 { self.tracker.directories.fetch_add(8, Ordering::Relaxed) } else { handle };
+        let is_writable = matches!(self.effect, Effect::Opens { is_writable: true });
+        let id = created.unwrap_or(self.id());
+        self.tracker.update(|inodes| {
+            if is_writable {
+                inodes.changes.locate(id, || self.path(id));
+            }
+            self.opening.get_or_init(|| inodes.open(id, handle, is_writable, self.author));
+        });
+        handle
+    }
+
+    fn may_deliver(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { !self.slot.locks_pages() || self.tracker.may_fill_pages(self.id(), self.slot.io().fh).await })
+    }
+
+    fn reply(self: Box<Self>, mut errno: i32, send: &dyn Fn(i32)) {
+        let tracker = &*self.tracker;
+        let intake = tracker.intake.read_recursive();
+        // The guardian fails a write through the page cache itself, because it has to know of the pages.
+        let may_leave = || self.slot.is_repeatable() || self.slot.locks_pages() || self.slot.has(state::UNAPPLIED);
+        let is_left = || errno == Errno::IO.0 && may_leave() && tracker.service.is_superseded();
+        if *intake == Intake::Closed || is_left() {
+            return;
+        }
+        match self.effect {
+            Effect::Unlocks { handle } if tracker.inodes.lock().is_revoked(handle) => errno = Errno::IO.0,
+            // After ENOSYS the kernel sends no further FLUSH, and close(2) could not report lost writes.
+            Effect::Unlocks { .. } if self.opcode == Opcode::FLUSH => {
+                errno = if tracker.ledger.get(Field::OmitsOpens) == 0 { 0 } else { Errno::NOSYS.0 };
+            }
+            Effect::Locks { handle, lock } if errno == 0 => {
+                let mut inodes = tracker.inodes.lock();
+                inodes.changes.locate(self.id(), || self.path(self.id()));
+                inodes.lock(handle, lock);
+            }
+            Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
+            Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
+                errno = if tracker.take_sync_error() || self.is_refused { Errno::IO.0 } else { 0 };
+                // sync(2) discards the error, which the next syncfs(2) is still to get.
+                if errno != 0 && is_in_sync(self.slot.pid()) {
+                    tracker.ledger.set(Field::OwesSyncError, 1);
+                }
+            }
+            Effect::Syncs if errno == 0 => tracker.review_synced(self.id()),
+            _ => {}
+        }
+        if self.usage.changes[0].is_some() {
+            let mut inodes = tracker.inodes.lock();
+            if errno == 0 {
+                self.acknowledge(&mut inodes);
+            }
+            self.usage.changes.into_iter().flatten().for_each(|id| inodes.end_change(id));
+        }
+        send(errno);
+        self.opening.get().inspect(|opening| opening.confirm());
+        tracker.finish(self.slot);
+    }
+}

@@ -1,0 +1,129 @@
+//! What a request uses and changes.
+
+use super::inodes::untagged;
+use crate::kernel::ioctl::is_change as is_change_ioctl;
+use crate::kernel::native::abi::flags::write;
+use crate::kernel::native::abi::requests::WriteIn;
+use crate::kernel::native::{Header, Opcode, Request};
+use crate::kernel::{Errno, NodeId};
+use crate::takeover::ledger::{Slot, state};
+
+/// The inodes and descriptions of a request.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    pub(super) nodes: [Option<NodeId>; 2],
+    pub(super) changes: [Option<NodeId>; 2],
+    pub(super) handles: [Option<u64>; 2],
+    /// The entries that it changes, in the directories of `nodes`.
+    pub(super) entries: [Option<Vec<u8>>; 2],
+}
+
+impl Usage {
+    /// Also replaces the request's node IDs with those of the service.
+    pub(super) fn extract(header: &mut Header, request: &mut Request) -> Self {
+        let (other, handles) = match request {
+            Request::Link { source: other, .. } | Request::Rename { new_parent: other, .. } => (Some(other), [None; 2]),
+            Request::CopyFileRange(copy) => {
+                (Some(&mut copy.target), [copy.source_handle, copy.target_handle].map(Some))
+            }
+            Request::Getattr { handle } => (None, [*handle, None]),
+            Request::Setattr(setattr) => (None, [setattr.handle, None]),
+            // Writeback names any writable description, whichever has dirtied the page.
+            Request::Write(request) => {
+                (None, [(request.write_flags & write::CACHE == 0).then_some(request.handle), None])
+            }
+            Request::Read { handle, .. }
+            | Request::Fsync { handle, .. }
+            | Request::Getlk { handle, .. }
+            | Request::Setlk { handle, .. }
+            | Request::Ioctl { handle, .. }
+            | Request::Fallocate { handle, .. }
+            | Request::Lseek { handle, .. } => (None, [Some(*handle), None]),
+            _ => (None, [None; 2]),
+        };
+        let strip = |id: &mut NodeId| std::mem::replace(id, untagged(*id));
+        let nodes = [Some(strip(&mut header.node)), other.map(strip)];
+        let changes = match request {
+            Request::CopyFileRange(_) => [nodes[1], None],
+            Request::Ioctl { command, data, .. } if is_change_ioctl(*command, data) => nodes,
+            Request::Ioctl { .. } | Request::Tmpfile { .. } => [None; 2],
+            _ if is_change(header.opcode) => nodes,
+            _ => [None; 2],
+        };
+        let entries = match request {
+            Request::Rename { name, new_name, .. } => [Some(name.clone()), Some(new_name.clone())],
+            Request::Create { name, .. }
+            | Request::Link { name, .. }
+            | Request::Mkdir { name, .. }
+            | Request::Mknod { name, .. }
+            | Request::Rmdir { name }
+            | Request::Symlink { name, .. }
+            | Request::Unlink { name } => [Some(name.clone()), None],
+            _ => [None, None],
+        };
+        Self { nodes, changes, handles, entries }
+    }
+}
+
+const fn is_change(opcode: Opcode) -> bool {
+    use Opcode as O;
+    matches!(
+        opcode,
+        O::SETATTR
+            | O::SYMLINK
+            | O::MKNOD
+            | O::MKDIR
+            | O::UNLINK
+            | O::RMDIR
+            | O::RENAME
+            | O::RENAME2
+            | O::LINK
+            | O::WRITE
+            | O::SETXATTR
+            | O::REMOVEXATTR
+            | O::CREATE
+            | O::IOCTL
+            | O::FALLOCATE
+            | O::COPY_FILE_RANGE
+            | O::COPY_FILE_RANGE_64
+    )
+}
+
+impl Slot {
+    /// Whether the next daemon may execute the request. A change that has been applied may be on the disk.
+    pub(in super::super) fn is_repeatable(self) -> bool {
+        let has_left_no_trace = self.has(state::UNAPPLIED) && !self.locks_pages();
+        self.has(state::DEFERRED) || self.is_complete() && (!is_change(self.opcode()) || has_left_no_trace)
+    }
+
+    /// Whether the request has no effect until its own task changes the volume.
+    pub(in super::super) fn is_staged(self) -> bool {
+        is_change(self.opcode()) && self.opcode() != Opcode::IOCTL && !self.is_writeback() && !self.is_direct_write()
+    }
+
+    /// The error of a request that the next daemon cannot execute. Most programs repeat a write after EINTR.
+    pub(in super::super) fn error(self) -> Errno {
+        let is_harmless = self.has(state::DEFERRED) || self.has(state::UNAPPLIED) && self.has(state::ABANDONED);
+        if is_harmless && self.is_staged() && self.opcode() == Opcode::WRITE { Errno::INTR } else { Errno::IO }
+    }
+
+    /// The flags of a WRITE or READ, whose arguments have the same layout.
+    pub(in super::super) fn io(self) -> WriteIn {
+        zerocopy::transmute!([0, 1, 2, 3, 4].map(|index| self.argument(index)))
+    }
+
+    /// Whether this is the writeback of a mapping.
+    pub(in super::super) fn is_writeback(self) -> bool {
+        self.opcode() == Opcode::WRITE && self.io().write_flags & write::CACHE != 0
+    }
+
+    pub(super) fn is_direct_write(self) -> bool {
+        self.opcode() == Opcode::WRITE && self.io().flags.cast_signed() & libc::O_DIRECT != 0
+    }
+
+    /// Whether this READ or WRITE goes through the page cache, and so may hold pages locked.
+    pub(in super::super) fn locks_pages(self) -> bool {
+        matches!(self.opcode(), Opcode::READ | Opcode::WRITE)
+            && self.io().write_flags & (write::CACHE | write::LOCKOWNER) == 0
+    }
+}

@@ -1,0 +1,156 @@
+//! Finds the daemon of a volume.
+
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use control::activity::{Activity, Contention};
+use control::fence::{FenceReport, FenceTest};
+use control::{Client, Command, ExtendedCommand, Locks, Nodes, Volume};
+pub use node::error::ControlError;
+use node::error::MountError;
+use rustix::io::Errno;
+use serde_json::Value;
+
+use crate::mountinfo::FsId;
+use crate::registry::{Registered, State, awaits_daemon};
+use crate::{spec, target};
+
+/// What a name that a user typed stands for.
+#[derive(Debug)]
+pub enum Place {
+    /// A volume that is mounted.
+    Mounted(Daemon),
+    /// A device or image that is not.
+    Device(PathBuf),
+}
+
+impl Place {
+    /// What `spec` (mount point, device, `UUID=`, `LABEL=`) stands for. A mount whose daemon is dead is none.
+    ///
+    /// # Errors
+    /// Nothing of ours is mounted in a directory; there is no such device.
+    pub fn find(spec: &Path) -> Result<Self, MountError> {
+        // With a trailing slash, resolving a mount point would wait for its daemon.
+        let spec = spec.components().as_path();
+        let (registered, device) = match target::find_mount(spec) {
+            Ok(mount) => (Registered::of(mount.fs), mount.source),
+            Err(error) if spec.is_dir() => return Err(error),
+            Err(_) => {
+                let device = spec::resolve(spec)?;
+                (Registered::serving(&device), device)
+            }
+        };
+        let serving = registered.filter(|found| found.record.state == State::Serving);
+        Ok(serving.map_or(Self::Device(device), |registered| Self::Mounted(registered.into())))
+    }
+}
+
+/// A daemon that serves a mounted volume.
+#[derive(Debug)]
+pub struct Daemon {
+    registered: Registered,
+    client: Client,
+}
+
+impl Deref for Daemon {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl From<Registered> for Daemon {
+    fn from(registered: Registered) -> Self {
+        Self { client: Client::new(registered.socket(), registered.record.device.clone()), registered }
+    }
+}
+
+impl Daemon {
+    pub(crate) fn fs(&self) -> Option<FsId> {
+        self.registered.fs()
+    }
+
+    pub(crate) const fn pid(&self) -> u32 {
+        self.registered.record.pid
+    }
+
+    /// The daemon of the volume that `spec` (mount point, device, `UUID=`, `LABEL=`) names.
+    ///
+    /// # Errors
+    /// `NotMounted`, `Lookup`.
+    pub fn of(spec: &Path) -> Result<Self, ControlError> {
+        match Place::find(spec) {
+            Ok(Place::Mounted(daemon)) => Ok(daemon),
+            Ok(Place::Device(_)) if target::find_mount(spec).is_ok_and(|mount| awaits_daemon(mount.fs)) => {
+                let message = "the mount waits for a new daemon; try again, or see 'lunfs status'".to_owned();
+                Err(ControlError::Refused { errno: Errno::AGAIN.raw_os_error(), message })
+            }
+            Ok(Place::Device(_)) | Err(MountError::NotMounted { .. }) => {
+                Err(ControlError::NotMounted { spec: spec.to_owned() })
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The daemon of the mount on `point`, an absolute path without links. It does not access the mount, so it neither
+    /// blocks nor keeps the mount busy.
+    #[must_use]
+    pub fn at(point: &Path) -> Option<Self> {
+        let mounts = crate::mountinfo::read().ok()?;
+        let registered = Registered::of(crate::mountinfo::at(&mounts, point)?.fs)?;
+        (registered.record.state == State::Serving).then(|| registered.into())
+    }
+
+    /// All that can be seen from here.
+    #[must_use]
+    pub fn all() -> Vec<Self> {
+        let serving = Registered::all().into_iter().filter(|found| found.record.state == State::Serving);
+        serving.map(Self::from).collect()
+    }
+
+    /// Makes all calls fail once `limit` has passed; see [`Client::is_overdue`].
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_time_limit(self, limit: Duration) -> Self {
+        Self { client: self.client.with_time_limit(limit), ..self }
+    }
+
+    /// Where the volume was mounted.
+    #[must_use]
+    pub fn mounted_on(&self) -> &Path {
+        &self.registered.record.mounted_on
+    }
+
+    /// What is mounted there.
+    #[must_use]
+    pub fn device(&self) -> &Path {
+        &self.registered.record.device
+    }
+}
+
+/// Makes methods of [`Client`] inherent methods of [`Daemon`], as they were released.
+macro_rules! forward {
+    ($($name:ident($($argument:ident: $type:ty)?) -> $reply:ty;)*) => {
+        impl Daemon {$(
+            #[doc = concat!("See [`Client::", stringify!($name), "`].")]
+            pub fn $name(&self $(, $argument: $type)?) -> Result<$reply, ControlError> {
+                self.client.$name($($argument)?)
+            }
+        )*}
+    };
+}
+
+forward! {
+    call(command: Command) -> Value;
+    call_extended(command: ExtendedCommand) -> Value;
+    volume() -> Volume;
+    nodes() -> Option<Nodes>;
+    locks() -> Locks;
+    activity() -> Activity;
+    contention(inode: Option<u64>) -> Contention;
+    fencing() -> FenceReport;
+    set_fencing(methods: Vec<String>) -> FenceReport;
+    test_fencing(node: String) -> FenceTest;
+}

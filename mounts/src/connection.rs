@@ -1,0 +1,69 @@
+//! The kernel's side of a connection, as /sys/fs/fuse/connections shows it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::mountinfo::FsId;
+
+const CONNECTIONS: &str = "/sys/fs/fuse/connections";
+
+/// Bits of a device number within the kernel that hold the minor one.
+const MINOR_BITS: u32 = 20;
+
+/// The device number as one figure. Filesystems without a device have major number 0.
+#[doc(hidden)]
+pub const fn number(fs: FsId) -> u32 {
+    (fs.major << MINOR_BITS) | fs.minor
+}
+
+/// The inverse of [`number`].
+#[doc(hidden)]
+pub const fn with_number(number: u32) -> FsId {
+    FsId { major: number >> MINOR_BITS, minor: number & ((1 << MINOR_BITS) - 1) }
+}
+
+fn path(fs: FsId) -> PathBuf {
+    Path::new(CONNECTIONS).join(number(fs).to_string())
+}
+
+/// Whether the kernel still has this filesystem mounted somewhere. `None` if that cannot be seen here.
+#[must_use]
+pub fn is_alive(fs: FsId) -> Option<bool> {
+    if path(fs).exists() {
+        return Some(true);
+    }
+    // Without the control filesystem the directory is empty, so another entry proves that it is there.
+    let controlled = super::mountinfo::read().ok()?.iter().any(|mount| mount.kind == "fusectl");
+    controlled.then_some(false)
+}
+
+/// Makes sure that the connection of `fs` can be ended from here.
+///
+/// # Errors
+/// What mounting the control filesystem reports.
+pub fn make_visible(fs: FsId) -> io::Result<()> {
+    if path(fs).exists() {
+        return Ok(());
+    }
+    rustix::mount::mount("none", CONNECTIONS, "fusectl", rustix::mount::MountFlags::empty(), None)?;
+    if path(fs).exists() { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+}
+
+/// Ends the connection: every request in flight and every later one fails, nobody hangs any more.
+///
+/// # Errors
+/// When the connection is gone or not visible here.
+pub fn abort(fs: FsId) -> io::Result<()> {
+    std::fs::write(path(fs).join("abort"), "1")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_are_named_as_the_kernel_numbers_devices() {
+        assert_eq!(path(FsId { major: 0, minor: 35 }), Path::new("/sys/fs/fuse/connections/35"));
+        assert_eq!(path(FsId { major: 8, minor: 17 }), Path::new("/sys/fs/fuse/connections/8388625"));
+    }
+}

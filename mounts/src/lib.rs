@@ -1,0 +1,14 @@
+//! The mounts of this host as a command sees them: the mount table, the daemon behind each mount, and the faults that
+//! daemons have recorded. Nothing here serves a FUSE request.
+
+pub mod client;
+pub mod connection;
+#[doc(hidden)]
+pub mod faults;
+pub mod features;
+pub mod mountinfo;
+pub mod registry;
+pub mod restart;
+pub mod spec;
+pub mod sync;
+pub mod target;

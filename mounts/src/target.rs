@@ -1,0 +1,62 @@
+//! The mount point.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use node::error::MountError;
+use rustix::io::Errno;
+
+use super::mountinfo::{self, Mount};
+
+/// The absolute path of a mount point without links, found without asking the filesystem that may be mounted there: its
+/// daemon can be dead, and then every question to it is answered with an error.
+///
+/// # Errors
+/// When the way there does not exist.
+pub fn resolve(target: &Path) -> Result<PathBuf, MountError> {
+    let failed = |source| MountError::TargetLookup { path: target.to_owned(), source };
+    match std::fs::canonicalize(target) {
+        Ok(path) => Ok(path),
+        Err(error) if is_dead(&error) => {
+            let absolute = std::path::absolute(target).map_err(failed)?;
+            match (absolute.parent(), absolute.file_name()) {
+                (Some(parent), Some(name)) => Ok(std::fs::canonicalize(parent).map_err(failed)?.join(name)),
+                _ => Err(failed(error)),
+            }
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(MountError::Target { path: target.to_owned(), problem: "does not exist; create it with mkdir -p" })
+        }
+        Err(error) => Err(failed(error)),
+    }
+}
+
+/// Checks that a volume can be mounted there.
+///
+/// # Errors
+/// When it is not a directory, or its filesystem does not answer.
+pub fn check(target: &Path) -> Result<(), MountError> {
+    let path = || target.to_owned();
+    let metadata = std::fs::metadata(target).map_err(|source| MountError::TargetLookup { path: path(), source })?;
+    if metadata.is_dir() { Ok(()) } else { Err(MountError::Target { path: path(), problem: "is not a directory" }) }
+}
+
+/// Whether an error says that the daemon behind a path is gone.
+#[must_use]
+pub fn is_dead(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw_os_error);
+    matches!(errno, Some(Errno::NOTCONN | Errno::CONNABORTED))
+}
+
+/// The mount that is meant: the one visible at a mount point, or the last one of a device.
+///
+/// # Errors
+/// `NotMounted`; when /proc is not there.
+#[doc(hidden)]
+pub fn find_mount(what: &Path) -> Result<Mount, MountError> {
+    let mounts = mountinfo::read().map_err(MountError::system("reading /proc/self/mountinfo"))?;
+    let path: PathBuf = resolve(what).unwrap_or_else(|_| what.to_owned());
+    let of_device = || mounts.iter().rev().find(|mount| mount.is_ours() && mount.source == path);
+    let found = mountinfo::at(&mounts, &path).filter(|mount| mount.is_ours()).or_else(of_device);
+    found.cloned().ok_or(MountError::NotMounted { path })
+}
