@@ -1,7 +1,9 @@
 //! Finds and reads the cluster area without joining the cluster and without writing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use block::device::BlockDevice;
 use cluster::area::person::Person;
 use cluster::area::survey::Survey;
 use cluster::area::{Area, AreaError, Flaw};
@@ -10,6 +12,12 @@ pub use node::linux::find_area as find;
 /// Whether `error` means that the volume has no cluster area, as opposed to an unusable one.
 pub const fn is_absent(error: &AreaError) -> bool {
     matches!(error, AreaError::TooSmall | AreaError::Header(Flaw::Empty | Flaw::Foreign | Flaw::Cluster))
+}
+
+/// Whether a volume whose area [is absent](is_absent) has had one, which fsck would restore.
+pub(crate) async fn is_destroyed(device: Arc<dyn BlockDevice>) -> anyhow::Result<bool> {
+    let inspect = move || Ok(fsck::area::Inspection::new(&device, &fsck::identify(&device)?)?.is_missing());
+    tokio::task::spawn_blocking(inspect).await?
 }
 
 /// Reads all records. A read can overlap a live node's write, so a corrupt record causes a second read.

@@ -110,8 +110,7 @@ async fn examine_cluster(
     let area = match cluster_area::find(&device).await {
         Ok(area) => area,
         Err(error) => {
-            let was_shared = daemon.and_then(crate::health::faults::of_daemon).is_some_and(|faults| faults.is_corrupt);
-            let is_absent = cluster_area::is_absent(&error) && !was_shared;
+            let is_absent = cluster_area::is_absent(&error) && !cluster_area::is_destroyed(Arc::clone(&device)).await?;
             let detail = format!("The volume cannot be shared: {:#}.", anyhow::Error::from(error));
             let finding = match is_absent {
                 true => Finding::warning("disk", detail, "Mount it with -o single, or run lunfs adopt."),

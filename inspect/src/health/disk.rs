@@ -78,7 +78,8 @@ impl DiskStatus {
                 }
                 (self.survey, self.nodes, usable_area) = (Some(survey), nodes, Some(area));
             }
-            Err(error) if cluster_area::is_absent(&error) => {}
+            Err(error)
+                if cluster_area::is_absent(&error) && !cluster_area::is_destroyed(Arc::clone(&device)).await? => {}
             Err(error) => {
                 let detail = format!("The cluster area cannot be read: {:#}.", anyhow::Error::from(error));
                 self.corrupt("the cluster area is unusable", &detail);

@@ -40,6 +40,10 @@ fn a_cluster_area_that_is_overwritten_under_a_mount_shows_as_corruption() {
     let advice = lunfs(&[&"doctor", &a.dir()]).status_is(&[1]).stdout;
     assert!(advice.contains("lunfs fsck") && !advice.contains("-o single"), "{advice}");
     a.umount();
+    for command in ["doctor", "status"] {
+        let advice = lunfs(&[&command, &image]).stdout;
+        assert!(advice.contains("lunfs fsck") && !advice.contains("-o single"), "{advice}");
+    }
     run(called("fsck.lunfs"), ["-y".as_ref(), image.as_os_str()]).status_is(&[1]);
     site.mount("a", "rw").umount();
     site.volume.assert_clean();
