@@ -141,7 +141,7 @@ Filesystem:
   norecovery, spectator
                      mount read-only without replaying journals; after a
                      crash the volume may appear corrupt (requires single)
-  errors=withdraw    after an I/O error or corruption, fail all access with
+  errors=withdraw    after a failed write or corruption, fail all access with
                      EIO (default)
   commit=SECONDS     maximum time before changes are committed (default: 5)
 
@@ -151,7 +151,8 @@ Monitoring:
                      that present the token in FILE
 
 Daemon:
-  cache=SIZE         size of the block cache (default: 256M)
+  cache=SIZE         size of the block cache (default: 256M, or an eighth of
+                     the RAM if that is less)
   noidmap            refuse idmapped mounts; needed if the daemon cannot see
                      its callers in /proc (separate PID namespace)
   no_io_uring        read with a thread pool instead of io_uring
