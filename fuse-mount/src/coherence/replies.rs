@@ -62,13 +62,14 @@ impl KernelCache {
 
     async fn judge_lookup(&self, name: Name<'_>, attr: &Attr, began: Time) -> Verdict {
         let (thread, node) = (requester::thread(), NodeId(attr.ino.get()));
-        if thread == 0 || attr.kind == FileKind::Directory || name.1 == b"." || mutant!(IgnoreOldName) {
-            return Verdict::Show;
-        }
+        let is_file = attr.kind != FileKind::Directory && name.1 != b".";
         let (is_repetition, is_moved, is_doubtful) = {
             let (table, now) = (self.table.lock(), self.now());
             let is_repetition = table.repeats_rename(thread, name);
-            let has_old_name = table.may_hold_old_name(thread, name, node, now);
+            if thread == 0 || !is_file && !is_repetition || mutant!(IgnoreOldName) {
+                return Verdict::Show;
+            }
+            let has_old_name = is_file && table.may_hold_old_name(thread, name, node, now);
             // The old name may be another link. The record of a dentry may have ended during a long lookup.
             let is_doubtful = has_old_name && (table.is_contended(node, now) || table.is_contended(name.0, now))
                 || now >= began + GRACE / 2
@@ -214,10 +215,10 @@ impl Coherence {
         let verdict = cache.judge_lookup(name, &attr, began).await;
         if verdict != Verdict::Show {
             self.fs.forget(attr.ino, 1);
+            self.invalidate_attributes(name.0);
             return if verdict == Verdict::Hide {
                 Ok(Found::Nothing { valid: Duration::ZERO })
             } else {
-                self.invalidate_attributes(name.0);
                 Err(Errno::STALE)
             };
         }

@@ -7,7 +7,7 @@
 //!
 //! If the revalidation of a dentry fails, the kernel looks that name up again. The second lookup replaces the first.
 //! A repeated call can begin with the same lookup, but checks the directory's permissions first. To tell the two apart,
-//! the directory's attributes get no timeout after an ESTALE, until the thread has sent a GETATTR.
+//! the directory's attributes get no timeout after a refused lookup, until the thread has sent a GETATTR.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -26,7 +26,7 @@ const FIRST_REQUESTS: u64 = 1024;
 #[derive(Debug, Default)]
 pub(in super::super) struct Lookups {
     by_thread: HashMap<u32, (Lookup, Option<Lookup>)>,
-    /// The threads whose repeated call has not begun, each with the directory and the time of its ESTALE.
+    /// The threads that have begun no path walk since a lookup was refused, with its directory and time.
     failed: HashMap<u32, (NodeId, Time)>,
     hasher: RandomState,
 }
@@ -62,7 +62,8 @@ impl Lookups {
         self.failed.values().any(|(node, at)| *node == directory && now < *at + CONTENDED)
     }
 
-    /// `thread` has sent a GETATTR for a directory, so its next lookup does not replace its last one.
+    /// `thread` has sent a GETATTR for a directory. Around a repetition, this shows that its last lookup was of no old
+    /// name, and that the next one does not replace it.
     pub(in super::super) fn note_walk(&mut self, thread: u32) {
         self.failed.remove(&thread);
         if let Some((last, earlier)) = self.by_thread.get_mut(&thread)
@@ -92,7 +93,8 @@ impl Table {
     ) -> bool {
         let last = self.lookups.before(thread, name);
         last.is_some_and(|last| last.node == node && last.name != self.lookups.hasher.hash_one(name))
-            || last.is_none_or(|last| last.repeated == 0) && self.has_other_dentry(name, node, now)
+            || last.is_none_or(|last| last.repeated == 0 || now >= last.at + CONTENDED)
+                && self.has_other_dentry(name, node, now)
     }
 
     /// Whether an earlier daemon may have served the previous lookup of the thread that sends request `sequence`.
@@ -105,7 +107,7 @@ impl Table {
         self.lookups.before(thread, name).is_some_and(|last| last.is_rename && last.repeated > 0)
     }
 
-    /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`]. After [`Verdict::Repeat`], the
+    /// Records a lookup. `is_moved` is the result of [`Table::may_hold_old_name`]. Unless the file is shown, the
     /// directory's attributes must be invalidated.
     pub(in super::super) fn judge_lookup(
         &mut self,
@@ -121,10 +123,10 @@ impl Table {
             Some(true) if is_moved && self.repeats_rename(thread, name) => (Verdict::Hide, node, 0),
             _ if is_moved => (Verdict::Repeat, NodeId(0), 2),
             // The path may lead through it.
-            _ if kind == FileKind::Symlink => (Verdict::Show, node, left),
+            _ if left == 2 && matches!(kind, FileKind::Directory | FileKind::Symlink) => (Verdict::Show, node, left),
             _ => (Verdict::Show, node, left.saturating_sub(1)),
         };
-        if verdict == Verdict::Repeat {
+        if verdict != Verdict::Show {
             self.lookups.failed.retain(|_, (_, at)| now < *at + CONTENDED);
             self.lookups.failed.insert(thread, (name.0, now));
         }
