@@ -97,6 +97,11 @@ fn the_barrier_follows_a_local_rename() {
 }
 
 #[test]
+fn concurrent_renames_to_one_name_have_one_winner() {
+    assert_needed("rename_race", "", &[]);
+}
+
+#[test]
 fn the_barrier_drops_names_while_the_directory_is_locked() {
     assert_needed("locked_directory", "SlowTruncation", &["SkipForcedLookups"]);
     assert_needed("locked_root", "SlowTruncation", &[]);
@@ -108,6 +113,15 @@ fn the_barrier_lets_the_holder_of_the_directory_pass() {
     let Some(nodes) = nodes_with("") else { return };
     assert!(!is_stale(&nodes, "sessions"));
     assert_eq!(nodes.mounts[0].log().lines().find(|line| line.contains("cached names")), None);
+    nodes.end();
+}
+
+#[test]
+fn the_holder_of_a_directory_passes_however_many_names_have_changed() {
+    let _watchdog = Watchdog::minutes("many changed names", 5);
+    let Some(nodes) = nodes_with("SlowTruncation") else { return };
+    assert!(!is_stale(&nodes, "many_names"));
+    assert_eq!(nodes.mounts[0].log().lines().find(|line| line.contains("cannot drop the cached names")), None);
     nodes.end();
 }
 

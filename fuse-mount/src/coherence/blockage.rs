@@ -5,6 +5,9 @@
 //! revalidates the dentry whatever its timeout. That fails too, so the kernel drops it, and only then takes the lock.
 //!
 //! Requests then pass the barrier. The directory stays unchecked until the invalidation has ended.
+//!
+//! The number of forced lookups is limited. The daemon therefore limits a directory's negative dentries, and has the
+//! kernel evict the inodes of positive ones if too many have changed. That needs no lock either.
 
 use std::collections::HashSet;
 use std::pin::pin;
@@ -31,6 +34,8 @@ const FORCE_AGAIN_AFTER: Duration = Duration::from_millis(50);
 const BLOCKED_MAX: Duration = TIMEOUT_MAX.saturating_add(GRACE);
 /// Each forced lookup occupies a thread until the lock is free.
 const FORCED_MAX: usize = 512;
+/// Limits the negative dentries of a directory. The remaining forced lookups are for inodes that are in use.
+pub(super) const NEGATIVE_MAX: usize = FORCED_MAX / 4 * 3;
 const FORCED_AT_ONCE: usize = 16;
 
 /// How the wait for an invalidation has ended.
@@ -104,7 +109,7 @@ impl KernelCache {
                 self.changed_dentries(fs, directory, taken).await?,
             );
             // The local change itself may have moved that directory, whose mounts must stay.
-            let may_force = taken.iter().all(|(_, record)| !record.is_path);
+            let may_force = taken.iter().all(|(_, record)| !record.is_path) && !mutant!(SkipForcedLookups);
             changed.extend(taken);
             let force = async { may_force && self.force_lookups(kernel, node, &blockage, (changed, change)).await };
             tokio::select! {
@@ -155,7 +160,8 @@ impl KernelCache {
         (mut changed, change): (Dentries, Option<Ticket>),
     ) -> bool {
         let mut forced = blockage.forced.lock().await;
-        if changed.len() > FORCED_MAX || mutant!(SkipForcedLookups) {
+        if changed.len() > FORCED_MAX {
+            kernel.prune(changed.iter().filter_map(|(_, record)| record.target).collect());
             return false;
         }
         self.await_appliers(kernel, node).await;

@@ -111,7 +111,7 @@ impl KernelCache {
         let mut table = self.table.lock();
         let Some(location) = table.locations.forget(NodeId(number)) else {
             drop(table);
-            return kernel.prune(NodeId(number));
+            return kernel.prune(vec![NodeId(number)]);
         };
         table.deleted.push_back(location);
         if table.deleted.len() == 1 {

@@ -32,8 +32,8 @@ pub trait Kernel: std::fmt::Debug + Send + Sync {
     fn await_queued(&self, files: Vec<NodeId>) -> Call<()>;
     /// Copies `range` from the page cache without locking a page, up to `i_size` or the first absent page.
     fn retrieve(&self, node: NodeId, range: Range<u64>) -> Call<Vec<u8>>;
-    /// Starts to evict an inode. A FORGET follows unless it is in use.
-    fn prune(&self, node: NodeId);
+    /// Starts to evict inodes. A FORGET follows for each that is not in use.
+    fn prune(&self, nodes: Vec<NodeId>);
     fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>>;
     /// Has a thread look up [`Probe::name`]. Returns true when it has revalidated the dentry, although it may still wait
     /// for the directory's inode lock.

@@ -3,7 +3,7 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | [`ledger`] | The connection's state, in memory that daemon and guardian share |
-//! | [`tracker`] | In the daemon: keeps the ledger current, and refuses requests that would go on over a loss |
+//! | [`tracker`] | In the daemon: keeps the ledger current, and refuses programs that have lost a change or a lock |
 //! | [`standby`] | In the guardian: holds the connection while it has no daemon |
 //!
 //! The transport calls this layer only as a [`crate::kernel::native::intercept::Interceptor`], and this layer calls the

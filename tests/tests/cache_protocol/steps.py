@@ -315,34 +315,82 @@ def sessions(local, peer):
     return is_fresh
 
 
+def start_until(state, call, *arguments):
+    thread = threading.Thread(target=call, args=arguments)
+    thread.start()
+    task = f"/proc/self/task/{thread.native_id}"
+    with contextlib.suppress(OSError):
+        while read(f"{task}/stat").split()[2] != state or b"futex" in read(f"{task}/wchan"):
+            time.sleep(0.001)
+    return thread
+
+
+def lock_directory(path):
+    truncation = start_until(b"S", os.truncate, f"{path}/slow", 1)
+    return [truncation, *(start_until(b"D", os.unlink, f"{path}/{name}") for name in ("slow", "queued"))]
+
+
+def many_names(local, peer):
+    """A peer changes more cached names than forced lookups can drop, while an unlink is queued for the directory."""
+    names = [str(number) for number in range(700)]
+    for name in ("slow", "queued", *names):
+        os.mknod(f"{peer}/{name}")
+    assert all(os.path.exists(f"{local}/{name}") and not os.path.exists(f"{local}/{name}.new") for name in names)
+    for name in names:
+        os.utime(f"{peer}/{name}")
+    threads = lock_directory(local)
+    for name in names:
+        os.rename(f"{peer}/{name}", f"{peer}/{name}.new")
+    for thread in threads:
+        thread.join()
+    assert not os.path.exists(f"{local}/queued")
+    return all(os.path.exists(f"{local}/{name}.new") and not os.path.exists(f"{local}/{name}") for name in names)
+
+
 def locked_directory(local, peer):
     """A slow truncation blocks an unlink, which holds the directory while a peer changes cached names."""
     for name in ("kept", "removed", "slow", "queued"):
         os.mknod(f"{peer}/{name}")
     fd = os.open(f"{local}/removed", os.O_RDONLY)
     assert [os.path.exists(f"{local}/{name}") for name in ("kept", "slow", "created")] == [True, True, False]
-    threads, seen = [], {}
-
-    def start(states, call, *arguments):
-        threads.append(threading.Thread(target=call, args=arguments))
-        threads[-1].start()
-        task = f"/proc/self/task/{threads[-1].native_id}"
-        with contextlib.suppress(OSError):
-            while read(f"{task}/stat").split()[2] not in states or b"futex" in read(f"{task}/wchan"):
-                time.sleep(0.001)
-
-    start(b"S", os.truncate, f"{local}/slow", 1)
-    start(b"D", os.unlink, f"{local}/slow")
-    start(b"D", os.unlink, f"{local}/queued")
+    threads, seen = lock_directory(local), {}
     os.rename(f"{peer}/removed", f"{peer}/created")
     has_passed = os.path.exists(f"{local}/kept") and threads[0].is_alive()
     for name in ("removed", "created"):
-        start(b"D", lambda name: seen.update({name: os.path.exists(f"{local}/{name}")}), name)
+        threads.append(start_until(b"D", lambda name: seen.update({name: os.path.exists(f"{local}/{name}")}), name))
     for thread in threads:
         thread.join()
     os.close(fd)
     assert seen == {"removed": False, "created": True}
     return has_passed
+
+
+def rename_race(local, peer):
+    """Both nodes rename a file or a symlink to one name. The kernel may have to revalidate either name."""
+    os.symlink(".", f"{local}/link")
+    start, errors = threading.Barrier(2, timeout=120), [[] for _ in range(90)]
+
+    def race(root):
+        directory = os.open(root, os.O_PATH)
+        for number, found in enumerate(errors):
+            old = f"link/{number}" if number % 2 else str(number)
+            if root == local:
+                os.mknod(f"{root}/{old}") if number % 5 else os.symlink("x", f"{root}/{old}")
+                if number % 3:
+                    os.mknod(f"{root}/{old}.new")
+            start.wait()
+            assert os.path.lexists(f"{root}/{old}.new") == bool(number % 3)
+            start.wait()
+            try:
+                os.rename(old, f"{old}.new", src_dir_fd=directory, dst_dir_fd=directory)
+            except OSError as error:
+                found.append(type(error))
+
+    thread = threading.Thread(target=race, args=(peer,))
+    thread.start()
+    race(local)
+    thread.join()
+    return all(found == [FileNotFoundError] for found in errors)
 
 
 def locked_root(local, peer):

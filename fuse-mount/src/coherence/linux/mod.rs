@@ -80,9 +80,9 @@ impl Kernel for Linux {
         })
     }
 
-    fn prune(&self, node: NodeId) {
+    fn prune(&self, nodes: Vec<NodeId>) {
         let (pruner, fs) = (Arc::clone(&self.pruner), self.fs.get().copied());
-        drop(self.call(move |kernel| pruner.prune(kernel, fs, node)));
+        drop(self.call(move |kernel| nodes.into_iter().for_each(|node| pruner.prune(kernel, fs, node))));
     }
 
     fn probe(&self, probe: Arc<Probe>) -> Call<Result<Finding, Failure>> {

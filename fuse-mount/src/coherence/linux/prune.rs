@@ -1,4 +1,4 @@
-//! Evicts an unused inode from the kernel's cache when a peer needs to deallocate it.
+//! Evicts an unused inode from the kernel's cache, with its dentries.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -8,17 +8,22 @@ use crate::coherence::cache::POLL;
 const BUSY_TICKS: u64 = 3;
 const RUNNING_POLLS: usize = 200;
 /// Parts of the names of the kernel functions that lock a directory, or into which those are inlined. A thread that
-/// sleeps in any other function counts as busy, so a missing name makes a barrier wait, and never lets it pass.
+/// sleeps in any other function counts as busy, so a missing name makes a barrier wait or fail, but never pass.
 const DIRECTORY_LOCKERS: &[&str] = &[
     "rwsem_down",
     "lookup_slow",
     "walk_component",
     "lookupat",
     "path_walk",
+    "lookup_open",
     "open_last_lookups",
     "path_openat",
     "filename_create",
     "unlinkat",
+    "chmod_common",
+    "chown_common",
+    "vfs_utimes",
+    "fuse_dir_fsync",
     "rmdir",
     "rename",
     "dirop",
@@ -80,13 +85,15 @@ pub(super) fn truncates_in_write(thread: u32) -> Option<bool> {
     is_write(&system_call(thread)?)
 }
 
-/// `None` unless the number proves it. 32-bit calls have other numbers.
+/// `None` unless the number proves it.
 fn is_write(call: &str) -> Option<bool> {
     use libc::{SYS_io_submit, SYS_pwrite64, SYS_pwritev, SYS_pwritev2, SYS_write, SYS_writev};
     let writes = [SYS_io_submit, SYS_write, SYS_writev, SYS_pwrite64, SYS_pwritev, SYS_pwritev2];
     let truncations = [libc::SYS_truncate, libc::SYS_ftruncate, libc::SYS_openat, libc::SYS_openat2];
     let number = number(call)?;
-    (writes.contains(&number) || truncations.contains(&number)).then(|| writes.contains(&number))
+    // open(2) and creat(2), then the calls of i386 that truncate. No write has one of these numbers.
+    let is_legacy = cfg!(target_arch = "x86_64") && [2, 85, 5, 8, 92, 93, 193, 194, 295].contains(&number);
+    (writes.contains(&number) || truncations.contains(&number) || is_legacy).then(|| writes.contains(&number))
 }
 
 pub(super) fn is_in_rename(thread: u32) -> Option<bool> {
@@ -97,7 +104,8 @@ fn number(call: &str) -> Option<libc::c_long> {
     match call.split_ascii_whitespace().collect::<Vec<_>>()[..] {
         // A kernel thread has no user stack, and an io_uring worker has the number of the thread that has started it.
         [] | [.., "0x0", "0x0"] => None,
-        [number, ..] => number.parse().ok(),
+        // Bit 30 marks the x32 ABI.
+        [number, ..] => number.parse().ok().map(|number: libc::c_long| number & !(1 << 30)),
     }
 }
 

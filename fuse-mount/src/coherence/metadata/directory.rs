@@ -107,6 +107,8 @@ pub(in super::super) struct Directory {
     /// Held by the request that runs the barrier.
     pub(super) checker: Arc<tokio::sync::Mutex<()>>,
     pub(super) records: Records,
+    /// The approximate number of negative records. Each sweep counts them again.
+    pub(super) negatives: usize,
     /// The records that a local change in progress has taken.
     pub(super) taken: Dentries,
     /// The threads that may hold the inode lock to apply a reply, with the time of that reply.

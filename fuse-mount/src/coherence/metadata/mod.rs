@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use fs_core::attr::{Attr, FileKind};
 
+use super::blockage::NEGATIVE_MAX;
 use super::table::{Inode, Table, Time};
 use crate::kernel::NodeId;
 use directory::{Check, Listing};
@@ -220,10 +221,10 @@ impl Table {
             Some(old) if old.is_live(now) && !is_evicted && (old.target != node || old.is_inherited) => {
                 return Duration::ZERO;
             }
-            Some(old) => *old = record,
-            None => {
-                directory.records.insert(name.into(), record);
-                self.records += 1;
+            _ if node.is_none() && directory.negatives >= NEGATIVE_MAX => return Duration::ZERO,
+            _ => {
+                directory.negatives += usize::from(node.is_none());
+                self.records += usize::from(directory.records.insert(name.into(), record).is_none());
             }
         }
         self.note_dentry(parent, node);
@@ -257,7 +258,9 @@ impl Table {
             records.shrink_to(records.len() + records.len() / 8);
             let count = records.len();
             self.records += count;
-            self.named_directory(*node).records = records;
+            let directory = self.named_directory(*node);
+            directory.negatives = records.values().filter(|record| record.target.is_none()).count();
+            directory.records = records;
             count > 0
         });
         self.with_records = with_records;
@@ -420,6 +423,8 @@ impl Table {
         for held in names.iter_mut() {
             let directory = self.named_directory(held.parent);
             held.record = directory.records.remove(held.name).filter(|record| record.is_live(now));
+            let is_negative = held.record.as_ref().is_some_and(|record| record.target.is_none());
+            directory.negatives = directory.negatives.saturating_sub(is_negative.into());
             directory.taken.extend(held.record.clone().map(|record| (held.name.into(), record)));
             directory.appliers.clear();
         }

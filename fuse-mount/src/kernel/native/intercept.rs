@@ -24,13 +24,13 @@ pub(crate) trait Interceptor: Debug + Send + Sync {
     fn forms(&self, negotiate: &mut dyn FnMut() -> io::Result<Forms>) -> io::Result<Forms>;
     /// The threads that read requests.
     fn readers(&self) -> &Stoppable;
-    /// Executes the deferred requests. Called before the first read.
+    /// Executes the deferred requests. Called before the first read, and after a pause.
     fn replay(self: Arc<Self>, session: Arc<dyn Executor>) -> Next;
     /// Blocks until the requests that a pause has deferred have been started.
     fn await_replay(&self);
     /// A record for the next request, and the memory into which the kernel writes the start of that request.
     fn reserve(&self) -> (Receipt, &'static [AtomicU64]);
-    /// Whether it keeps a request that has just been read for later.
+    /// Whether the interceptor defers the request that has just been read.
     fn defers(&self, receipt: Receipt, buffer: &Buffer) -> bool;
     /// Checks a request that needs a reply, and translates its node IDs for the service.
     fn begin(self: Arc<Self>, receipt: Receipt, header: &mut Header, request: Option<&mut Request>)
@@ -49,7 +49,7 @@ pub(crate) trait Interceptor: Debug + Send + Sync {
 pub(crate) trait Pending: Debug + Send + Sync {
     /// Returns when the service may execute the request, or with the error of its reply.
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Errno>>;
-    /// What to call when the request begins to change the volume.
+    /// Marks the request as having changed nothing. The result must be called when it begins to change the volume.
     fn watch_change(&self) -> Option<OnChange>;
     /// Records a reference that the reply passes to the kernel, and returns the entry as the kernel is to see it.
     /// `listed` is its name in a READDIRPLUS.

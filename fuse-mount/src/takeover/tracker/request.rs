@@ -311,7 +311,7 @@ impl Pending for Tracked {
         boxed(|| self.await_admission())
     }
 
-    /// Until then, the next daemon can repeat the request.
+    /// The next daemon can repeat a request that has changed nothing.
     fn watch_change(&self) -> Option<OnChange> {
         let slot = Some(self.slot).filter(|slot| slot.is_staged())?;
         slot.mark(state::UNAPPLIED, true);

@@ -144,11 +144,12 @@ impl simulation::Kernel for Connection {
         }))
     }
 
-    fn prune(&self, node: NodeId) {
+    fn prune(&self, nodes: Vec<NodeId>) {
         let prunes_all = self.generation != Generation::Current;
         drop(self.call(NodeId::ROOT, async move |_, root| {
             root.prune(&|inode| {
-                prunes_all || inode.is_some_and(|inode| inode.attributes().is_some_and(|it| it.ino == node.0))
+                prunes_all
+                    || inode.is_some_and(|inode| inode.attributes().is_some_and(|it| nodes.contains(&NodeId(it.ino))))
             });
         }));
     }
