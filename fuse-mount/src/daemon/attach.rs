@@ -75,8 +75,8 @@ pub(super) fn take_over(
     inheritance.loss = apply_policy(&tracker, fs, plan);
     let ledger = Some(Arc::clone(tracker.ledger()));
     let (tracker, inheritance, options) = (Some(tracker), Some(inheritance), transport_options(&plan.options));
-    let session =
-        Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, tracker.clone().map(|it| it as _))?;
+    let interceptor = tracker.clone().map(|it| it as _);
+    let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
     Ok(Attached { session, fs, mount_id: found.mount_id, kind, ledger, tracker, inheritance })
 }
 
@@ -151,13 +151,8 @@ pub(super) fn attach(
         };
         let tracker = ledger.clone().filter(|_| !options.single).map(track).transpose()?;
         let options = transport_options(&options);
-        let session = Session::open_tracked(
-            fuse,
-            handlers,
-            runtime.handle().clone(),
-            options,
-            tracker.clone().map(|it| it as _),
-        )?;
+        let interceptor = tracker.clone().map(|it| it as _);
+        let session = Session::open_tracked(fuse, handlers, runtime.handle().clone(), options, interceptor)?;
         // With several requests in flight, the device reads while the daemon copies.
         syscall::set_readahead(mount.fs, options.write_max_bytes.saturating_mul(4));
         Ok(Attached { session, fs: mount.fs, mount_id: mount.id, kind, ledger, tracker, inheritance: None })

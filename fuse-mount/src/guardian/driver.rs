@@ -212,7 +212,8 @@ impl<'a> Driver<'a> {
                 self.awaited = Awaited::Pages(self.kernel.forget(pages));
             }
             Action::DiscardPages => {
-                self.standby.iter().for_each(|it| it.unblock_listings(Duration::from_micros(now().0) + TIMEOUT_MAX));
+                let expiry = Duration::from_micros(now().0) + TIMEOUT_MAX;
+                self.standby.iter().for_each(|it| it.shared.unblock_listings(expiry));
                 if !self.standby.as_ref().is_some_and(Standby::invalidate_pages) {
                     return Err(io::Error::other("the kernel does not drop its cached pages"));
                 }
@@ -266,7 +267,7 @@ impl<'a> Driver<'a> {
             }
             Action::FailRequests(waited) => {
                 tracing::error!(%mount_point, waited_s = waited.as_ms() / 1000, "no new daemon can serve the mount, so programs get EIO until one does. Earlier messages give the cause; check the disk and the network");
-                self.standby.iter().for_each(Standby::fail_all);
+                self.standby.iter().for_each(|it| it.shared.fail_all());
             }
             Action::Remount(backoff) => successor::remount(&self.folder, backoff, self.ledger.durable()),
         }
@@ -304,14 +305,14 @@ impl<'a> Driver<'a> {
         let has_failed = ending != Ending::Died || ledger.get(Field::Crashed) == u64::from(self.pid);
         let standby = self.standby.insert(Standby::start(self.kernel.descriptor()?, ledger, is_restart, !is_restart)?);
         if !is_restart {
-            standby.fail_fatal_requests(has_failed);
+            standby.shared.fail_fatal_requests(has_failed);
             self.note_loss();
         }
         Ok(())
     }
 
     fn note_loss(&self) {
-        if self.standby.as_ref().is_some_and(Standby::has_lost_changes) {
+        if self.standby.as_ref().is_some_and(|it| it.shared.has_lost_changes()) {
             self.sign.iter().for_each(StandbySign::note_loss);
         }
     }

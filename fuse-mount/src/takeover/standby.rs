@@ -40,12 +40,14 @@ const RESTART_MAX: Duration = Duration::from_secs(5);
 /// The holder of a connection.
 #[derive(Debug)]
 pub(crate) struct Standby {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     threads: Stoppable,
 }
 
+/// The state and the decisions of a standby, without its threads.
 #[derive(Debug)]
-pub(super) struct Shared {
+#[doc(hidden)]
+pub struct Shared {
     channel: Arc<Channel>,
     pub(super) ledger: Arc<Ledger>,
     /// The requests that the kernel waits for.
@@ -56,13 +58,13 @@ pub(super) struct Shared {
     /// owners whose FLUSH is kept and has not been followed by a lock request.
     locked: Mutex<HashMap<NodeId, HashSet<u64>>>,
     /// The kernel may still have pages of the previous daemon.
-    pub(super) has_old_pages: AtomicBool,
+    has_old_pages: AtomicBool,
     /// The files on which a write through the page cache has failed. The kernel reads its pages again even if they
     /// are dirty, and an invalidation that went around that READ would not find the stores that it overwrites.
     rereading: Mutex<HashSet<NodeId>>,
     is_over: AtomicBool,
     /// Requests fail instead of waiting.
-    pub(super) is_failing: AtomicBool,
+    is_failing: AtomicBool,
     /// Requests of mount(8) and umount(8), and when they stop waiting.
     administrative: Mutex<Vec<Slot>>,
     patient_until: Instant,
@@ -94,30 +96,9 @@ impl Standby {
         self.shared.is_over.load(Ordering::SeqCst)
     }
 
-    /// Whether changes of the previous daemon may not be on the disk.
-    pub(crate) fn has_lost_changes(&self) -> bool {
-        self.shared.has_lost_changes()
-    }
-
     /// The number of requests that wait for the next daemon.
     pub(crate) fn waiting(&self) -> usize {
         self.shared.waiting.lock().len()
-    }
-
-    /// Fails the requests that wait, and all later ones, with EIO.
-    pub(crate) fn fail_all(&self) {
-        self.shared.is_failing.store(true, Ordering::SeqCst);
-    }
-
-    /// Fails each request that has [ended daemons](suspects). To be called once for each daemon that did not end for
-    /// a restart. `has_failed`: it has crashed, hung, withdrawn or been evicted.
-    pub(crate) fn fail_fatal_requests(&self, has_failed: bool) {
-        self.shared.fail_fatal_requests(has_failed);
-    }
-
-    /// See [`Shared::unblock_listings`].
-    pub(crate) fn unblock_listings(&self, expiry: Duration) {
-        self.shared.unblock_listings(expiry);
     }
 
     /// Invalidates the pages of all open files, and discards those that are dirty. Returns whether that has succeeded.
@@ -154,7 +135,7 @@ impl Standby {
                 self.shared.fail_blockers(&remaining, progressed.elapsed());
             }
         }
-        self.shared.has_old_pages.store(false, Ordering::SeqCst);
+        self.shared.note_pages_invalidated();
         true
     }
 }
@@ -206,7 +187,19 @@ impl Shared {
         Ok(shared)
     }
 
-    pub(super) fn fail_fatal_requests(&self, has_failed: bool) {
+    /// Fails the requests that wait, and all later ones, with EIO.
+    pub fn fail_all(&self) {
+        self.is_failing.store(true, Ordering::SeqCst);
+        self.release_killed();
+    }
+
+    pub fn note_pages_invalidated(&self) {
+        self.has_old_pages.store(false, Ordering::SeqCst);
+    }
+
+    /// Fails each request that has ended daemons. To be called once for each daemon that did not end for a restart.
+    /// `has_failed`: it has crashed, hung, withdrawn or been evicted.
+    pub fn fail_fatal_requests(&self, has_failed: bool) {
         let is_fatal = |slot: &mut Slot| !slot.has(state::DEFERRED) && suspects::convicts(*slot, has_failed);
         let fatal: Vec<Slot> = self.waiting.lock().extract_if(.., is_fatal).collect();
         for slot in fatal {
@@ -219,7 +212,7 @@ impl Shared {
     /// The kernel applies an entry of a READDIRPLUS, and starts the timeouts of all further ones, only when a LOOKUP of
     /// that name has ended. So the lookups in open directories fail with ESTALE; their repetitions then wait for the
     /// directory's invalidated attributes instead. Until `expiry`, the kernel may use those entries.
-    pub(super) fn unblock_listings(&self, expiry: Duration) {
+    pub fn unblock_listings(&self, expiry: Duration) {
         let open = listed(&self.ledger).1;
         let blocks = |slot: &mut Slot| slot.opcode() == Opcode::LOOKUP && open.binary_search(&slot.node()).is_ok();
         let failed: Vec<Slot> = self.waiting.lock().extract_if(.., blocks).collect();
@@ -231,7 +224,7 @@ impl Shared {
 
     /// The invalidation of `files` has been blocked for `time`. Fails the deferred requests that it may wait for: first
     /// those that hold pages, since the kernel repeats a failed readahead. A truncation holds back writeback.
-    pub(super) fn fail_blockers(&self, files: &[NodeId], time: Duration) {
+    pub fn fail_blockers(&self, files: &[NodeId], time: Duration) {
         let blocks = |slot: &mut Slot| {
             let patience = if slot.locks_pages() { STUCK_AFTER } else { STUCK_AFTER * 2 };
             time >= patience && files.contains(&slot.node()) && slot.opcode() != Opcode::GETATTR
@@ -319,7 +312,8 @@ impl Shared {
         self.ledger.finish(slot);
     }
 
-    fn has_lost_changes(&self) -> bool {
+    /// Whether changes of the previous daemon may not be on the disk.
+    pub(crate) fn has_lost_changes(&self) -> bool {
         has_unsynced(&self.ledger)
             || self.ledger.requests().iter().any(|slot| slot.has(state::FAILED) && slot.is_writeback())
     }
@@ -371,7 +365,7 @@ impl Shared {
     }
 
     /// The pages of a deferred READ are locked and empty, and an invalidation would wait for them.
-    pub(super) fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
+    pub fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
         let range = |slot: &Slot| slot.io().offset..slot.io().offset.saturating_add(slot.io().size.into());
         gaps(self.waiting.lock().iter().filter(|slot| slot.node() == node && slot.locks_pages()).map(range).collect())
     }

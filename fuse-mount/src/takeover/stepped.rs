@@ -2,15 +2,14 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::ledger::{Field, Ledger, Slot};
-use super::{Tracker, listed, standby};
+pub use super::standby::Shared as Standby;
+use super::{Tracker, listed};
 pub use crate::kernel::native::Replies;
 use crate::kernel::native::intercept::Interceptor;
 use crate::kernel::native::{Buffer, Channel, Stepped};
@@ -108,42 +107,14 @@ impl<S: Service> Session<S> {
     }
 }
 
-/// See `standby::Standby`.
-pub struct Standby(standby::Shared);
-
 impl Standby {
-    pub fn new(state: &State, kernel: Box<dyn Replies>, has_old_pages: bool) -> io::Result<Self> {
-        standby::Shared::new(Channel::to_model(kernel)?, Arc::clone(&state.0), false, has_old_pages).map(Self)
+    pub fn simulated(state: &State, kernel: Box<dyn Replies>, has_old_pages: bool) -> io::Result<Self> {
+        Self::new(Channel::to_model(kernel)?, Arc::clone(&state.0), false, has_old_pages)
     }
 
-    pub fn receive(&self, request: &[u8]) {
-        let (slot, buffer) = read(&self.0.ledger, request);
-        self.0.receive(slot, &buffer);
-        self.0.release_killed();
-    }
-
-    pub fn fail_fatal_requests(&self, has_failed: bool) {
-        self.0.fail_fatal_requests(has_failed);
-    }
-
-    pub fn fail_all(&self) {
-        self.0.is_failing.store(true, Ordering::SeqCst);
-        self.0.release_killed();
-    }
-
-    pub fn unblock_listings(&self, expiry: Duration) {
-        self.0.unblock_listings(expiry);
-    }
-
-    pub fn unlocked_pages(&self, node: NodeId) -> Vec<Range<u64>> {
-        self.0.unlocked_pages(node)
-    }
-
-    pub fn fail_blockers(&self, files: &[NodeId], time: Duration) {
-        self.0.fail_blockers(files, time);
-    }
-
-    pub fn note_pages_invalidated(&self) {
-        self.0.has_old_pages.store(false, Ordering::SeqCst);
+    pub fn step(&self, request: &[u8]) {
+        let (slot, buffer) = read(&self.ledger, request);
+        self.receive(slot, &buffer);
+        self.release_killed();
     }
 }

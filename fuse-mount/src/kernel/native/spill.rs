@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use mounts::mountinfo;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
-use support::proc;
 
 const DIRECTORY: &str = "/var/tmp";
 /// Filesystems that cannot wait for this daemon.
@@ -66,13 +66,8 @@ impl Data {
 
 fn create() -> io::Result<File> {
     // Not statfs(2): the directory may be on this daemon's own mount.
-    let mounts = proc::text("self", "mounts")?;
-    let type_at = |point: &Path| {
-        mounts.lines().rev().find_map(|line| {
-            let mut fields = line.split(' ').skip(1);
-            fields.next().filter(|found| Path::new(found) == point).and(fields.next())
-        })
-    };
+    let mounts = mountinfo::read()?;
+    let type_at = |point| mountinfo::at(&mounts, point).map(|mount| mount.kind.as_str());
     if !Path::new(DIRECTORY).ancestors().filter_map(type_at).all(|kind| LOCAL_TYPES.contains(&kind)) {
         return Err(io::Error::other("not on a local filesystem"));
     }

@@ -152,7 +152,8 @@ impl Driver {
     }
 
     fn hold(&mut self, has_old_pages: bool) -> &Standby {
-        let standby = Standby::new(&self.kernel.ledger, Box::new(self.connection.clone()), has_old_pages).unwrap();
+        let standby =
+            Standby::simulated(&self.kernel.ledger, Box::new(self.connection.clone()), has_old_pages).unwrap();
         let standby = self.standby.insert(Arc::new(standby));
         self.kernel.set_reader(Reader::Guardian(Arc::downgrade(standby)));
         standby

@@ -78,7 +78,7 @@ impl Kernel {
         self.progress.notify_waiters();
         match reader {
             Reader::Daemon(session) => assert!(session.upgrade().unwrap().receive(&bytes), "malformed {opcode}"),
-            Reader::Guardian(standby) => standby.upgrade().unwrap().receive(&bytes),
+            Reader::Guardian(standby) => standby.upgrade().unwrap().step(&bytes),
             Reader::None => {}
         }
     }
