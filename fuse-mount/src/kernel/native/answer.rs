@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fs_core::attr::{DirEntry, Timestamp};
-use zerocopy::{Immutable, IntoBytes};
+use zerocopy::{FromZeros, Immutable, IntoBytes};
 
 use super::super::interruption::{UnderWay, Wish};
 use super::super::lock::{Lock, LockKind};
@@ -115,33 +115,8 @@ impl Reply {
     /// There is no such name, and the kernel may believe it for a while.
     pub(super) fn no_entry(self, valid: Duration) {
         let valid = self.tracked.as_ref().map_or(valid, |tracked| tracked.limit(valid));
-        let nothing = Attr {
-            ino: 0,
-            size: 0,
-            blocks: 0,
-            atime: 0,
-            mtime: 0,
-            ctime: 0,
-            atimensec: 0,
-            mtimensec: 0,
-            ctimensec: 0,
-            mode: 0,
-            nlink: 0,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            blksize: 0,
-            flags: 0,
-        };
-        self.value(&EntryOut {
-            nodeid: 0,
-            generation: 0,
-            entry_valid: valid.as_secs(),
-            attr_valid: 0,
-            entry_valid_nsec: valid.subsec_nanos(),
-            attr_valid_nsec: 0,
-            attr: nothing,
-        });
+        let (entry_valid, entry_valid_nsec) = (valid.as_secs(), valid.subsec_nanos());
+        self.value(&EntryOut { entry_valid, entry_valid_nsec, ..EntryOut::new_zeroed() });
     }
 
     pub(super) fn attributes(self, attributes: &Attributes) {

@@ -9,16 +9,14 @@ use zerocopy::{FromBytes, Immutable, KnownLayout};
 
 use super::super::lock::{Lock, LockKind};
 use super::super::{NodeId, Protocol};
-use super::abi::RECORD_ALIGN_BYTES;
-use super::abi::flags::{extension, fsync, getattr, lock, open_request, read, release, setattr, setxattr, write};
+use super::abi::flags::{fsync, getattr, lock, open_request, read, release, setattr, setxattr, write};
 use super::abi::opcode::Opcode;
 use super::abi::requests::{
-    AccessIn, BatchForgetIn, BmapIn, CopyFileRangeIn, CreateIn, ExtensionHeader, FallocateIn, FileLock, FlushIn,
-    ForgetIn, ForgetOne, FsyncIn, GetattrIn, GetxattrIn, InHeader, InterruptIn, IoctlIn, LinkIn, LkIn, LseekIn,
-    MkdirIn, MknodIn, NotifyRetrieveIn, OpenIn, PollIn, ReadIn, ReleaseIn, Rename2In, RenameIn, SecurityContext,
-    SetattrIn, SetxattrExtIn, SetxattrIn, StatxIn, SupplementaryGroups, WriteIn,
+    BatchForgetIn, BmapIn, CopyFileRangeIn, CreateIn, FallocateIn, FileLock, FlushIn, ForgetIn, ForgetOne, FsyncIn,
+    GetattrIn, GetxattrIn, InHeader, InterruptIn, IoctlIn, LinkIn, LkIn, LseekIn, MkdirIn, MknodIn, NotifyRetrieveIn,
+    OpenIn, ReadIn, ReleaseIn, Rename2In, RenameIn, SetattrIn, SetxattrExtIn, SetxattrIn, WriteIn,
 };
-use super::request::{CopyFileRange, Extensions, Header, Readdir, Request, Setattr, Write};
+use super::request::{CopyFileRange, Header, Readdir, Request, Setattr, Write};
 
 /// What was agreed on in INIT, as far as it changes what requests look like or mean.
 #[derive(Debug, Clone, Copy, Default)]
@@ -76,8 +74,7 @@ pub(super) fn header(head: &[u8], len_bytes: usize) -> Result<Header, Unusable> 
 /// # Errors
 /// [`Refused`]
 pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms: Forms) -> Result<Request, Refused> {
-    let mut arguments = Arguments::new(header, body)?;
-    let take = &mut arguments;
+    let take = &mut Arguments { rest: body };
     Ok(match header.opcode {
         Opcode::LOOKUP => Request::Lookup { name: take.name()? },
         Opcode::FORGET => Request::Forget(vec![(header.node, take.take::<ForgetIn>()?.nlookup)]),
@@ -88,16 +85,14 @@ pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms
         }
         Opcode::SETATTR => Request::Setattr(setattr(&take.take()?)),
         Opcode::READLINK => Request::Readlink,
-        Opcode::SYMLINK => {
-            Request::Symlink { name: take.name()?, target: take.name()?, extensions: take.extensions()? }
-        }
+        Opcode::SYMLINK => Request::Symlink { name: take.name()?, target: take.name()? },
         Opcode::MKNOD => {
             let MknodIn { mode, rdev, umask, .. } = take.take()?;
-            Request::Mknod { name: take.name()?, mode, rdev, umask, extensions: take.extensions()? }
+            Request::Mknod { name: take.name()?, mode, rdev, umask }
         }
         Opcode::MKDIR => {
             let MkdirIn { mode, umask } = take.take()?;
-            Request::Mkdir { name: take.name()?, mode, umask, extensions: take.extensions()? }
+            Request::Mkdir { name: take.name()?, mode, umask }
         }
         Opcode::UNLINK => Request::Unlink { name: take.name()? },
         Opcode::RMDIR => Request::Rmdir { name: take.name()? },
@@ -151,18 +146,17 @@ pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms
             let (handle, lock) = take.lock()?;
             Request::Setlk { handle, lock, wait: header.opcode == Opcode::SETLKW }
         }
-        Opcode::ACCESS => Request::Access { mask: take.take::<AccessIn>()?.mask },
+        Opcode::ACCESS => Request::Access,
         Opcode::CREATE => {
             let CreateIn { flags, mode, umask, open_flags } = take.take()?;
             let kill_suidgid = open_flags & open_request::KILL_SUIDGID != 0;
-            let (name, extensions) = (take.name()?, take.extensions()?);
-            Request::Create { name, mode, umask, flags, kill_suidgid, extensions }
+            Request::Create { name: take.name()?, mode, umask, flags, kill_suidgid }
         }
         Opcode::TMPFILE => {
             let CreateIn { flags, mode, umask, .. } = take.take()?;
             // The name says nothing.
             take.name()?;
-            Request::Tmpfile { mode, umask, flags, extensions: take.extensions()? }
+            Request::Tmpfile { mode, umask, flags }
         }
         Opcode::INTERRUPT => Request::Interrupt { of: take.take::<InterruptIn>()?.unique },
         Opcode::BMAP => {
@@ -175,10 +169,7 @@ pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms
             let data = take.bytes(in_size)?.to_vec();
             Request::Ioctl { handle: fh, flags, command: cmd, argument: arg, data, out_size_bytes: out_size }
         }
-        Opcode::POLL => {
-            let PollIn { fh, kh, flags, events } = take.take()?;
-            Request::Poll { handle: fh, wakeup: kh, flags, events }
-        }
+        Opcode::POLL => Request::Poll,
         Opcode::NOTIFY_REPLY => {
             let raw: NotifyRetrieveIn = take.take()?;
             Request::NotifyReply { offset_bytes: raw.offset, data: take.bytes(raw.size)?.to_vec() }
@@ -204,29 +195,18 @@ pub(super) fn request(header: &Header, body: &[u8], data_len_bytes: usize, forms
             })
         }
         Opcode::SYNCFS => Request::Syncfs,
-        Opcode::STATX => {
-            let raw: StatxIn = take.take()?;
-            let handle = given(raw.getattr_flags, getattr::FH, raw.fh);
-            Request::Statx { handle, flags: raw.sx_flags, mask: raw.sx_mask }
-        }
+        Opcode::STATX => Request::Statx,
         // INIT comes once, and is read elsewhere. Mappings need a device that shares memory, CUSE is not a filesystem.
         _ => return Err(Refused::Unknown),
     })
 }
 
-/// What follows a header.
+/// What follows a header. No feature that adds an extension is negotiated.
 struct Arguments<'a> {
     rest: &'a [u8],
-    extensions: &'a [u8],
 }
 
 impl<'a> Arguments<'a> {
-    fn new(header: &Header, body: &'a [u8]) -> Result<Self, Refused> {
-        let end = body.len().checked_sub(header.extensions_len_bytes).ok_or(Refused::Malformed)?;
-        let (rest, extensions) = body.split_at_checked(end).ok_or(Refused::Malformed)?;
-        Ok(Self { rest, extensions })
-    }
-
     fn take<T: FromBytes + KnownLayout + Immutable>(&mut self) -> Result<T, Refused> {
         let (value, rest) = T::read_from_prefix(self.rest).map_err(|_| Refused::Malformed)?;
         self.rest = rest;
@@ -252,7 +232,7 @@ impl<'a> Arguments<'a> {
     fn batch(&mut self) -> Result<Vec<(NodeId, u64)>, Refused> {
         let count = self.take::<BatchForgetIn>()?.count;
         let len = count.checked_mul(16).ok_or(Refused::Malformed)?;
-        let mut pairs = Self { rest: self.bytes(len)?, extensions: &[] };
+        let mut pairs = Self { rest: self.bytes(len)? };
         let mut forgotten = Vec::with_capacity(pairs.rest.len() / 16);
         while let Ok(ForgetOne { nodeid, nlookup }) = pairs.take() {
             forgotten.push((NodeId(nodeid), nlookup));
@@ -311,47 +291,6 @@ impl<'a> Arguments<'a> {
             _ => return Err(Refused::Malformed),
         };
         Ok((fh, Lock { owner, start, end, kind, pid, flock: lk_flags & lock::FLOCK != 0 }))
-    }
-
-    /// The extensions behind the arguments; those of unknown kinds are left out.
-    fn extensions(&self) -> Result<Extensions, Refused> {
-        let mut found = Extensions::default();
-        let mut all = Self { rest: self.extensions, extensions: &[] };
-        while !all.rest.is_empty() {
-            let header: ExtensionHeader = all.take()?;
-            let header_len = size_of::<ExtensionHeader>();
-            let size = usize::try_from(header.size).map_err(|_| Refused::Malformed)?;
-            let len = size.checked_sub(header_len).ok_or(Refused::Malformed)?;
-            let (rest, _) = all.rest.split_at_checked(len).ok_or(Refused::Malformed)?;
-            let mut one = Self { rest, extensions: &[] };
-            if header.kind <= extension::SECURITY_CONTEXTS_MAX {
-                for _ in 0..header.kind {
-                    found.security.push(one.security()?);
-                }
-            } else if header.kind == extension::GROUPS {
-                found.groups.extend(one.groups()?);
-            }
-            let padded = len.checked_next_multiple_of(RECORD_ALIGN_BYTES).ok_or(Refused::Malformed)?;
-            all.rest = all.rest.get(padded..).ok_or(Refused::Malformed)?;
-        }
-        Ok(found)
-    }
-
-    fn groups(&mut self) -> Result<Vec<u32>, Refused> {
-        let SupplementaryGroups { count } = self.take()?;
-        let len = count.checked_mul(4).ok_or(Refused::Malformed)?;
-        let mut numbers = Self { rest: self.bytes(len)?, extensions: &[] };
-        let mut groups = Vec::with_capacity(numbers.rest.len() / 4);
-        while let Ok(group) = numbers.take::<u32>() {
-            groups.push(group);
-        }
-        Ok(groups)
-    }
-
-    /// One attribute of a security module: header, name, value.
-    fn security(&mut self) -> Result<(Vec<u8>, Vec<u8>), Refused> {
-        let SecurityContext { size, .. } = self.take()?;
-        Ok((self.name()?, self.bytes(size)?.to_vec()))
     }
 }
 

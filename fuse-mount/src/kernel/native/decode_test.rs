@@ -97,13 +97,13 @@ fn samples() -> Vec<(Opcode, Bytes)> {
         (Opcode::GETLK, lock_body(1, 0)),
         (Opcode::SETLK, lock_body(2, 1)),
         (Opcode::SETLKW, lock_body(0, 0)),
-        (Opcode::ACCESS, bytes().u32(4).u32(0)),
+        (Opcode::ACCESS, bytes()),
         (Opcode::CREATE, bytes().u32(0o301).u32(0o100_644).u32(0o22).u32(1).raw(b"name\0")),
         (Opcode::INTERRUPT, bytes().u64(0x20)),
         (Opcode::BMAP, bytes().u64(7).u32(512).u32(0)),
         (Opcode::DESTROY, bytes()),
         (Opcode::IOCTL, bytes().u64(5).u32(16).u32(0x6601).u64(0x1234).u32(3).u32(8).raw(b"abc")),
-        (Opcode::POLL, bytes().u64(5).u64(6).u32(1).u32(4)),
+        (Opcode::POLL, bytes()),
         (Opcode::NOTIFY_REPLY, bytes().u64(0).u64(4096).u32(2).u32(0).u64(0).u64(0).raw(b"ab")),
         (Opcode::BATCH_FORGET, bytes().u32(2).u32(0).u64(7).u64(1).u64(8).u64(2)),
         (Opcode::FALLOCATE, bytes().u64(5).u64(4096).u64(100).u32(1).u32(0)),
@@ -113,7 +113,7 @@ fn samples() -> Vec<(Opcode, Bytes)> {
         (Opcode::COPY_FILE_RANGE, copy()),
         (Opcode::SYNCFS, bytes().u64(0)),
         (Opcode::TMPFILE, bytes().u32(0o202).u32(0o100_600).u32(0o22).u32(0).raw(b"/\0")),
-        (Opcode::STATX, bytes().u32(0).u32(0).u64(0).u32(0x100).u32(0xfff)),
+        (Opcode::STATX, bytes()),
         (Opcode::COPY_FILE_RANGE_64, copy()),
     ]
 }
@@ -158,11 +158,7 @@ fn each_sample_means_what_it_says() {
             Opcode::LOOKUP => Request::Lookup { name: b"name".to_vec() },
             Opcode::FORGET => Request::Forget(vec![(NodeId(9), 3)]),
             Opcode::GETATTR => Request::Getattr { handle: Some(5) },
-            Opcode::SYMLINK => Request::Symlink {
-                name: b"name".to_vec(),
-                target: b"target".to_vec(),
-                extensions: Extensions::default(),
-            },
+            Opcode::SYMLINK => Request::Symlink { name: b"name".to_vec(), target: b"target".to_vec() },
             Opcode::RENAME => {
                 let (name, new_name) = (b"old".to_vec(), b"new".to_vec());
                 Request::Rename { name, new_parent: NodeId(10), new_name, flags: 0 }
@@ -203,7 +199,6 @@ fn each_sample_means_what_it_says() {
                 umask: 0o22,
                 flags: 0o301,
                 kill_suidgid: true,
-                extensions: Extensions::default(),
             },
             Opcode::INTERRUPT => Request::Interrupt { of: 0x20 },
             Opcode::NOTIFY_REPLY => Request::NotifyReply { offset_bytes: 4096, data: b"ab".to_vec() },
@@ -217,7 +212,7 @@ fn each_sample_means_what_it_says() {
                 data: b"abc".to_vec(),
                 out_size_bytes: 8,
             },
-            Opcode::STATX => Request::Statx { handle: None, flags: 0x100, mask: 0xfff },
+            Opcode::STATX => Request::Statx,
             // The others differ only in their numbers.
             _ => continue,
         };
@@ -267,32 +262,6 @@ fn extended_attributes_come_in_two_forms() {
     let wanted =
         Request::Setxattr { name: b"user.a".to_vec(), value: b"value".to_vec(), flags: 2, kill_sgid: Some(true) };
     assert_eq!(found, wanted);
-}
-
-#[test]
-fn extensions_follow_the_names() {
-    let groups = bytes().u32(20).u32(extension::GROUPS).u32(2).u32(55).u32(66).zeroes(4);
-    let context = b"system_u:object_r:tmp_t:s0\0";
-    let size = u32::try_from(context.len()).unwrap();
-    let security = bytes().u32(16 + 17 + size).u32(1).u32(size).u32(0).raw(b"security.selinux\0").raw(context);
-    let security = security.zeroes(4);
-    assert_eq!((groups.0.len() % 8, security.0.len() % 8), (0, 0));
-    let both = bytes().raw(&security.0).raw(&groups.0);
-    let unknown = bytes().u32(12).u32(99).zeroes(8).raw(&groups.0);
-    for (extensions, with_security) in [(&both, true), (&groups, false), (&unknown, false)] {
-        let body = bytes().u32(0o755).u32(0o22).raw(b"name\0").raw(&extensions.0);
-        let len = u16::try_from(extensions.0.len() / 8).unwrap();
-        let Ok(Request::Mkdir { name, extensions, .. }) =
-            decode(&message(Opcode::MKDIR, &body, len), Forms::default()).unwrap()
-        else {
-            panic!("MKDIR")
-        };
-        assert_eq!((name, extensions.groups), (b"name".to_vec(), vec![55, 66]));
-        let wanted = with_security.then(|| (b"security.selinux".to_vec(), context.to_vec()));
-        assert_eq!(extensions.security.first(), wanted.as_ref());
-    }
-    let short = bytes().raw(b"name\0");
-    assert_eq!(decode(&message(Opcode::LOOKUP, &short, 1), Forms::default()), Some(Err(Refused::Malformed)));
 }
 
 #[test]

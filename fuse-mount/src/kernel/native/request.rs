@@ -19,8 +19,6 @@ pub(crate) struct Header {
     pub(crate) caller: Caller,
     /// The caller's process; 0 where the kernel itself asks.
     pub(crate) pid: u32,
-    /// Of the extensions at the end, in bytes.
-    pub(crate) extensions_len_bytes: usize,
 }
 
 impl Header {
@@ -42,7 +40,6 @@ impl From<InHeader> for Header {
             node: NodeId(raw.nodeid),
             caller: Caller { uid: raw.uid, gid: raw.gid, umask: 0 },
             pid: raw.pid,
-            extensions_len_bytes: usize::from(raw.extensions_len) * 8,
         }
     }
 }
@@ -63,20 +60,17 @@ pub(crate) enum Request {
     Symlink {
         name: Vec<u8>,
         target: Vec<u8>,
-        extensions: Extensions,
     },
     Mknod {
         name: Vec<u8>,
         mode: u32,
         rdev: u32,
         umask: u32,
-        extensions: Extensions,
     },
     Mkdir {
         name: Vec<u8>,
         mode: u32,
         umask: u32,
-        extensions: Extensions,
     },
     Unlink {
         name: Vec<u8>,
@@ -157,16 +151,13 @@ pub(crate) enum Request {
         lock: Lock,
         wait: bool,
     },
-    Access {
-        mask: u32,
-    },
+    Access,
     Create {
         name: Vec<u8>,
         mode: u32,
         umask: u32,
         flags: u32,
         kill_suidgid: bool,
-        extensions: Extensions,
     },
     Interrupt {
         of: u64,
@@ -184,12 +175,7 @@ pub(crate) enum Request {
         data: Vec<u8>,
         out_size_bytes: u32,
     },
-    Poll {
-        handle: u64,
-        wakeup: u64,
-        flags: u32,
-        events: u32,
-    },
+    Poll,
     NotifyReply {
         offset_bytes: u64,
         data: Vec<u8>,
@@ -212,13 +198,8 @@ pub(crate) enum Request {
         mode: u32,
         umask: u32,
         flags: u32,
-        extensions: Extensions,
     },
-    Statx {
-        handle: Option<u64>,
-        flags: u32,
-        mask: u32,
-    },
+    Statx,
 }
 
 /// SETATTR.
@@ -262,13 +243,4 @@ pub(crate) struct CopyFileRange {
     pub(crate) target_offset_bytes: u64,
     pub(crate) len_bytes: u64,
     pub(crate) flags: u64,
-}
-
-/// What can follow a request that makes an inode.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Extensions {
-    /// Supplementary groups of the caller that matter here.
-    pub(crate) groups: Vec<u32>,
-    /// Extended attributes of security modules that the new inode shall have: name and value.
-    pub(crate) security: Vec<(Vec<u8>, Vec<u8>)>,
 }

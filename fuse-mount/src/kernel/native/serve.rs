@@ -427,9 +427,7 @@ async fn answer<S: Service>(service: &S, header: &Header, request: Request, inte
         // The kernel does these by itself after the first refusal, or tells the process that there is no such thing. A birth
         // time is all that STATX could add to GETATTR, and there is none. FLUSH: nothing is kept back until a file is
         // closed.
-        Request::Flush { .. } | Request::Access { .. } | Request::Poll { .. } | Request::Statx { .. } => {
-            reply.error(Errno::NOSYS)
-        }
+        Request::Flush { .. } | Request::Access | Request::Poll | Request::Statx => reply.error(Errno::NOSYS),
         // Served elsewhere.
         Request::Forget(_)
         | Request::Write(_)

@@ -80,41 +80,6 @@ sent! {
         attr_valid_nsec: u32,
         attr: Attr,
     }
-    SxTime {
-        sec: i64,
-        nsec: u32,
-        reserved: i32,
-    }
-    Statx {
-        mask: u32,
-        blksize: u32,
-        attributes: u64,
-        nlink: u32,
-        uid: u32,
-        gid: u32,
-        mode: u16,
-        spare0: u16,
-        ino: u64,
-        size: u64,
-        blocks: u64,
-        attributes_mask: u64,
-        atime: SxTime,
-        btime: SxTime,
-        ctime: SxTime,
-        mtime: SxTime,
-        rdev_major: u32,
-        rdev_minor: u32,
-        dev_major: u32,
-        dev_minor: u32,
-        spare2: [u64; 14],
-    }
-    StatxOut {
-        attr_valid: u64,
-        attr_valid_nsec: u32,
-        flags: u32,
-        spare: [u64; 2],
-        stat: Statx,
-    }
     OpenOut {
         fh: u64,
         open_flags: u32,
@@ -155,10 +120,6 @@ sent! {
         in_iovs: u32,
         out_iovs: u32,
     }
-    PollOut {
-        revents: u32,
-        padding: u32,
-    }
     LseekOut {
         offset: i64,
     }
@@ -174,9 +135,6 @@ sent! {
     Direntplus {
         entry: EntryOut,
         dirent: Dirent,
-    }
-    NotifyPollWakeupOut {
-        kh: u64,
     }
     NotifyInvalInodeOut {
         ino: u64,
@@ -221,9 +179,9 @@ sent! {
 }
 
 sizes! {
-    OutHeader = 16, InitOut = 64, Attr = 88, AttrOut = 104, EntryOut = 128, SxTime = 16, Statx = 256, StatxOut = 288,
+    OutHeader = 16, InitOut = 64, Attr = 88, AttrOut = 104, EntryOut = 128,
     OpenOut = 16, WriteOut = 8, CopyFileRangeOut = 8, StatfsOut = 80, GetxattrOut = 8, LkOut = 24, BmapOut = 8,
-    IoctlOut = 16, PollOut = 8, LseekOut = 8, Dirent = 24, Direntplus = 152, NotifyPollWakeupOut = 8,
+    IoctlOut = 16, LseekOut = 8, Dirent = 24, Direntplus = 152,
     NotifyInvalInodeOut = 24, NotifyInvalEntryOut = 16, NotifyDeleteOut = 24, NotifyStoreOut = 24,
     NotifyRetrieveOut = 32, NotifyPruneOut = 16,
 }

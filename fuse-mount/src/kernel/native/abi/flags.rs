@@ -163,14 +163,6 @@ pub(crate) mod mapping {
     pub(crate) const READ: u64 = 1 << 1;
 }
 
-/// Kinds of extensions behind the arguments of a request.
-pub(crate) mod extension {
-    /// Up to this number, the field counts security contexts.
-    pub(crate) const SECURITY_CONTEXTS_MAX: u32 = 31;
-    /// Supplementary groups of the caller.
-    pub(crate) const GROUPS: u32 = 32;
-}
-
 /// `flags` of a notification about a name.
 pub(crate) mod inval_entry {
     /// The name is looked up again instead of being dropped.

@@ -1,9 +1,8 @@
-//! What the protocol defines, version 7.45 of Linux: one declaration for each structure and each number.
+//! The numbers of FUSE 7.45, and the structures that the transport uses.
 //!
-//! Source: include/uapi/linux/fuse.h. All of it is declared, also what no handler needs yet, so that a request of any
-//! kind can be named. Numbers stand in the byte order of the host; every structure has no padding of its own, and its
-//! size is checked here.
-#![allow(dead_code)] // The whole protocol is declared, not only what is asked of the kernel.
+//! Source: include/uapi/linux/fuse.h. All opcodes are declared, so that any request can be named. Numbers are in the
+//! host's byte order. No structure has implicit padding, and each size is checked here.
+#![allow(dead_code)] // Flags and fields are declared even if nothing reads them.
 
 pub(crate) mod answers;
 pub(crate) mod flags;

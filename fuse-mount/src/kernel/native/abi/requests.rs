@@ -61,13 +61,6 @@ arriving! {
         dummy: u32,
         fh: u64,
     }
-    StatxIn {
-        getattr_flags: u32,
-        reserved: u32,
-        fh: u64,
-        sx_flags: u32,
-        sx_mask: u32,
-    }
     SetattrIn {
         valid: u32,
         padding: u32,
@@ -181,10 +174,6 @@ arriving! {
         lk_flags: u32,
         padding: u32,
     }
-    AccessIn {
-        mask: u32,
-        padding: u32,
-    }
     InterruptIn {
         unique: u64,
     }
@@ -200,16 +189,6 @@ arriving! {
         arg: u64,
         in_size: u32,
         out_size: u32,
-    }
-    IoctlIovec {
-        base: u64,
-        len: u64,
-    }
-    PollIn {
-        fh: u64,
-        kh: u64,
-        flags: u32,
-        events: u32,
     }
     FallocateIn {
         fh: u64,
@@ -234,23 +213,6 @@ arriving! {
         len: u64,
         flags: u64,
     }
-    SetupmappingIn {
-        fh: u64,
-        foffset: u64,
-        len: u64,
-        flags: u64,
-        moffset: u64,
-    }
-    RemovemappingIn {
-        count: u32,
-    }
-    RemovemappingOne {
-        moffset: u64,
-        len: u64,
-    }
-    SyncfsIn {
-        padding: u64,
-    }
     /// The answer to a notification that asks for pages; data follows.
     NotifyRetrieveIn {
         dummy1: u64,
@@ -260,35 +222,13 @@ arriving! {
         dummy3: u64,
         dummy4: u64,
     }
-    /// In front of an extension. If `kind` is at most `SECURITY_CONTEXTS_MAX`, it counts security contexts.
-    ExtensionHeader {
-        /// Of the extension, this header included, in bytes.
-        size: u32,
-        kind: u32,
-    }
-    /// In front of a security context: its name, ended by a zero byte, and `size` bytes follow.
-    SecurityContext {
-        size: u32,
-        padding: u32,
-    }
-    /// Supplementary groups: `count` numbers of 32 bits follow.
-    SupplementaryGroups {
-        count: u32,
-    }
-    CuseInitIn {
-        major: u32,
-        minor: u32,
-        unused: u32,
-        flags: u32,
-    }
 }
 
 sizes! {
     InHeader = 40, InitIn = 16, InitExtIn = 48, ForgetIn = 8, ForgetOne = 16, BatchForgetIn = 8, GetattrIn = 16,
-    StatxIn = 24, SetattrIn = 88, MknodIn = 16, MkdirIn = 8, RenameIn = 8, Rename2In = 16, LinkIn = 8, OpenIn = 8,
+    SetattrIn = 88, MknodIn = 16, MkdirIn = 8, RenameIn = 8, Rename2In = 16, LinkIn = 8, OpenIn = 8,
     CreateIn = 16, ReleaseIn = 24, FlushIn = 24, ReadIn = 40, WriteIn = 40, FsyncIn = 16, SetxattrIn = 8,
-    SetxattrExtIn = 16, GetxattrIn = 8, FileLock = 24, LkIn = 48, AccessIn = 8, InterruptIn = 8, BmapIn = 16,
-    IoctlIn = 32, IoctlIovec = 16, PollIn = 24, FallocateIn = 32, LseekIn = 24, CopyFileRangeIn = 56,
-    SetupmappingIn = 40, RemovemappingIn = 4, RemovemappingOne = 16, SyncfsIn = 8, NotifyRetrieveIn = 40,
-    ExtensionHeader = 8, SecurityContext = 8, SupplementaryGroups = 4, CuseInitIn = 16,
+    SetxattrExtIn = 16, GetxattrIn = 8, FileLock = 24, LkIn = 48, InterruptIn = 8, BmapIn = 16,
+    IoctlIn = 32, FallocateIn = 32, LseekIn = 24, CopyFileRangeIn = 56,
+    NotifyRetrieveIn = 40,
 }
