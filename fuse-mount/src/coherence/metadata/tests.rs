@@ -217,8 +217,10 @@ fn a_new_listing_starts_only_when_the_users_of_the_old_one_are_gone() {
 fn records_and_inodes_do_not_accumulate() {
     let mut mount = Mount::new();
     mount.metadata.records_max = 1000;
-    let cached = (0..1010).filter(|number| mount.look_up(&number.to_string(), None)).count();
-    assert_eq!(cached, 1000);
+    let negative = (0..1010).filter(|number| mount.look_up(&number.to_string(), None)).count();
+    let file = Some((FILE, FileKind::Regular));
+    let positive = (0..1010).filter(|number| mount.look_up(&format!("link{number}"), file)).count();
+    assert_eq!((negative, negative + positive), (NEGATIVE_MAX, 1000));
     mount.now += CONTENDED * 2;
     assert!(mount.look_up("missing", None) && mount.metadata.records == 1);
     [DIR, OTHER_DIR, FILE].into_iter().for_each(|node| mount.metadata.forget(node, 1));
