@@ -22,7 +22,7 @@ use crate::daemon::volume::is_superseded;
 use crate::handlers::Handlers;
 use crate::host::KernelHost;
 pub use crate::kernel::Protocol;
-pub use crate::programs::processes::{Device, Family, Processes, Running};
+pub use crate::programs::processes::{Device, Family, Mapped, Processes};
 use crate::system::mountinfo::FsId;
 pub use crate::takeover::stepped::{Replies, Standby, State};
 use crate::takeover::{self, Tracker, stepped};

@@ -138,6 +138,7 @@ pub struct Mapping {
     pub addresses: Range<u64>,
     pub ino: u64,
     pub offset: u64,
+    pub is_shared: bool,
     /// It is shared and writable.
     pub can_store: bool,
 }
@@ -153,8 +154,15 @@ impl Mapping {
         let hex = |text| u64::from_str_radix(text, 16).ok();
         let [addresses, access, offset, on, ino] = *line.split(' ').take(5).collect::<Vec<_>>() else { return None };
         let (start, end) = addresses.split_once('-').filter(|_| on == device)?;
-        let can_store = access.contains('w') && access.ends_with('s');
-        Some(Self { addresses: hex(start)?..hex(end)?, ino: ino.parse().ok()?, offset: hex(offset)?, can_store })
+        let is_shared = access.ends_with('s');
+        let can_store = is_shared && access.contains('w');
+        Some(Self {
+            addresses: hex(start)?..hex(end)?,
+            ino: ino.parse().ok()?,
+            offset: hex(offset)?,
+            is_shared,
+            can_store,
+        })
     }
 }
 
@@ -190,7 +198,8 @@ mod tests {
         #[test]
         fn only_a_shared_writable_mapping_can_store(access in "r[w-]-[sp]", path in ".{0,20}") {
             let line = format!("1000-3000 {access} 00002000 00:2d 77    {path}");
-            let Mapping { addresses, ino, offset, can_store } = Mapping::parse(&line, "00:2d").unwrap();
+            let Mapping { addresses, ino, offset, is_shared, can_store } = Mapping::parse(&line, "00:2d").unwrap();
+            prop_assert_eq!(is_shared, access.ends_with('s'));
             prop_assert_eq!((addresses, ino, offset, can_store), (0x1000..0x3000, 77, 0x2000, access == "rw-s"));
             prop_assert!(Mapping::parse(&line, "00:2e").or(Mapping::parse(&path, "00:2d")).is_none());
         }

@@ -27,8 +27,9 @@ pub(crate) const COMMAND: Command = Command::new::<Clear>("clear");
 /// fsck.lunfs has repaired the volume.
 ///
 /// After a daemon failure that lost changes or file locks, a node refuses changes from the programs that lost them,
-/// until they exit. This command ends the refusal at once. Processes that still run then continue without their
-/// changes and locks, and can corrupt their data, so restart them instead if you can.
+/// until they exit. While the holder of a lost lock runs, it refuses all programs. This command ends the refusal at
+/// once. Processes that still run then continue without their changes and locks, and can corrupt their data, so restart
+/// them instead if you can.
 ///
 /// Exit status: 0 if the faults were cleared, there were none, or the rest needs another command; 1 on an error.
 #[derive(Debug, Args)]

@@ -32,6 +32,7 @@ use super::owner::Owner;
 use super::pace::Pace;
 use super::pending::{Entry, Pending};
 use super::replayable::Replayable;
+use super::sync::Syncs;
 use super::writeback::DataTurns;
 use crate::alloc::rgrps::{BitRun, Rgrps};
 use crate::blocks::BlockImage;
@@ -100,6 +101,7 @@ pub(super) struct State {
     pub(super) demotions: Demotions,
     pub(super) pace: Pace,
     pub(super) group: Group,
+    pub(super) syncs: Syncs,
 }
 
 impl State {
@@ -213,6 +215,7 @@ impl Journal {
             demotions: Demotions::default(),
             pace: Pace::default(),
             group: Group::default(),
+            syncs: Syncs::default(),
         };
         Self {
             zeroes: vec![0; disk.block_size().bytes()].into(),

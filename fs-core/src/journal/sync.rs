@@ -10,16 +10,32 @@ use crate::types::InodeNo;
 /// More data would hold up the other users of the log.
 const ORDERED_BLOCKS_MAX: usize = 64;
 
+/// The syncs of the whole node, which are numbered from 1.
+#[derive(Debug, Default)]
+pub(super) struct Syncs {
+    pub(super) begun: u64,
+    /// The highest number of one that has succeeded.
+    pub(super) done: u64,
+}
+
 impl Journal {
     /// Makes durable everything that was applied before the call, file data included.
     ///
     /// # Errors
     /// Device errors, `Withdrawn`.
     pub async fn sync(&self) -> Result<(), FsError> {
+        let sync = {
+            let syncs = &mut self.state.lock().syncs;
+            syncs.begun += 1;
+            syncs.begun
+        };
         self.write_data(None).await?;
         let number = self.state.lock().running.number;
         self.flush(number).await?;
-        self.flush_data().await
+        self.flush_data().await?;
+        let syncs = &mut self.state.lock().syncs;
+        syncs.done = syncs.done.max(sync);
+        Ok(())
     }
 
     /// Makes one inode durable: its data, and the transactions that changed it.

@@ -19,6 +19,12 @@ pub struct Unsynced {
     pub has_data: bool,
     /// The last transaction that is committed.
     pub durable: u64,
+    /// The number of the last sync of the whole node that has begun.
+    #[doc(hidden)]
+    pub syncs_begun: u64,
+    /// The highest number of one that has succeeded. It has written all changes that precede its beginning.
+    #[doc(hidden)]
+    pub syncs_done: u64,
 }
 
 impl Journal {
@@ -29,6 +35,8 @@ impl Journal {
             content: state.uncommitted(owner_of(ino), |entry| entry.scope > Scope::Times),
             has_data: state.dirty.contains_key(&ino) || self.disk.health.cause().is_some(),
             durable: self.durable.load(Ordering::Acquire),
+            syncs_begun: state.syncs.begun,
+            syncs_done: state.syncs.done,
         }
     }
 }

@@ -320,7 +320,7 @@ impl Served {
                 self.wait_for_writeback(client).await;
                 self.until_unmounting(self.fs.sync()).await?;
                 if let Some(tracker) = &self.tracker
-                    && (tracker.take_sync_error() || tracker.refuses(client.pid).await)
+                    && (tracker.take_sync_error() || tracker.refuses(client.pid, [None; 2]).await)
                 {
                     let lost = "the previous daemon has failed, and changes that it had not committed are lost";
                     return Err(refusal(Errno::IO, lost.to_owned()));

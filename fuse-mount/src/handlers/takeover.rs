@@ -76,6 +76,8 @@ impl Successor for Continuation {
             content: found.content,
             has_data: found.has_data,
             durable: found.durable,
+            syncs_begun: found.syncs_begun,
+            syncs_done: found.syncs_done,
         }
     }
 

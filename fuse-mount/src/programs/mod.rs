@@ -1,10 +1,10 @@
-//! Decides which programs are refused after a loss.
+//! The programs of this host, and the rule for those that have lost something:
 //!
-//! A *program* is a control group, such as a systemd unit, a container or a login. In the group of init or of this
-//! daemon, it is a process session, with the children that keep their parent's name in sessions of their own.
-//!
-//! A program has lost something if one of its processes made a lost change or has a lost file open. For an author that
-//! has exited, its nearest ancestor in the program stands in. See [`Refused`] for what follows.
+//! 1. A *program* is a control group. Without one of its own, it is a tree of processes below init, with its sessions.
+//! 2. A program that has lost a change or a file lock gets EIO for every change and for the lost files.
+//! 3. That lasts until all its processes and their descendants have exited.
+//! 4. A lost file lock refuses every program of the node until its holder has closed the file.
+//! 5. `lunfs clear` ends the refusal.
 
 pub(crate) mod processes;
 mod refused;
@@ -20,48 +20,95 @@ pub(crate) use refused::{Refused, Store};
 
 /// It adopts orphans and starts all services, so it answers for none of its children.
 const INIT: u32 = 1;
-
-/// Stand-ins above all PIDs: for the kernel's threads, and for the processes of other PID namespaces.
-const KERNEL: u32 = (1 << 22) + 1;
-const UNSEEN: u32 = KERNEL + 1;
-
 /// Limits the walk through a process's ancestors, which can change meanwhile.
 const ANCESTORS_MAX: usize = 256;
-
 /// Thread IDs are not reused within this time.
 const THREADS_VALID: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Program {
+/// A name of a program. A tree has one for each of its processes and sessions, so it outlives any of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum ProgramId {
+    /// A process, or the session with that ID.
+    Process(u32),
     Group(u64),
-    Session(u32),
+}
+
+impl ProgramId {
+    /// Stand-ins above all PIDs: for the kernel's threads, for the processes that `/proc` does not show,
+    pub(crate) const KERNEL: Self = Self::Process((1 << 22) + 1);
+    pub(crate) const UNSEEN: Self = Self::Process((1 << 22) + 2);
+    /// and for every program of the node.
+    pub(crate) const ALL: Self = Self::Process((1 << 22) + 3);
+
+    pub(crate) const fn is_stand_in(self) -> bool {
+        matches!(self, Self::KERNEL | Self::UNSEEN | Self::ALL)
+    }
 }
 
 /// The process that has made a change. The default is none.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Author {
     pub(crate) pid: u32,
-    /// Its three nearest ancestors in the program and the most distant one, padded with zeroes.
-    pub(crate) ancestors: [u32; 4],
-    /// All of them were running at this time, in clock ticks since the boot.
-    pub(crate) running_at: u64,
+    pub(crate) program: Arc<[ProgramId]>,
     /// The daemon has started it, and it ends with the daemon.
     pub(crate) is_service: bool,
 }
 
 impl Author {
-    /// Whether `/proc` does not show its open files.
-    pub(crate) const fn is_hidden(&self) -> bool {
-        matches!(self.pid, KERNEL | UNSEEN)
+    pub(crate) fn is_stand_in(&self) -> bool {
+        self.program.iter().any(|name| name.is_stand_in())
+    }
+}
+
+/// A process and its ancestors below init and below this daemon.
+struct Lineage {
+    processes: Vec<Family>,
+    /// The process is this daemon or descends from it.
+    is_service: bool,
+}
+
+impl Lineage {
+    fn of(thread: u32, family: impl Fn(u32) -> Option<Family>) -> Self {
+        // These groups are never empty.
+        let shared_groups = [INIT, std::process::id()].map(|pid| family(pid).and_then(|it| it.group));
+        let mut processes = Vec::new();
+        let mut next = family(thread).and_then(|it| if it.process == thread { Some(it) } else { family(it.process) });
+        while let Some(mut process) = next.filter(|_| processes.len() < ANCESTORS_MAX) {
+            if process.process == std::process::id() {
+                return Self { processes, is_service: true };
+            }
+            process.group = process.group.filter(|_| !shared_groups.contains(&process.group));
+            next = if process.parent > INIT { family(process.parent).filter(|it| !it.is_kernel) } else { None };
+            processes.push(process);
+        }
+        Self { processes, is_service: false }
     }
 
-    /// The author itself, or else the ancestor that stands in for it.
-    pub(crate) fn survivor(mut self, is_running: impl Fn(u32) -> bool) -> Option<Self> {
-        while self.pid != 0 && !self.is_hidden() && !is_running(self.pid) {
-            let [pid, second, third, last] = self.ancestors;
-            (self.pid, self.ancestors) = (pid, [second, third, last, 0]);
-        }
-        (self.pid != 0).then_some(self)
+    /// The names of the process's own program.
+    fn program(&self) -> Vec<ProgramId> {
+        let mut names = match self.processes.first() {
+            None => vec![ProgramId::UNSEEN],
+            Some(first) if first.group.is_some() => names_of(first).to_vec(),
+            Some(_) => self.processes.iter().take_while(|it| it.group.is_none()).flat_map(names_of).collect(),
+        };
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
+    /// Whether the process or one of its ancestors has such a name.
+    fn has(&self, is_meant: impl Fn(&ProgramId) -> bool) -> bool {
+        !self.is_service && self.processes.iter().flat_map(names_of).any(|name| is_meant(&name))
+    }
+}
+
+fn names_of(process: &Family) -> [ProgramId; 2] {
+    let own = ProgramId::Process(process.process);
+    match process.group {
+        _ if process.is_kernel => [ProgramId::KERNEL; 2],
+        Some(group) => [own, ProgramId::Group(group)],
+        None if process.session > INIT => [own, ProgramId::Process(process.session)],
+        None => [own; 2],
     }
 }
 
@@ -92,74 +139,21 @@ impl<T: Clone> Recent<T> {
 }
 
 /// Identifies the authors of requests.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Authors {
-    processes: Arc<dyn Processes>,
     authors: Recent<Author>,
     families: Recent<Option<Family>>,
 }
 
 impl Authors {
-    pub(crate) fn new(processes: Arc<dyn Processes>) -> Self {
-        Self { processes, authors: Recent::default(), families: Recent::default() }
-    }
-
-    pub(crate) fn of(&self, thread: u32, now: Duration) -> Author {
+    pub(crate) fn of(&self, processes: &dyn Processes, thread: u32, now: Duration) -> Author {
         self.authors.get_or(thread, now, || {
-            let line = ancestry(thread, |pid| self.families.get_or(pid, now, || self.processes.family(pid)));
-            let pid = match line.first() {
-                _ if thread == 0 => return Author { pid: UNSEEN, ..Author::default() },
-                Some(first) if first.is_kernel => return Author { pid: KERNEL, ..Author::default() },
-                Some(first) if !self.processes.is_own(thread) => first.process,
-                _ => return Author::default(),
-            };
-            let kin = kin(&*self.processes, &line);
-            // The leader of its session answers for an orphan.
-            let leader = kin.last().filter(|top| top.session != top.process).map(|top| top.session);
-            let above = kin.iter().skip(1).map(|it| it.process).chain(leader);
-            let mut above = above.take_while(|pid| *pid != INIT && *pid != std::process::id()).fuse();
-            let ancestors = [above.next(), above.next(), above.next(), above.last()].map(Option::unwrap_or_default);
-            Author { pid, ancestors, running_at: processes::now_ticks(), is_service: descends_from_daemon(&line) }
+            if thread != 0 && processes.is_own(thread) {
+                return Author::default();
+            }
+            let lineage = Lineage::of(thread, |pid| self.families.get_or(pid, now, || processes.family(pid)));
+            let pid = lineage.processes.first().map_or(0, |it| it.process);
+            Author { pid, program: lineage.program().into(), is_service: lineage.is_service }
         })
     }
-}
-
-/// The process of a thread, and its ancestors.
-fn ancestry(thread: u32, family: impl Fn(u32) -> Option<Family>) -> Vec<Family> {
-    // A thread has a name of its own.
-    let first = family(thread).and_then(|it| if it.process == thread { Some(it) } else { family(it.process) });
-    std::iter::successors(first, |child| Some(child.parent).filter(|pid| *pid != 0).and_then(&family))
-        .take(ANCESTORS_MAX)
-        .collect()
-}
-
-fn descends_from_daemon(line: &[Family]) -> bool {
-    line.iter().any(|it| it.process == std::process::id())
-}
-
-/// The control group of a process, if that is a program.
-fn group(processes: &dyn Processes, pid: u32) -> Option<u64> {
-    let is_own =
-        |group: &u64| [INIT, std::process::id()].iter().all(|pid| processes.control_group(*pid) != Some(*group));
-    processes.control_group(pid).filter(is_own)
-}
-
-/// The start of an ancestry that belongs to one session or one program.
-fn kin<'a>(processes: &dyn Processes, line: &'a [Family]) -> &'a [Family] {
-    // Each PostgreSQL backend calls setsid(2), for example.
-    let is_worker = |child: &Family, parent: &Family| {
-        parent.process != INIT
-            && processes.control_group(child.process) == processes.control_group(parent.process)
-            && (child.name == parent.name || group(processes, child.process).is_some())
-    };
-    line.chunk_by(|child, parent| child.session == parent.session || is_worker(child, parent))
-        .next()
-        .unwrap_or_default()
-}
-
-fn program(processes: &dyn Processes, line: &[Family]) -> Option<Program> {
-    group(processes, line.first()?.process).map(Program::Group).or_else(|| {
-        let top = kin(processes, line).last()?;
-        Some(Program::Session(if top.session == 0 { top.process } else { top.session }))
-    })
 }

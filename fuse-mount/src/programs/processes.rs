@@ -1,12 +1,10 @@
 //! The processes of this host, as `/proc` shows them. All calls may block, and none sends a request to a FUSE mount.
 
-use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
-use rustix::time::{ClockId, clock_gettime};
-use support::proc::{self, Stat, Status};
+use support::proc::{self, Status};
 
 /// Where cgroup v2 is mounted: alone, or beside v1.
 const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
@@ -17,15 +15,14 @@ const KTHREADD: u32 = 2;
 /// The device number of a filesystem.
 pub type Device = (u32, u32);
 
-/// A process that has not exited.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A shared or private mapping of a file.
+#[derive(Debug, Clone, Copy)]
 #[doc(hidden)]
-pub struct Running {
-    pub pid: u32,
-    pub parent: u32,
-    /// In clock ticks since the boot. It distinguishes processes with the same PID.
-    pub started: u64,
-    pub name: String,
+pub struct Mapped {
+    pub inode: u64,
+    pub is_shared: bool,
+    /// It is shared and writable.
+    pub can_store: bool,
 }
 
 /// The process of a thread, and its relations. An ID is 0 if it lies outside the daemon's PID namespace.
@@ -35,32 +32,23 @@ pub struct Family {
     pub process: u32,
     pub parent: u32,
     pub session: u32,
+    /// The ID of its control group.
+    pub group: Option<u64>,
     pub name: String,
     pub is_kernel: bool,
+    pub has_exited: bool,
 }
 
 /// `Proc`, or the programs of a simulation.
 #[doc(hidden)]
 pub trait Processes: std::fmt::Debug + Send + Sync {
     fn all(&self) -> Vec<u32>;
-    /// Blocks while the process closes files in exec(2).
-    fn running(&self, pid: u32) -> Option<Running>;
-
     fn family(&self, thread: u32) -> Option<Family>;
     /// The inodes of `device` that a process has as open files, working directory, root or executable, and whether
     /// each is open for reading and writing.
     fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)>;
-
-    /// The inodes that it has mapped, and whether it can store to them. May block while the process waits for a page.
-    fn mappings(&self, pid: u32, device: Device) -> Vec<(u64, bool)>;
-
-    /// The inodes that any process has mapped shared and writable.
-    fn all_shared_mappings(&self, device: Device) -> HashSet<u64> {
-        let mappings = self.all().into_iter().flat_map(|pid| self.mappings(pid, device));
-        mappings.filter_map(|(inode, is_shared)| is_shared.then_some(inode)).collect()
-    }
-    /// The ID of a thread's control group.
-    fn control_group(&self, thread: u32) -> Option<u64>;
+    /// May block while the process waits for a page.
+    fn mappings(&self, pid: u32, device: Device) -> Vec<Mapped>;
     /// Whether a thread belongs to this daemon or works for it.
     fn is_own(&self, thread: u32) -> bool;
     /// Starts `work` where it may block.
@@ -75,17 +63,22 @@ impl Processes for Proc {
         proc::pids().unwrap_or_default()
     }
 
-    fn running(&self, pid: u32) -> Option<Running> {
-        let Stat { parent, started, name, has_exited, .. } = Stat::of(pid).ok()?;
-        (!has_exited).then_some(Running { pid, parent, started, name })
-    }
-
     fn family(&self, thread: u32) -> Option<Family> {
+        // First, so that a process which ends meanwhile does not seem to have no group.
+        let group = control_group(thread);
         let status = Status::of(thread)?;
-        let (field, number) = (|name| status.field(name), |name| status.number(name));
-        let (process, parent, session) = (number("Tgid")?, number("PPid")?, number("NSsid").unwrap_or(0));
-        let is_kernel = parent == KTHREADD && field("VmSize").is_none() && number("Kthread") != Some(0);
-        Some(Family { process, parent, session, name: field("Name")?.to_owned(), is_kernel })
+        let parent = status.number("PPid")?;
+        Some(Family {
+            process: status.number("Tgid")?,
+            parent,
+            session: status.number("NSsid").unwrap_or(0),
+            group,
+            name: status.field("Name")?.to_owned(),
+            is_kernel: (parent == KTHREADD || parent == 0 && thread == KTHREADD)
+                && status.field("VmSize").is_none()
+                && status.number("Kthread") != Some(0),
+            has_exited: status.has_exited(),
+        })
     }
 
     fn open_files(&self, pid: u32, device: Device) -> Vec<(u64, bool)> {
@@ -101,19 +94,9 @@ impl Processes for Proc {
         links.filter_map(describe).collect()
     }
 
-    fn mappings(&self, pid: u32, device: Device) -> Vec<(u64, bool)> {
-        proc::Mapping::all(pid, device).iter().map(|it| (it.ino, it.can_store)).collect()
-    }
-
-    fn control_group(&self, thread: u32) -> Option<u64> {
-        let groups = proc::text(thread, "cgroup").ok()?;
-        let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
-        // The group is outside this cgroup namespace.
-        if path.components().any(|part| part == Component::ParentDir) {
-            return None;
-        }
-        let root = CGROUP_ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists())?;
-        Some(root.join(path).metadata().ok()?.ino())
+    fn mappings(&self, pid: u32, device: Device) -> Vec<Mapped> {
+        let all = proc::Mapping::all(pid, device).into_iter();
+        all.map(|it| Mapped { inode: it.ino, is_shared: it.is_shared, can_store: it.can_store }).collect()
     }
 
     fn is_own(&self, thread: u32) -> bool {
@@ -125,10 +108,15 @@ impl Processes for Proc {
     }
 }
 
-/// The time since the boot, in clock ticks.
-pub(super) fn now_ticks() -> u64 {
-    let (now, rate) = (clock_gettime(ClockId::Boottime), rustix::param::clock_ticks_per_second());
-    now.tv_sec.unsigned_abs() * rate + now.tv_nsec.unsigned_abs() * rate / 1_000_000_000
+fn control_group(thread: u32) -> Option<u64> {
+    let groups = proc::text(thread, "cgroup").ok()?;
+    let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
+    // The group is outside this cgroup namespace.
+    if path.components().any(|part| part == Component::ParentDir) {
+        return None;
+    }
+    let root = CGROUP_ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists())?;
+    Some(root.join(path).metadata().ok()?.ino())
 }
 
 /// Whether a thread is blocked in one of these system calls.
@@ -146,9 +134,8 @@ mod tests {
     #[test]
     fn a_thread_belongs_to_its_running_process() {
         let proc = Proc(node::admin::runtime().unwrap().handle().clone());
-        let own = proc.running(std::process::id()).unwrap();
         let family = proc.family(rustix::thread::gettid().as_raw_pid().cast_unsigned()).unwrap();
-        assert_eq!((family.process, family.parent), (own.pid, own.parent));
-        assert!(own.started <= now_ticks());
+        assert_eq!((family.process, family.parent), (std::process::id(), std::os::unix::process::parent_id()));
+        assert!(!family.has_exited && !family.is_kernel);
     }
 }

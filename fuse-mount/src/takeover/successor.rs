@@ -54,6 +54,9 @@ pub(crate) struct Unsynced {
     pub(crate) has_data: bool,
     /// The last transaction that is on the disk.
     pub(crate) durable: u64,
+    /// The syncs of the whole node are numbered: the last one that has begun, and the last one that has succeeded.
+    pub(crate) syncs_begun: u64,
+    pub(crate) syncs_done: u64,
 }
 
 /// The filesystem behind a connection that has a ledger.

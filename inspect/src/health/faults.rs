@@ -83,11 +83,14 @@ fn lost(report: &Report, loss: &Loss, place: &str) -> Description {
     }
     let there = if report.is_local { String::new() } else { format!(" on {}", report.node) };
     let processes = counted(loss.process_count, "process", "processes");
+    let has_lost_lock = loss.files.iter().any(|file| file.locks);
+    let of_all =
+        if has_lost_lock { " While the holder of a lost lock runs, it refuses those of all programs." } else { "" };
     Description {
         health: Health::Degraded,
         summary: format!("{} refuses changes after a loss", lowercase_first(&node)),
         detail: format!(
-            "{detail} It refuses changes from the programs that lost them, and those files fail for them with EIO."
+            "{detail} It refuses changes from the programs that lost them, and those files fail for them with EIO.{of_all}"
         ),
         remedy: format!(
             "Stop the processes to restart ({processes}), shells too, and start the programs again. To end the \

@@ -425,6 +425,12 @@ impl Ledger {
         self.pools.lock().free[table as usize].push(record);
     }
 
+    pub(super) fn free_all(&self, table: Table, records: impl IntoIterator<Item = Record>) {
+        for record in records {
+            self.free(table, record);
+        }
+    }
+
     /// The records that are in use.
     pub(super) fn records(&self, table: Table) -> Vec<Record> {
         self.pools.lock().records(table).filter(|record| record.get(table.key()) != 0).collect()

@@ -4,17 +4,13 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use fs_core::types::fast::HashMap;
-use rustix::process::{Pid, test_kill_process};
 
 use super::authors;
 use super::subject::{ENTRY, LOST_CHANGES, LOST_LOCKS, PENDING, Subject, UNREPORTED, hash};
 use crate::kernel::NodeId;
-use crate::programs::Author;
+use crate::programs::{Author, ProgramId};
 use crate::takeover::Unsynced;
 use crate::takeover::ledger::{Ledger, Record, Table};
-
-/// An inode that never comes to rest replaces its exited authors from this number on.
-const AUTHORS_PRUNED_FROM: usize = 64;
 
 /// What is recorded of one inode.
 #[derive(Debug, Default)]
@@ -25,8 +21,8 @@ struct Recorded {
     transaction: u64,
     /// The changed entries of a directory by the hash of their name, each with its transaction.
     entries: HashMap<u64, (Subject, u64)>,
-    /// By PID, each with its last transaction.
-    authors: HashMap<u32, (Record, u64)>,
+    /// The programs that have changed the inode, each with the journal's state at its last change.
+    authors: HashMap<ProgramId, (Record, Unsynced)>,
 }
 
 #[derive(Debug)]
@@ -71,10 +67,17 @@ impl Changes {
         self.of.entry(id).or_default().file.get_or_insert_with(|| Subject::new(&self.ledger, id, 0, 0, &path()));
     }
 
-    /// A change of an inode is complete with its dirty data and `transaction`.
-    pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, author: Author, path: impl FnOnce() -> Vec<u8>) {
+    pub(super) fn add_author(&mut self, id: NodeId, author: &Author, found: Unsynced) {
         let recorded = self.of.entry(id).or_default();
-        recorded.add_author(&self.ledger, id, author, transaction);
+        for name in author.program.iter().copied() {
+            let new = || (authors::record(&self.ledger, name, author.is_service, authors::AUTHOR, id.0), found);
+            recorded.authors.entry(name).or_insert_with(new).1 = found;
+        }
+    }
+
+    /// A change of an inode is complete with its dirty data and `transaction`.
+    pub(super) fn acknowledge(&mut self, id: NodeId, transaction: u64, path: impl FnOnce() -> Vec<u8>) {
+        let recorded = self.of.entry(id).or_default();
         recorded.transaction = recorded.transaction.max(transaction);
         match recorded.file {
             Some(file) if file.has(PENDING) => {}
@@ -90,13 +93,12 @@ impl Changes {
     /// `transaction` creates, removes or replaces an entry. An empty `name` stands for the listing only.
     pub(super) fn acknowledge_entry(
         &mut self,
-        (dir, name): (NodeId, &[u8]),
+        dir: NodeId,
+        name: &[u8],
         transaction: u64,
-        author: Author,
         path_of_dir: impl FnOnce() -> Vec<u8>,
     ) {
         let recorded = self.of.entry(dir).or_default();
-        recorded.add_author(&self.ledger, dir, author, transaction);
         match recorded.entries.entry(hash(name)) {
             Entry::Occupied(mut entry) => entry.get_mut().1 = transaction,
             Entry::Vacant(entry) => {
@@ -121,9 +123,11 @@ impl Changes {
         if !found.has_data && is_durable(recorded.transaction) {
             recorded.file.inspect(|file| file.mark(PENDING, false));
         }
-        let is_pending = recorded.is_pending();
-        let done = recorded.authors.extract_if(|_, (_, last)| !is_pending || !found.has_data && is_durable(*last));
-        done.for_each(|(_, (record, _))| self.ledger.free(Table::Processes, record));
+        // A busy file is never clean, but a sync writes the changes that precede it.
+        let is_written =
+            |at: &Unsynced| !found.has_data && is_durable(at.transaction) || found.syncs_done > at.syncs_begun;
+        let done = recorded.authors.extract_if(|_, (_, at)| is_written(at));
+        self.ledger.free_all(Table::Processes, done.map(|(_, (record, _))| record));
         if !is_open {
             self.closed(id);
         }
@@ -131,7 +135,7 @@ impl Changes {
 
     /// The inode has no open file any more.
     pub(super) fn closed(&mut self, id: NodeId) {
-        if self.of.get(&id).is_some_and(|recorded| !recorded.is_pending()) {
+        if self.of.get(&id).is_some_and(|recorded| !recorded.is_pending() && recorded.authors.is_empty()) {
             self.of.remove(&id).and_then(|recorded| recorded.file).inspect(|file| file.free(&self.ledger));
         }
     }
@@ -140,26 +144,5 @@ impl Changes {
 impl Recorded {
     fn is_pending(&self) -> bool {
         !self.entries.is_empty() || self.file.is_some_and(|file| file.has(PENDING))
-    }
-
-    fn add_author(&mut self, ledger: &Ledger, id: NodeId, author: Author, transaction: u64) {
-        let count = self.authors.len();
-        if count >= AUTHORS_PRUNED_FROM && count.is_power_of_two() && !self.authors.contains_key(&author.pid) {
-            let is_running =
-                |pid: u32| Pid::from_raw(pid.cast_signed()).is_some_and(|it| test_kill_process(it).is_ok());
-            let exited: Vec<_> = self.authors.extract_if(|pid, _| !is_running(*pid)).collect();
-            for (_, (record, last)) in exited {
-                self.insert_author(ledger, id, authors::read(record).survivor(is_running).unwrap_or_default(), last);
-                ledger.free(Table::Processes, record);
-            }
-        }
-        self.insert_author(ledger, id, author, transaction);
-    }
-
-    fn insert_author(&mut self, ledger: &Ledger, id: NodeId, author: Author, transaction: u64) {
-        if author.pid != 0 {
-            let (_, last) = self.authors.entry(author.pid).or_insert_with(|| (authors::record(ledger, author, id), 0));
-            *last = transaction.max(*last);
-        }
     }
 }

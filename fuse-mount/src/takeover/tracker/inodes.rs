@@ -34,7 +34,7 @@ const FLAGS: usize = 1;
 const GENERATION: usize = 2;
 const LOOKUPS: usize = 3;
 const NODE: usize = 2;
-/// The process that has created the file, or opened it for reading and writing. Older daemons leave it 0.
+/// The process that has opened the file for reading and writing. Release 0.3.0 has no other record of its program.
 const MAPPER: usize = 3;
 
 /// Flags of an inode: it may have changes that are not on the disk,
@@ -67,6 +67,8 @@ const REFUSED: u64 = 32;
 const AT_LOSS: u64 = 64;
 /// or no refused program has its file open for writing. Release 0.2.0 never sets this.
 const CLEARED: u64 = 128;
+/// It has lost a file lock, so the whole node is refused.
+const LOST_LOCK: u64 = 256;
 
 /// The node ID by which the service knows the inode.
 pub(super) const fn untagged(id: NodeId) -> NodeId {
@@ -105,7 +107,8 @@ impl Inode {
 #[derive(Debug)]
 struct Handle {
     record: Record,
-    mapper: Author,
+    /// The names of the program that can map the file through it.
+    mapper: Vec<Record>,
 }
 
 /// A handle whose reply is about to be sent.
@@ -198,6 +201,8 @@ pub(super) struct Inodes {
     /// The node ID of each existing file that has an alias.
     aliases: HashMap<NodeId, NodeId>,
     unsynced: HashSet<NodeId>,
+    /// The handles with [`LOST_LOCK`].
+    lost_locks: HashSet<u64>,
     locks: Locks,
     sync_errors: sync_errors::SyncErrors,
     pub(super) changes: Changes,
@@ -228,9 +233,9 @@ impl Inodes {
         self.inodes.get(&id).into_iter().flat_map(|inode| &inode.handles).filter_map(|handle| self.handles.get(handle))
     }
 
-    /// The processes that may have stored to a mapping of the file. A writeback does not name them.
+    /// The programs that may have stored to a mapping of the file. A writeback does not name them.
     pub(super) fn mappers(&self, id: NodeId) -> Vec<Author> {
-        self.handles_of(id).map(|handle| handle.mapper).filter(|it| it.pid != 0).collect()
+        self.handles_of(id).flat_map(|handle| &handle.mapper).copied().map(authors::read).collect()
     }
 
     /// The number of open files, and of those that are revoked.
@@ -446,9 +451,12 @@ impl Inodes {
         }
     }
 
-    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool, mapper: Author) -> Opening {
+    pub(super) fn open(&mut self, id: NodeId, handle: u64, is_writable: bool, mapper: Option<&Author>) -> Opening {
         let flags = if is_writable { WRITABLE | UNCONFIRMED } else { UNCONFIRMED };
-        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, authors::to_word(mapper)]);
+        let process = mapper.map_or(0, |it| authors::ANY_TIME << authors::PID_BITS | u64::from(it.pid));
+        let mapper =
+            mapper.map(|it| authors::record_all(&self.ledger, it, authors::MAPPER, handle)).unwrap_or_default();
+        let record = self.ledger.insert(Table::Handles, &[handle, flags, id.0, process]);
         self.insert_handle(Handle { record, mapper });
         Opening(record)
     }
@@ -458,6 +466,9 @@ impl Inodes {
         if let Some(inode) = self.inodes.get_mut(&handle.node()) {
             inode.handles.push(number);
             inode.revoked += usize::from(handle.has(REVOKED));
+        }
+        if handle.has(LOST_LOCK) {
+            self.lost_locks.insert(number);
         }
         self.handles.insert(number, handle);
     }
@@ -476,7 +487,9 @@ impl Inodes {
                 self.changes.closed(handle.node());
             }
         }
+        self.lost_locks.remove(&number);
         self.ledger.free(Table::Handles, handle.record);
+        self.ledger.free_all(Table::Processes, handle.mapper);
         true
     }
 

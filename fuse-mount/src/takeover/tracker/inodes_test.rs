@@ -1,7 +1,8 @@
 use super::*;
 
 const FILE: NodeId = NodeId(100);
-const SYNCED: Unsynced = Unsynced { transaction: 0, content: 0, has_data: false, durable: 9 };
+const SYNCED: Unsynced =
+    Unsynced { transaction: 0, content: 0, has_data: false, durable: 9, syncs_begun: 0, syncs_done: 0 };
 const LOCK: Lock = Lock { owner: 5, start: 10, end: 19, kind: LockKind::Exclusive, pid: 1, flock: false };
 const READER: u64 = 8;
 const WRITER: u64 = 16;
@@ -10,8 +11,8 @@ const WRITER: u64 = 16;
 fn with_open_file() -> Inodes {
     let mut inodes = Inodes::load(Arc::new(Ledger::create().unwrap()), true);
     assert_eq!(inodes.bind(FILE, 1, None), FILE);
-    inodes.open(FILE, READER, false, Author::default());
-    inodes.open(FILE, WRITER, true, Author::default());
+    inodes.open(FILE, READER, false, None);
+    inodes.open(FILE, WRITER, true, None);
     inodes
 }
 
@@ -33,7 +34,7 @@ fn lost_paths(inodes: &mut Inodes) -> Vec<String> {
 
 fn change(inodes: &mut Inodes) {
     inodes.begin_change(FILE);
-    inodes.changes.acknowledge(FILE, 10, Author::default(), || b"/file".to_vec());
+    inodes.changes.acknowledge(FILE, 10, || b"/file".to_vec());
     inodes.end_change(FILE);
 }
 
@@ -78,8 +79,8 @@ fn only_uncommitted_entries_of_a_directory_are_lost() {
     let (mut inodes, dir) = (with_open_file(), NodeId::ROOT);
     let long = "d".repeat(300);
     inodes.begin_change(dir);
-    inodes.changes.acknowledge_entry((dir, b"early"), 10, Author::default(), || b"/".to_vec());
-    inodes.changes.acknowledge_entry((dir, b"late"), 11, Author::default(), || long.clone().into_bytes());
+    inodes.changes.acknowledge_entry(dir, b"early", 10, || b"/".to_vec());
+    inodes.changes.acknowledge_entry(dir, b"late", 11, || long.clone().into_bytes());
     inodes.review(dir, |_| Unsynced { transaction: 11, durable: 10, ..SYNCED });
     let mut next = crash(&inodes);
     assert!(next.losses.has_entry(dir, b"late") && !next.losses.has_entry(dir, b"early") && !next.is_lost(dir));
@@ -89,14 +90,7 @@ fn only_uncommitted_entries_of_a_directory_are_lost() {
 #[test]
 fn the_report_counts_the_files_that_it_no_longer_lists() {
     let mut inodes = with_open_file();
-    (0..80).for_each(|n| {
-        inodes.changes.acknowledge_entry(
-            (NodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10]),
-            1,
-            Author::default(),
-            Vec::new,
-        )
-    });
+    (0..80).for_each(|n| inodes.changes.acknowledge_entry(NodeId::ROOT, &[b'0' + n % 10, b'a' + n / 10], 1, Vec::new));
     let mut next = crash(&inodes);
     next.losses.end_refusal();
     let loss = crash(&next).losses.report().unwrap();
@@ -108,7 +102,7 @@ fn a_handle_whose_reply_may_not_have_been_sent_keeps_no_refusal_in_force() {
     let mut inodes = with_open_file();
     change(&mut inodes);
     assert!(!crash(&inodes).has_old_handles());
-    inodes.open(FILE, 24, false, Author::default()).confirm();
+    inodes.open(FILE, 24, false, None).confirm();
     assert!(crash(&inodes).has_old_handles());
 }
 
@@ -170,7 +164,7 @@ fn an_uncommitted_creation_is_stale_even_if_the_generation_recurs() {
     for (durable, is_stale) in [(4, true), (5, false)] {
         let mut inodes = with_open_file();
         inodes.created(FILE, 5, false);
-        inodes.review(FILE, |_| Unsynced { transaction: 6, content: 6, has_data: true, durable });
+        inodes.review(FILE, |_| Unsynced { transaction: 6, content: 6, has_data: true, durable, ..SYNCED });
         assert_eq!(crash(&inodes).bind(FILE, 1, None) != FILE, is_stale);
     }
 }

@@ -12,6 +12,7 @@ mod request;
 mod subject;
 mod usage;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use super::ledger::{Field, Ledger, Slot, state};
 use crate::kernel::native::intercept::{Executor, Interceptor};
 use crate::kernel::native::{Opcode, Stoppable};
 use crate::kernel::{Errno, Lock, NodeId};
-use crate::programs::{Author, Authors, Recent, Refused};
+use crate::programs::{Authors, Recent, Refused};
 use crate::takeover::{Host, Successor};
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
@@ -79,11 +80,11 @@ pub(crate) struct Tracker {
     is_synchronous: AtomicBool,
     doubts: Doubts,
     authors: Authors,
-    refused: Refused<authors::Members>,
-    /// The lost changes that this daemon has found.
-    lost: OnceLock<Vec<(NodeId, Author)>>,
-    /// The threads that are known not to be refused.
-    permitted: Recent<()>,
+    refused: Refused<authors::RefusedNames>,
+    /// The inodes with a lost change that this daemon has found, and for which no refused process answers.
+    unanswered: OnceLock<BTreeSet<NodeId>>,
+    /// The threads that were not refused at some [`Refused::version`].
+    permitted: Recent<u64>,
     refusal_ended: watch::Sender<()>,
 }
 
@@ -109,8 +110,9 @@ impl Tracker {
                 let mut inodes = tracker.inodes.lock();
                 if slot.is_writeback() {
                     inodes.lose_changes(slot.node());
-                    let mappers = inodes.mappers(slot.node()).into_iter();
-                    mappers.for_each(|it| authors::record_lost(&tracker.ledger, it, slot.node()));
+                    for mapper in inodes.mappers(slot.node()) {
+                        authors::record_lost(&tracker.ledger, &mapper, slot.node());
+                    }
                 } else {
                     inodes.revoke_handle(slot.io().fh)
                 }
@@ -132,8 +134,8 @@ impl Tracker {
         Self {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
-            authors: Authors::new(Arc::clone(&host.processes)),
-            refused: Refused::load(authors::Members(Arc::clone(&ledger)), Arc::clone(&host.processes)),
+            authors: Authors::default(),
+            refused: Refused::load(authors::RefusedNames(Arc::clone(&ledger)), Arc::clone(&host.processes)),
             host,
             ledger,
             service,
@@ -146,7 +148,7 @@ impl Tracker {
             has_aliases: AtomicBool::new(false),
             is_synchronous: AtomicBool::new(false),
             doubts: Doubts::default(),
-            lost: OnceLock::new(),
+            unanswered: OnceLock::new(),
             permitted: Recent::default(),
             refusal_ended: watch::Sender::default(),
         }

@@ -1,9 +1,8 @@
-//! The *refusal*: a [program](crate::programs) that has lost something gets EIO for the lost files and for every
-//! change, until it has exited or an operator clears the loss.
+//! The *refusal* enforces the [rule for programs](crate::programs) that have lost something.
 //!
 //! Revoking descriptors is not enough, because a program can open the rolled-back files again by name.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -14,14 +13,14 @@ use super::inodes::{Inodes, untagged};
 use super::losses::{FOUND, SEARCHING};
 use super::{Intake, Tracker, authors};
 use crate::kernel::NodeId;
-use crate::programs::Author;
 use crate::programs::processes::Device;
+use crate::programs::{Author, ProgramId};
 use crate::takeover::ledger::Field;
 
 /// How long requests wait for `/proc`. Afterwards they are refused.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
 /// How often the refused programs are checked for exits and new children.
-const REFRESH_EVERY: Duration = Duration::from_millis(200);
+const REFRESH_EVERY: Duration = Duration::from_millis(500);
 /// The kernel releases the files of a process shortly after its exit.
 const RELEASE_MAX: Duration = Duration::from_millis(250);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
@@ -62,27 +61,38 @@ impl Tracker {
     }
 
     fn search(&self, device: Device) {
-        let (lost, mut found) = (authors::lost(&self.ledger), HashMap::new());
-        let mut informed = lost.clone();
-        informed.retain(|(_, it)| {
-            *found.entry((it.pid, it.running_at)).or_insert_with(|| self.refused.add_author(*it)) || it.is_service
-        });
-        // A new mount knows nothing of what the dead one has lost.
-        let is_unknown = self.ledger.get(Field::Incarnation) == 0 || lost.iter().any(|(_, author)| author.pid == 0);
-        if self.ledger.get(Field::Incarnation) != 0 {
-            self.lost.set(lost.clone()).ok();
+        let lost = authors::lost(&self.ledger);
+        for (_, author) in &lost {
+            self.refused.add(&author.program);
         }
+        // A new mount knows nothing of what the dead one has lost, so any user of that may have held a lock.
+        let is_unknown = self.ledger.get(Field::Incarnation) == 0;
         let open = self.inodes.lock().open_since_loss();
-        let files = self.refused.search(device, |inode| is_unknown || open.contains(&inode));
-        let is_of_services = lost.iter().all(|(_, author)| author.is_service) && !self.refused.has_running_member();
+        let is_of_node = self.inodes.lock().refuses_all([None; 2]);
+        let files = self.refused.search(device, |inode| is_unknown || open.contains(&inode), is_of_node);
+        if is_unknown && self.refused.has_members() {
+            self.refused.add(&[ProgramId::ALL]);
+        }
+        let inodes_of = |is_meant: &dyn Fn(&Author) -> bool| -> BTreeSet<NodeId> {
+            lost.iter().filter(|(_, author)| is_meant(author)).map(|(id, _)| *id).collect()
+        };
+        let answered =
+            inodes_of(&|it| it.program.iter().any(|name| !name.is_stand_in() && self.refused.contains(name)));
+        let informed = inodes_of(&|it| it.is_service || it.program.iter().any(|name| self.refused.contains(name)));
+        let all = inodes_of(&|_| true);
+        if !is_unknown {
+            self.unanswered.set(all.difference(&answered).copied().map(untagged).collect()).ok();
+        }
+        let is_of_services = lost.iter().all(|(_, author)| author.is_service) && !self.refused.has_members();
+        let has_unseen = self.refused.contains(&ProgramId::UNSEEN);
         self.update(|inodes| {
             if inodes.losses.is_refusing() {
-                inodes.bar(|inode| files.writable.contains(&inode) || self.refused.has_unseen_member(), &files.mapped);
-                inodes.losses.excuse(&lost.iter().filter(|_| is_of_services).map(|(id, _)| untagged(*id)).collect());
+                inodes.bar(|inode| has_unseen || files.writable.contains(&inode), &files.mapped);
+                inodes.losses.excuse(&all.into_iter().filter(|_| is_of_services).map(untagged).collect());
                 self.ledger.set(Field::Refusal, FOUND);
                 authors::forget_lost(&self.ledger);
             }
-            inodes.note_informed(Some(informed.into_iter().map(|(id, _)| id).collect()));
+            inodes.note_informed(Some(informed));
         });
     }
 
@@ -104,17 +114,15 @@ impl Tracker {
     /// What this mount has lost.
     pub(crate) fn loss(&self) -> Option<Loss> {
         let loss = self.inodes.lock().losses.report()?;
-        let (processes, process_count) = self.refused.report();
+        let mut processes = self.refused.members();
+        let process_count = processes.len();
+        processes.truncate(Loss::LISTED_MAX);
         Some(Loss { processes, process_count, ..loss })
     }
 
     /// The refused processes, and the inodes with a lost change for which none of them answers.
     pub(crate) fn affected(&self) -> Option<(Vec<u32>, BTreeSet<NodeId>)> {
-        let (lost, members) = (self.lost.get()?, self.refused.members());
-        let has_exited =
-            |author: Author| author.is_hidden() || author.survivor(|pid| members.binary_search(&pid).is_ok()).is_none();
-        let inodes = lost.iter().filter(|(_, author)| has_exited(*author)).map(|(id, _)| untagged(*id)).collect();
-        Some((members, inodes))
+        Some((self.refused.members().iter().map(|it| it.pid).collect(), self.unanswered.get()?.clone()))
     }
 
     /// Ends the refusal and forgets the loss, which it returns. Revoked descriptors stay revoked.
@@ -134,54 +142,48 @@ impl Tracker {
     pub(crate) async fn follow_refusal(self: Arc<Self>) {
         let mut ended = self.refusal_ended.subscribe();
         while self.is_refusing() && !self.is_closed() {
-            let refresh = |tracker: &Self| {
-                tracker.refused.refresh();
-                tracker.end_if_unused();
-            };
-            self.inspect(refresh).await.ok();
+            self.inspect(Self::refresh_refusal).await.ok();
             if self.is_refusing() {
                 self.host.clock.timeout(REFRESH_EVERY, ended.changed()).await;
             }
         }
     }
 
-    /// Blocks.
-    fn end_if_unused(&self) {
-        if self.ledger.get(Field::Refusal) != FOUND || self.refused.has_running_member() {
+    /// Ends the refusal if no process that it concerns is left. Blocks.
+    pub(super) fn refresh_refusal(&self) {
+        self.refused.refresh();
+        if self.ledger.get(Field::Refusal) != FOUND || self.refused.has_members() {
             return;
         }
         let intake = self.intake.read_recursive();
         let mut inodes = self.inodes.lock();
         // Only their descriptions tell of the kernel's own users, and of processes that /proc does not show.
-        let is_used =
-            !inodes.open_since_loss().is_empty() || self.refused.has_unseen_member() && inodes.has_old_handles();
+        let is_used = !inodes.open_since_loss().is_empty()
+            || self.refused.contains(&ProgramId::UNSEEN) && inodes.has_old_handles();
         if *intake != Intake::Closed && self.is_refusing() && !is_used {
             self.lift(&mut inodes);
             tracing::info!("the programs that lost changes or locks have exited");
         }
     }
 
-    /// Whether the refusal covers a thread.
-    pub(crate) async fn refuses(self: &Arc<Self>, thread: u32) -> bool {
-        if !self.is_refusing() || self.permitted.get(thread, self.now()).is_some() {
+    /// Whether the refusal covers a thread's request for `files`.
+    pub(crate) async fn refuses(self: &Arc<Self>, thread: u32, files: [Option<NodeId>; 2]) -> bool {
+        if !self.is_refusing() {
             return false;
         }
-        let covers = self.inspect(move |tracker| {
-            tracker.end_if_unused();
-            tracker.has_new_loss() || tracker.refused.covers(thread)
-        });
-        let is_permitted = self.host.clock.timeout(SEARCH_MAX, covers).await == Some(Ok(false));
-        is_permitted.then(|| self.permitted.insert(thread, ()));
-        !is_permitted && self.is_refusing()
-    }
-
-    /// Whether no refused program can have these files mapped. Waits for the descriptions of one that has just exited.
-    pub(super) async fn are_released(&self, files: [Option<NodeId>; 2]) -> bool {
+        let version = self.refused.version();
+        if self.permitted.get(thread, self.now()) != Some(version) {
+            let covers = self.inspect(move |tracker| tracker.has_new_loss() || tracker.refused.covers(thread));
+            if self.host.clock.timeout(SEARCH_MAX, covers).await != Some(Ok(false)) {
+                return self.is_refusing();
+            }
+            self.permitted.insert(thread, version);
+        }
         let released = async {
-            while files.into_iter().flatten().any(|id| self.inodes.lock().is_unusable(id)) {
+            while self.inodes.lock().refuses_all(files) {
                 self.host.clock.sleep(RELEASE_POLL).await;
             }
         };
-        self.host.clock.timeout(RELEASE_MAX, released).await.is_some()
+        self.host.clock.timeout(RELEASE_MAX, released).await.is_none()
     }
 }

@@ -25,6 +25,7 @@ enum Effect {
     ByHandle,
     Opens {
         is_writable: bool,
+        can_map: bool,
     },
     Locks {
         handle: u64,
@@ -108,7 +109,7 @@ impl Tracked {
                 matches!(request, Request::Open { flags, .. } if flags.cast_signed() & libc::O_ACCMODE == libc::O_RDWR);
             let is_writer = can_map || tracked.usage.changes[0].is_some() && !slot.is_writeback();
             if is_writer || header.opcode == Opcode::FSYNCDIR {
-                tracked.author = tracker.authors.of(header.pid, tracker.now());
+                tracked.author = tracker.authors.of(&*tracker.host.processes, header.pid, tracker.now());
             }
             tracker.update(|inodes| {
                 if is_writer && inodes.has_lost() {
@@ -134,7 +135,8 @@ impl Tracked {
             Request::Lookup { ref name } if name == b"." => self.effect = Effect::ByHandle,
             Request::Lookup { ref name } if inodes.has_unreported_entries() => self.looked_up = Some(name.clone()),
             Request::Open { flags, .. } | Request::Create { flags, .. } | Request::Tmpfile { flags, .. } => {
-                self.effect = Effect::Opens { is_writable: flags.cast_signed() & libc::O_ACCMODE != libc::O_RDONLY };
+                let mode = flags.cast_signed() & libc::O_ACCMODE;
+                self.effect = Effect::Opens { is_writable: mode != libc::O_RDONLY, can_map: mode == libc::O_RDWR };
             }
             // A revoked description can still release the locks that it has kept.
             Request::Setlk { handle, lock: lock @ Lock { kind: LockKind::Unlock, .. }, .. } => {
@@ -182,7 +184,9 @@ impl Tracked {
             // The kernel drops the page, so the mapping would return to its previous content without an error.
             if self.clearance == Clearance::Nobody {
                 inodes.lose_stores(id);
-                inodes.mappers(id).into_iter().for_each(|it| self.tracker.refused.add(it.pid, it.running_at));
+                for mapper in inodes.mappers(id) {
+                    self.tracker.refused.add(&mapper.program);
+                }
             }
         }
         for id in changes.into_iter().flatten() {
@@ -206,7 +210,9 @@ impl Tracked {
             Request::Write(_) if self.slot.is_writeback() => {
                 return if inodes.has_barred_writer(id) { Clearance::Nobody } else { Clearance::Anyone };
             }
-            Request::Read { .. } | Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt => {
+            Request::Read { .. } if is_opened_by_exempt => return Clearance::Anyone,
+            // The kernel's threads write for a loop device that an exempt process has attached.
+            Request::Write(_) | Request::Fallocate { .. } if is_opened_by_exempt && self.author.is_stand_in() => {
                 return Clearance::Anyone;
             }
             Request::Syncfs => true,
@@ -214,7 +220,7 @@ impl Tracked {
             Request::Opendir { .. } | Request::Readdir(_) | Request::Readdirplus(_) | Request::Fsync { .. } => {
                 inodes.losses.has_listing(dir)
             }
-            _ => self.usage.changes[0].is_some() || matches!(self.effect, Effect::Opens { is_writable: true }),
+            _ => self.usage.changes[0].is_some() || matches!(self.effect, Effect::Opens { is_writable: true, .. }),
         };
         if is_covered || self.usage.nodes.into_iter().flatten().any(|id| inodes.is_lost(id)) {
             Clearance::Exempt
@@ -228,7 +234,7 @@ impl Tracked {
         let is_cleared = match self.clearance {
             Clearance::Anyone => true,
             Clearance::Exempt if tracker.host.processes.is_own(thread) => true,
-            Clearance::Exempt => !tracker.refuses(thread).await && tracker.are_released(self.usage.nodes).await,
+            Clearance::Exempt => !tracker.refuses(thread, self.usage.nodes).await,
             Clearance::Nobody => false,
         };
         // The changes of other programs are synced before the error.
@@ -292,15 +298,15 @@ impl Tracked {
                 (matches!(self.effect, Effect::Touches) || self.opcode == Opcode::IOCTL) && inodes.is_directory(id);
             // A write in place loses at most its timestamps, as after fdatasync(2).
             let transaction = if self.opcode == Opcode::WRITE { found.content } else { found.transaction };
+            // A completed write is still lost if the disk loses its cache, so it has an author too.
+            let mappers = if self.slot.is_writeback() { inodes.mappers(id) } else { Vec::new() };
+            for author in mappers.iter().chain([&self.author]) {
+                inodes.changes.add_author(id, author, found);
+            }
             match entry.as_deref().or(is_listing.then_some(b"")) {
                 _ if transaction == 0 && !found.has_data => {}
-                Some(name) => inodes.changes.acknowledge_entry((id, name), transaction, self.author, path),
-                None if self.slot.is_writeback() => {
-                    for author in inodes.mappers(id).into_iter().chain([self.author]) {
-                        inodes.changes.acknowledge(id, transaction, author, path);
-                    }
-                }
-                None => inodes.changes.acknowledge(id, transaction, self.author, path),
+                Some(name) => inodes.changes.acknowledge_entry(id, name, transaction, path),
+                None => inodes.changes.acknowledge(id, transaction, path),
             }
         }
     }
@@ -353,13 +359,14 @@ impl Pending for Tracked {
 
     fn open(&self, created: Option<NodeId>, handle: u64) -> u64 {
         let handle = if handle == 0 { self.tracker.directories.fetch_add(8, Ordering::Relaxed) } else { handle };
-        let is_writable = matches!(self.effect, Effect::Opens { is_writable: true });
+        let is_writable = matches!(self.effect, Effect::Opens { is_writable: true, .. });
+        let mapper = matches!(self.effect, Effect::Opens { can_map: true, .. }).then_some(&self.author);
         let id = created.unwrap_or(self.id());
         self.tracker.update(|inodes| {
             if is_writable {
                 inodes.changes.locate(id, || self.path(id));
             }
-            self.opening.get_or_init(|| inodes.open(id, handle, is_writable, self.author));
+            self.opening.get_or_init(|| inodes.open(id, handle, is_writable, mapper));
         });
         handle
     }

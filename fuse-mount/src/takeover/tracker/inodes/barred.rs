@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::super::losses::SEARCHING;
 use super::super::{authors, incarnation_of};
-use super::{AT_LOSS, CLEARED, FLAGS, Handle, ID, Inodes, REVOKED, UNCONFIRMED, WRITABLE, untagged};
+use super::{AT_LOSS, CLEARED, FLAGS, Handle, ID, Inodes, LOST_LOCK, REVOKED, UNCONFIRMED, WRITABLE, untagged};
 use crate::kernel::NodeId;
 use crate::takeover::ledger::Field;
 
@@ -39,9 +39,11 @@ impl Inodes {
         self.handles_of(id).any(|it| it.has(WRITABLE) && !it.has(UNCONFIRMED) && self.is_barred(it))
     }
 
-    /// Whether the file fails for every process, because a mapping from before its loss would share their pages.
-    pub(in super::super) fn is_unusable(&self, id: NodeId) -> bool {
-        self.is_lost(id) && self.has_barred_writer(id)
+    /// Whether a request for `files` fails for every program: the holder of a lost lock may rely on any of them, and a
+    /// mapping from before the loss of a file would share its pages.
+    pub(in super::super) fn refuses_all(&self, files: [Option<NodeId>; 2]) -> bool {
+        !self.lost_locks.is_empty()
+            || files.into_iter().flatten().any(|id| self.is_lost(id) && self.has_barred_writer(id))
     }
 
     /// Records the files of the refused programs. A store to a `mapped` one cannot be refused, but the page fault
@@ -56,6 +58,7 @@ impl Inodes {
     pub(in super::super) fn end_refusal(&mut self) {
         self.losses.end_refusal();
         authors::forget_lost(&self.ledger);
-        self.handles.values().for_each(|handle| handle.record.mark(FLAGS, AT_LOSS | CLEARED, false));
+        self.lost_locks.clear();
+        self.handles.values().for_each(|handle| handle.record.mark(FLAGS, AT_LOSS | CLEARED | LOST_LOCK, false));
     }
 }

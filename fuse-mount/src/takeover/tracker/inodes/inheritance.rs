@@ -2,7 +2,7 @@
 //!
 //! Each loss is recorded before its evidence is removed, so the next daemon finds it if this one dies meanwhile.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::super::authors;
@@ -12,20 +12,21 @@ use super::super::losses::Losses;
 use super::super::subject::{ENFORCED, ENTRY, LOST_CHANGES, LOST_LOCKS, hash};
 use super::sync_errors::SyncErrors;
 use super::{
-    AT_LOSS, FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, MAPPER, NEW, OWES_ERROR, STALE, UNSYNCED,
-    WRITABLE, untagged,
+    AT_LOSS, FLAGS, GENERATION, Handle, ID, Inode, Inodes, LOCKED, LOOKUPS, LOST_LOCK, MAPPER, NEW, OWES_ERROR, STALE,
+    UNSYNCED, WRITABLE, untagged,
 };
 use crate::kernel::{Lock, NodeId};
-use crate::programs::Author;
-use crate::takeover::ledger::{Field, Ledger, Table};
+use crate::programs::ProgramId;
+use crate::takeover::ledger::{Field, Ledger, Record, Table};
 
 impl Inodes {
     /// Loads what `ledger` holds. `is_synced`: the previous daemon has written all its changes.
     pub(in super::super) fn load(ledger: Arc<Ledger>, is_synced: bool) -> Self {
-        let (inodes, handles, aliases, unsynced) = Default::default();
+        let (inodes, handles, aliases, unsynced, lost_locks) = Default::default();
         let (locks, changes) = (Locks::load(Arc::clone(&ledger)), Changes::load(Arc::clone(&ledger)));
         let (losses, sync_errors) = (Losses::load(Arc::clone(&ledger)), SyncErrors::load(&ledger));
-        let mut all = Self { ledger, inodes, handles, aliases, unsynced, locks, sync_errors, changes, losses };
+        let mut all =
+            Self { ledger, inodes, handles, aliases, unsynced, lost_locks, locks, sync_errors, changes, losses };
         for record in all.ledger.records(Table::Inodes) {
             let (id, inherited) = (NodeId(record.get(ID)), record.get(LOOKUPS));
             if !is_synced && record.get(FLAGS) & NEW != 0 {
@@ -36,9 +37,7 @@ impl Inodes {
             }
             all.inodes.insert(id, Box::new(Inode { inherited, is_adopted: inherited == 0, ..Inode::new(record) }));
         }
-        for record in all.ledger.records(Table::Handles) {
-            all.insert_handle(Handle { record, mapper: authors::from_word(record.get(MAPPER)) });
-        }
+        all.load_handles();
         all.settle_changes(is_synced);
         if !all.inodes.contains_key(&NodeId::ROOT) {
             all.bind(NodeId::ROOT, 0, None);
@@ -46,8 +45,34 @@ impl Inodes {
         all
     }
 
+    fn load_handles(&mut self) {
+        let mut mappers = HashMap::<u64, Vec<Record>>::new();
+        for (handle, record) in authors::with_role(&self.ledger, authors::MAPPER) {
+            mappers.entry(handle).or_default().push(record);
+        }
+        for record in self.ledger.records(Table::Handles) {
+            let mut mapper = mappers.remove(&record.get(ID)).unwrap_or_default();
+            let pid = authors::pid_in(record.get(MAPPER));
+            if mapper.is_empty() && pid != 0 {
+                mapper.push(authors::record(
+                    &self.ledger,
+                    ProgramId::Process(pid),
+                    false,
+                    authors::MAPPER,
+                    record.get(ID),
+                ));
+            }
+            self.insert_handle(Handle { record, mapper });
+        }
+        self.ledger.free_all(Table::Processes, mappers.into_values().flatten());
+    }
+
     fn settle_changes(&mut self, is_synced: bool) {
         let pending = if is_synced { Vec::new() } else { self.changes.pending() };
+        let is_disk_in_doubt = !is_synced && self.ledger.get(Field::IsDiskInDoubt) != 0;
+        let unsynced = self.inodes.iter().filter(|(id, inode)| inode.has(UNSYNCED) && !self.is_directory(**id));
+        let doubted: Vec<NodeId> = unsynced.filter(|_| is_disk_in_doubt).map(|(id, _)| *id).collect();
+        authors::settle(&self.ledger, &pending.iter().map(|it| it.node()).chain(doubted.iter().copied()).collect());
         for subject in &pending {
             let id = subject.node();
             if subject.has(ENTRY) {
@@ -58,17 +83,10 @@ impl Inodes {
                 self.lose_changes(id);
             }
         }
-        let is_disk_in_doubt = !is_synced && self.ledger.get(Field::IsDiskInDoubt) != 0;
+        for id in doubted {
+            self.lose_changes(id);
+        }
         for id in self.inodes.keys().copied().collect::<Vec<_>>() {
-            let is_unsynced = self.inodes.get(&id).is_some_and(|inode| inode.has(UNSYNCED));
-            if is_disk_in_doubt && is_unsynced && !self.is_directory(id) {
-                // A completed overwrite has no author on record.
-                let is_closed = self.inodes.get(&id).is_some_and(|inode| inode.handles.is_empty() && !inode.has(NEW));
-                if is_closed && !self.is_lost(id) {
-                    authors::record_lost(&self.ledger, Author::default(), id);
-                }
-                self.lose_changes(id);
-            }
             if !is_synced && self.inodes.get(&id).is_some_and(|inode| inode.has(NEW)) {
                 self.revoke(id, WRITABLE);
             }
@@ -78,7 +96,6 @@ impl Inodes {
             }
         }
         self.ledger.set(Field::IsDiskInDoubt, 0);
-        authors::settle(&self.ledger, !pending.is_empty());
         self.changes.settle(|id| self.inodes.get(&id).is_some_and(|inode| !inode.handles.is_empty()));
     }
 
@@ -119,10 +136,14 @@ impl Inodes {
         for id in lost.iter().copied() {
             self.losses.begin_refusal();
             self.record_loss(id, LOST_LOCKS);
-            self.mappers(id)
-                .into_iter()
-                .filter(Author::is_hidden)
-                .for_each(|it| authors::record_lost(&self.ledger, it, id));
+            for mapper in self.mappers(id).iter().filter(|it| it.is_stand_in()) {
+                authors::record_lost(&self.ledger, mapper, id);
+            }
+            let holders: Vec<Record> = self.handles_of(id).filter(|it| it.has(LOCKED)).map(|it| it.record).collect();
+            for holder in holders {
+                holder.mark(FLAGS, LOST_LOCK, true);
+                self.lost_locks.insert(holder.get(ID));
+            }
             self.end_locks(id);
         }
         if !is_recorded {

@@ -8,7 +8,7 @@
 //! what it has recovered, and many databases stop at an error there. A mere check, as by sync(1), is not exempt: it has
 //! opened the file read-only, or has changed nothing before it syncs a directory.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use fs_core::attr::FileKind;
 
@@ -87,7 +87,7 @@ impl Inodes {
     }
 
     /// The programs that have changed these inodes learn of the loss in another way. `None`: all programs.
-    pub(in super::super) fn note_informed(&self, ids: Option<Vec<NodeId>>) {
+    pub(in super::super) fn note_informed(&self, ids: Option<BTreeSet<NodeId>>) {
         let ids = ids.unwrap_or_else(|| self.inodes.keys().copied().collect());
         ids.into_iter().for_each(|id| self.mark(id, AUTHOR_KNOWS, true));
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use fuse_mount::simulation::{Device, Family, Processes, Running};
+use fuse_mount::simulation::{Device, Family, Mapped, Processes};
 
 use super::Kernel;
 
@@ -31,10 +31,6 @@ impl Processes for Proc {
         Vec::from_iter(self.0.upgrade().map(|kernel| kernel.program()))
     }
 
-    fn running(&self, pid: u32) -> Option<Running> {
-        self.all().contains(&pid).then(|| Running { pid, parent: INIT, started: 0, name: "program".to_owned() })
-    }
-
     fn family(&self, thread: u32) -> Option<Family> {
         self.all().pop().filter(|_| thread & OF_PROGRAM != 0).map(|process| Family {
             process,
@@ -50,14 +46,10 @@ impl Processes for Proc {
         inodes.values().filter_map(|inode| Some((inode.upgrade()?.attributes()?.ino, true))).collect()
     }
 
-    fn mappings(&self, _: u32, _: Device) -> Vec<(u64, bool)> {
+    fn mappings(&self, _: u32, _: Device) -> Vec<Mapped> {
         let inodes = self.0.upgrade().map(|kernel| kernel.inodes.lock().clone()).unwrap_or_default();
         let mapped = inodes.values().filter_map(Weak::upgrade).filter(|inode| inode.writable_mapping().is_some());
-        mapped.filter_map(|inode| Some((inode.attributes()?.ino, true))).collect()
-    }
-
-    fn control_group(&self, _: u32) -> Option<u64> {
-        None
+        mapped.filter_map(|it| Some(Mapped { inode: it.attributes()?.ino, is_shared: true, can_store: true })).collect()
     }
 
     fn is_own(&self, thread: u32) -> bool {
