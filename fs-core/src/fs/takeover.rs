@@ -30,6 +30,13 @@ impl Fs {
         self.volume.glocks.has(Name::inode(ino), Mode::Shared)
     }
 
+    /// The next write to `ino` may describe any earlier change of this node, as the index of a log does. Until the next
+    /// sync of the node, a demotion or an fsync of the inode begins with such a sync.
+    #[doc(hidden)]
+    pub fn mark_shared_memory(&self, ino: InodeNo) {
+        self.volume.journal.mark_shared_memory(ino);
+    }
+
     /// Ready when changes have been written since the previous call. For one caller.
     pub async fn until_written(&self) {
         self.volume.journal.written.notified().await;

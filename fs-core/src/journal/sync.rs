@@ -6,6 +6,7 @@ use super::log::Journal;
 use super::pending::{Scope, owner_of};
 use crate::error::FsError;
 use crate::types::InodeNo;
+use crate::types::fast::HashMap;
 
 /// More data would hold up the other users of the log.
 const ORDERED_BLOCKS_MAX: usize = 64;
@@ -16,6 +17,8 @@ pub(super) struct Syncs {
     pub(super) begun: u64,
     /// The highest number of one that has succeeded.
     pub(super) done: u64,
+    /// The inodes that may describe changes which are not durable, each with the last sync that does not cover those.
+    pub(super) shared_memory: HashMap<InodeNo, u64>,
 }
 
 impl Journal {
@@ -35,7 +38,20 @@ impl Journal {
         self.flush_data().await?;
         let syncs = &mut self.state.lock().syncs;
         syncs.done = syncs.done.max(sync);
+        syncs.shared_memory.retain(|_, begun| *begun >= sync);
         Ok(())
+    }
+
+    /// See [`crate::fs::Fs::mark_shared_memory`].
+    pub(crate) fn mark_shared_memory(&self, ino: InodeNo) {
+        let syncs = &mut self.state.lock().syncs;
+        syncs.shared_memory.insert(ino, syncs.begun);
+    }
+
+    /// Makes durable the changes that `ino` may describe, if it is shared memory.
+    pub(crate) async fn sync_described(&self, ino: InodeNo) -> Result<(), FsError> {
+        let is_marked = self.state.lock().syncs.shared_memory.contains_key(&ino);
+        if is_marked { Box::pin(self.sync()).await } else { Ok(()) }
     }
 
     /// Makes one inode durable: its data, and the transactions that changed it.
@@ -64,6 +80,7 @@ impl Journal {
 
     /// Commits only for changes of at least `scope`.
     async fn sync_from(&self, ino: InodeNo, scope: Scope) -> Result<(), FsError> {
+        self.sync_described(ino).await?;
         self.state.lock().pace.note_sync(ino, self.env.monotonic());
         if !mutant!(FsyncBeforeCommit)
             && let Some(number) = self.order_data(ino, scope)

@@ -15,7 +15,7 @@ pub struct Unsynced {
     /// The same, for changes of more than timestamps.
     #[doc(hidden)]
     pub content: u64,
-    /// File data has not been written, or the node has withdrawn and cannot tell.
+    /// File data has not been written, or may describe changes that have not, or the node has withdrawn and cannot tell.
     pub has_data: bool,
     /// The last transaction that is committed.
     pub durable: u64,
@@ -33,7 +33,9 @@ impl Journal {
         Unsynced {
             transaction: state.uncommitted(owner_of(ino), |entry| !entry.is_waived),
             content: state.uncommitted(owner_of(ino), |entry| entry.scope > Scope::Times),
-            has_data: state.dirty.contains_key(&ino) || self.disk.health.cause().is_some(),
+            has_data: state.dirty.contains_key(&ino)
+                || state.syncs.shared_memory.contains_key(&ino)
+                || self.disk.health.cause().is_some(),
             durable: self.durable.load(Ordering::Acquire),
             syncs_begun: state.syncs.begun,
             syncs_done: state.syncs.done,

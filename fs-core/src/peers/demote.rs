@@ -157,6 +157,7 @@ async fn put_in_place(volume: &Volume, keep: Mode, lock: GlockGuard<'_>, started
     match name.kind {
         Kind::Inode => {
             let ino = InodeNo::new(name.number).ok_or(FsError::Bug("demote request for an invalid inode number"))?;
+            volume.journal.sync_described(ino).await?;
             let payload = inode::write_back(volume, ino, &lock, keep).await?;
             // From here on others may take its last name away: those who use it here have to be known.
             if keep == Mode::Unlocked && volume.refs.tell(ino) && !mutant!(DemoteWithoutIopen) {

@@ -3,16 +3,17 @@
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use block::claim::Claim;
 use cluster::id::Tick;
 use fs_core::fs::Fs;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::BoxFuture;
 use node::linux::clock::now;
 use node::runtime::Sharing;
+use node::runtime::platform::Clock;
 use rustix::mount::UnmountFlags;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -27,18 +28,15 @@ use crate::control::loss::Loss;
 use crate::error::MountError;
 use crate::handlers::Handlers;
 use crate::host::{FileLocks, KernelHost};
-use crate::kernel::{Session, TransportOptions};
+use crate::kernel::{Lock, LockKind, NodeId, Session, TransportOptions};
 use crate::system::leftover;
 use crate::system::mountinfo::FsId;
 use crate::system::options::{Options, flags_of};
 use crate::system::syscall::{self, FsType};
-use crate::takeover::{Ledger, Tracker};
+use crate::takeover::{Ledger, Peers, Tracker};
 
 /// How many lost files, and how many processes, the log names.
 const LOGGED_MAX: usize = 10;
-
-/// How long the master of a glock may take to tell whether a failed node held it.
-const MASTER_MAX: Duration = Duration::from_secs(1);
 
 /// A volume that is attached to its mount point.
 pub(super) struct Attached {
@@ -196,25 +194,31 @@ pub(crate) async fn start_tracking(
     is_protected.await.ok();
 }
 
-/// Revokes the mappings of `fs` whose stores a failed peer may have lost, and releases their shared locks.
+/// The peers of a node, for its tracker.
+struct LockManager<F> {
+    intact_since: F,
+    locks: Weak<FileLocks>,
+    clock: Arc<dyn Clock>,
+}
+
+impl<F: Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync> Peers for LockManager<F> {
+    fn intact_since(&self, node: NodeId) -> BoxFuture<'static, Option<u64>> {
+        (self.intact_since)(node.0)
+    }
+
+    fn unlock(&self, node: NodeId, handle: u64, lock: Lock) {
+        let Some(locks) = self.locks.upgrade() else { return };
+        let unlock = Lock { kind: LockKind::Unlock, ..lock };
+        self.clock.spawn(async move { locks.set(node, handle, unlock, None).map(drop).await });
+    }
+}
+
+/// Has the tracker revoke the mappings of `fs` whose stores a failed peer may have lost.
 pub(crate) fn watch_peers(node: &Sharing, host: &KernelHost, tracker: &Arc<Tracker>, fs: FsId) {
-    let (clock, tracker) = (Arc::clone(&tracker.host.clock), Arc::downgrade(tracker));
     let locks = host.locks().as_ref().map(Arc::downgrade).unwrap_or_default();
-    let intact_since = node.intact_since();
-    let on_failure = move |epoch| {
-        let Some((tracker, locks)) = tracker.upgrade().zip(locks.upgrade()) else { return };
-        let files = tracker.doubt_mappings();
-        let queries: Vec<_> = files.iter().map(|(_, inode)| intact_since(*inode)).collect();
-        clock.spawn(async move {
-            let replies = join_all(queries.into_iter().map(|it| tracker.host.clock.timeout(MASTER_MAX, it))).await;
-            let are_intact = replies.into_iter().map(|since| since.flatten().is_some_and(|since| since <= epoch));
-            let files: Vec<_> = files.into_iter().map(|(id, _)| id).zip(are_intact).collect();
-            let locked = tracker.inspect(move |tracker| tracker.revoke_mappings(&files, (fs.major, fs.minor)));
-            let locked = locked.await.unwrap_or_default();
-            join_all(locked.into_iter().map(|(node, handle)| locks.released(node, handle))).await;
-        });
-    };
-    host.on_peer_failed.set(Box::new(on_failure)).ok();
+    let peers = LockManager { intact_since: node.intact_since(), locks, clock: Arc::clone(&tracker.host.clock) };
+    tracker.peers.set((Box::new(peers), (fs.major, fs.minor))).ok();
+    host.survivor.set(Arc::downgrade(tracker)).ok();
 }
 
 pub(super) fn log_start(plan: &Plan<'_>, fs: FsId, inheritance: Option<&Inheritance>) {

@@ -34,7 +34,11 @@ impl Handlers {
         flags: WriteFlags,
         process: Process,
     ) -> Result<u32, Errno> {
-        self.coherence.write(self.inode(node)?, (offset_bytes, data), flags, process).await
+        let ino = self.inode(node)?;
+        if flags.from_cache && self.file_locks.as_ref().is_some_and(|locks| locks.has(node)) {
+            self.fs.mark_shared_memory(ino);
+        }
+        self.coherence.write(ino, (offset_bytes, data), flags, process).await
     }
 
     /// LSEEK for data or a hole.

@@ -30,9 +30,8 @@ pub(crate) struct KernelHost {
     pub(crate) machine: takeover::Host,
     /// Set when the node has joined. They refer to the node, which refers to this host.
     pub(crate) file_locks: Mutex<Option<Arc<FileLocks>>>,
-    /// Called before this node is granted a lock of a peer that has failed, with the last epoch before that.
-    /// Must not block.
-    pub(crate) on_peer_failed: OnceLock<Box<dyn Fn(u64) + Send + Sync>>,
+    /// Told of the failures of peers.
+    pub(crate) survivor: OnceLock<Weak<Tracker>>,
     /// Set if a new daemon would take over the connection.
     pub(crate) tracker: OnceLock<Weak<Tracker>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
@@ -56,7 +55,7 @@ impl KernelHost {
             cache: Arc::new(KernelCache::new(Arc::clone(&machine.clock))),
             machine,
             file_locks: Mutex::default(),
-            on_peer_failed: OnceLock::new(),
+            survivor: OnceLock::new(),
             tracker: OnceLock::new(),
             epoch: Mutex::default(),
             is_writable: true,
@@ -93,8 +92,12 @@ impl Host for KernelHost {
         let has_left =
             |node: NodeId| is_next && before.leaving.contains(node.slot) && epoch.victim(node.slot).is_none();
         let has_failed = |node: &NodeId| !epoch.has(*node) && !has_left(*node) && Some(*node) != predecessor;
+        let Some(tracker) = self.survivor.get().and_then(Weak::upgrade) else { return };
         if before.members.iter().any(has_failed) {
-            self.on_peer_failed.get().inspect(|notify| notify(before.number));
+            tracker.on_peer_failed(before.number);
+        }
+        if epoch.victims.is_empty() {
+            tracker.on_peers_recovered();
         }
     }
 

@@ -19,5 +19,5 @@ mod tracker;
 
 pub(crate) use ledger::{DentryStore, Field, Ledger, StoredDentry};
 pub(crate) use standby::Standby;
-pub(crate) use successor::{DIRECTORY_LOCK, Granted, Host, Inherited, Successor, Unsynced};
+pub(crate) use successor::{DIRECTORY_LOCK, Granted, Host, Inherited, Peers, Successor, Unsynced};
 pub(crate) use tracker::{Inventory, Tracker, listed};

@@ -59,6 +59,15 @@ pub(crate) struct Unsynced {
     pub(crate) syncs_done: u64,
 }
 
+/// The lock manager, as the survivor of a failed peer needs it.
+pub(crate) trait Peers: Send + Sync {
+    /// The epoch after which no node has failed with the inode's glock in exclusive mode, if that is known.
+    fn intact_since(&self, node: NodeId) -> BoxFuture<'static, Option<u64>>;
+
+    /// Starts to release a file lock.
+    fn unlock(&self, node: NodeId, handle: u64, lock: Lock);
+}
+
 /// The filesystem behind a connection that has a ledger.
 pub(crate) trait Successor: Send + Sync {
     /// Verifies an inherited inode, takes one reference to it and registers its descriptions. Called before the first

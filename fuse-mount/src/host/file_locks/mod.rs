@@ -195,7 +195,7 @@ impl FileLocks {
     }
 
     /// Whether a program here holds or requests a lock of the file.
-    pub(super) fn has(&self, file: NodeId) -> bool {
+    pub(crate) fn has(&self, file: NodeId) -> bool {
         let table = self.table.lock();
         table.files.get(&file.0).is_some_and(|entry| !table.cached.contains_key(&file) || entry.has_owners())
     }

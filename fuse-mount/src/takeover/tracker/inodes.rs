@@ -69,6 +69,8 @@ const AT_LOSS: u64 = 64;
 const CLEARED: u64 = 128;
 /// It has lost a file lock, so the whole node is refused.
 const LOST_LOCK: u64 = 256;
+/// Flag of a handle: it has tested a file lock, or has requested an exclusive one.
+const TESTED: u64 = 512;
 
 /// The node ID by which the service knows the inode.
 pub(super) const fn untagged(id: NodeId) -> NodeId {
@@ -512,8 +514,23 @@ impl Inodes {
         self.lock(number, Lock { owner, start: 0, end: u64::MAX, kind: LockKind::Unlock, pid: 0, flock: false });
     }
 
-    pub(super) fn locked_and_writable(&self) -> Vec<NodeId> {
-        self.locks.files().filter(|id| self.handles_of(*id).any(|handle| handle.has(WRITABLE))).collect()
+    pub(super) fn locked_files(&self) -> BTreeSet<NodeId> {
+        self.locks.files()
+    }
+
+    pub(super) fn has_locks(&self, id: NodeId) -> bool {
+        self.locks.handles(id).next().is_some()
+    }
+
+    /// The description is about to learn whether another process has a lock.
+    pub(super) fn note_test(&self, number: u64) {
+        if let Some(handle) = self.handles.get(&number) {
+            handle.record.mark(FLAGS, TESTED, true);
+        }
+    }
+
+    pub(super) fn has_tested(&self, number: u64) -> bool {
+        self.handles.get(&number).is_some_and(|handle| handle.has(TESTED))
     }
 
     /// Revokes the handles that hold a lock of the file, and returns them. It also revokes the writable ones, because a
@@ -525,16 +542,19 @@ impl Inodes {
         holders
     }
 
-    /// Revokes the file's holders. Removes the locks of those that have no exclusive one, and returns those.
-    pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<u64> {
-        let holders = self.revoke_holders(id).into_iter();
-        let sharers: Vec<u64> =
-            holders.filter(|number| self.locks.through(*number).all(|lock| lock.kind == LockKind::Shared)).collect();
+    /// Revokes the file's holders. Removes their shared locks, and returns those with their handles.
+    pub(super) fn end_shared_locks(&mut self, id: NodeId) -> Vec<(u64, Lock)> {
+        let holders = self.revoke_holders(id);
         // One lock marks an idle user. Further ones protect work in progress.
-        let is_busy = |number: &u64| self.locks.through(*number).count() > 1;
-        self.revoke_dependants(&sharers.iter().copied().filter(is_busy).collect());
-        sharers.iter().for_each(|number| self.unlock_released(*number));
-        sharers
+        self.revoke_dependants(&holders.iter().copied().filter(|it| self.locks.through(*it).count() > 1).collect());
+        let locks = holders.iter().flat_map(|number| self.locks.through(*number).map(|lock| (*number, lock)));
+        let mut shared: Vec<_> = locks.filter(|(_, lock)| lock.kind == LockKind::Shared).collect();
+        // A simulation needs a fixed order.
+        shared.sort_by_key(|(number, _)| *number);
+        for (number, lock) in &shared {
+            self.lock(*number, Lock { kind: LockKind::Unlock, ..*lock });
+        }
+        shared
     }
 
     /// `handles` are about to lose their locks, which may protect the other files that their processes have locked. An

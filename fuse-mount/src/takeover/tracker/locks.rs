@@ -79,8 +79,8 @@ impl Locks {
         locks
     }
 
-    pub(super) fn files(&self) -> impl Iterator<Item = NodeId> {
-        self.records.keys().map(|key| key.0).collect::<BTreeSet<_>>().into_iter()
+    pub(super) fn files(&self) -> BTreeSet<NodeId> {
+        self.records.keys().map(|key| key.0).collect()
     }
 
     /// The handles through which an inode is locked, with repetitions.

@@ -25,8 +25,9 @@ use super::ledger::{Field, Ledger, Slot, state};
 use crate::kernel::native::intercept::{Executor, Interceptor};
 use crate::kernel::native::{Opcode, Stoppable};
 use crate::kernel::{Errno, Lock, NodeId};
+use crate::programs::processes::Device;
 use crate::programs::{Authors, Recent, Refused};
-use crate::takeover::{Host, Successor};
+use crate::takeover::{Host, Peers, Successor};
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
 pub(crate) use inodes::{inventory::Inventory, listed};
@@ -78,7 +79,10 @@ pub(crate) struct Tracker {
     has_aliases: AtomicBool,
     /// No acknowledged change depends on the cache of the disk.
     is_synchronous: AtomicBool,
-    doubts: Doubts,
+    /// Locked after `inodes`.
+    doubts: Mutex<Doubts>,
+    /// Set if the node has peers, with the device of the mount.
+    pub(crate) peers: OnceLock<(Box<dyn Peers>, Device)>,
     authors: Authors,
     refused: Refused<authors::RefusedNames>,
     /// The inodes with a lost change that this daemon has found, and for which no refused process answers.
@@ -105,6 +109,9 @@ impl Tracker {
     pub(crate) fn inherit(ledger: Arc<Ledger>, service: Arc<dyn Successor>, host: Host, is_synced: bool) -> Self {
         let tracker = Self::load(ledger, service, host, is_synced);
         tracker.has_aliases.store(true, Ordering::Relaxed);
+        if !is_synced {
+            *tracker.doubts.lock() = Doubts::of_successor(tracker.ledger.get(Field::Epoch), tracker.now());
+        }
         for slot in tracker.ledger.requests() {
             if slot.has(state::FAILED) {
                 let mut inodes = tracker.inodes.lock();
@@ -147,7 +154,8 @@ impl Tracker {
             resuming: Mutex::new(()),
             has_aliases: AtomicBool::new(false),
             is_synchronous: AtomicBool::new(false),
-            doubts: Doubts::default(),
+            doubts: Mutex::default(),
+            peers: OnceLock::new(),
             unanswered: OnceLock::new(),
             permitted: Recent::default(),
             refusal_ended: watch::Sender::default(),

@@ -125,6 +125,11 @@ impl Tracked {
         self.usage.nodes[0].unwrap_or(NodeId::ROOT)
     }
 
+    /// The error of a lock that [`Tracker::denies_lock`]. SQLite starts again after EAGAIN.
+    fn denial(&self) -> Errno {
+        if self.opcode == Opcode::SETLKW { Errno::IO } else { Errno::AGAIN }
+    }
+
     fn check(&mut self, inodes: &mut Inodes, request: &Request) -> Result<Vec<(NodeId, Adoption)>, Errno> {
         let (id, changes) = (self.id(), std::mem::take(&mut self.usage.changes));
         self.is_uncached = match request {
@@ -145,9 +150,16 @@ impl Tracked {
                 return inodes.check_inode(id).map(|_| Vec::new());
             }
             Request::Setlk { handle, lock, .. } => {
+                if lock.kind == LockKind::Exclusive {
+                    inodes.note_test(handle);
+                }
+                if self.tracker.denies_lock(id, lock) && !inodes.is_revoked(handle) {
+                    return Err(self.denial());
+                }
                 inodes.begin_lock(handle, lock);
                 self.effect = Effect::Locks { handle, lock };
             }
+            Request::Getlk { handle, .. } => inodes.note_test(handle),
             // The kernel truncates the file to its own idea of the size after a failed direct write.
             Request::Setattr(Setattr { handle: Some(handle), .. }) if inodes.set_refused(handle, false) => {
                 return Err(Errno::IO);
@@ -372,7 +384,9 @@ impl Pending for Tracked {
     }
 
     fn may_deliver(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { !self.slot.locks_pages() || self.tracker.may_fill_pages(self.id(), self.slot.io().fh).await })
+        Box::pin(async {
+            !self.slot.locks_pages() || self.tracker.may_fill_pages(self.id(), self.slot.io().fh, self.slot.pid()).await
+        })
     }
 
     fn reply(self: Box<Self>, mut errno: i32, send: &dyn Fn(i32)) {
@@ -393,7 +407,9 @@ impl Pending for Tracked {
             Effect::Locks { handle, lock } if errno == 0 => {
                 let mut inodes = tracker.inodes.lock();
                 inodes.changes.locate(self.id(), || self.path(self.id()));
-                inodes.lock(handle, lock);
+                if !tracker.accept_lock(&mut inodes, self.id(), handle, lock) {
+                    errno = self.denial().0;
+                }
             }
             Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
             Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {

@@ -129,7 +129,7 @@ impl Inodes {
     pub(in super::super) fn settle_locks(&mut self, restored: &[(u64, Lock)], is_recorded: bool) -> usize {
         let kept: HashSet<NodeId> =
             restored.iter().filter_map(|(handle, _)| self.handles.get(handle).map(Handle::node)).collect();
-        let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.locks.handles(handle.node()).next().is_some();
+        let is_locked = |handle: &&Handle| handle.has(LOCKED) || self.has_locks(handle.node());
         let locked: HashSet<NodeId> = self.handles.values().filter(is_locked).map(Handle::node).collect();
         let lost: BTreeSet<NodeId> = locked.difference(&kept).copied().collect();
         self.revoke_dependants(&lost.iter().flat_map(|id| self.locks.handles(*id)).collect());
