@@ -55,6 +55,8 @@ use intercept::Interceptor;
 pub(super) use notify::Retrievals;
 pub use notify::{Notifier, Pages};
 use readers::Readers;
+#[cfg(test)]
+pub(crate) use request::Write;
 pub(crate) use request::{Header, Request, Setattr};
 pub(crate) use serve::Next;
 use serve::Shared;

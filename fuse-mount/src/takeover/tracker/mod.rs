@@ -8,6 +8,8 @@ mod locks;
 mod losses;
 mod mappings;
 mod refusal;
+#[cfg(test)]
+mod refusal_test;
 mod request;
 mod subject;
 mod usage;

@@ -1,0 +1,149 @@
+//! Sends requests to a tracker as the transport does, and replaces its daemon.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use fs_core::attr::{Caller, SetAttr};
+use futures_util::FutureExt;
+
+use super::super::Tracker;
+use super::machine::Machine;
+use crate::kernel::native::abi::flags::write;
+use crate::kernel::native::intercept::{Interceptor, Pending};
+use crate::kernel::native::{Header, Opcode, Request, Setattr, Write};
+use crate::kernel::{Lock, LockKind, NodeId};
+use crate::takeover::ledger::{Slot, Table, state};
+use crate::takeover::stepped::State;
+use crate::takeover::{Host, Ledger};
+
+const FLOCK: Lock = Lock { owner: 1, start: 0, end: u64::MAX, kind: LockKind::Exclusive, pid: 1, flock: true };
+
+pub(super) struct Mount {
+    machine: Machine,
+    ledger: Arc<Ledger>,
+    tracker: Arc<Tracker>,
+    handles: u64,
+}
+
+fn host(machine: &Machine) -> Host {
+    Host { clock: Arc::new(machine.clone()), processes: Arc::new(machine.clone()) }
+}
+
+impl Mount {
+    pub(super) fn new(machine: &Machine, files: impl Iterator<Item = NodeId>) -> Self {
+        let ledger = State::new().unwrap().0;
+        let tracker = Arc::new(Tracker::new(Arc::clone(&ledger), Arc::new(machine.clone()), host(machine)));
+        for file in files {
+            tracker.inodes.lock().bind(file, 1, None);
+        }
+        Self { machine: machine.clone(), ledger, tracker, handles: 0 }
+    }
+
+    /// `io` has the flags of a WRITE.
+    fn slot(&self, opcode: Opcode, file: NodeId, pid: u32, io: u32) -> Slot {
+        let slot = self.ledger.slot();
+        let pair = |low: u32, high: u32| -> u64 { zerocopy::transmute!([low, high]) };
+        let words = [pair(80, opcode.0), 1, file.0, 0, pair(pid, 0), 0, 0, pair(0, io), 0, 0];
+        for (word, value) in slot.memory().iter().zip(words) {
+            word.store(value, Ordering::Relaxed);
+        }
+        slot
+    }
+
+    /// Runs `execute` if the tracker admits the request, and returns whether it did.
+    fn send(&self, slot: Slot, mut request: Request, execute: impl FnOnce(&dyn Pending)) -> bool {
+        let (opcode, node, pid) = (slot.opcode(), slot.node(), slot.pid());
+        let mut header = Header { opcode, unique: 1, node, caller: Caller::default(), pid };
+        let mut pending = Arc::clone(&self.tracker).begin(slot.receipt(), &mut header, Some(&mut request));
+        let mut admission = pending.admit();
+        let admitted = loop {
+            match admission.poll_unpin(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(admitted) => break admitted,
+                Poll::Pending => self.machine.lock().now += Duration::from_millis(130),
+            }
+        };
+        drop(admission);
+        if admitted.is_ok() {
+            execute(&*pending);
+        }
+        pending.reply(admitted.err().map_or(0, |errno| errno.0), &|_| {});
+        admitted.is_ok()
+    }
+
+    pub(super) fn open(&mut self, pid: u32, file: NodeId, flags: i32) -> Option<u64> {
+        self.handles += 8;
+        let handle = Tracker::first_handle(&self.ledger) + self.handles;
+        let request = Request::Open { flags: flags.cast_unsigned(), kill_suidgid: false };
+        self.send(self.slot(Opcode::OPEN, file, pid, 0), request, |it| _ = it.open(None, handle)).then_some(handle)
+    }
+
+    pub(super) fn release(&self, file: NodeId, handle: u64) {
+        let request = Request::Release { handle, flags: 0, flush: false, flock_unlock: None };
+        self.send(self.slot(Opcode::RELEASE, file, 0, 0), request, |_| {});
+    }
+
+    pub(super) fn flock(&self, pid: u32, file: NodeId, handle: u64) -> bool {
+        self.send(self.slot(Opcode::SETLK, file, pid, 0), Request::Setlk { handle, lock: FLOCK, wait: false }, |_| {})
+    }
+
+    fn change(&self, slot: Slot, request: Request) -> bool {
+        let file = slot.node();
+        self.send(slot, request, |_| _ = self.machine.lock().dirty.insert(file))
+    }
+
+    pub(super) fn truncate(&self, pid: u32, file: NodeId) -> bool {
+        let change = SetAttr { size_bytes: Some(1), ..SetAttr::default() };
+        let request = Request::Setattr(Setattr { change, handle: None, lock_owner: None });
+        self.change(self.slot(Opcode::SETATTR, file, pid, 0), request)
+    }
+
+    /// Without a process, it is the writeback of a mapping.
+    pub(super) fn write(&self, pid: Option<u32>, file: NodeId, handle: u64) -> bool {
+        let write_flags = if pid.is_some() { write::LOCKOWNER } else { write::CACHE };
+        let request = Write { handle, offset_bytes: 0, len_bytes: 1, write_flags, owner: None, flags: 0 };
+        self.change(self.slot(Opcode::WRITE, file, pid.unwrap_or(0), write_flags), Request::Write(request))
+    }
+
+    /// The guardian fails the writeback of a mapping.
+    pub(super) fn fail_writeback(&self, file: NodeId) {
+        self.slot(Opcode::WRITE, file, 0, write::CACHE).mark(state::FAILED, true);
+    }
+
+    /// Starts the next daemon, which gets the locks of the handles `kept` again.
+    pub(super) fn replace_daemon(&mut self, is_synced: bool, kept: impl Iterator<Item = u64>) {
+        self.ledger.begin_incarnation();
+        let service = Arc::new(self.machine.clone());
+        self.tracker = Arc::new(Tracker::inherit(Arc::clone(&self.ledger), service, host(&self.machine), is_synced));
+        self.tracker.settle_locks(&kept.map(|handle| (handle, FLOCK)).collect::<Vec<_>>(), true);
+        if self.tracker.has_new_loss() {
+            self.tracker.enforce((0, 0));
+        }
+        while self.tracker.has_new_loss() {
+            std::thread::yield_now();
+        }
+    }
+
+    /// The journal has made progress.
+    pub(super) fn review(&self) {
+        self.tracker.review_all();
+    }
+
+    /// One round of the daemon's periodic check.
+    pub(super) fn refresh(&self) {
+        Arc::clone(&self.tracker).follow_refusal().now_or_never();
+    }
+
+    pub(super) fn clear(&self) {
+        self.tracker.clear_loss();
+    }
+
+    pub(super) fn is_refusing(&self) -> bool {
+        self.tracker.is_refusing()
+    }
+
+    pub(super) fn count_records_of_programs(&self) -> usize {
+        self.ledger.records(Table::Processes).len()
+    }
+}
