@@ -7,6 +7,7 @@
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
 pub mod aio;
+pub mod cgroup;
 pub mod coherence;
 pub mod command;
 pub mod data;

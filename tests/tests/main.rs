@@ -81,6 +81,7 @@ mod service_upgrade;
 mod services;
 mod several_nodes;
 mod shared_load;
+mod shared_memory;
 mod shared_programs;
 mod sixteen_nodes;
 mod snapshots;

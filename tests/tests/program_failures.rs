@@ -20,28 +20,23 @@ use self::records::{MISSING, Records, TWO_HOLDERS};
 use self::units::Program;
 
 const fn program(name: &'static str, workload: &'static str, role: &'static str, node: usize) -> Program {
-    Program { name, workload, role, node, cgroup: true }
-}
-
-/// After a loss, such a program can write again only when all earlier users of its mount have exited.
-const fn without_cgroup(program: Program) -> Program {
-    Program { cgroup: false, ..program }
+    Program { name, workload, role, node }
 }
 
 const WORKLOADS: [&str; 5] = ["postgres", "sqlite-wal", "sqlite-delete", "qcow2", "job"];
 const POSTGRES: [Program; 3] = [
     program("postgres", "postgres", "serve", WRITERS),
-    without_cgroup(program("postgres-writer", "postgres", "write", WRITERS)),
-    without_cgroup(program("postgres-reader", "postgres", "read", WRITERS)),
+    program("postgres-writer", "postgres", "write", WRITERS),
+    program("postgres-reader", "postgres", "read", WRITERS),
 ];
 const JOB: Program = program("job", "job", "write", WRITERS);
-const CONTENDER: Program = without_cgroup(program("job-contender", "job", "write", READERS));
-/// The readers use short-lived processes. One that never saw an error would keep its node refusing changes.
+const CONTENDER: Program = program("job-contender", "job", "write", READERS);
+/// The readers use short-lived processes. One that held a lost lock without seeing an error would keep its node refused.
 const OTHERS: [Program; 7] = [
     program("sqlite-wal-writer", "sqlite-wal", "write", WRITERS),
-    without_cgroup(program("sqlite-delete-writer", "sqlite-delete", "write", WRITERS)),
+    program("sqlite-delete-writer", "sqlite-delete", "write", WRITERS),
     program("qcow2-writer", "qcow2", "write", WRITERS),
-    without_cgroup(program("sqlite-delete-reader", "sqlite-delete", "read", READERS)),
+    program("sqlite-delete-reader", "sqlite-delete", "read", READERS),
     program("sqlite-wal-reader", "sqlite-wal", "read", READERS),
     program("qcow2-reader", "qcow2", "read", READERS),
     program("job-reader", "job", "read", READERS),
@@ -74,9 +69,6 @@ fn print_counts(cluster: &Cluster, faults: &BTreeMap<Fault, (u64, u64)>) {
     }
     let longest = cluster.replacements.iter().max().unwrap();
     println!("{} daemons replaced, the slowest in {longest:.1?}", cluster.replacements.len());
-    if cluster.units.iter().any(|unit| unit.program.cgroup && !unit.has_cgroup()) {
-        println!("not checked: restarts in a new control group, which cannot be created here");
-    }
 }
 
 #[test]

@@ -24,6 +24,8 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, flock};
 use serde_json::Value;
 
 mod losses;
+mod program;
+mod survivors;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const EIO: i32 = 5;

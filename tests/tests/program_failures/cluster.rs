@@ -7,6 +7,7 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use lunfs_tests::cgroup::Cgroup;
 use lunfs_tests::command::{Outcome, finish, run};
 use lunfs_tests::detached::{Detached, daemon_at};
 use lunfs_tests::mount::process_state;
@@ -93,8 +94,9 @@ impl Cluster {
     }
 
     fn once(&self, workload: &'static str, role: &'static str, node: usize) -> Outcome {
-        let program = Program { name: role, workload, role, node, cgroup: false };
-        finish(program.command("once", &self.records, self.dir(node)))
+        let program = Program { name: role, workload, role, node };
+        let group = Cgroup::create();
+        finish(program.command("once", &group, &self.records, self.dir(node)))
     }
 
     pub(crate) fn start(&mut self, program: Program) {

@@ -1,7 +1,7 @@
 """Runs one role of a workload.
 
-main.py once RECORDS WORKLOAD ROLE PROGRAM DIR            runs it to its end
-main.py unit RECORDS WORKLOAD ROLE PROGRAM DIR [CGROUP]   runs it as a service until standard input ends
+main.py once RECORDS WORKLOAD ROLE PROGRAM DIR   runs it to its end
+main.py unit RECORDS WORKLOAD ROLE PROGRAM DIR   runs it as a service until standard input ends
 
 The first process of a unit never uses the volume. It runs the role in a child, again whenever that exits normally, and
 finally kills all of its descendants, as systemd does when it stops a unit.
@@ -66,12 +66,10 @@ def unit(records: Records, role: Callable[[], None]) -> None:
 
 
 def main() -> None:
-    how, folder, workload, role, program, directory, *cgroup = sys.argv[1:]
+    how, folder, workload, role, program, directory = sys.argv[1:]
     records = Records(Path(folder), workload, program)
     # `sqlite-wal` is a variant of the module `sqlite`.
     function = getattr(importlib.import_module(workload.split("-")[0]), role)
-    if cgroup:
-        Path(cgroup[0], "cgroup.procs").write_text(str(os.getpid()))
     if how == "unit":
         unit(records, lambda: function(records, Path(directory)))
     else:

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use lunfs_tests::mount::mountinfo;
+use lunfs_tests::cgroup::Cgroup;
 use lunfs_tests::need;
 use lunfs_tests::rng::Rng;
 
@@ -18,36 +18,15 @@ pub(crate) struct Program {
     /// A function in the workload's Python module.
     pub(crate) role: &'static str,
     pub(crate) node: usize,
-    /// Whether each start gets a new control group, as under systemd.
-    pub(crate) cgroup: bool,
 }
 
 impl Program {
     /// `how` is `once` or `unit`; see `main.py`.
-    pub(crate) fn command(&self, how: &str, records: &Records, mount: &Path) -> Command {
-        let mut command = Command::new("python3");
+    pub(crate) fn command(&self, how: &str, group: &Cgroup, records: &Records, mount: &Path) -> Command {
+        let mut command = group.command("python3");
         command.arg("-BS").arg(need::repository().join("tests/tests/program_failures/main.py")).arg(how);
         command.arg(records.folder()).args([self.workload, self.role, self.name]).arg(mount.join(self.workload));
         command
-    }
-}
-
-struct Cgroup(PathBuf);
-
-impl Cgroup {
-    /// Creates a control group below that of the test, if the machine allows it.
-    fn create(name: &str) -> Option<Self> {
-        let root = mountinfo().into_iter().find(|line| line.fstype == "cgroup2")?.dir;
-        let own = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        let own = own.lines().find_map(|line| line.strip_prefix("0::/"))?;
-        let path = root.join(own).join(format!("lunfs-test-{}-{name}", std::process::id()));
-        std::fs::create_dir(&path).ok().map(|()| Self(path))
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir(&self.0);
     }
 }
 
@@ -63,23 +42,28 @@ pub(crate) struct Unit {
     pub(crate) restarts: u64,
     mount: PathBuf,
     process: Child,
-    cgroup: Option<Cgroup>,
+    /// Each start gets a new one, as under systemd.
+    _group: Cgroup,
     errors_at_start: u64,
     state: State,
 }
 
 impl Unit {
     pub(crate) fn start(program: Program, records: &Records, mount: &Path, restarts: u64) -> Self {
-        let cgroup = program.cgroup.then(|| Cgroup::create(&format!("{}-{restarts}", program.name))).flatten();
+        let group = Cgroup::create();
         let errors_at_start = records.errors(program.name);
-        let mut command = program.command("unit", records, mount);
-        command.args(cgroup.as_ref().map(|cgroup| &cgroup.0)).stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut command = program.command("unit", &group, records, mount);
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
         let process = command.spawn().unwrap();
-        Self { program, restarts, mount: mount.to_owned(), process, cgroup, errors_at_start, state: State::Running }
-    }
-
-    pub(crate) const fn has_cgroup(&self) -> bool {
-        self.cgroup.is_some()
+        Self {
+            program,
+            restarts,
+            mount: mount.to_owned(),
+            process,
+            _group: group,
+            errors_at_start,
+            state: State::Running,
+        }
     }
 
     /// Whether it has seen an error since it was last started.

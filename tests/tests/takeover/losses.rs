@@ -1,57 +1,18 @@
 //! A program sees every change and lock that it was granted, or gets errors until it is restarted.
 
+use lunfs_tests::cgroup::Cgroup;
+use lunfs_tests::command::finish;
 use lunfs_tests::nodes::{Io, Nodes};
 
+use super::program::Program;
 use super::*;
 
-/// A process that runs Python expressions; see `program.py`.
-struct Program(Child);
-
-impl Program {
-    fn on(dir: &Path) -> Self {
-        Self(started(Command::new("python3").args(["-c", include_str!("program.py")]).arg(dir).current_dir("/")))
-    }
-
-    /// A program of its own. The others share the session of the test.
-    fn apart(dir: &Path) -> Self {
-        let mut program = Self::on(dir);
-        program.succeeds(&["os.setsid()"]);
-        program
-    }
-
-    fn eval(&mut self, expression: &str) -> String {
-        writeln!(self.0.stdin.as_mut().unwrap(), "{expression}").unwrap();
-        let mut line = String::new();
-        BufReader::new(self.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        assert!(!line.is_empty(), "the program has ended at {expression}");
-        line.trim_end().to_owned()
-    }
-
-    #[track_caller]
-    fn succeeds(&mut self, expressions: &[&str]) {
-        for expression in expressions {
-            let result = self.eval(expression);
-            assert!(!result.starts_with('E'), "{expression}: {result}");
-        }
-    }
-
-    #[track_caller]
-    fn gets(&mut self, result: &str, expressions: &[&str]) {
-        for expression in expressions {
-            assert_eq!(self.eval(expression), result, "{expression}");
-        }
-    }
-}
-
-impl Drop for Program {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).ok();
-    }
-}
-
-/// Runs a script in a session that ends with it.
+/// Runs a script as a program that ends with it.
 fn session<const N: usize>(script: &str, paths: [&Path; N]) -> lunfs_tests::command::Outcome {
-    run("setsid", ["--wait", "bash", "-ec", script, "-"].map(Path::new).into_iter().chain(paths))
+    let group = Cgroup::create();
+    let mut command = group.command("bash");
+    command.args(["-ec", script, "-"]).args(paths);
+    finish(command)
 }
 
 impl Pair {
@@ -118,12 +79,11 @@ fn lost_changes_fail_and_the_node_refuses_changes_until_the_program_and_its_chil
         program.gets("ENOENT", &["read('dir/never')"]);
         program.gets("EIO", &["os.write(fd('log'), b'x')", "write('other', '')", "os.unlink(at('log'))"]);
         program.gets("False", &["shell(f'mkdir {ROOT}/child') == 0"]);
-        assert_eq!(errno(fs::write(pair.node.path("log"), "")), EIO);
     };
     check(&mut program);
     let lost = ["/chmod", "/dir/made", "/dir/moved", "/dir/removed", "/dir/target", "/written"];
     assert_eq!(pair.lost_paths(), lost);
-    assert_eq!(pair.loss(Value::is_object)["processes"][0]["pid"], program.0.id());
+    assert_eq!(pair.loss(Value::is_object)["processes"][0]["pid"], program.pid());
     fs::write(pair.peer.path("from the peer"), "").unwrap();
     pair.restart();
     check(&mut program);
@@ -132,10 +92,10 @@ fn lost_changes_fail_and_the_node_refuses_changes_until_the_program_and_its_chil
 
     let child: u32 = program.eval("subprocess.Popen(['sleep', '600']).pid").parse().unwrap();
     pair.loss(|loss| loss["process_count"] == 2);
+    program.kill();
+    pair.loss(|loss| loss["process_count"] == 1 && loss["processes"][0]["pid"] == child);
+    check(&mut program.sibling(pair.node.dir()));
     drop(program);
-    assert_eq!(errno(fs::read(pair.node.path("written"))), EIO);
-    lunfs_tests::scratch::kill(child);
-    until("the child has exited", PATIENCE, || matches!(process_state(child), None | Some('Z')));
     assert_eq!(fs::read(pair.node.path("written")).unwrap(), b"original");
     writable(&pair.node.path("written")).sync_all().unwrap();
     assert_eq!(names(&pair.node.path("dir")), ["kept", "moved", "removed"]);
@@ -385,41 +345,6 @@ fn a_direct_write_that_was_not_flushed_is_lost_with_the_disk() {
 }
 
 #[test]
-fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have_lost() {
-    need::linux_at_least((5, 14), "shared mappings");
-    let pair = Pair::new("loss-shared-memory");
-    let (mut program, mut peer) = (Program::on(pair.node.dir()), Program::on(pair.peer.dir()));
-    let attach = |program: &mut Program, name: &str| {
-        program.succeeds(&[&format!("lock('{name}', fcntl.F_RDLCK, 0, 1)")]);
-        program.succeeds(&[&format!("maps.setdefault('{name}', mmap.mmap(fd('{name}'), 8))[:]")]);
-    };
-    for name in ["shared", "exclusive", "private", "unmapped"] {
-        pair.file(name, "original");
-    }
-    attach(&mut peer, "shared");
-    attach(&mut peer, "private");
-    peer.succeeds(&["lock('unmapped', fcntl.F_RDLCK, 0, 1)", "os.pread(fd('unmapped'), 8, 0)"]);
-    attach(&mut peer, "exclusive");
-    peer.succeeds(&["lock('exclusive', fcntl.F_WRLCK, 1, 1)"]);
-    attach(&mut program, "exclusive");
-    attach(&mut program, "shared");
-    program.succeeds(&["os.pwrite(fd('unmapped'), b'synced..', 0)", "os.fsync(fd('unmapped'))"]);
-    program.succeeds(&["maps['shared'].write(b'DIRTY')"]);
-    pair.node.crash();
-
-    peer.gets("b'original'", &["maps['private'][:]"]);
-    peer.gets("b'synced..'", &["os.pread(fd('unmapped'), 8, 0)"]);
-    // The kernel reports EFAULT where the program itself would get SIGBUS.
-    peer.gets("EFAULT", &["os.write(os.pipe()[1], maps['shared'])"]);
-    peer.gets("EIO", &["lock('shared', fcntl.F_RDLCK, 1, 1)"]);
-    Program::on(pair.peer.dir()).gets("EAGAIN", &["lock('exclusive', fcntl.F_RDLCK, 1, 1)"]);
-    // Neither node keeps a shared lock, so the next process knows that it has to rebuild the shared memory.
-    Program::on(pair.peer.dir()).succeeds(&["lock('shared', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]);
-    drop((program, peer));
-    pair.end();
-}
-
-#[test]
 fn a_mapping_never_rolls_back_a_store_that_the_refusal_keeps_from_the_disk() {
     need::linux_at_least((5, 14), "shared mappings");
     let pair = Pair::new("loss-refused-store");
@@ -446,25 +371,18 @@ fn a_mapping_never_rolls_back_a_store_that_the_refusal_keeps_from_the_disk() {
 }
 
 #[test]
-fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_user() {
-    let roots = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new);
-    let Some(root) = roots.into_iter().find(|root| root.join("cgroup.controllers").exists()) else {
-        need::skip("needs cgroup v2")
-    };
+fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_refused_one() {
     let pair = Pair::new("loss-cgroup");
     pair.file("mapped", "original");
-    let (mut user, mut database) = (Program::on(pair.node.dir()), Program::on(pair.node.dir()));
+    let mut user = Program::on(pair.node.dir());
+    let mut database = user.sibling(pair.node.dir());
     user.succeeds(&["os.chdir(ROOT)"]);
     database.succeeds(&["files.update(map=mmap.mmap(fd('mapped'), 8))", "files['map'].write(b'DIRTY')"]);
     pair.node.crash();
     database.gets("EIO", &["files['map'].flush()"]);
 
-    let group = root.join(format!("lunfs-test-{}", std::process::id()));
-    fs::create_dir(&group).unwrap();
-    let procs = group.join("cgroup.procs");
+    user.sibling(pair.node.dir()).gets("EIO", &["write('new', '')"]);
     let mut restarted = Program::on(pair.node.dir());
-    restarted.gets("EIO", &["write('new', '')"]);
-    fs::write(&procs, restarted.0.id().to_string()).unwrap();
     restarted.succeeds(&["write('new', 'text')"]);
     restarted.gets("EIO", &["read('mapped')"]);
     drop(database);
@@ -472,9 +390,9 @@ fn a_program_in_a_new_control_group_works_unless_it_descends_from_a_user() {
     restarted.succeeds(&["(map := mmap.mmap(fd('mapped'), 8)).write(b'restarts') and map.flush()"]);
     assert_eq!(fs::read(pair.peer.path("mapped")).unwrap(), b"restarts");
     user.gets("EIO", &["read('mapped')", "os.stat('mapped')", "write('new', '')"]);
-    user.gets("False", &[&format!("shell(f'echo $$ >{} && touch {{ROOT}}/new') == 0", procs.display())]);
+    let group = Cgroup::create();
+    user.gets("False", &[&format!("shell(f'echo $$ >{} && touch {{ROOT}}/new') == 0", group.procs().display())]);
     drop((user, restarted));
-    fs::remove_dir(&group).unwrap();
     pair.end();
 }
 
@@ -483,13 +401,16 @@ fn a_service_writes_again_although_another_user_keeps_the_refusal_in_force() {
     let pair = Pair::with_options("loss-service", "services");
     let script = r#"while :; do echo $$ >"$LUNFS_MOUNT/pid" && sync "$LUNFS_MOUNT/pid"; sleep 0.2; done"#;
     bash(r#""$1" service add "$2" writer -- sh -c "$3""#, [need::lunfs(), pair.node.dir(), Path::new(script)]).ok();
-    let (mut user, mut old) = (pair.holder_of_probe(), String::new());
+    let (mut user, mut old) = (Program::on(pair.node.dir()), String::new());
+    // No commit saves a store before the kernel has written it back.
+    pair.file("mapped", "original");
     let pid = || fs::read_to_string(pair.peer.path("pid")).unwrap_or_default();
     until("the service writes", PATIENCE, || {
         old = pid();
         !old.is_empty()
     });
-    pair.without_daemon(|| pair.await_recovery());
+    user.succeeds(&["maps.setdefault(0, mmap.mmap(fd('mapped'), 8)).write(b'DIRTY')"]);
+    pair.node.crash();
     until("the restarted service writes", PATIENCE, || ![String::new(), old.clone()].contains(&pid()));
     user.gets("EIO", &["write('other', '')"]);
     drop(user);
@@ -503,7 +424,7 @@ fn a_server_is_refused_for_its_exited_workers_and_other_programs_go_on() {
     for name in ["pushed", "log"] {
         pair.file(name, "original");
     }
-    let [mut server, mut idle] = [(); 2].map(|()| Program::apart(pair.node.dir()));
+    let [mut server, mut idle] = [(); 2].map(|()| Program::on(pair.node.dir()));
     idle.succeeds(&["os.chdir(ROOT)", "fd('log')"]);
     let worker = r#"shell(f'sh -c "echo new >{ROOT}/pushed"; exit') == 0"#;
     server.gets("True", &[worker]);
@@ -513,7 +434,7 @@ fn a_server_is_refused_for_its_exited_workers_and_other_programs_go_on() {
     idle.succeeds(&["os.write(fd('log'), b'x')", "write('other', '')"]);
     idle.gets("original", &["read('pushed')"]);
     server.gets("EIO", &["read('pushed')", "os.stat(at('pushed'))"]);
-    assert_eq!(pair.loss(|loss| loss["process_count"] == 1)["processes"][0]["pid"], server.0.id());
+    assert_eq!(pair.loss(|loss| loss["process_count"] == 1)["processes"][0]["pid"], server.pid());
     drop(server);
     pair.loss(|loss| loss["is_refusing"] == false);
     drop(idle);
@@ -550,29 +471,63 @@ fn a_quota_query_is_no_change_that_could_be_lost() {
 }
 
 #[test]
-fn a_survivor_keeps_a_mapping_that_the_failed_node_has_only_read() {
-    need::linux_at_least((5, 14), "shared mappings");
-    let pair = Pair::new("loss-idle-database");
-    let (path, mut peer) = (pair.file("index", "original"), Program::on(pair.peer.dir()));
-    peer.succeeds(&["lock('index', fcntl.F_RDLCK, 0, 1)", "maps.setdefault(0, mmap.mmap(fd('index'), 8))[:]"]);
-    assert_eq!(fs::read(path).unwrap(), b"original");
-    pair.node.crash();
-    peer.gets("8", &["os.write(os.pipe()[1], maps[0])"]);
-    drop(peer);
-    pair.end();
-}
-
-#[test]
 fn a_script_is_refused_for_an_orphan_of_its_session() {
     need::linux_at_least((6, 18), "changes that stay uncommitted");
     let pair = Pair::new("loss-orphan");
     pair.file("file", "original");
-    let mut script = Program::apart(pair.node.dir());
+    let mut script = Program::on(pair.node.dir());
     script.succeeds(&[
         "subprocess.getoutput(f'(while grep -q . /proc/$$/cmdline; do :; done; echo >{ROOT}/file) &')[:0]",
     ]);
     pair.node.crash();
     script.gets("EIO", &["read('file')"]);
     drop(script);
+    pair.end();
+}
+
+/// A script records the success of its step, and PostgreSQL's checkpointer syncs the files of its backends.
+#[test]
+fn a_program_stays_refused_when_the_worker_that_has_lost_a_change_exits() {
+    need::linux_at_least((6, 18), "changes that stay uncommitted");
+    let pair = Pair::new("loss-worker");
+    for (name, start) in [("group", Program::on as fn(&Path) -> Program), ("tree", Program::in_tree)] {
+        pair.file(name, "original");
+        let mut parent = start(pair.node.dir());
+        let worker = format!("['setsid', 'sh', '-c', f'echo new >{{ROOT}}/{name}; echo; exec cat']");
+        parent.succeeds(&[&format!("(worker := subprocess.Popen({worker}, stdin=-1, stdout=-1)).stdout.readline()")]);
+        let worker: u32 = parent.eval("worker.pid").parse().unwrap();
+        pair.node.crash();
+        let is_listed = |loss: &Value| loss["processes"].as_array().unwrap().iter().any(|it| it["pid"] == worker);
+        pair.loss(|loss| loss["is_refusing"] == true && is_listed(loss));
+        parent.succeeds(&["worker.communicate()"]);
+        assert_eq!(pair.loss(|loss| !is_listed(loss))["is_refusing"], true);
+        parent.gets("EIO", &[&format!("read('{name}')"), "write('status', 'ok')"]);
+        Program::on(pair.peer.dir()).succeeds(&["write('peer', '')"]);
+        pair.lunfs("clear").ok();
+    }
+    pair.end();
+}
+
+/// As with `flock LOCK docker run`.
+#[test]
+fn a_lost_lock_refuses_every_program_of_the_node_until_its_holder_has_exited() {
+    let pair = Pair::new("loss-other-program");
+    pair.file("log", "original");
+    let (mut holder, mut job) = (pair.holder_of_probe(), Program::on(pair.node.dir()));
+    job.succeeds(&["fd('log', os.O_WRONLY)"]);
+    pair.without_daemon(|| pair.await_recovery());
+    let changes = ["os.write(fd('log'), b'x')", "write('other', '')"];
+    job.gets("EIO", &changes);
+    job.gets("original", &["read('log')"]);
+    pair.restart();
+    job.gets("EIO", &changes);
+    // The child inherits the description.
+    holder.succeeds(&["subprocess.Popen(['sleep', '600'], pass_fds=[fd('probe')]).pid"]);
+    holder.kill();
+    Program::on(pair.node.dir()).gets("EIO", &["write('other', '')"]);
+    drop(holder);
+    pair.loss(|loss| loss["is_refusing"] == false);
+    job.succeeds(&changes);
+    drop(job);
     pair.end();
 }

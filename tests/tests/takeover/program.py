@@ -4,6 +4,7 @@ import errno
 import fcntl
 import mmap
 import os
+import sqlite3
 import struct
 import subprocess
 import sys
@@ -12,6 +13,7 @@ ROOT = sys.argv[1]
 RANGE = "hhqqi4x"
 files = {}
 maps = {}
+databases = []
 
 
 def at(name):
@@ -46,6 +48,17 @@ def page(text):
     buffer = mmap.mmap(-1, 4096)
     buffer.write(text.ljust(4096))
     return buffer
+
+
+def sql(statement):
+    """The first value of the result, on a connection that the program keeps open."""
+    if not databases:
+        databases.append(sqlite3.connect(at("db"), timeout=60, isolation_level=None))
+    try:
+        rows = databases[0].execute(statement).fetchall()
+    except sqlite3.OperationalError:
+        return "ESQLITE"
+    return rows[0][0] if rows else None
 
 
 def shell(script):
