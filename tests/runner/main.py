@@ -20,6 +20,12 @@ name of one test function; SUITE::TEXT for the tests of a suite whose names cont
   baseline     clusters of the current code and older releases than the newest
   kernels      `guest` on Debian's current 6.1 and 6.12, and on the newest kernel that it packages
   soak         all tests, or those of the other NAMEs, with fresh seeds and more cases
+
+The soak runs in slices of at most 20 minutes, and records their results in target/soak:
+  soak           the slices that have not passed yet; one that has failed or was interrupted keeps its seed
+  soak SUBJECT   the slices of that subject, or one slice by its name, even if they have passed
+  soak --list    the state of each slice; the first word of its name is its subject
+  soak --reset   deletes the records, so that the next run starts afresh
 """
 
 from __future__ import annotations
@@ -43,6 +49,8 @@ import tools
 from groups import CI, COUNTS, GROUPS, TESTS, batches
 from programs import MOUNT_PACKAGE, Batch, Programs, build
 from results import FAILED, SKIPPED, print_summary
+from slices import Slice, all_slices
+from soak import Soak
 from stages import Stage, Stages, Stop
 from suites import Metadata, UnknownName, find_suites
 
@@ -51,14 +59,28 @@ def can_mount() -> bool:
     return os.geteuid() == 0 and os.access("/dev/fuse", os.R_OK | os.W_OK)
 
 
+def open_soak(metadata: Metadata) -> Soak:
+    return Soak(Path(metadata["target_directory"], "soak"), list(all_slices(metadata)))
+
+
 class Run:
     def __init__(self, metadata: Metadata, arguments: argparse.Namespace) -> None:
         self.metadata, self.full, self.build_only = metadata, arguments.full, arguments.build
         self.profile = "quick" if arguments.names or self.full else "demo"
         names = arguments.names or (["soak"] if self.full else ["basic"])
         self.names: list[str] = names + (CI if "ci" in names else TESTS if names == ["soak"] else [])
-        self.batches = list(batches(self.names, arguments.kernel, metadata))
         self.target = Path(metadata["target_directory"])
+        self.soak = open_soak(metadata) if "soak" in names and not self.full and not arguments.kernel else None
+        self.slices: list[Slice] = []
+        if self.soak:
+            others = [name for name in names if name != "soak"]
+            self.slices = self.soak.named(others) if others else self.soak.pending()
+            # Suites and tests run without slices, and leave no record.
+            if others and not self.slices:
+                self.soak = None
+        self.batches = [part.batch for part in self.slices]
+        if not self.soak:
+            self.batches = list(batches(self.names, arguments.kernel, metadata))
         self.tools = self.target / "tools"
         self.stages = Stages(self.target / "logs")
         # The programs that could not be installed.
@@ -143,15 +165,19 @@ class Run:
         if any(batch.kernel for batch in self.batches) and not guest.obstacle():
             stage.require([guest.LAUNCHER, "--install"])
 
+    def test_batch(self, programs: Programs, batch: Batch) -> Stage:
+        with self.stages.stage(batch.name) as stage:
+            programs.run(stage, batch, self.full)
+        # A test that failed for lack of a program that could not be installed has not run.
+        for result in stage.results:
+            for program in self.missing if result.outcome == FAILED else []:
+                if re.search(rf"needs {re.escape(program)};|{re.escape(program)}\b.* is needed", result.detail):
+                    result.outcome, result.detail = SKIPPED, f"{program} is not installed"
+        return stage
+
     def test(self, programs: Programs, selected: list[Batch]) -> None:
         for batch in selected:
-            with self.stages.stage(batch.name) as stage:
-                programs.run(stage, batch, self.full)
-            # A test that failed for lack of a program that could not be installed has not run.
-            for result in stage.results:
-                for program in self.missing if result.outcome == FAILED else []:
-                    if re.search(rf"needs {re.escape(program)};|{re.escape(program)}\b.* is needed", result.detail):
-                        result.outcome, result.detail = SKIPPED, f"{program} is not installed"
+            self.test_batch(programs, batch)
 
     def all_stages(self) -> None:
         self.check_sources()
@@ -163,6 +189,8 @@ class Run:
                 self.install(stage, [test.name for batch in self.batches for test in programs.tests(batch)])
             if self.build_only:
                 return
+            if self.soak:
+                return self.soak.run(self.slices, lambda batch: self.test_batch(programs, batch))
             # rustdoc and a guest each use one CPU. The simulations fill the others, and end before the host's mounts.
             simulations = [batch for batch in self.batches if batch.schedule == "simulations"]
             guests = [batch for batch in self.batches if batch.kernel and not self.full]
@@ -183,23 +211,34 @@ def main() -> int:
     parser.add_argument("--full", action="store_true", help="the longest versions, one test at a time; takes hours")
     parser.add_argument("--kernel", help="run `guest` and the named tests on this Linux: 5.10, 6.1, 6.12 or newest")
     parser.add_argument("--build", action="store_true", help="install and build, but do not run the suites")
+    parser.add_argument("--list", action="store_true", help="with `soak`: show the state of each slice")
+    parser.add_argument("--reset", action="store_true", help="with `soak`: delete the records of all slices")
     parser.add_argument("names", nargs="*", metavar="NAME")
     arguments = parser.parse_intermixed_args()
     if arguments.kernel and (not arguments.names or set(arguments.names) & set(GROUPS) - {"guest", "soak"}):
         parser.error("--kernel needs `guest`, or the names of suites or tests")
+    if (arguments.list or arguments.reset) and arguments.names != ["soak"]:
+        parser.error("--list and --reset need `soak` as the only NAME")
 
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     cargo_home = Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo"))
     os.environ["PATH"] += f":/usr/local/sbin:/usr/sbin:/sbin:{cargo_home / 'bin'}"
     metadata = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"]))
+    if arguments.list or arguments.reset:
+        soak = open_soak(metadata)
+        if arguments.reset:
+            soak.reset()
+        print(soak.table())
+        return 0
     try:
         run = Run(metadata, arguments)
     except UnknownName as name:
         known = GROUPS + sorted({suite.name for suite in find_suites(metadata)})
-        parser.error(f"there is no test {name}; the groups and suites are: {' '.join(known)}")
+        subjects = "; `soak --list` shows the slices, which cannot be mixed with these" * ("soak" in arguments.names)
+        parser.error(f"there is no test {name}; the groups and suites are: {' '.join(known)}{subjects}")
     run.set_environment()
     seed = os.environ.get("LUNFS_FIRST_SEED")
-    repeat = f"\nrepeat with LUNFS_FIRST_SEED={seed}" if seed else ""
+    repeat = f"\nrepeat with LUNFS_FIRST_SEED={seed}" if seed and not run.soak else ""
     print(f"cargo profile {run.profile}{repeat}")
     try:
         run.all_stages()
@@ -208,7 +247,7 @@ def main() -> int:
     except KeyboardInterrupt:
         run.stages.all[-1].record("tests/run", "interrupted")
     results = run.stages.results()
-    print_summary(results, run.stages.table() + repeat)
+    print_summary(results, run.stages.table() + (f"\n\n{run.soak.table()}" if run.soak else repeat))
     return int(any(result.outcome == FAILED for result in results))
 
 

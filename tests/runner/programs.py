@@ -37,6 +37,8 @@ class Batch:
     schedule: str = "default"
     # The Linux version of the guest that runs them.
     kernel: str | None = None
+    # Variables that take precedence over those of the run.
+    env: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass
@@ -93,7 +95,7 @@ class Programs:
             env["LUNFS_ISOLATE"] = env[f"CARGO_TARGET_{host}_RUNNER"] = str(self.folder / "isolate")
         # The system's programs start faster than those of a version manager, and each lookup is slow in a guest.
         cargo = os.path.dirname(str(shutil.which("cargo")))
-        return env | dict(os.environ) | {"PATH": f"{cargo}:/usr/bin:/usr/sbin:{os.environ['PATH']}"}
+        return env | dict(os.environ) | batch.env | {"PATH": f"{cargo}:/usr/bin:/usr/sbin:{os.environ['PATH']}"}
 
     def run(self, stage: Stage, batch: Batch, full: bool) -> None:
         tests, env = self.tests(batch), self.environment(batch)

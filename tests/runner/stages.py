@@ -128,4 +128,5 @@ class Stages:
             counts = counts_line(it.results) if it.results else ""
             rows.append((it.name, clock(it.start), clock(it.wall), clock(it.cpu), counts))
         rows.append(("total", "", clock(self.now()), clock(cpu_of_children() - self.cpu_before), ""))
-        return "\n".join("{:12}{:>7}{:>7}{:>7}  {}".format(*row).rstrip() for row in rows)
+        width = max(len(row[0]) for row in rows)
+        return "\n".join("{:{width}}{:>7}{:>7}{:>7}  {}".format(*row, width=width).rstrip() for row in rows)

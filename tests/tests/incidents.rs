@@ -27,7 +27,9 @@ fn three_machines_without_fencing() {
 
 #[test]
 fn drawn_from_a_seed() {
-    (0..need::amount(2, 20)).for_each(|index| site(&format!("--seed {}", test_kit::seeds::first() + index)));
+    for seed in test_kit::seeds::from_env("LUNFS_INCIDENT", need::amount(2, 20)) {
+        site(&format!("--seed {seed}"));
+    }
 }
 
 #[test]
