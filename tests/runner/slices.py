@@ -16,10 +16,10 @@ LIMIT_SECONDS = 20 * 60
 # Each slice, with NAMEs of tests/run. The first word of a slice is its subject. A test belongs to the first slice that
 # names it, and otherwise to the slice `other`.
 TESTS = {
-    "journal-power-cuts": "crash crash_mutants",
+    "journal-power-cuts": "crash crash_mutants machine",
     "journal-recovery": """device_errors device_faults durable_sync endings journal_fixtures kernel_volumes kill
         shared_load""",
-    "locks-protocol": "late_answers lock_fuzz lock_mutants lock_simulation lock_wire range_locks",
+    "locks-protocol": "late_answers lock_fuzz lock_mutants lock_simulation lock_wire range_locks simulation",
     "locks-mounts": "contention file_locks shared_programs",
     "coherence-seeds": "fuse_simulation",
     "coherence-mutants": "mount_mutants",

@@ -22,7 +22,7 @@ class UnknownName(Exception):
 
 @dataclass(frozen=True)
 class Suite:
-    """A file in the `tests` folder of a package, or some of its tests."""
+    """A module in the `tests` folder of a package, or some of its tests."""
 
     package: str
     name: str
@@ -49,9 +49,13 @@ def find_suites(metadata: Metadata) -> Iterator[Suite]:
         yield Suite(package["name"], UNIT, Path(package["manifest_path"]).with_name("src"))
         for target in package["targets"]:
             main = Path(target["src_path"])
-            for file in sorted(main.parent.glob("*.rs")) if target["kind"] == ["test"] else []:
-                if file != main:
-                    yield Suite(package["name"], file.stem, file.with_suffix(""), target["name"])
+            if target["kind"] != ["test"]:
+                continue
+            sources = [file.with_suffix("") for file in main.parent.glob("*.rs") if file != main]
+            # The modules that the suites share can have tests of their own.
+            sources += [file.parent for file in main.parent.glob("*/mod.rs")]
+            for source in sorted(sources):
+                yield Suite(package["name"], source.name, source, target["name"])
 
 
 def listed(group: str, metadata: Metadata) -> list[Suite]:

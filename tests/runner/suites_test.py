@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import unittest
+from pathlib import Path
 
 from suites import UNIT, UnknownName, expression, find_suites, listed, select
 
@@ -23,6 +24,12 @@ class Names(unittest.TestCase):
             if suite.name != UNIT:
                 main = suite.source.with_name("main.rs")
                 self.assertTrue(f"\nmod {suite.name};" in main.read_text(), f"add `mod {suite.name};` to {main}")
+
+    def test_each_file_with_tests_belongs_to_a_suite(self) -> None:
+        sources = [suite.source for suite in find_suites(METADATA)]
+        search = ["git", "grep", "--untracked", "-lE", r"^\s*#\[(tokio::)?test\b", "*.rs"]
+        files = [Path(name).resolve().with_suffix("") for name in subprocess.check_output(search, text=True).split()]
+        self.assertEqual([file for file in files if not {file, *file.parents} & set(sources)], [])
 
     def test_the_tests_use_the_dependencies_of_the_demo(self) -> None:
         def packages(*options: str) -> set[str]:
