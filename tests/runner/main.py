@@ -77,6 +77,9 @@ class Run:
             self.slices = self.soak.named(others) if others else self.soak.pending()
             # Suites and tests run without slices, and leave no record.
             if others and not self.slices:
+                for name in set(others) - set(GROUPS) - {suite.name for suite in find_suites(metadata)}:
+                    if self.soak.named([name]):
+                        raise UnknownName(name)
                 self.soak = None
         self.batches = [part.batch for part in self.slices]
         if not self.soak:
