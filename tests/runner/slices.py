@@ -53,6 +53,7 @@ TESTS = {
 }
 # A long search runs as several slices: the variable that it divides, and their number.
 DIVIDED = {
+    "coherence-oracle": ("LUNFS_MIXED_SEEDS", 3),
     "losses-seeds": ("LUNFS_LOSS_SEEDS", 2),
     "losses-peers": ("LUNFS_PEER_FAILURES", 3),
     "membership-seeds": ("LUNFS_CLUSTER_SEEDS", 2),
