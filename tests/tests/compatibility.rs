@@ -7,6 +7,7 @@ use std::io::{Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use cluster::area::Area;
 use lunfs_tests::command::{Outcome, bash, run, until};
 use lunfs_tests::detached::{Detached, daemon_at};
 use lunfs_tests::load::{Load, Rules, adopt, read_found, skeleton};
@@ -20,6 +21,7 @@ use lunfs_tests::site::{Mode, Site};
 use lunfs_tests::volume::{Kind, Volume, called, kind};
 use lunfs_tests::watchdog::{Watchdog, step};
 use lunfs_tests::{direct, need, tree};
+use node::linux::copies::{Relation, compare};
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use serde_json::{Value, json};
 
@@ -29,6 +31,8 @@ type Release = (&'static str, &'static str);
 const FIRST: Release = released::ALL[0];
 const SECOND: Release = released::ALL[1];
 const NEWEST: Release = *released::ALL.last().unwrap();
+/// The releases after the first and before the newest.
+const BETWEEN: &[Release] = released::ALL.split_at(released::ALL.len() - 1).0.split_at(1).1;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 fn needs() {
@@ -127,6 +131,43 @@ fn quotas_keys_roster_faults_and_services_of_0_2_0_survive_clean_or_crashed() {
     }
 }
 
+/// Only the lists of earlier slot owners show that the clean image lacks the last mounts of the crashed one.
+#[test]
+fn heartbeats_of_0_3_0_tell_diverged_copies_apart() {
+    need::tools(&["zstd"]);
+    let scratch = Scratch::new("stored-marks");
+    let [clean, crashed] = ["state-clean.img", "state-crashed.img"].map(|name| unpack("56920390", name, &scratch));
+    let device = block::open(&clean, block::OpenOptions { read_only: true, io_uring: false }).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let area = Area::open(device, &[]).await.unwrap();
+        assert_eq!(compare(&area, &clean).await, Some(Relation::Equal));
+        assert_eq!(compare(&area, &crashed).await, Some(Relation::Diverged));
+    });
+}
+
+#[test]
+fn a_reboot_proof_of_0_3_0_fences_its_node_and_listed_orphans_are_freed() {
+    needs();
+    expect_evictions();
+    let _watchdog = Watchdog::minutes("the stored state of 0.3.0", 5);
+    let scratch = Scratch::new("stored-proof");
+    let [clean, crashed] = ["state-clean", "state-crashed"].map(|name| {
+        let volume = Volume::existing(unpack("56920390", &format!("{name}.img"), &scratch));
+        if name == "state-crashed" {
+            // The node "one" needs no confirmation.
+            bash(r#""$1" evict "$2" two --confirm-dead"#, [need::lunfs(), volume.image()]).ok();
+        }
+        let mount = || Mount::foreground(&volume, &scratch.path("mnt"), "node=new");
+        mount().umount();
+        volume.assert_sound();
+        let mount = mount();
+        let free_blocks = rustix::fs::statvfs(mount.dir()).unwrap().f_bfree;
+        mount.umount();
+        free_blocks
+    });
+    assert_eq!(crashed, clean, "the orphans still occupy blocks");
+}
+
 /// Files and directories created on `writer` are the same on `reader`, also where `reader` has cached older contents.
 fn assert_files_are_coherent(writer: &Path, reader: &Path, name: &str) {
     std::fs::create_dir(writer.join(name)).unwrap();
@@ -216,7 +257,9 @@ fn assert_restarts_only_without_locks(volume: &Volume, scratch: &Scratch) {
 fn baseline_and_current_code_form_one_cluster() {
     needs();
     assert_one_cluster(FIRST, 1000, assert_restarts_only_without_locks);
-    assert_one_cluster(SECOND, 200, |_, _| ());
+    for release in BETWEEN {
+        assert_one_cluster(*release, 200, |_, _| ());
+    }
 }
 
 #[test]
@@ -312,7 +355,9 @@ fn rolling_restart_from_the_previous_release_keeps_data_open_files_and_locks() {
 
 #[test]
 fn baseline_nodes_are_restarted_with_their_data_open_files_and_locks() {
-    assert_rolling_restart(SECOND);
+    for release in BETWEEN {
+        assert_rolling_restart(*release);
+    }
 }
 
 fn assert_rolling_restart((commit, old_version): Release) {

@@ -66,6 +66,23 @@ fn a_clone_and_a_restored_snapshot_equal_their_source_also_after_kills() {
 }
 
 #[test]
+fn a_snapshot_of_0_3_0_keeps_its_source_size_and_data() {
+    let site = Site::on("csi-old-snapshot", |scratch| {
+        Volume::existing(released::unpack("56920390", "state-clean.img", scratch))
+    });
+    let stored = site.ok(&snapshot("snap", "claim")).message(1);
+    assert_eq!((stored.number(1), stored.text(3)), (4 * MIB, "claim".to_owned()));
+    site.ok(&copy("restored", 4 * MIB, SNAPSHOT, "snap"));
+    let data = ["restored", "claim"].map(|id| fs::read_to_string(volume(&site, id).join("data")).unwrap());
+    assert_eq!(data, ["earlier\n", "kept\n"]);
+    site.ok(&Call("Controller/DeleteSnapshot", EMPTY.with(1, "snap")));
+    assert_eq!(site.count("node/.lunfs-csi/snapshots"), 0);
+    site.ok(&delete("restored"));
+    site.ok(&delete("claim"));
+    site.end();
+}
+
+#[test]
 fn a_snapshot_beside_a_writer_shows_one_moment_or_says_why_not() {
     let mut site = Site::new("csi-torn");
     site.ok(&create("a", 8 * MIB));
