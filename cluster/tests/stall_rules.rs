@@ -2,13 +2,13 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::cast_possible_truncation, unreachable_pub, dead_code)] // A test.
 
 use cluster::area::person::Fences;
-use cluster::engine::io::Input;
+use cluster::engine::io::{Config, Input};
 use cluster::engine::stall::StallInput;
 use cluster::id::Span;
 use cluster::times::{DISK_STALL, DeadAfter, Lease};
 
 use crate::script::stalls::{self, has_given_up, is_victim, stall_disk};
-use crate::script::{Script, anybody_recovers, config, member};
+use crate::script::{LAYOUT, Script, anybody_recovers, config, member, seal};
 
 fn pair() -> Script {
     stalls::cluster(2, |number| config(number, Fences::default()))
@@ -101,4 +101,41 @@ fn an_operator_confirmation_ends_the_attempt_to_resume() {
     script.run(3000);
     assert!(has_given_up(&script));
     assert_eq!(script.nodes[1].engine.predecessor(), None);
+}
+
+/// Another boot of the machine of node `original`.
+fn clone_of(original: u8, number: u8) -> Config {
+    let mut clone = config(number, Fences::default());
+    clone.person.host.machine = config(original, Fences::default()).person.host.machine;
+    clone
+}
+
+#[test]
+fn a_twin_that_is_heard_during_its_disk_stall_is_not_taken_for_a_previous_boot() {
+    let mut script = stalls::cluster(1, |number| config(number, Fences::default()));
+    let twin = member(&script, 0);
+    stall_disk(&mut script, 0);
+    let clone = stalls::add(&mut script, clone_of(0, 1));
+    script.run(30_000);
+    assert_eq!(anybody_recovers(&script, twin), None);
+    assert!(!script.serves(clone));
+}
+
+#[test]
+fn an_evicted_twin_is_not_taken_for_a_previous_boot_while_its_heartbeat_advances() {
+    let mut script = pair();
+    let twin = member(&script, 1);
+    (script.nodes[1].is_alone, script.nodes[1].is_stopped) = (true, true);
+    script.until("it is evicted", |script| is_victim(script, 0, twin));
+    stalls::add(&mut script, clone_of(1, 2));
+    // The twin's engine is stopped, so the test writes its heartbeats.
+    let place = LAYOUT.slot(twin.slot);
+    for _ in 0..20 {
+        let mut beat = script.beat(twin.slot).unwrap();
+        beat.sequence += 1;
+        let sector = beat.encode(&seal(), place);
+        script.disk[place as usize..][..sector.len()].copy_from_slice(&sector);
+        script.run(Lease::DEFAULT.times().beat().as_ms());
+    }
+    assert_eq!(anybody_recovers(&script, twin), None);
 }

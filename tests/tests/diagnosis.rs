@@ -219,6 +219,14 @@ fn a_clone_does_not_take_over_from_its_paused_twin() {
 }
 
 #[test]
+fn of_two_twins_that_mount_at_the_same_time_one_is_refused() {
+    let machines = Machines::new("clone-race", 2);
+    let twins = [FIRST, Boot { host: 1, boot_id: 2, ..FIRST }].map(|boot| machines.start_mount(boot, "foreground"));
+    let is_refusal = |line: &String| line.contains("cannot join the cluster") && line.contains("same machine ID");
+    until("one is refused", PATIENCE, || twins.iter().any(|twin| twin.lines().iter().any(is_refusal)));
+}
+
+#[test]
 fn a_machine_upgraded_across_a_crash_recovers_its_own_node() {
     let machines = Machines::new("clone-upgraded", 2);
     machines.mount(Boot { product_uuid: 0, ..FIRST }, "web").kill();
@@ -234,12 +242,10 @@ fn doctor_finds_duplicates_broken_links_and_a_copied_disk() {
     machines.doctor(observer, image).assert_has("skipped", "network", &["No node"]);
     let _first = machines.mount(FIRST, "web");
     machines.doctor(Boot { boot_id: 3, host: 2, ..FIRST }, image).assert_has("problem", "identity", &["This host"]);
-    let second = machines.mount(Boot { host: 1, boot_id: 2, ..FIRST }, "web");
-    second.wait_for("has the same machine ID as this host");
+    let second = machines.mount(SECOND, "web");
     second.wait_for("is also named web");
 
     let report = machines.doctor(observer, image);
-    report.assert_has("problem", "identity", &["same machine ID"]);
     report.assert_has("problem", "identity", &["same name"]);
     report.assert_has("problem", "fencing", &[]);
     report.assert_has("ok", "network", &["10.77.0.101:7450 over TCP and UDP"]);

@@ -384,3 +384,28 @@ fn the_files_for_hypervisors_suit_the_real_agents() {
     let said = bash(script, [scratch.dir(), need::lunfs(), need::repository()]).ok();
     assert_eq!((said.stdout.lines().filter(|line| *line == "1").count(), &*said.stderr), (3, ""));
 }
+
+#[test]
+fn a_clone_of_a_running_machine_keeps_its_mount_but_gets_no_new_one() {
+    if !Path::new("/etc/machine-id").exists() {
+        need::skip("needs /etc/machine-id");
+    }
+    let _watchdog = Watchdog::minutes("cloned machines", 5);
+    let machines = Machines::new("fence-clone", 2);
+    for node in 0..2 {
+        assert_eq!(machines.mount(node, "rw").0, 0);
+    }
+    machines.clone_machine_id(0, 1);
+    machines.lunfs(1, &["restart", &machines.dir()]).ok();
+    write_synced(&machines.file(1, "file"), "from the clone");
+    let doctor = machines.lunfs(0, &["doctor", &machines.dir()]).status_is(&[1]);
+    assert_contains(&doctor.stdout, "have the same machine ID");
+    machines.unmount(1);
+
+    let (status, message) = machines.mount(1, "rw");
+    assert_eq!(status, 32, "{message}");
+    assert_contains(&message, "node node0 runs on another machine with the same machine ID");
+    assert_contains(&message, "systemd-machine-id-setup");
+    assert_eq!(std::fs::read(machines.file(0, "file")).unwrap(), b"from the clone");
+    machines.unmount(0);
+}

@@ -1,7 +1,7 @@
 //! The identity of this machine.
 //!
 //! A machine's next boot confirms that its previous nodes are dead, so two machines must never share an identity.
-//! Cloned images often share `/etc/machine-id`, but hypervisors give each clone its own DMI product UUID.
+//! Cloned images often share `/etc/machine-id`, so the DMI product UUID is mixed in. Some hypervisors copy that too.
 
 use crate::area::person::MACHINE_PREFIX_BYTES;
 

@@ -1,4 +1,4 @@
-//! Chooses the machine identity that a node publishes, and warns about peers with the same identity or name.
+//! Chooses the machine identity that a node publishes, and handles peers with the same identity or name.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,7 +11,10 @@ use cluster::fence::same_host::host_of;
 use crate::error::MountError;
 use crate::linux::clock::now;
 use crate::linux::progress;
+use crate::linux::twins::TwinWatch;
 use crate::runtime::member::{Member, Settings};
+
+const NEW_ID: &str = "rm /etc/machine-id && systemd-machine-id-setup";
 
 /// This process, as its node is to publish it.
 pub(super) async fn own_host(settings: &Settings) -> Result<Host, MountError> {
@@ -50,16 +53,43 @@ fn choose(id: MachineId, boot: [u8; 16], nodes: &[&Person], is_own: impl Fn(&Per
     if continues { id.plain } else { id.mixed }
 }
 
-/// Warns about members on other machines that have this node's identity or name.
-pub(super) fn warn_of_duplicates(member: &Member) {
+/// Refuses to join beside a running twin. It must precede every write, because peers take even a join request for the
+/// next boot of the twin's machine.
+pub(super) async fn refuse_twins(watch: &TwinWatch, is_sole: bool) -> Result<(), MountError> {
+    let reason = "to see whether the disk heartbeats of this machine's previous boot have stopped";
+    let _reporting = progress::report(|| Some(reason.to_owned()));
+    let twins = watch.running().await.map_err(|error| MountError::Area(error.into()))?;
+    match twins.join(", ") {
+        _ if twins.is_empty() => Ok(()),
+        nodes if is_sole => Err(MountError::InUseElsewhere { nodes }),
+        nodes => Err(refusal(&nodes)),
+    }
+}
+
+fn refusal(twins: &str) -> MountError {
+    MountError::failed(format!(
+        "cannot join the cluster: node {twins} runs on another machine with the same machine ID as this host, as \
+         after cloning a guest, so either could mistake the other for dead. On the clone, run: {NEW_ID}"
+    ))
+}
+
+/// Checks the members on other machines for this node's identity and name. Twins that join at the same time pass
+/// [`refuse_twins`].
+///
+/// # Errors
+/// A member is a twin. If `is_successor`, that causes only a warning.
+pub(super) fn check_duplicates(member: &Member, is_successor: bool) -> Result<(), MountError> {
     let (nodes, nonce) = member.look(|node| (node.membership().standings(now()), node.membership().nonce()));
-    let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.person) else { return };
+    let Some(own) = nodes.iter().find(|node| node.node.nonce == nonce).map(|node| &node.person) else { return Ok(()) };
     for peer in nodes.iter().filter(|peer| peer.is_heard && peer.person.host.boot != own.host.boot) {
         let (name, id) = (&peer.person.name, peer.node);
         if own.host.rebooted(&peer.person.host) {
+            if !is_successor {
+                return Err(refusal(name));
+            }
             progress::warn(&format!(
                 "node {name} ({id}) has the same machine ID as this host, so either can mistake the other for dead \
-                 and corrupt the volume. Unmount, then run: rm /etc/machine-id && systemd-machine-id-setup"
+                 and corrupt the volume. Unmount, then run: {NEW_ID}"
             ));
         }
         if *name == own.name {
@@ -69,6 +99,7 @@ pub(super) fn warn_of_duplicates(member: &Member) {
             ));
         }
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -151,6 +151,14 @@ impl Sharing {
         let settings = Settings { area: area.clone(), name, port: identity.port, addresses, is_sole };
         let (platform, ladder) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
             .map_err(MountError::system("joining the cluster"))?;
+        // A daemon that replaces another one joins beside a twin, because programs depend on the mount.
+        let is_successor = terms.host.as_ref().is_some_and(|host| host.durable().is_some());
+        if !is_successor {
+            tokio::select! {
+                checked = clones::refuse_twins(ladder.reserver().twins(), is_sole) => checked?,
+                () = identity.until_ended() => return Err(MountError::Interrupted),
+            }
+        }
         retry.use_reserver(ladder.reserver());
         let sharing = Self::start(device, settings, platform, terms);
         sharing.member.use_keys(keys);
@@ -183,7 +191,10 @@ impl Sharing {
             }
             Err(error) => tracing::debug!(%error, "cannot read the cluster key again"),
         }
-        clones::warn_of_duplicates(&sharing.member);
+        if let Err(error) = clones::check_duplicates(&sharing.member, is_successor) {
+            sharing.leave(true).await;
+            return Err(error);
+        }
         if let Some(lease) = identity.lease {
             sharing.set_times(lease, lease.into());
         }

@@ -21,6 +21,7 @@ pub mod progress;
 pub mod reachability;
 mod socket;
 pub mod supervisors;
+mod twins;
 pub mod under_way;
 pub mod waiting;
 

@@ -46,6 +46,13 @@ impl Machines {
         Self { namespaces: (0..count).map(start).collect(), hosts, watchdog, volume, scratch }
     }
 
+    /// Gives `node` the machine ID of `original`. It keeps its boot ID.
+    pub(crate) fn clone_machine_id(&self, original: usize, node: usize) {
+        let mut command = self.command(node);
+        command.args(["mount", "--bind"]).arg(self.scratch.path(&format!("identity{original}"))).arg("/etc/machine-id");
+        finish(command).ok();
+    }
+
     /// The mount point, which is the same on all machines.
     pub(crate) fn dir(&self) -> String {
         self.scratch.path("mnt").display().to_string()

@@ -29,6 +29,7 @@ use super::disk::{Disk, Kind};
 use super::host_lock::{RUN_DIRECTORY, Users};
 use super::in_words;
 use super::registration::Registration;
+use crate::linux::twins::TwinWatch;
 use roster::Roster;
 
 pub(in crate::linux) use retry::ConflictRetry;
@@ -69,6 +70,7 @@ fn shared_initiator(peer: &str) -> FenceError {
 pub(in crate::linux) struct Reserver {
     area: Area,
     host: Host,
+    twins: TwinWatch,
     /// The disk below the volume, or why there is none.
     disk: Result<Disk, String>,
     /// The device that holds the volume.
@@ -98,6 +100,7 @@ impl Reserver {
         let no_device = || Err("the volume has no backing device".to_owned());
         let disk = device.as_ref().map_or_else(no_device, |device| Disk::below(device));
         Self {
+            twins: TwinWatch::new(area.clone(), host),
             area,
             host,
             users: disk.as_ref().ok().and_then(|disk| Users::join(RUN_DIRECTORY.as_ref(), disk).ok()),
@@ -118,6 +121,10 @@ impl Reserver {
 
     fn key(&self) -> Option<u64> {
         Some(self.key.load(Ordering::Relaxed)).filter(|key| *key != 0)
+    }
+
+    pub(in crate::linux) const fn twins(&self) -> &TwinWatch {
+        &self.twins
     }
 
     /// Whether there is a disk that may support reservations.
@@ -171,16 +178,18 @@ impl Reserver {
     async fn register_key(self: &Arc<Self>, key: u64, mode: ReserveMode) -> Result<(), FenceError> {
         loop {
             let is_reserved = self.at_disk(|registration| registration.fence.is_reserved()).await?;
-            let reserves = !is_reserved && self.may_reserve(mode).await?;
+            let dead = self.previous_boots().await?;
+            let reserves = !is_reserved && self.may_reserve(mode, &dead).await?;
             let roster = Roster::read(&self.area).await.map_err(unreadable)?;
-            self.refuse_shared_initiator(&roster).await?;
+            self.refuse_shared_initiator(&roster, &dead).await?;
             let reserver = Arc::clone(self);
             let answer = self.at_disk(move |Registration { fence, .. }| {
                 let own = reserver.host;
                 let processes = SameHostFence { own, executable: PathBuf::new(), timeout: Duration::ZERO };
-                let earlier = roster.earlier_mounts(&own, |host| processes.has_exited(host).unwrap_or(false));
+                let mut earlier = roster.earlier_mounts(&own, |host| processes.has_exited(host).unwrap_or(false));
+                earlier.extend(&dead);
                 let answer = fence
-                    .note_earlier_keys(&earlier, &roster.peers(&own))
+                    .note_earlier_keys(&earlier, &roster.peers(&own, &dead))
                     .and_then(|()| fence.register(key))
                     .and_then(|()| if reserves { fence.reserve() } else { Ok(()) });
                 // Another node may have reserved the disk meanwhile, or one of the other paths.
@@ -207,10 +216,19 @@ impl Reserver {
         }
     }
 
+    /// The keys of this machine's previous boots. There are none while a twin is running: any key of another boot may
+    /// be the one with which it writes.
+    async fn previous_boots(&self) -> Result<Vec<u64>, FenceError> {
+        // In this order, so that the watch covers each of the keys.
+        let keys = Roster::read(&self.area).await.map_err(unreadable)?.other_boots(&self.host);
+        let has_twin = !keys.is_empty() && !self.twins.running().await.map_err(unreadable)?.is_empty();
+        Ok(if has_twin { Vec::new() } else { keys })
+    }
+
     /// Registering would replace the key of a node that shares the initiator, which could then write after it was
     /// fenced.
-    async fn refuse_shared_initiator(self: &Arc<Self>, roster: &Roster) -> Result<(), FenceError> {
-        let peers = roster.peers(&self.host);
+    async fn refuse_shared_initiator(self: &Arc<Self>, roster: &Roster, dead: &[u64]) -> Result<(), FenceError> {
+        let peers = roster.peers(&self.host, dead);
         match self.at_disk(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
             Some(peer) => {
                 self.key.store(0, Ordering::Relaxed);
@@ -240,11 +258,11 @@ impl Reserver {
     }
 
     /// Whether this node reserves an unreserved disk at once. `false`: it only registers, and the periodic check
-    /// reserves when all members have registered or were evicted.
+    /// reserves when all members have registered or were evicted. `dead` are keys whose nodes cannot be locked out.
     ///
     /// # Errors
     /// The disk is not to be reserved.
-    async fn may_reserve(self: &Arc<Self>, mode: ReserveMode) -> Result<bool, FenceError> {
+    async fn may_reserve(self: &Arc<Self>, mode: ReserveMode, dead: &[u64]) -> Result<bool, FenceError> {
         let disk = self.disk.as_ref().map_err(|reason| unusable(reason.clone()))?;
         match (mode, disk.kind, &disk.other_use) {
             (ReserveMode::Auto, kind, Some(other_use)) => {
@@ -257,7 +275,7 @@ impl Reserver {
             _ => return Err(unusable("not selected by the fencing policy or the fence= option")),
         }
         // A node that is joining now is not seen. It registers when its writes are refused.
-        let peers = Roster::read(&self.area).await.map_err(unreadable)?.peers(&self.host);
+        let peers = Roster::read(&self.area).await.map_err(unreadable)?.peers(&self.host, dead);
         // Missing heartbeats prove nothing, because a member may be stalled.
         Ok(!self.unregistered().await?.iter().any(|beat| peers.contains(&beat.nonce.0)))
     }

@@ -42,25 +42,29 @@ impl Roster {
         epochs.all(|epoch| epoch.members.iter().any(|node| node.nonce.0 == key))
     }
 
-    /// The keys of the members and unfenced victims on machines other than that of `host`.
-    pub(super) fn peers(&self, host: &Host) -> Vec<u64> {
+    /// The keys of the members and unfenced victims outside the boot of `host`, except for those in `dead`.
+    pub(super) fn peers(&self, host: &Host, dead: &[u64]) -> Vec<u64> {
         let Some(epoch) = self.decided() else { return Vec::new() };
         let victims = epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| &victim.node);
-        let is_local = |person: &Person| {
-            person.host.boot == host.boot && person.host.machine == host.machine || person.host.rebooted(host)
-        };
+        let is_local = |person: &Person| person.host.boot == host.boot && person.host.machine == host.machine;
         let keys = epoch.members.iter().chain(victims).map(|node| node.nonce.0);
-        keys.filter(|key| !self.person(*key).is_some_and(is_local)).collect()
+        keys.filter(|key| !dead.contains(key) && !self.person(*key).is_some_and(is_local)).collect()
     }
 
-    /// The keys of the earlier mounts on the machine of `host`, as far as their slots have not been reused.
+    /// The keys of the nodes with the identity of `host` and another boot ID. They may be running on a twin.
+    pub(super) fn other_boots(&self, host: &Host) -> Vec<u64> {
+        self.records.iter().filter(|record| record.person.host.rebooted(host)).map(|record| record.nonce.0).collect()
+    }
+
+    /// The keys of the earlier mounts in the boot of `host`, as far as their slots have not been reused.
     pub(super) fn earlier_mounts(&self, host: &Host, has_exited: impl Fn(&Host) -> bool) -> Vec<u64> {
-        let others = || self.records.iter().filter(|record| record.person.host != *host);
-        let in_this_boot = |record: &&Record| record.person.host.same_boot(host);
+        let is_other_process = |record: &&Record| record.person.host != *host && record.person.host.same_boot(host);
+        let others = || self.records.iter().filter(is_other_process);
         // A running node may reach the disk as another initiator, with the key of a mount that has ended.
-        let is_alone = others().filter(in_this_boot).all(|record| has_exited(&record.person.host));
-        let is_earlier = |record: &&Record| record.person.host.rebooted(host) || is_alone && in_this_boot(record);
-        others().filter(is_earlier).map(|record| record.nonce.0).collect()
+        if !others().all(|record| has_exited(&record.person.host)) {
+            return Vec::new();
+        }
+        others().map(|record| record.nonce.0).collect()
     }
 
     fn person(&self, key: u64) -> Option<&Person> {

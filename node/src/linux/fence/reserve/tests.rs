@@ -197,6 +197,24 @@ impl Cluster {
         self.area.write(place, &record.encode(&header.seal, place)).await.unwrap();
     }
 
+    /// Writes a heartbeat of node `n`.
+    async fn beat(&self, n: u8, person: Person, sequence: u64) {
+        let beat = Beat {
+            nonce: Nonce(n.into()),
+            generation: Generation(1),
+            sequence,
+            state: State::Member,
+            lease: Lease::MIN,
+            hears: SlotSet(0),
+            epoch: 1,
+            latency: Span(0),
+            person,
+        };
+        let header = self.area.header();
+        let place = header.layout.slot(SlotNo(n));
+        self.area.write(place, &beat.encode(&header.seal, place)).await.unwrap();
+    }
+
     fn keys(&self) -> Vec<u64> {
         self.unit.lock().keys.values().copied().collect()
     }
@@ -311,20 +329,7 @@ async fn a_node_that_shares_an_initiator_leaves_the_key_of_its_peer_and_has_no_m
 async fn an_unregistered_member_defers_the_reservation_until_it_has_mounted_again() {
     let (cluster, one, two) = Cluster::of_two().await;
     *cluster.unit.lock() = Unit::default();
-    let header = cluster.area.header();
-    let beat = Beat {
-        nonce: Nonce(2),
-        generation: Generation(1),
-        sequence: 1,
-        state: State::Member,
-        lease: Lease::MIN,
-        hears: SlotSet(0),
-        epoch: 1,
-        latency: Span(0),
-        person: Person { fences: Fences::default(), ..person(2) },
-    };
-    let place = header.layout.slot(SlotNo(2));
-    cluster.area.write(place, &beat.encode(&header.seal, place)).await.unwrap();
+    cluster.beat(2, Person { fences: Fences::default(), ..person(2) }, 1).await;
     one.reserver.register(Nonce(1), ReserveMode::Auto).await.unwrap();
     one.reserver.check(&nodes(&[1, 2])).await;
     two.write().await.unwrap();
@@ -376,4 +381,57 @@ async fn keys_of_other_machines_and_of_nodes_that_may_be_running_stay() {
         let (cluster, _one, _two) = Cluster::of_two().await;
         assert_eq!(keys_after_remount(&cluster, earlier, 6).await, [1, 2, 2, 4]);
     }
+}
+
+/// Machine 2 registers key 4 through `nexus`. Member 2 has its identity and another boot ID.
+async fn register_beside_other_boot(cluster: &Cluster, nexus: u64, is_running: bool) -> Result<(), FenceError> {
+    let other = Person { host: Host { boot: [9; 16], ..person(2).host }, ..person(2) };
+    cluster.record_as(2, other.clone(), epoch(1, &[1, 2]), None).await;
+    cluster.beat(2, other.clone(), 0).await;
+    let machine = cluster.machine(2, nexus, None);
+    let mut registering = std::pin::pin!(machine.reserver.register(Nonce(4), ReserveMode::Auto));
+    let mut sequence = 0;
+    loop {
+        if let Ok(answer) = tokio::time::timeout(Duration::from_millis(10), &mut registering).await {
+            return answer;
+        }
+        if is_running {
+            sequence += 1;
+            cluster.beat(2, other.clone(), sequence).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_running_twin_keeps_its_key() {
+    let (cluster, _one, two) = Cluster::of_two().await;
+    register_beside_other_boot(&cluster, 6, true).await.unwrap();
+    assert_eq!(cluster.keys(), [1, 2, 4]);
+    two.write().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_running_twin_that_shares_the_initiator_keeps_its_key() {
+    let (cluster, _one, _two) = Cluster::of_two().await;
+    let error = register_beside_other_boot(&cluster, 2, true).await.unwrap_err();
+    assert!(error.to_string().contains("shares an initiator with node n2"), "{error}");
+    assert_eq!(cluster.keys(), [1, 2]);
+}
+
+#[tokio::test]
+async fn a_running_twin_without_a_key_is_not_locked_out() {
+    let (cluster, _one, two) = Cluster::of_two().await;
+    *cluster.unit.lock() = Unit::default();
+    register_beside_other_boot(&cluster, 6, true).await.unwrap();
+    assert!(!cluster.unit.lock().is_reserved);
+    two.write().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_key_of_a_previous_boot_is_removed_after_a_lease_without_heartbeats() {
+    let (cluster, _one, _two) = Cluster::of_two().await;
+    let started = std::time::Instant::now();
+    register_beside_other_boot(&cluster, 6, false).await.unwrap();
+    assert!(started.elapsed() >= Duration::from_millis(Lease::MIN.as_ms().into()));
+    assert_eq!(cluster.keys(), [1, 4]);
 }

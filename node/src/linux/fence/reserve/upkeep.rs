@@ -177,7 +177,7 @@ impl Reserver {
             return Ok(false);
         }
         let names = paths.iter().map(|(path, _)| disk::name(path)).collect::<Vec<_>>().join(", ");
-        let (reserver, peers) = (Arc::clone(self), roster.peers(&self.host));
+        let (reserver, peers) = (Arc::clone(self), roster.peers(&self.host, &[]));
         let no_writes =
             (Arc::clone(&self.writes).write_owned().await, Arc::clone(&self.area_writes).write_owned().await);
         let restored = self.at_disk(move |registration| {

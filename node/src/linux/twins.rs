@@ -1,0 +1,86 @@
+//! Tells this machine's previous boot from a twin: a clone that runs at the same time with the same identity.
+//!
+//! The nodes of both have this machine's identity and another boot ID. Only a twin writes heartbeats.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use block::device::DeviceError;
+use cluster::area::Area;
+use cluster::area::beat::{Beat, State};
+use cluster::area::person::Host;
+use cluster::area::survey::{Slot, Survey};
+use cluster::epoch::Epoch;
+use cluster::id::Nonce;
+use cluster::times::Lease;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Watches the heartbeats of the nodes that have this machine's identity and another boot ID.
+pub(super) struct TwinWatch {
+    area: Area,
+    host: Host,
+    /// The suspects that have been silent for a lease. They need no second watch while their heartbeats are unchanged.
+    silent: Mutex<Vec<Option<(Nonce, u64)>>>,
+}
+
+impl TwinWatch {
+    /// `host` is this process.
+    pub(super) fn new(area: Area, host: Host) -> Self {
+        Self { area, host, silent: Mutex::default() }
+    }
+
+    /// The names of the nodes that run on twins. Writes nothing. Takes up to one lease if a node of another boot has
+    /// neither unmounted nor been fenced.
+    pub(super) async fn running(&self) -> Result<Vec<String>, DeviceError> {
+        let survey = self.area.survey().await?;
+        let began = Instant::now();
+        let suspects = survey.slots.iter().filter(|slot| self.is_suspect(slot, survey.epoch()));
+        let suspects: Vec<_> = suspects.map(|slot| slot.beat.record.as_ref().ok().map(position)).collect();
+        if suspects.is_empty() || suspects == *self.silent.lock() {
+            return Ok(Vec::new());
+        }
+        let known: BTreeSet<(Nonce, u64)> = beats(&survey).map(position).collect();
+        let agreed = survey.epoch().map_or(self.area.header().lease, |epoch| epoch.lease);
+        let of_other_boots = beats(&survey).filter(|beat| self.host.rebooted(&beat.person.host));
+        let times = of_other_boots.map(|beat| beat.lease).fold(agreed, Lease::max).times();
+        loop {
+            tokio::time::sleep(Duration::from_micros(times.beat().part(1, 2).0)).await;
+            let is_last = began.elapsed() >= Duration::from_micros(times.lease_over().0);
+            let mut moved = self.area.beats().await?;
+            moved.retain(|beat| self.host.rebooted(&beat.person.host) && !known.contains(&position(beat)));
+            if !moved.is_empty() {
+                return Ok(moved.into_iter().map(|beat| beat.person.name).collect());
+            }
+            if is_last {
+                *self.silent.lock() = suspects;
+                return Ok(Vec::new());
+            }
+        }
+    }
+
+    /// Whether the slot's node belongs to another boot of this identity, and may still write.
+    fn is_suspect(&self, slot: &Slot, epoch: Option<&Epoch>) -> bool {
+        let may_write = epoch.is_none_or(|epoch| {
+            epoch.member(slot.number).is_some() || epoch.victim(slot.number).is_some_and(|it| it.fenced.is_none())
+        });
+        let Ok(beat) = &slot.beat.record else {
+            // The node may be writing its heartbeat just now.
+            let mut registers = slot.registers.iter().filter_map(|copy| copy.record.as_ref().ok());
+            return may_write && registers.any(|record| self.host.rebooted(&record.person.host));
+        };
+        let is_bootstrapping = epoch.is_some_and(|epoch| beat.generation > epoch.generation(slot.number));
+        matches!(beat.state, State::Founding | State::Member | State::Frozen)
+            && self.host.rebooted(&beat.person.host)
+            && (may_write || is_bootstrapping)
+    }
+}
+
+fn beats(survey: &Survey) -> impl Iterator<Item = &Beat> {
+    survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
+}
+
+/// Differs for each heartbeat.
+const fn position(beat: &Beat) -> (Nonce, u64) {
+    (beat.nonce, beat.sequence)
+}
