@@ -113,7 +113,7 @@ impl Engine {
             Some(State::Founding | State::Member | State::Frozen) | None => {}
         }
         let person = self.view.person_of(node)?;
-        if self.booted_again(node, &person.host).is_some_and(|since| now >= since) {
+        if self.has_rebooted(node, now) {
             return Some(Proof::NewBoot);
         }
         let (stale, times) = (self.view.stale(node.slot), self.lease_of(node).times());
@@ -172,7 +172,7 @@ impl Engine {
     }
 
     /// Somebody who lives runs on another boot of this node's machine: since when that is a proof. What the machine had sent
-    /// may take a while to land. If the node moved while the other one lived, they are two machines with one identity.
+    /// may take a while to land. If the node moved or was heard while the other one lived, they are two machines with one identity.
     pub(super) fn booted_again(&self, node: NodeId, host: &Host) -> Option<Tick> {
         let ended = self.view.ended(node);
         if self.view.claims().any(|(_, claim)| claim.states(ended)) {
@@ -180,13 +180,25 @@ impl Engine {
         }
         let drain = self.times().drain();
         let moved_at = self.view.slot(node.slot).and_then(SlotView::moved_at);
+        let heard_at = self.last_heard(node);
+        // Its last beat may have landed late, and was seen later still.
+        let has_stopped = |since: &Tick| {
+            moved_at.is_none_or(|moved| moved <= since.after(drain)) && heard_at.is_none_or(|heard| heard <= *since)
+        };
         self.living()
             .filter(|person| host.rebooted(&person.host))
             .filter_map(|person| self.evidence.boots.get(&person.host.boot))
             .map(|seen| seen.after(drain))
-            // Its last beat may have landed late, and was seen later still.
-            .filter(|since| moved_at.is_none_or(|moved| moved <= since.after(drain)) || mutant!(TwinTakenForBoot))
+            .filter(|since| has_stopped(since) || mutant!(TwinTakenForBoot))
             .min()
+    }
+
+    /// Whether another boot of the node's machine confirms that the node is dead. A twin reveals itself only with its
+    /// next heartbeat or datagram, so the node must also have been silent for a lease.
+    fn has_rebooted(&self, node: NodeId, now: Tick) -> bool {
+        let since = self.view.person_of(node).and_then(|person| self.booted_again(node, &person.host));
+        let is_unheard = self.last_heard(node).is_none_or(|heard| now.since(heard) >= self.times().lease);
+        since.is_some_and(|since| now >= since) && self.has_no_lease(node) && is_unheard
     }
 
     /// The members, and the victims that are not fenced.
@@ -198,8 +210,8 @@ impl Engine {
     /// Those of them that belong to an earlier boot of this machine.
     pub(super) fn ended_by_reboot(&self, now: Tick) -> Vec<Ended> {
         let has_ended = |node: &NodeId| {
-            let earlier = self.view.person_of(*node).filter(|its| its.host.rebooted(&self.config.person.host));
-            earlier.and_then(|its| self.booted_again(*node, &its.host)).is_some_and(|since| now >= since)
+            self.view.person_of(*node).is_some_and(|its| its.host.rebooted(&self.config.person.host))
+                && self.has_rebooted(*node, now)
                 && !self.may_live(node.slot, now)
         };
         self.possible_writers().filter(has_ended).map(|node| self.view.ended(node)).collect()
@@ -210,10 +222,7 @@ impl Engine {
         self.is_confirmed_dead(node)
             || self.config.trusts_silence && self.view.stale(node.slot) >= ABANDONED
             || self.declared_over(node, now) == Some(false)
-            || self
-                .view
-                .person_of(node)
-                .is_some_and(|person| self.booted_again(node, &person.host).is_some_and(|since| now >= since))
+            || self.has_rebooted(node, now)
     }
 }
 

@@ -257,6 +257,11 @@ impl Engine {
         }
     }
 
+    /// When the last datagram of a member or victim arrived.
+    pub(super) fn last_heard(&self, node: NodeId) -> Option<Tick> {
+        self.stall.contact(node).heard
+    }
+
     /// When a node that stays silent from now on has been so for `span`, on the disk and on the network.
     pub(super) fn silent_for(&self, node: NodeId, span: Span) -> Tick {
         let heard = self.stall.contact(node).heard.filter(|_| !mutant!(NetworkBlipEndsStall));
