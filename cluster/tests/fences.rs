@@ -138,6 +138,30 @@ fn an_agent_that_could_fence_the_wrong_machine_is_refused() {
 }
 
 #[test]
+fn an_agent_that_reports_a_running_machine_as_off_is_refused() {
+    for (name, options, is_refused) in [
+        ("fence_aws_vpc_net", "plug=1", true),
+        ("fence_crosslink", "plug=1", true),
+        ("fence_evacuate", "plug=1", true),
+        ("fence_azure_arm", "network-fencing=on", true),
+        ("fence_azure_arm", "network_fencing=false", false),
+        ("fence_azure_arm", "plug=1", false),
+        ("fence_aws", "plug=1", false),
+    ] {
+        let (dir, mut set) = described_agent("ip plug network_fencing", POWER, &[("a", options)]);
+        let (file, link) = (dir.path().join(name), dir.path().join("link"));
+        std::fs::rename(&set.common.program, &file).unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        for program in [file, link] {
+            set.common.program = program.into();
+            let error = set.check().err().map(|error| error.to_string());
+            assert_eq!(error.is_some(), is_refused, "{name} {options}: {error:?}");
+            assert!(error.is_none_or(|error| error.contains(name) && error.contains("can still write")));
+        }
+    }
+}
+
+#[test]
 fn the_error_of_an_agent_has_its_bounded_output_without_secrets() {
     let (_dir, mut noisy) = agent("#!/bin/sh\ncat >&2\nyes | head -c 2000000\necho login refused >&2\nexit 1\n");
     noisy.options.push(("password".to_owned(), "hunter2".to_owned()));

@@ -195,6 +195,53 @@ fn status_and_doctor_of_every_node_call_a_virtual_watchdog_unsafe_unless_it_is_t
     machines.unmount(0);
 }
 
+/// Makes the installed [`AGENT`] state `name` in its metadata, as a wrapper of that agent does.
+fn name_agent(program: &Path, name: &str) {
+    bash(r#"sed -i "s/<resource-agent>/<resource-agent name=\"$2\">/" "$1""#, [program.as_os_str(), name.as_ref()])
+        .ok();
+}
+
+#[test]
+fn a_configured_agent_that_only_cuts_the_network_does_not_count_and_does_not_prevent_a_mount() {
+    let _watchdog = Watchdog::minutes("a network agent", 5);
+    let machines = Machines::new("fence-network", 1);
+    let (program, agent) = install_agent(&machines.scratch);
+    // As an earlier release has stored it.
+    let image = machines.volume.image().display().to_string();
+    machines.lunfs(0, &["fence", "set", &image, &agent]).ok();
+    name_agent(&program, "fence_aws_vpc_net");
+    let reason = "fence_aws_vpc_net only cuts the network";
+    for options in ["rw".to_owned(), format!("fence=agent:{}", program.display())] {
+        let (status, warning) = machines.mount(0, &options);
+        assert!(status == 0 && warning.contains(reason), "{status}: {warning}");
+        let status = machines.status(0);
+        assert!(status.contains("DEGRADED") && status.contains(reason), "{status}");
+        assert_eq!(machines.show(0)["nodes"][0]["fenced_by"], json!([]));
+        assert_contains(&machines.fence(0, "set", &[&agent]).status_is(&[1]).stderr, reason);
+        machines.unmount(0);
+    }
+    assert!(calls(&machines.scratch).lines().all(|call| call.starts_with("metadata")));
+}
+
+#[test]
+fn status_and_doctor_of_every_node_call_sbd_in_a_guest_unsafe() {
+    if !std::fs::read_to_string("/proc/cpuinfo").unwrap().contains(" hypervisor") {
+        need::skip("needs a virtual machine");
+    }
+    let _watchdog = Watchdog::minutes("an unsafe agent", 5);
+    let machines = Machines::new("fence-sbd", 2);
+    let (program, _) = install_agent(&machines.scratch);
+    name_agent(&program, "fence_sbd");
+    assert_eq!(machines.mount(0, "rw").0, 0);
+    assert_eq!(machines.mount(1, &format!("fence=agent:{}", program.display())).0, 0);
+    for (node, command) in [(0, "status"), (1, "status"), (0, "doctor")] {
+        until(&format!("{command} of node{node} warns"), PATIENCE, || {
+            machines.lunfs(node, &[command, &machines.dir()]).stdout.contains("is unsafe")
+        });
+    }
+    (0..2).for_each(|node| machines.unmount(node));
+}
+
 #[test]
 fn a_test_reveals_an_agent_that_fails_or_misses_and_the_victim_returns() {
     let _watchdog = Watchdog::minutes("a fencing test that fails", 5);

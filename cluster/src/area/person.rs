@@ -67,6 +67,9 @@ impl Fences {
     /// Its watchdog may not stop its writes, and the operator has not accepted that risk. Only reports use this.
     #[doc(hidden)]
     pub const UNSAFE_WATCHDOG: Self = Self(8);
+    /// Its agent relies on its watchdog, and it is a virtual machine. Only reports use this.
+    #[doc(hidden)]
+    pub const UNSAFE_AGENT: Self = Self(16);
 
     /// Whether all of `other` are in it.
     #[must_use]

@@ -6,7 +6,7 @@ use cluster::area::Area;
 use cluster::area::person::Fences;
 use cluster::id::Span;
 use mounts::client::Daemon;
-use node::linux::fence::methods::{SILENCE_WARNING, watchdog_warning};
+use node::linux::fence::methods::{SILENCE_WARNING, agent_warning, watchdog_warning};
 
 use super::{Finding, label, text};
 use crate::presence::Node;
@@ -42,9 +42,10 @@ pub(super) async fn check(
             ("silence", trusts_silence),
         ];
         let methods: Vec<&str> = methods.into_iter().filter(|(_, applies)| *applies).map(|(name, _)| name).collect();
-        if let Some(risk) = watchdog_warning(person).or_else(|| trusts_silence.then(|| SILENCE_WARNING.to_owned())) {
+        let risk = watchdog_warning(person).or_else(|| agent_warning(person));
+        if let Some(risk) = risk.or_else(|| trusts_silence.then(|| SILENCE_WARNING.to_owned())) {
             let detail = format!("Node {name} is covered by: {}. {}", methods.join(", "), escape(risk.as_bytes()));
-            let remedy = format!("Use reservations or a fence agent instead: lunfs fence set {} METHOD...", text(path));
+            let remedy = format!("Use reservations or a power agent instead: lunfs fence set {} METHOD...", text(path));
             return Finding::warning(CHECK, detail, remedy);
         }
         if !methods.is_empty() {

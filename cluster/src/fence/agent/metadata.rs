@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 /// The facts that decide whether an agent is safe to use.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Metadata {
+    pub(super) name: Option<String>,
     parameters: BTreeSet<String>,
     actions: BTreeSet<String>,
     /// The agent cuts a machine off from storage and leaves it running.
@@ -25,7 +26,8 @@ impl Metadata {
         let is_fabric = elements("action").any(|action| {
             action.attribute("name") == Some("on") && matches!(action.attribute("automatic"), Some("1" | "true"))
         });
-        Some(Self { parameters: names("parameter"), actions: names("action"), is_fabric })
+        let name = root.attribute("name").map(str::to_owned);
+        Some(Self { name, parameters: names("parameter"), actions: names("action"), is_fabric })
     }
 
     pub(super) fn has_parameter(&self, name: &str) -> bool {

@@ -1,6 +1,7 @@
 //! Fence agents: programs that switch a machine off. They are told what to do by `name=value` lines on standard input, and
 //! answer with their exit status (the protocol of the fence-agents project; any of its programs will do).
 
+mod known;
 mod metadata;
 mod process;
 mod redact;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use super::{FenceError, FenceMethod, Target};
 use process::Finished;
-pub use set::{AgentSet, CheckedAgents, Options};
+pub use set::{AgentSet, CheckedAgents, Options, Refusal};
 
 const NAME: &str = "fence agent";
 /// What an agent answers to `status` when the machine is off.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use super::known::Names;
 use super::metadata::{Metadata, canonical};
 use super::{AgentFence, FenceError, FenceMethod, NAME, STATUS_OFF, Target, process};
 
@@ -33,6 +34,32 @@ impl std::fmt::Debug for AgentSet {
     }
 }
 
+/// Why an [`AgentSet`] has failed its checks.
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The agent reports a running machine as off. Releases up to 0.3.0 accepted it.
+    Ineffective(FenceError),
+    /// The program is missing or unsuitable in another way, or the options are wrong.
+    Invalid(FenceError),
+}
+
+impl From<FenceError> for Refusal {
+    fn from(error: FenceError) -> Self {
+        Self::Invalid(error)
+    }
+}
+
+impl Refusal {
+    /// The reason.
+    #[must_use]
+    pub fn into_error(self) -> FenceError {
+        let (Self::Ineffective(error) | Self::Invalid(error)) = self;
+        error
+    }
+}
+
 fn unusable(reason: String) -> FenceError {
     FenceError::Unusable { method: NAME, reason }
 }
@@ -47,11 +74,24 @@ impl AgentSet {
     /// # Errors
     /// The program is missing or unsuitable, or the options do not tell the machines apart.
     pub fn check(&self) -> Result<CheckedAgents, FenceError> {
+        self.examine().map_err(Refusal::into_error)
+    }
+
+    /// As [`Self::check`].
+    ///
+    /// # Errors
+    /// As [`Self::check`], by kind.
+    #[doc(hidden)]
+    pub fn examine(&self) -> Result<CheckedAgents, Refusal> {
         let mut set = self.clone();
         set.common.program = process::locate(Path::new(&self.common.program)).map_err(unusable)?.into();
         let query = AgentFence { options: Vec::new(), timeout: METADATA_TIMEOUT, ..set.common.clone() };
         let output = query.run("metadata", None)?;
         let metadata = Metadata::parse(&output.stdout);
+        let names = Names::of(Path::new(&set.common.program), metadata.as_ref());
+        if let Some(reason) = names.ineffective(&Vec::from_iter(self.options())) {
+            return Err(Refusal::Ineffective(unusable(reason)));
+        }
         let checked = match &metadata {
             Some(metadata) => set.check_program(metadata).and_then(|()| set.check_selection(metadata)),
             None if self.is_strict => Err(format!("action 'metadata' printed no valid metadata {output}")),
@@ -59,11 +99,15 @@ impl AgentSet {
         };
         let program = set.common.program.display();
         checked.and_then(|()| set.check_reserved()).map_err(|reason| unusable(format!("{program}: {reason}")))?;
-        Ok(CheckedAgents { set, has_metadata: metadata.is_some() })
+        Ok(CheckedAgents { set, has_metadata: metadata.is_some(), relies_on_watchdog: names.relies_on_watchdog() })
+    }
+
+    fn options(&self) -> impl Iterator<Item = &(String, String)> {
+        self.common.options.iter().chain(self.nodes.values().flatten())
     }
 
     fn option_names(&self) -> impl Iterator<Item = &str> {
-        self.common.options.iter().chain(self.nodes.values().flatten()).map(|(name, _)| name.as_str())
+        self.options().map(|(name, _)| name.as_str())
     }
 
     fn check_reserved(&self) -> Result<(), String> {
@@ -145,6 +189,7 @@ impl AgentSet {
 pub struct CheckedAgents {
     set: AgentSet,
     has_metadata: bool,
+    relies_on_watchdog: bool,
 }
 
 impl CheckedAgents {
@@ -152,6 +197,13 @@ impl CheckedAgents {
     #[must_use]
     pub const fn has_metadata(&self) -> bool {
         self.has_metadata
+    }
+
+    /// Whether the agent is only as safe as the watchdog of the fenced machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn relies_on_watchdog(&self) -> bool {
+        self.relies_on_watchdog
     }
 
     /// Whether the configuration says which machine runs the node with this name.

@@ -18,7 +18,7 @@ use cluster::id::{Nonce, Span};
 
 use super::in_words;
 use super::setup::{Choice, Probe, Sources};
-use super::timer::{Armed, Bounds};
+use super::timer::{Armed, Bounds, IS_GUEST};
 use crate::engine::io::Input;
 use crate::linux::fence::FencedMember;
 
@@ -150,6 +150,8 @@ impl FencedMember {
         if let Choice::Chosen(choice) = choice {
             self.announce_fences(Fences::UNSAFE_WATCHDOG, choice.risk().is_some());
         }
+        let relies_on_watchdog = self.ladder.agent().is_some_and(|agent| agent.relies_on_watchdog());
+        self.announce_fences(Fences::UNSAFE_AGENT, relies_on_watchdog && *IS_GUEST);
         self.tell_stall(self.methods_with(self.ladder.watchdog().as_deref()));
     }
 

@@ -23,6 +23,19 @@ pub fn watchdog_warning(node: &Person) -> Option<String> {
     })
 }
 
+/// The warning about a virtual machine whose agent relies on a watchdog.
+#[doc(hidden)]
+#[must_use]
+pub fn agent_warning(node: &Person) -> Option<String> {
+    node.fences.has(Fences::UNSAFE_AGENT).then(|| {
+        format!(
+            "The fence agent of node {} {IS_UNSAFE}: fence_sbd relies on a watchdog, which stops while a virtual \
+             machine is paused, so the node can write after a takeover. Use the agent for its hypervisor.",
+            node.name
+        )
+    })
+}
+
 const RESERVE_WORDS: [(&str, Reserve); 4] = [
     ("reservation", Reserve::Auto),
     ("no-reservation", Reserve::Never),

@@ -92,6 +92,7 @@ impl FencedMember {
         let (members, own) = self.look(|node| (node.membership().standings(now()), node.membership().nonce()));
         let peers = members.iter().filter(|member| member.node.nonce != own);
         warnings.extend(peers.filter_map(|peer| methods::watchdog_warning(&peer.person)));
+        warnings.extend(members.iter().filter_map(|member| methods::agent_warning(&member.person)));
         warnings.extend(ladder.trusts_silence().then(|| methods::SILENCE_WARNING.to_owned()));
         if setup.agent.is_some_and(|agent| !agent.has_metadata()) {
             warnings.push(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::area::Area;
 use cluster::area::policy::Stored;
-use cluster::fence::agent::{AgentSet, CheckedAgents};
+use cluster::fence::agent::{AgentSet, CheckedAgents, Refusal};
 use cluster::times::DeadAfter;
 
 use super::host_file::{self, HostConfig, HostFile};
@@ -56,6 +56,15 @@ impl Probe {
     }
 }
 
+/// A failed check of the agent.
+#[derive(Debug, Clone)]
+struct AgentRefusal {
+    at: Instant,
+    reason: String,
+    /// `false` for an agent that earlier releases accepted. The node mounts without it.
+    fails_mount: bool,
+}
+
 /// The fencing methods that a node is configured to use.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Setup {
@@ -64,7 +73,7 @@ pub(crate) struct Setup {
     /// The last configuration that passed its checks. A mistake in the file does not disarm a mounted node.
     pub(super) agent: Option<Arc<CheckedAgents>>,
     /// When and why `agent_choice` failed its checks.
-    agent_refusal: Option<(Instant, String)>,
+    agent_refusal: Option<AgentRefusal>,
     pub(super) agent_probe: Option<Probe>,
     pub(super) watchdog_choice: Choice<WatchdogChoice>,
     /// Why the chosen watchdog is not in use.
@@ -76,7 +85,7 @@ impl Setup {
     /// `is_forced`. Blocks.
     pub(super) fn updated(mut self, stored: Stored, sources: &Sources<'_>, is_forced: bool) -> Self {
         let (agent, watchdog) = sources.choices(&stored);
-        let is_due = self.agent_refusal.as_ref().is_some_and(|(at, _)| at.elapsed() >= RECHECK);
+        let is_due = self.agent_refusal.as_ref().is_some_and(|refusal| refusal.at.elapsed() >= RECHECK);
         if is_forced || is_due || agent != self.agent_choice {
             self.choose_agent(agent);
         }
@@ -88,12 +97,16 @@ impl Setup {
         match &choice {
             Choice::Off | Choice::Missing(_) => (self.agent, self.agent_probe) = (None, None),
             Choice::Invalid(_) => {}
-            Choice::Chosen(set) => match set.check() {
+            Choice::Chosen(set) => match set.examine() {
                 Ok(agent) => {
                     self.agent_probe = Some(Probe::of(&agent, FIRST_PROBE_TIMEOUT));
                     self.agent = Some(Arc::new(agent));
                 }
-                Err(error) => self.agent_refusal = Some((Instant::now(), in_words(&error))),
+                Err(refusal) => {
+                    let fails_mount = !matches!(refusal, Refusal::Ineffective(_));
+                    let reason = in_words(&refusal.into_error());
+                    self.agent_refusal = Some(AgentRefusal { at: Instant::now(), reason, fails_mount });
+                }
             },
         }
         self.agent_choice = choice;
@@ -102,7 +115,7 @@ impl Setup {
     /// The state of the agent and the watchdog, if the options or the policy name them.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let agent = (self.agent_choice.problem(AGENT))
-            .or_else(|| Some(self.agent_refusal.clone()?.1))
+            .or_else(|| Some(self.agent_refusal.clone()?.reason))
             .or_else(|| self.agent_probe.clone()?.failure);
         let watchdog = self.watchdog_choice.problem(WATCHDOG).or_else(|| self.watchdog_refusal.clone());
         [(AGENT, self.agent_choice != Choice::Off, agent), (WATCHDOG, self.watchdog_choice != Choice::Off, watchdog)]
@@ -115,9 +128,9 @@ impl Setup {
     /// A mistake in the local configuration. Arms and disarms the watchdog once. Blocks.
     fn mistake(&self, bounds: Bounds) -> Option<String> {
         match (&self.agent_choice, &self.agent_refusal, &self.watchdog_choice) {
-            (Choice::Invalid(reason), ..) | (.., Choice::Invalid(reason)) | (_, Some((_, reason)), _) => {
-                Some(reason.clone())
-            }
+            (Choice::Invalid(reason), ..)
+            | (.., Choice::Invalid(reason))
+            | (_, Some(AgentRefusal { reason, fails_mount: true, .. }), _) => Some(reason.clone()),
             (.., Choice::Chosen(choice)) => Armed::try_out(choice.clone(), bounds).err().map(|error| in_words(&error)),
             _ => None,
         }
@@ -169,8 +182,8 @@ impl Fencing {
     /// it before joining.
     ///
     /// # Errors
-    /// The local configuration is wrong. A method that only the policy names, or an unreachable fence device, is no
-    /// error.
+    /// The local configuration is wrong. A method that only the policy names, an ineffective agent or an unreachable
+    /// fence device is no error.
     pub(crate) async fn prepare(&self, area: &Area) -> Result<Setup, MountError> {
         let stored = area.policy().await.map_err(|error| MountError::Area(error.into()))?;
         let (options, header) = (self.clone(), area.header().clone());

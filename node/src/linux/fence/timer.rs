@@ -21,7 +21,7 @@ use super::{WATCHDOG, unusable};
 const MARGIN: Duration = Duration::from_secs(15);
 
 /// Cached, because reading /proc/cpuinfo is slow on large machines.
-static IS_GUEST: LazyLock<bool> = LazyLock::new(watchdog::is_guest);
+pub(super) static IS_GUEST: LazyLock<bool> = LazyLock::new(watchdog::is_guest);
 
 /// A watchdog as the operator configured it.
 #[derive(Debug, Clone, PartialEq, Eq)]

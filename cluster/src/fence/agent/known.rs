@@ -1,0 +1,46 @@
+//! Agents of the fence-agents project whose metadata describes a power agent, although they are none.
+
+use std::path::Path;
+
+use super::metadata::{Metadata, canonical};
+
+/// Each agent that reports a running machine as off, the option that makes it do so, and what it does instead.
+const INEFFECTIVE: [(&str, Option<&str>, &str); 4] = [
+    ("fence_aws_vpc_net", None, "only cuts the network"),
+    ("fence_azure_arm", Some("network_fencing"), "only waits until the network is cut"),
+    ("fence_crosslink", None, "only pings the machine"),
+    ("fence_evacuate", None, "only evacuates a compute host"),
+];
+
+/// The names of one agent: those of its file, of a link to it, and in its metadata, which a wrapper passes on.
+pub(super) struct Names(Vec<String>);
+
+impl Names {
+    pub(super) fn of(program: &Path, metadata: Option<&Metadata>) -> Self {
+        let paths = [Some(program.to_owned()), program.canonicalize().ok()].into_iter().flatten();
+        let files = paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
+        Self(files.chain(metadata.and_then(|metadata| metadata.name.clone())).collect())
+    }
+
+    fn has(&self, agent: &str) -> bool {
+        self.0.iter().any(|name| name == agent)
+    }
+
+    /// Whether the agent only asks the machine to reset itself, and then trusts the machine's watchdog.
+    pub(super) fn relies_on_watchdog(&self) -> bool {
+        self.has("fence_sbd")
+    }
+
+    /// Why a machine can still write after the agent, run with `options`, has reported it as off.
+    pub(super) fn ineffective(&self, options: &[&(String, String)]) -> Option<String> {
+        let is_false = |value: &str| ["0", "no", "off", "false"].contains(&value.trim().to_ascii_lowercase().as_str());
+        let is_set = |option: &str| options.iter().any(|(name, value)| canonical(name) == option && !is_false(value));
+        let (agent, option, effect) =
+            INEFFECTIVE.into_iter().find(|(agent, option, _)| self.has(agent) && option.is_none_or(is_set))?;
+        let (subject, remedy) = match option {
+            Some(option) => (format!("{agent} with {option}"), "remove that option"),
+            None => (agent.to_owned(), "use a power agent"),
+        };
+        Some(format!("{subject} {effect}, so a machine that it reports as off can still write to the disk; {remedy}"))
+    }
+}
