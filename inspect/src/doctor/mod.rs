@@ -90,7 +90,6 @@ pub fn examine(path: &Path, daemon: Option<&Daemon>) -> anyhow::Result<Vec<Findi
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let examined = examine_cluster(device::open(path)?, path, daemon);
     let mut findings = runtime.block_on(examined).with_context(|| text(path))?;
-    findings.extend(storage::check(path));
     findings.extend(fstab::check(path));
     findings.extend(kernel::check(daemon));
     if let Some((daemon, symptoms)) = daemon.and_then(|daemon| Some((daemon, daemon.symptoms().ok()?))) {
@@ -118,6 +117,7 @@ async fn examine_cluster(
             };
             return Ok(std::iter::once(finding)
                 .chain(recorded_faults(&*device, None, &[], path, daemon).await)
+                .chain(storage::check(path, is_absent))
                 .collect());
         }
     };
@@ -131,6 +131,7 @@ async fn examine_cluster(
         let detail = "A rotation of the cluster key is incomplete, so the old key is still accepted.";
         findings.push(Finding::warning("network", detail, format!("Run: lunfs key rotate {}", text(path))));
     }
+    findings.extend(storage::check(path, nodes.iter().any(|node| node.is_live() && node.person.is_sole)));
     Ok(findings)
 }
 

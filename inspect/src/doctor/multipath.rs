@@ -1,7 +1,8 @@
 //! Checks whether the multipath devices under the volume queue requests while all their paths are down.
 
 use std::path::Path;
-use std::process::Command;
+
+use node::linux::layers;
 
 use super::Finding;
 use crate::text::escape;
@@ -12,11 +13,8 @@ const CHECK: &str = "multipath";
 pub(super) fn check(disk: &Path) -> Option<Finding> {
     let read = |name| std::fs::read_to_string(disk.join(name)).ok();
     read("dm/uuid").filter(|uuid| uuid.starts_with("mpath-"))?;
-    let (name, number) = (escape(read("dm/name")?.trim().as_bytes()), read("dev")?);
-    let (major, minor) = number.trim().split_once(':')?;
-    let table = Command::new("dmsetup").args(["table", "--major", major, "--minor", minor]).output().ok();
-    let table = table.filter(|output| output.status.success()).map(|output| output.stdout).unwrap_or_default();
-    Some(judge(&name, &String::from_utf8_lossy(&table)))
+    let name = escape(read("dm/name")?.trim().as_bytes());
+    Some(judge(&name, &layers::table(disk).unwrap_or_default()))
 }
 
 /// `table` is `START LENGTH multipath COUNT FEATURE…`. multipathd sets the feature if `no_path_retry` is not `fail`.

@@ -1,33 +1,32 @@
 //! Looks in sysfs for layers under the volume that give each host its own view of the disk.
 
-use std::collections::BTreeSet;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+
+use node::linux::layers::{PrivateLayer, Stack};
 
 use super::Finding;
 use crate::text::escape;
 
 const CHECK: &str = "storage";
-/// The most block devices that are examined under one volume.
-const DEVICES_MAX: usize = 256;
 /// The bit of `exclusive-lock` among the features of an RBD image.
 const RBD_EXCLUSIVE_LOCK: u64 = 1 << 2;
 
-pub(super) fn check(path: &Path) -> Vec<Finding> {
-    let Some(device) = std::fs::metadata(path).ok().filter(|file| file.file_type().is_block_device()) else {
+/// `is_single`: the volume is used in single-node mode.
+pub(super) fn check(path: &Path, is_single: bool) -> Vec<Finding> {
+    let Some(stack) = Stack::of(path) else {
         return vec![Finding::skipped(CHECK, "The volume is an image file, so the layers under it are not visible.")];
     };
-    let number = format!("{}:{}", rustix::fs::major(device.rdev()), rustix::fs::minor(device.rdev()));
-    check_stack(Path::new("/"), &Path::new("/sys/dev/block").join(number))
+    check_stack(Path::new("/"), &stack, is_single)
 }
 
-/// `root` contains `sys` and `proc`; `top` is the sysfs directory of the volume's device.
-fn check_stack(root: &Path, top: &Path) -> Vec<Finding> {
-    let disks = disks_under(top);
+/// `root` contains `sys` and `proc`.
+fn check_stack(root: &Path, stack: &Stack, is_single: bool) -> Vec<Finding> {
+    let disks = stack.devices();
     if disks.is_empty() {
         return vec![Finding::skipped(CHECK, "The device is not listed in /sys.")];
     }
-    let mut findings: Vec<Finding> = disks.iter().filter_map(|disk| check_disk(root, disk)).collect();
+    let mut findings: Vec<Finding> = stack.private_layers().iter().map(|layer| private(layer, is_single)).collect();
+    findings.extend(disks.iter().filter_map(|disk| check_disk(root, disk)));
     if findings.is_empty() {
         findings.push(Finding::ok(CHECK, "No caching or replicating layer is visible under the device."));
     }
@@ -35,22 +34,12 @@ fn check_stack(root: &Path, top: &Path) -> Vec<Finding> {
     findings
 }
 
-/// The whole disks of a device stack. The backing disk of DRBD is left out, because it is private to its host.
-fn disks_under(top: &Path) -> BTreeSet<PathBuf> {
-    let (mut disks, mut pending) = (BTreeSet::new(), vec![top.to_owned()]);
-    while disks.len() < DEVICES_MAX
-        && let Some(next) = pending.pop()
-    {
-        let Ok(mut disk) = next.canonicalize() else { continue };
-        if disk.join("partition").exists() {
-            disk.pop();
-        }
-        if disks.insert(disk.clone()) && !name(&disk).starts_with("drbd") {
-            let lower = std::fs::read_dir(disk.join("slaves")).into_iter().flatten().flatten();
-            pending.extend(lower.map(|entry| entry.path()));
-        }
+fn private(layer: &PrivateLayer, is_single: bool) -> Finding {
+    if layer.is_identified() && !is_single {
+        Finding::problem(CHECK, layer.to_string(), layer.remedy())
+    } else {
+        Finding::warning(CHECK, layer.to_string(), layer.remedy())
     }
-    disks
 }
 
 fn name(disk: &Path) -> String {
@@ -68,10 +57,6 @@ fn check_disk(root: &Path, disk: &Path) -> Option<Finding> {
     }
     if let Some(id) = name.strip_prefix("rbd") {
         return Some(rbd(&name, &read(root.join("sys/bus/rbd/devices").join(id).join("features"))));
-    }
-    if name.starts_with("bcache") {
-        let detail = format!("{name} caches data on this host, which hides the writes of other hosts.");
-        return Some(Finding::problem(CHECK, detail, "Use a device without bcache."));
     }
     let (detail, remedy) = if name.starts_with("loop") && read(disk.join("loop/dio")) == "0" {
         ("uses this host's page cache, so other hosts cannot share it", "Attach it with losetup --direct-io=on.")
@@ -140,13 +125,19 @@ mod tests {
         write("sys/sda/device/vendor", "LIO-ORG \n");
         stack("dm-0", "rbd0/rbd0p1");
         stack("dm-0", "dm-0");
+        write("sys/dm-0/dm/uuid", "part1-1\n");
         stack("drbd1", "vda");
-        let found = ["dm-0", "drbd1", "vda", "sda", "missing"].map(|top| {
-            check_stack(&root, &root.join("sys").join(top)).iter().map(|finding| finding.verdict).collect::<Vec<_>>()
-        });
+        write("sys/md0/md/level", "raid1\n");
+        let verdicts = |top: &str, is_single| -> Vec<Verdict> {
+            let findings = check_stack(&root, &Stack::in_sysfs(&root.join("sys").join(top)), is_single);
+            findings.iter().map(|finding| finding.verdict).collect()
+        };
+        let found = ["dm-0", "drbd1", "vda", "sda", "missing"].map(|top| verdicts(top, false));
+        let mirror = [false, true].map(|is_single| verdicts("md0", is_single));
         std::fs::remove_dir_all(&root).unwrap();
         let expected = [Verdict::Problem, Verdict::Warning, Verdict::Warning, Verdict::Ok, Verdict::Skipped];
         assert_eq!(found, expected.map(|verdict| vec![verdict]));
+        assert_eq!(mirror, [[Verdict::Problem], [Verdict::Warning]]);
     }
 
     #[test]

@@ -14,9 +14,10 @@ use super::addresses::{self, Interfaces};
 use super::disk_gone::Listed;
 use super::fence::Fencing;
 use super::fence::reserve::ConflictRetry;
+use super::layers::Stack;
 use super::place::area_of;
 use super::under_way::NotedDevice;
-use super::{bystander, clones, member, waiting};
+use super::{bystander, clones, member, progress, waiting};
 use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::runtime::member::Settings;
 use crate::runtime::{Host, JoinError, Sharing, Terms};
@@ -141,6 +142,9 @@ impl Sharing {
         let keys = area.keys().await.map_err(MountError::Area)?;
         let fencing = identity.fencing.clone();
         let setup = if terms.host.is_some() { Some(fencing.prepare(&area).await?) } else { None };
+        if let Some(device) = fencing.device.clone().filter(|_| terms.host.is_some() && !is_sole) {
+            tokio::task::spawn_blocking(move || warn_of_private_layers(&device)).await.ok();
+        }
         let addresses = match &identity.addresses {
             // Nobody will come.
             _ if is_sole => Vec::new(),
@@ -225,6 +229,13 @@ pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
     match error {
         AreaError::Header(Flaw::Version(_)) | AreaError::Device(_) => Ok(MountError::UnknownArea(error)),
         error => Err(error),
+    }
+}
+
+/// Blocks.
+fn warn_of_private_layers(device: &Path) {
+    for layer in Stack::of(device).iter().flat_map(Stack::private_layers) {
+        progress::warn(&format!("{layer} {}", layer.remedy()));
     }
 }
 

@@ -14,6 +14,8 @@ pub mod fence;
 #[cfg(test)]
 mod glimpse_test;
 mod joining;
+#[doc(hidden)]
+pub mod layers;
 mod member;
 pub(crate) mod place;
 pub mod ports;
