@@ -26,7 +26,7 @@ pub(crate) const WRITERS: usize = 0;
 pub(crate) const READERS: usize = 1;
 const NAMES: [&str; 2] = ["writers", "readers"];
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Checked with `--full`, which runs a release build and no other test.
+/// Over twice `dead_after`: a replacement that takes longer has waited for a timeout.
 const REPLACEMENT_LIMIT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -191,7 +191,7 @@ impl Cluster {
         self.records.note(&format!("daemon {new} replies after {took:.1?}"));
         if new != old {
             self.replacements.push(took);
-            assert!(!need::full() || took <= REPLACEMENT_LIMIT, "replacing the daemon took {took:.1?}");
+            assert!(took <= REPLACEMENT_LIMIT, "replacing the daemon took {took:.1?}");
         }
     }
 
