@@ -65,7 +65,7 @@ fn assert_needed(scenario: &'static str, base: &str, mutants: &[&str]) {
     let Some(mut nodes) = nodes_with(base) else { return };
     assert!(!is_stale(&nodes, scenario));
     for mutant in mutants.iter().filter(|_| search_length() > 0) {
-        remount(&mut nodes, 0, &format!("{base},{mutant}"));
+        remount(&mut nodes, 0, &format!("{base},{mutant},IgnoreInvariants"));
         assert!((0..search_length()).any(|_| is_stale(&nodes, scenario)), "{mutant} is not detected");
     }
     nodes.end();
@@ -224,9 +224,8 @@ fn the_guardian_invalidates_attributes_before_a_peer_takes_over() {
     let _watchdog = Watchdog::minutes("the guardian's invalidation", 10);
     let is_stale_with = |switches| nodes_with(switches).map(|nodes| is_stale(&nodes, "killed"));
     assert_ne!(is_stale_with(""), Some(true));
-    assert!(
-        search_length() == 0 || (0..search_length()).any(|_| is_stale_with("GuardianKeepsAttributes") != Some(false))
-    );
+    // These attributes have the long timeout, so the mutant needs no search.
+    assert_ne!(is_stale_with("GuardianKeepsAttributes"), Some(false));
 }
 
 #[test]
