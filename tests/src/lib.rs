@@ -20,6 +20,7 @@ pub mod git;
 pub mod installed;
 pub mod load;
 pub mod mapping;
+pub mod mixed;
 pub mod mount;
 pub mod mounts;
 pub mod need;

@@ -52,6 +52,7 @@ mod layout;
 mod limits;
 mod linux_calls;
 mod metadata_images;
+mod mixed_oracle;
 mod mkfs_command;
 mod monitoring;
 mod mount_options;

@@ -146,6 +146,7 @@ struct State {
     waiting: Vec<Waiting>,
     /// Offset and data of writes whose process is gone.
     late: Vec<(u64, Vec<u8>)>,
+    accepts_discards: bool,
     ended: bool,
 }
 
@@ -169,6 +170,7 @@ impl Disk {
             unwritable: Vec::new(),
             waiting: Vec::new(),
             late: Vec::new(),
+            accepts_discards: false,
             ended: false,
         };
         let disk = Arc::new(Self { who, path, image, state: Mutex::new(state), changed: Condvar::new(), story });
@@ -210,6 +212,20 @@ impl Disk {
     /// The same for writes.
     pub fn set_unwritable_sectors(&self, offsets: &[u64]) {
         self.state.lock().unwritable = offsets.to_vec();
+    }
+
+    /// From now on fallocate(2) punches holes and zeroes ranges, at once and without faults.
+    pub fn accept_discards(&self) {
+        self.state.lock().accepts_discards = true;
+    }
+
+    pub(super) fn fallocate(&self, mode: i32, offset_bytes: u64, len_bytes: u64) -> Result<(), Errno> {
+        if !self.state.lock().accepts_discards {
+            return Err(Errno::ENOSYS);
+        }
+        let mode = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
+        let result = rustix::fs::fallocate(&*self.image.file.write(), mode, offset_bytes, len_bytes);
+        result.map_err(|errno| std::io::Error::from(errno).into())
     }
 
     fn change(&self, reads: Option<Io>, writes: Option<Io>) {

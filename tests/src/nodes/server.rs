@@ -160,6 +160,22 @@ impl Filesystem for Files {
         }
     }
 
+    fn fallocate(
+        &self,
+        _: &fuser::Request,
+        inode: INodeNo,
+        _: FileHandle,
+        offset_bytes: u64,
+        len_bytes: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        match self.disk(inode).ok_or(Errno::EISDIR).and_then(|disk| disk.fallocate(mode, offset_bytes, len_bytes)) {
+            Ok(()) => reply.ok(),
+            Err(error) => reply.error(error),
+        }
+    }
+
     fn fsync(&self, from: &fuser::Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         match self.disk(inode) {
             Some(disk) => disk.take(from.pid(), Request::Flush { reply }),
