@@ -232,6 +232,16 @@ pub trait BlockDevice: Send + Sync + 'static {
         self.write(offset_bytes, data, Durability::Cached)
     }
 
+    /// A [`Durability::Durable`] write with which the node commits to its own journal. If `closes_journal` is false,
+    /// `header` stays on the disk until the next such write, or until the node is fenced.
+    ///
+    /// # Errors
+    /// As [`BlockDevice::write`].
+    #[doc(hidden)]
+    fn write_commit(&self, offset_bytes: u64, header: IoBuf, _closes_journal: bool) -> IoFuture<'_, IoBuf> {
+        self.write(offset_bytes, header, Durability::Durable)
+    }
+
     /// Writes `len_bytes` zeroes, as [`Durability::Cached`]. The range stays allocated on a thin device.
     ///
     /// # Errors

@@ -307,6 +307,21 @@ impl Disk {
         write.await.map(drop).map_err(|error| self.fail(error))
     }
 
+    /// See [`BlockDevice::write_commit`].
+    pub(crate) async fn write_commit(
+        &self,
+        addr: BlockAddr,
+        header: IoBuf,
+        closes_journal: bool,
+    ) -> Result<(), FsError> {
+        self.health.check()?;
+        let len_bytes = header.len();
+        let write = self.device.write_commit(self.offset(addr), header, closes_journal);
+        self.meter.measure(&self.meter.writes, len_bytes, write).await.map_err(|error| self.fail(error))?;
+        self.unreadable.remove(addr, 1);
+        Ok(())
+    }
+
     /// A write to blocks whose allocation is only staged has completed.
     pub(crate) fn note_staged_write(&self) {
         self.staged_written.fetch_add(1, Ordering::AcqRel);

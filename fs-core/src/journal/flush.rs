@@ -334,9 +334,12 @@ impl Journal {
             },
         );
         sealed.orphans.write_to(&mut block);
-        let durability = if mutant!(HeaderNotDurable) { Durability::Cached } else { Durability::Durable };
         let began = self.env.monotonic();
-        self.disk.write(addr, block, durability).await?;
+        if mutant!(HeaderNotDurable) {
+            self.disk.write(addr, block, Durability::Cached).await?;
+        } else {
+            self.disk.write_commit(addr, block, sealed.clean).await?;
+        }
         self.state.lock().pace.note_latency(self.env.monotonic().saturating_sub(began));
         Ok(())
     }

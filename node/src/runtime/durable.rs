@@ -5,7 +5,6 @@ use std::sync::Arc;
 use block::device::{BlockDevice, DeviceError, IoBuf};
 use cluster::area::Area;
 use cluster::area::lineage::{History, Mark};
-use fs_core::format::log;
 use parking_lot::Mutex;
 
 use super::Host;
@@ -85,14 +84,64 @@ impl Recorder {
         self.host.on_durable(*last.insert(Durable { heartbeat, commit }));
     }
 
-    /// The filesystem has written `block` durably.
-    pub(super) fn note_write(&self, offset_bytes: u64, block: &[u8]) {
-        if let Some(header) = log::parse_any_header(block)
-            && let Some(last) = self.last.lock().as_mut()
-        {
-            // Other headers close a journal, which any node may then take.
-            last.commit = (header.flags == log::flags::FLUSH_NORMAL).then(|| (offset_bytes, digest(block)));
+    /// The node's journal has written `header` durably.
+    pub(super) fn note_commit(&self, offset_bytes: u64, header: &[u8], closes_journal: bool) {
+        if let Some(last) = self.last.lock().as_mut() {
+            // Any node may take a closed journal, and overwrite its headers.
+            last.commit = (!closes_journal).then(|| (offset_bytes, digest(header)));
             self.host.on_durable(*last);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use block::device::Durability;
+    use block::mem::MemDevice;
+    use fs_core::attr::{Caller, Timestamp};
+    use fs_core::fs::{Fs, MountOptions};
+
+    use super::*;
+    use crate::linux::Identity;
+    use crate::runtime::Sharing;
+
+    const VOLUME_BYTES: u64 = 256 << 20;
+
+    async fn volume() -> Arc<dyn BlockDevice> {
+        let device: Arc<dyn BlockDevice> = Arc::new(MemDevice::new(VOLUME_BYTES));
+        let options = mkfs::options::Options { journals: Some(1), journal_bytes: Some(8 << 20), ..Default::default() };
+        let plan = mkfs::plan::Plan::new(VOLUME_BYTES, &device.geometry(), &options).unwrap();
+        let identity = mkfs::options::Identity::new(None, Timestamp { sec: 1_600_000_000, nsec: 0 });
+        mkfs::format(&*device, &plan, &identity, false, &|_| ()).await.unwrap();
+        assert!(mkfs::make_shareable(Arc::clone(&device), &plan, &identity).await.unwrap());
+        device
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_lost_commit_is_detected_and_data_that_resembles_one_is_ignored() {
+        let disk = volume().await;
+        let area = crate::linux::find_area(&disk).await.unwrap();
+        let node = Sharing::join(Arc::clone(&disk), &Identity::default()).await.unwrap();
+        let fs = Fs::mount_with(node.device(), MountOptions::default(), node.core.clock.env(), node.locks());
+        let fs = fs.await.unwrap();
+        let last = || node.core.durable.last.lock().unwrap();
+        fs.mknod(fs.root(), b"file", 0o100_644, (0, 0), Caller::default()).await.unwrap();
+        fs.sync().await.unwrap();
+        let (offset, _) = last().commit.unwrap();
+        let header = disk.read(offset, IoBuf::zeroed(READ_BYTES)).await.unwrap();
+
+        // Deferred mode writes file data like this.
+        for data in [header.clone(), IoBuf::zeroed(READ_BYTES)] {
+            node.device().write(VOLUME_BYTES / 2 + (1 << 20), data, Durability::Durable).await.unwrap();
+        }
+        assert!(last().is_on(&*disk, &area).await.unwrap());
+
+        disk.write(offset, IoBuf::zeroed(READ_BYTES), Durability::Durable).await.unwrap();
+        assert!(!last().is_on(&*disk, &area).await.unwrap());
+        disk.write(offset, header, Durability::Durable).await.unwrap();
+
+        fs.unmount().await.unwrap();
+        assert_eq!(last().commit, None);
+        node.leave(true).await;
     }
 }

@@ -290,9 +290,6 @@ impl Path {
 
     async fn write_buffer(self: &Arc<Self>, offset_bytes: u64, data: IoBuf, kind: Kind) -> Result<IoBuf, DeviceError> {
         self.write(range(offset_bytes, data.len() as u64), Some(&data), kind).await?;
-        if kind == Kind::Durable {
-            self.durable.note_write(offset_bytes, &data);
-        }
         Ok(data)
     }
 }
@@ -342,6 +339,14 @@ impl BlockDevice for Retrying {
 
     fn write_expendable(&self, offset_bytes: u64, data: IoBuf) -> IoFuture<'_, IoBuf> {
         Box::pin(self.0.write_buffer(offset_bytes, data, Kind::Expendable))
+    }
+
+    fn write_commit(&self, offset_bytes: u64, header: IoBuf, closes_journal: bool) -> IoFuture<'_, IoBuf> {
+        Box::pin(async move {
+            let header = self.0.write_buffer(offset_bytes, header, Kind::Durable).await?;
+            self.0.durable.note_commit(offset_bytes, &header, closes_journal);
+            Ok(header)
+        })
     }
 
     fn write_zeroes(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
