@@ -5,12 +5,17 @@ use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::mpsc;
+use std::thread::Scope;
+use std::time::Duration;
 
 use fuse_mount::control::ExtendedCommand;
 use fuse_mount::control::activity::Activity;
 use fuse_mount::control::client::Daemon;
 use lunfs_tests::command::{run, until};
+use lunfs_tests::mapping::Mapping;
 use lunfs_tests::mount::Mount;
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::nodes::Io;
@@ -19,6 +24,7 @@ use lunfs_tests::{aio, data, direct, need};
 
 const BLOCK: usize = 4096;
 const MIB: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(20);
 
 fn open_direct(path: &Path, flags: i32) -> File {
     File::options().read(true).write(true).create(true).custom_flags(libc::O_DIRECT | flags).open(path).unwrap()
@@ -45,22 +51,70 @@ fn submission_does_not_wait_for_the_write() {
 }
 
 #[test]
-fn direct_writes_of_threads_reach_the_disk_together() {
-    need::linux_at_least((6, 2), "parallel direct writes");
-    let _watchdog = Watchdog::minutes("direct writes of threads", 2);
-    let Some(nodes) = Mounts::apart("direct-threads", 1) else { need::skip("needs lunfs") };
+fn asynchronous_writes_reach_the_disk_together() {
+    let _watchdog = Watchdog::minutes("concurrent direct writes", 2);
+    let Some(nodes) = Mounts::apart("direct-together", 1) else { need::skip("needs lunfs") };
     let (file, disk) = (open_direct(&nodes.dir(0).join("file"), 0), nodes.hosts()[0].disk());
     file.write_all_at(&vec![0; MIB], 0).unwrap();
     file.sync_all().unwrap();
     disk.set_writes(Io::Held);
-    std::thread::scope(|scope| {
-        for (index, file) in (0..8).zip(std::iter::repeat(&file)) {
-            scope.spawn(move || file.write_all_at(&[1; BLOCK], index << 16).unwrap());
-        }
-        until("all writes are in flight", std::time::Duration::from_secs(20), || disk.waiting_writes() >= 8);
+    let writes: Vec<_> = (0..8).map(|index| (index << 16, &[1; BLOCK][..])).collect();
+    let results = aio::write(&file, &writes, || {
+        until("all writes are in flight", PATIENCE, || disk.waiting_writes() >= 8);
         disk.set_writes(Io::Works);
     });
+    assert_complete(results, BLOCK);
     drop(file);
+    nodes.end();
+}
+
+/// Returns when a new thread sleeps in a write to `file`.
+fn begin_blocked_write<'scope>(scope: &'scope Scope<'scope, '_>, file: &'scope File) {
+    let (sender, receiver) = mpsc::channel();
+    scope.spawn(move || {
+        sender.send(rustix::thread::gettid().as_raw_nonzero()).unwrap();
+        file.write_all_at(&[1; BLOCK], 0).unwrap();
+    });
+    let (path, call) = (format!("/proc/{}/syscall", receiver.recv().unwrap()), format!("{} ", libc::SYS_pwrite64));
+    until("the write waits", PATIENCE, || std::fs::read_to_string(&path).unwrap().starts_with(&call));
+}
+
+/// mmap(2) would wait with the address space locked. That deadlocks with a writer in the same process, and makes any
+/// other process unkillable.
+#[test]
+fn mmap_does_not_wait_for_a_direct_write() {
+    need::linux_at_least((6, 12), "mappings of direct descriptors");
+    let _watchdog = Watchdog::minutes("mmap beside a direct write", 3);
+    let Some(nodes) = Mounts::new("direct-mmap", 1) else { return };
+    let (dir, mut pairs) = (nodes.dir(0), Vec::new());
+    for (writer_reads, mapper_writes) in [(false, false), (false, true), (true, false), (true, true)] {
+        let path = dir.join(pairs.len().to_string());
+        std::fs::write(&path, [0; 2 * BLOCK]).unwrap();
+        let writer = File::options().read(writer_reads).write(true).custom_flags(libc::O_DIRECT).open(&path).unwrap();
+        pairs.push((writer, File::options().read(true).write(mapper_writes).open(&path).unwrap()));
+    }
+    std::fs::write(dir.join("own"), [0; 2 * BLOCK]).unwrap();
+    let own = open_direct(&dir.join("own"), 0);
+    pairs.push((own.try_clone().unwrap(), own));
+
+    let lunfs = |command: &str| drop(run(need::lunfs(), [command.as_ref(), dir.as_os_str()]).ok());
+    lunfs("freeze");
+    // In a process of its own, because a blocked mmap(2) stops all threads of this one.
+    let script = r#"timeout 30 head -c 1; exec "$0" thaw "$1""#;
+    let mut thaw = Command::new("sh");
+    let mut thaw = thaw.args(["-c", script]).arg(need::lunfs()).arg(&dir).stdin(Stdio::piped()).spawn().unwrap();
+    std::thread::scope(|scope| {
+        for (writer, mapper) in &pairs {
+            begin_blocked_write(scope, writer);
+            drop(Mapping::to_read(mapper, BLOCK));
+            let mut found = [9];
+            mapper.read_exact_at(&mut found, 0).unwrap();
+            assert_eq!(found, [0], "mmap has waited for the write");
+        }
+        drop(thaw.stdin.take());
+    });
+    assert!(thaw.wait().unwrap().success());
+    drop(pairs);
     nodes.end();
 }
 
