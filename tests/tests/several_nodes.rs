@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::io::{ErrorKind, IoSlice, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,10 +13,11 @@ use std::time::Duration;
 use lunfs_tests::command::{run, until};
 use lunfs_tests::mount::{Mount, detach, mount_lunfs};
 use lunfs_tests::mounts::Mounts;
-use lunfs_tests::need;
+use lunfs_tests::requests::Counter;
 use lunfs_tests::rng::Rng;
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
+use lunfs_tests::{data, need};
 
 fn names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> =
@@ -46,6 +47,36 @@ fn what_all_append_to_one_file_is_there_whole_and_once() {
         }
         assert!(next.iter().all(|next| *next == records), "{next:?} of {records} records each");
     }
+    nodes.end();
+}
+
+#[test]
+fn appends_at_the_limits_of_size_and_segments_reach_the_daemon_whole() {
+    const MIB: usize = 1 << 20;
+    let _watchdog = Watchdog::minutes("appends at the limits", 3);
+    let Some(nodes) = Mounts::new("nodes-append-limits", 1) else { return };
+    let (path, page) = (nodes.dir(0).join("log"), rustix::param::page_size());
+    let (mut log, counter) =
+        (File::options().create(true).append(true).open(&path).unwrap(), Counter::of(&nodes.dir(0)));
+    let memory = data::bytes(1, 0, MIB + 3 * page);
+    let (aligned, mut expected) = (&memory[memory.as_ptr().align_offset(page)..], Vec::new());
+    for (segment, count) in [
+        (&aligned[..MIB], 1),
+        (&aligned[page - 1..][..MIB - 4096], 1),
+        (&aligned[..16], 256),
+        (&aligned[page - 1..][..4096], 128),
+    ] {
+        let requests = counter.during(|| {
+            assert_eq!(log.write_vectored(&vec![IoSlice::new(segment); count]).unwrap(), segment.len() * count);
+        });
+        assert_eq!(requests.of(&["WRITE"]), 1, "{count} segments of {} bytes", segment.len());
+        expected.extend(segment.repeat(count));
+    }
+    // One call, which the kernel has to split at `max_read`.
+    let mut found = vec![0; expected.len()];
+    assert_eq!(File::open(&path).unwrap().read(&mut found).unwrap(), expected.len());
+    assert!(found == expected);
+    drop(log);
     nodes.end();
 }
 

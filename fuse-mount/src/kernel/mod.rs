@@ -227,6 +227,9 @@ pub enum Transport {
     Fuser,
 }
 
+/// The mount's `max_read`. Without it, a read could fill all the pages that a request may have.
+pub(crate) const READ_MAX_BYTES: u32 = 1 << 20;
+
 /// What a transport is started with.
 #[derive(Debug, Clone, Copy)]
 pub struct TransportOptions {

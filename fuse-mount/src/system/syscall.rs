@@ -13,6 +13,7 @@ use rustix::mount::{FsPickFlags, MountFlags, MoveMountFlags, OpenTreeFlags, Unmo
 
 use super::mountinfo::{self, FsId};
 use super::options::Options;
+use crate::kernel::READ_MAX_BYTES;
 
 /// What is mounted.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +35,7 @@ pub struct Source<'a> {
 /// What the operating system says.
 pub fn mount(fuse: &OwnedFd, source: Source<'_>, target: &Path, options: &Options) -> io::Result<()> {
     let mut data = format!(
-        "fd={},rootmode=40000,user_id={},group_id={},default_permissions,allow_other",
+        "fd={},rootmode=40000,user_id={},group_id={},default_permissions,allow_other,max_read={READ_MAX_BYTES}",
         fuse.as_raw_fd(),
         rustix::process::getuid().as_raw(),
         rustix::process::getgid().as_raw(),

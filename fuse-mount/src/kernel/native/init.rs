@@ -50,6 +50,10 @@ const CACHES: u64 = init::AUTO_INVAL_DATA | init::CACHE_SYMLINKS;
 /// Asked for as well where locks are kept here.
 const LOCKS: u64 = init::POSIX_LOCKS | init::FLOCK_LOCKS;
 
+const PAGE_MIN_BYTES: u32 = 4096;
+/// `IOV_MAX`.
+const SEGMENTS_MAX: u32 = 1024;
+
 /// How many INIT a kernel may send before it has understood which version is spoken.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -180,10 +184,13 @@ fn has_default_timeout() -> bool {
     proc::system("sys/fs/fuse/default_request_timeout").is_ok_and(|seconds| seconds.trim() != "0")
 }
 
+/// The kernel splits a call that takes more pages, and a peer's append can land between the parts. Each segment takes
+/// up to two partial pages, whatever their size. The kernel lowers the result to `fs.fuse.max_pages_limit`, or to 256.
+fn max_pages(write_max_bytes: u32) -> u16 {
+    u16::try_from(write_max_bytes / PAGE_MIN_BYTES + 2 * SEGMENTS_MAX).unwrap_or(u16::MAX)
+}
+
 fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> InitOut {
-    let page_bytes = u32::try_from(rustix::param::page_size()).unwrap_or(u32::MAX);
-    // Bounds reads, too: none is longer than the largest write.
-    let pages = options.write_max_bytes / page_bytes;
     InitOut {
         major: MAJOR,
         minor,
@@ -195,7 +202,7 @@ fn answer(offer: &Offer, options: &TransportOptions, minor: u32, flags: u64) -> 
         max_write: options.write_max_bytes,
         // Times are kept to the nanosecond.
         time_gran: 1,
-        max_pages: u16::try_from(pages).unwrap_or(u16::MAX).max(1),
+        max_pages: max_pages(options.write_max_bytes),
         map_alignment: 0,
         flags2: u32::try_from(flags >> 32).unwrap_or(0),
         max_stack_depth: 0,

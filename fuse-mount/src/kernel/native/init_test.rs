@@ -22,7 +22,7 @@ fn a_current_kernel_is_asked_for_what_it_offers() {
     assert_eq!(flags, WANTED | ACLS);
     assert_eq!(u64::from(answer.flags) | u64::from(answer.flags2) << 32, flags);
     assert_eq!((answer.max_write, answer.time_gran), (1 << 20, 1));
-    assert_eq!(usize::from(answer.max_pages) * rustix::param::page_size(), 1 << 20);
+    assert_eq!(answer.max_pages, 2304, "any writev(2) of 1 MiB fits, at any page size");
     assert_eq!((answer.max_background, answer.congestion_threshold, answer.max_readahead), (100, 75, 131_072));
 }
 

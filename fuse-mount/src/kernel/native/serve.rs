@@ -13,7 +13,7 @@ use super::super::ioctl::{Asker, Ioctl};
 use super::super::patience::Waiting;
 use super::super::requester::Intent;
 use super::super::service::Service;
-use super::super::{Entry, Errno, Found, Reader, capabilities, groups, linux, requester};
+use super::super::{Entry, Errno, Found, READ_MAX_BYTES, Reader, capabilities, groups, linux, requester};
 use super::abi::UNIQUE_INTERRUPT;
 use super::abi::flags::write;
 use super::abi::opcode::Opcode;
@@ -252,7 +252,9 @@ impl<S: Service> Shared<S> {
                 Request::Readdir(_) | Request::Readdirplus(_) => {
                     list(&*service, &header, &request, data_max_bytes, reply).await
                 }
-                Request::Read { len_bytes, .. } if len_bytes > data_max_bytes => reply.error(Errno::INVAL),
+                Request::Read { len_bytes, .. } if len_bytes > data_max_bytes.max(READ_MAX_BYTES) => {
+                    reply.error(Errno::INVAL)
+                }
                 request => answer(&*service, &header, request, interruption, reply).await,
             }
         });
