@@ -37,5 +37,6 @@ pub mod site;
 pub mod systemd;
 pub mod tree;
 pub mod unanswered;
+pub mod uring;
 pub mod volume;
 pub mod watchdog;

@@ -6,6 +6,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, IoSlice, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -15,9 +16,11 @@ use lunfs_tests::mount::{Mount, detach, mount_lunfs};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::requests::Counter;
 use lunfs_tests::rng::Rng;
+use lunfs_tests::uring::Ring;
 use lunfs_tests::volume::Volume;
 use lunfs_tests::watchdog::Watchdog;
 use lunfs_tests::{data, need};
+use parking_lot::Mutex;
 
 fn names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> =
@@ -186,6 +189,40 @@ fn names_have_one_winner() {
         made >= rounds.into() && made == moved && moved == removed,
         "{made} made, {moved} moved, {removed} removed"
     );
+    nodes.end();
+}
+
+/// If both names lead to one inode, the kernel reports success without a request, as it does for two links.
+#[test]
+fn renames_of_a_linked_file_through_io_uring_have_one_winner() {
+    drop(Ring::or_skip());
+    let _watchdog = Watchdog::minutes("renames through io_uring", need::amount(5, 60));
+    let Some(nodes) = Mounts::new("nodes-uring", 3) else { return };
+    let (rounds, start) = (need::amounts(100, 500, 5000), Barrier::new(3));
+    let (kept, jobs) = (nodes.dir(0).join("kept"), nodes.dir(0).join("jobs"));
+    std::fs::create_dir(&kept).and_then(|()| std::fs::create_dir(&jobs)).unwrap();
+    for name in (0..rounds).map(|round: usize| round.to_string()) {
+        std::fs::write(kept.join(&name), "")
+            .and_then(|()| std::fs::hard_link(kept.join(&name), jobs.join(&name)))
+            .unwrap();
+    }
+    let results = Mutex::new(vec![Vec::new(); rounds]);
+    nodes.all(|node, dir| {
+        let (mut ring, mut rng) = (Ring::or_skip(), Rng::new(node as u64));
+        for round in 0..rounds {
+            let (from, to) = (dir.join(format!("jobs/{round}")), dir.join(format!("jobs/{round}.taken")));
+            if rng.below(2) == 0 {
+                from.metadata().ok();
+            }
+            start.wait();
+            let result = ring.rename(&from, &to).map_err(|error| error.kind());
+            results.lock()[round].push(result);
+        }
+    });
+    for (round, mut results) in results.into_inner().into_iter().enumerate() {
+        results.sort();
+        assert_eq!(results, [Ok(()), Err(ErrorKind::NotFound), Err(ErrorKind::NotFound)], "round {round}");
+    }
     nodes.end();
 }
 

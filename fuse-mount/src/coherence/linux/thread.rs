@@ -97,7 +97,11 @@ fn is_write(call: &str) -> Option<bool> {
 }
 
 pub(super) fn is_in_rename(thread: u32) -> Option<bool> {
-    number(&system_call(thread)?).filter(|_| !RENAMES.is_empty()).map(|number| RENAMES.contains(&number))
+    match number(&system_call(thread)?) {
+        Some(number) => (!RENAMES.is_empty()).then(|| RENAMES.contains(&number)),
+        // Only its kernel stack shows the operation of an io_uring worker.
+        None => functions(&proc::text(thread, "stack").ok()?).any(|it| it == "io_renameat").then_some(true),
+    }
 }
 
 fn number(call: &str) -> Option<libc::c_long> {
