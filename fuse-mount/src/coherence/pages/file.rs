@@ -1,6 +1,5 @@
 //! The pages that the kernel may have cached for one file. A state machine without I/O.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use tokio::sync::oneshot;
@@ -108,8 +107,8 @@ pub(in super::super) struct File {
     pub(super) refills: Refills,
     /// The pages that READs may have brought up to date for a writer.
     pub(super) filled: Ranges,
-    /// The offsets from which the kernel may zero data in cached pages, and the tasks that will invalidate those.
-    pub(super) zeroable: BTreeSet<u64>,
+    /// The offset from which the kernel may zero data in cached pages, and the tasks that will invalidate those.
+    pub(super) zeroable: Option<u64>,
     pub(super) exposures: usize,
     /// The parts of folios that the kernel zeroes when it applies a smaller size.
     pub(super) cuts: Ranges,

@@ -201,7 +201,7 @@ impl Drop for WriteThrough {
         cache.update_file(*node, |file| (file.writing, file.refills) = (None, Refills::default()));
         // A freeze that began meanwhile has missed these pages.
         let is_frozen = cache.table.lock().is_frozen;
-        let zeroable = cache.with(*node, |file| file.zeroable.first().copied());
+        let zeroable = cache.with(*node, |file| file.zeroable);
         if let Some(offset) = [is_frozen.then_some(range.start), self.doubtful, zeroable].into_iter().flatten().min() {
             cache.invalidate_tail(*node, offset);
         }

@@ -4,9 +4,9 @@
 //! raises `i_size`, from the size that the call has read under the inode lock. Data gets there in two ways:
 //! * A READ returns an append that `i_size` lacks. Its reply waits until `i_size` is current and such calls have ended.
 //!   If one of them waits for the READ, the pages are *exposed* until their invalidation: writeback is checked.
+//!   A zero in place of the file's data may be the kernel's or a store, so that writeback fails with EIO.
 //! * A write-through extends the file. Its folio is invalidated first, and its data compared with the writer's buffer.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -17,26 +17,18 @@ use super::super::kernel::Action;
 use super::{KernelCache, STUCK_AFTER, YIELD_MAX, pages_of};
 use crate::kernel::{Errno, NodeId, requester};
 
-/// Beyond this many offsets of one file, only the smallest are kept.
-const ZEROABLE_MAX: usize = 64;
-/// Shorter runs of zeroes are taken for stores: those that begin at a former size, and all others.
-const RUN_MIN_BYTES: (usize, usize) = (8, 64);
-
-/// Replaces the runs of zeroes that the kernel may have put into `data` with the `stored` bytes. Returns false if such
-/// a run includes none of the offsets `zeroable`, and so may be a store.
-fn restore(offset: u64, data: &mut [u8], stored: &[u8], zeroable: &BTreeSet<u64>) -> bool {
-    let index = |at: u64| usize::try_from(at.saturating_sub(offset)).unwrap_or(usize::MAX);
-    let (len, mut is_complete) = (data.len().min(stored.len()), true);
-    let mut start = zeroable.first().map_or(len, |first| index(*first));
-    for run in data.get_mut(start..len).unwrap_or_default().split_mut(|byte| *byte != 0) {
-        let end = start + run.len();
-        let has_former_size = zeroable.range(offset + start as u64..offset + end as u64).next().is_some();
-        let is_kernels = has_former_size && (run.len() >= RUN_MIN_BYTES.0 || end == len);
-        if let Some(stored) = stored.get(start..end).filter(|_| is_kernels || run.len() >= RUN_MIN_BYTES.1) {
-            is_complete &= is_kernels || run == stored;
-            run.copy_from_slice(stored);
+/// Compares `data`, which begins at a page boundary, with the `stored` bytes from index `zeroable` on. In each page
+/// where a zero has replaced one of those, they all keep their stored value. Returns false if there is such a page.
+fn keep_stored(data: &mut [u8], stored: &[u8], zeroable: usize, page_bytes: usize) -> bool {
+    let mut is_complete = true;
+    for (index, (page, stored)) in data.chunks_mut(page_bytes).zip(stored.chunks(page_bytes)).enumerate() {
+        let part = zeroable.saturating_sub(index * page_bytes)..page.len().min(stored.len());
+        if let Some((new, old)) = page.get_mut(part.clone()).zip(stored.get(part))
+            && new.iter().zip(old).any(|(new, old)| *new == 0 && *old != 0)
+        {
+            new.copy_from_slice(old);
+            is_complete = false;
         }
-        start = end + 1;
     }
     is_complete
 }
@@ -112,10 +104,7 @@ impl KernelCache {
         tracing::debug!(inode = node.0, ?sizes, "the kernel may zero cached data");
         self.with(node, |file| {
             file.exposures += 1;
-            file.zeroable.extend(sizes);
-            while file.zeroable.len() > ZEROABLE_MAX {
-                file.zeroable.pop_last();
-            }
+            file.zeroable = Some(file.zeroable.map_or(first, |earlier| earlier.min(first)));
         });
         let cache = Arc::clone(self);
         self.clock.spawn(async move {
@@ -125,13 +114,13 @@ impl KernelCache {
             cache.with(node, |file| {
                 file.exposures -= 1;
                 if file.exposures == 0 {
-                    file.zeroable.clear();
+                    file.zeroable = None;
                 }
             });
         });
     }
 
-    /// Takes the zeroes in the writeback of exposed pages from the file. Returns false if a store may be among them.
+    /// Keeps the writeback of exposed pages from zeroing the file's data. Returns false if that may have undone a store.
     ///
     /// # Errors
     /// Those of reading the file.
@@ -142,14 +131,18 @@ impl KernelCache {
         offset: u64,
         data: &mut [u8],
     ) -> Result<bool, Errno> {
-        let zeroable = self.with(NodeId(ino.get()), |file| file.zeroable.clone());
-        if zeroable.first().is_none_or(|first| *first >= offset + data.len() as u64) {
-            return Ok(true);
-        }
+        let zeroable = self.with(NodeId(ino.get()), |file| file.zeroable);
+        let Some(zeroable) = zeroable.filter(|first| *first < offset + data.len() as u64) else { return Ok(true) };
         let stored = fs.read_pages(ino, offset, u32::try_from(data.len()).unwrap_or(u32::MAX), true).await?;
-        let is_complete = restore(offset, data, &stored, &zeroable);
+        let index = usize::try_from(zeroable.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let is_complete = keep_stored(data, &stored, index, rustix::param::page_size());
         if !is_complete {
-            tracing::warn!(inode = ino.get(), "zeroes stored to a mapping during a resize were not written (EIO)");
+            tracing::warn!(
+                inode = ino.get(),
+                offset = zeroable,
+                "mmap writeback failed (EIO): a local resize may have zeroed a peer's append, so stores beyond this \
+                 offset may not be written. Lock the file around resizes and stores"
+            );
         }
         Ok(is_complete)
     }
@@ -234,20 +227,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_runs_of_zeroes_are_restored_and_reported_unless_they_begin_at_a_former_size() {
-        for (zeroes, is_restored, is_complete) in [
-            (100..110, true, true),
-            (299..300, true, true),
-            (104..200, true, false),
-            (0..100, false, true),
-            (100..104, false, true),
-            (120..150, false, true),
-        ] {
+    fn any_zero_in_place_of_data_beyond_the_former_size_is_reported() {
+        // Three pages of 100 bytes. The former size is 150.
+        for (zeroes, kept) in [(0..150, 0..0), (150..151, 150..200), (140..160, 150..200), (299..300, 200..300)] {
             let mut data = [2; 300];
-            data[zeroes.clone()].fill(0);
+            data[zeroes].fill(0);
             let mut expected = data;
-            expected[zeroes].fill(is_restored.into());
-            assert_eq!((restore(1000, &mut data, &[1; 300], &[1100, 1299].into()), data), (is_complete, expected));
+            expected[kept.clone()].fill(1);
+            assert_eq!((keep_stored(&mut data, &[1; 300], 150, 100), data), (kept.is_empty(), expected));
         }
+    }
+
+    #[test]
+    fn zeroes_that_change_nothing_or_lie_beyond_the_file_are_written() {
+        let mut data = [2, 0, 2, 0, 0, 0];
+        assert!(keep_stored(&mut data, &[1, 0, 0], 0, 4));
+        assert_eq!(data, [2, 0, 2, 0, 0, 0]);
     }
 }

@@ -9,6 +9,10 @@ use crate::world::World;
 /// that the daemon has yet to see, and then drops the page as clean.
 pub(super) const PIN_DROPPED: Errno = Errno(libc::ENODATA);
 
+/// A writeback has failed with EIO, because the daemon cannot tell its zeroes from those of a concurrent resize. The
+/// stores below the former size must still reach the file.
+pub(super) const ZEROES_IN_DOUBT: Errno = Errno(libc::EILSEQ);
+
 pub(super) fn tolerate(world: &World, fault: &'static str) {
     world.count(fault);
     if std::env::var_os("LUNFS_FUSE_STRICT").is_some() {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::daemon::Daemon;
 use super::kernel::{EACCES, Kernel, PAGE_BYTES, Thread};
+use super::known::ZEROES_IN_DOUBT;
 use super::layout::{self, OLD_MTIME, SIZE_MIN, UNCHANGED};
 use super::{Backports, Focus, Generation, Setup, draw};
 use crate::executor::{MS, SECOND};
@@ -80,6 +81,8 @@ pub enum Script {
     Gap,
     /// A peer's append survives a store during a local truncation to a larger size.
     GapBesideResize,
+    /// A store of zeroes over a peer's append, during such a truncation, reaches the file or fails msync(2).
+    ZeroesBesideResize,
     /// An extending write keeps its data through a writeback between its reply and its return.
     LateExtension,
     /// A page fault succeeds after a peer's truncation, while a local one is in progress.
@@ -122,6 +125,7 @@ impl Script {
         Self::FailedWrite,
         Self::Gap,
         Self::GapBesideResize,
+        Self::ZeroesBesideResize,
         Self::LateExtension,
         Self::FaultBesideResize,
         Self::Replace,
@@ -321,8 +325,21 @@ async fn play(script: Script, world: &Arc<World>, setup: &Setup) -> Result<bool,
                 let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 8), ..UNCHANGED });
                 tokio::try_join!(resize, after(world, 50, store))?;
             }
-            local.sync(&mapping.0, true).await?;
+            match local.sync(&mapping.0, true).await {
+                Err(ZEROES_IN_DOUBT) if script == Script::GapBesideResize => {}
+                synced => synced?,
+            }
             Ok(peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN - 4..SIZE_MIN + 4).await? == b"datapeer")
+        }
+        Script::ZeroesBesideResize => {
+            let mapping = local.map(&local.open(&[b"f0"], O_RDWR).await?).await?;
+            peer.write(&*peer.open(&[b"f0"], O_WRONLY).await?, SIZE_MIN, &[1; 16]).await?;
+            let (store, resizer) = (local.store(&mapping, SIZE_MIN, &[0; 16]), local.delayed(0, 500 * MS));
+            let resize = resizer.change(&file, SetAttr { size_bytes: Some(SIZE_MIN + 32), ..UNCHANGED });
+            tokio::try_join!(resize, after(world, 50, store))?;
+            let is_reported = local.sync(&mapping.0, true).await.is_err();
+            let found = peer.read(&peer.open(&[b"f0"], O_RDONLY).await?, SIZE_MIN..SIZE_MIN + 16).await?;
+            Ok(found == [u8::from(is_reported); 16])
         }
         Script::LateExtension => {
             let (open, writer) = (local.open(&[b"f0"], O_RDWR).await?, local.delayed(0, 50 * MS));

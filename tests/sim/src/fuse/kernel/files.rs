@@ -135,7 +135,7 @@ impl Thread {
         self.kernel.sync_writeback(inode).await;
         let errors = inode.state.lock().cache.errors;
         if file.errors.swap(errors, Ordering::Relaxed) != errors {
-            return Err(Errno::IO);
+            return Err(if inode.state.lock().cache.is_in_doubt { known::ZEROES_IN_DOUBT } else { Errno::IO });
         }
         self.request(file.request("FSYNC").words(&[is_data_only.into(), 0])).await.map(drop)
     }
@@ -265,7 +265,7 @@ impl Thread {
             for page in inode.pages(page.index..folio.end.min((end + data.len() as u64).div_ceil(PAGE_BYTES))) {
                 let (part, rest) = data.split_at(data.len().min((PAGE_BYTES - end % PAGE_BYTES) as usize));
                 let range = within_page(&(end..end + part.len() as u64));
-                page.state.lock().data[range.clone()].copy_from_slice(part);
+                page.state.lock().put(range.clone(), part);
                 (end, data) = (end + part.len() as u64, rest);
                 parts.push((page, range));
             }
@@ -342,7 +342,7 @@ impl Thread {
 
     pub(in super::super) async fn store(&self, mapping: &Mapping, offset: u64, data: &[u8]) -> Result<(), Errno> {
         let page = self.fault(mapping, offset / PAGE_BYTES, true).await?;
-        page.state.lock().data[within_page(&(offset..offset + data.len() as u64))].copy_from_slice(data);
+        page.state.lock().put(within_page(&(offset..offset + data.len() as u64)), data);
         Ok(())
     }
 }

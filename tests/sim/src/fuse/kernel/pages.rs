@@ -9,6 +9,7 @@ use fuse_mount::kernel::Errno;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
+use super::super::known;
 use super::files::File;
 use super::inode::{Inode, fields};
 use super::wire::FROM_CACHE;
@@ -40,6 +41,15 @@ pub(super) struct PageState {
     pub(super) is_mapped: bool,
     /// The page has left the cache. A thread that has a reference can still use its memory.
     pub(super) is_removed: bool,
+    /// A zero has replaced another value.
+    has_new_zeroes: bool,
+}
+
+impl PageState {
+    pub(super) fn put(&mut self, range: Range<usize>, data: &[u8]) {
+        self.has_new_zeroes |= self.data[range.clone()].iter().zip(data).any(|(old, new)| *old != 0 && *new == 0);
+        self.data[range].copy_from_slice(data);
+    }
 }
 
 pub(super) type PageLock = OwnedMutexGuard<()>;
@@ -59,8 +69,15 @@ impl Page {
         let [start, end] =
             [bytes.start, bytes.end].map(|at| at.saturating_sub(self.index * PAGE_BYTES).min(PAGE_BYTES));
         tracing::trace!(index = self.index, start, end, "zeroed");
-        self.state.lock().data[start as usize..end as usize].fill(0);
+        self.state.lock().put(start as usize..end as usize, &vec![0; (end - start) as usize]);
     }
+}
+
+struct Writeback {
+    folio: Range<u64>,
+    data: Vec<u8>,
+    file: Arc<File>,
+    has_new_zeroes: bool,
 }
 
 #[derive(Default)]
@@ -72,10 +89,12 @@ pub(super) struct PageCache {
     writing: BTreeSet<u64>,
     sent: BTreeSet<u64>,
     /// The others, which wait for the end of a truncation or an fsync(2).
-    held: Vec<(Range<u64>, Vec<u8>, Arc<File>)>,
+    held: Vec<Writeback>,
     is_holding: bool,
     /// Counts failed writebacks.
     pub(super) errors: u64,
+    /// The last of them has failed with [`known::ZEROES_IN_DOUBT`].
+    pub(super) is_in_doubt: bool,
 }
 
 impl Inode {
@@ -170,8 +189,10 @@ impl Kernel {
             inode.pages(page.folio.clone()).iter().for_each(|page| page.zero(&(inode.size()..u64::MAX)));
         }
         let mut data = Vec::new();
+        let mut has_new_zeroes = false;
         inode.change_folio(page, |state| {
             state.is_dirty = false;
+            has_new_zeroes |= state.has_new_zeroes;
             data.extend(&state.data);
         });
         let file = inode.writable_mapping().expect("a dirty page has outlived its mappings");
@@ -180,7 +201,7 @@ impl Kernel {
             // A write can raise `i_size` over the zeroes meanwhile.
             self.schedule().await;
         }
-        inode.state.lock().cache.held.push((page.folio.clone(), data, file));
+        inode.state.lock().cache.held.push(Writeback { folio: page.folio.clone(), data, file, has_new_zeroes });
         self.send_writeback(inode);
         true
     }
@@ -196,7 +217,7 @@ impl Kernel {
             let cache = &mut inode.state.lock().cache;
             if cache.is_holding { Vec::new() } else { std::mem::take(&mut cache.held) }
         };
-        for (folio, mut data, file) in ready {
+        for Writeback { folio, mut data, file, has_new_zeroes } in ready {
             let (offset, node) = (folio.start * PAGE_BYTES, inode.node);
             data.truncate(inode.size().saturating_sub(offset) as usize);
             inode.state.lock().cache.sent.extend(folio.clone());
@@ -210,8 +231,16 @@ impl Kernel {
             let kernel = Arc::clone(self);
             self.process.clock.spawn(async move {
                 let error = if let Some(reply) = reply { reply.await.0.err() } else { None };
-                error.inspect(|errno| super::super::judge(&kernel.process, "writeback", *errno));
+                let is_in_doubt = has_new_zeroes && error == Some(Errno::IO);
+                if is_in_doubt {
+                    known::tolerate(kernel.world(), "known faults: zeroes in doubt");
+                } else if let Some(errno) = error {
+                    super::super::judge(&kernel.process, "writeback", errno);
+                }
                 let mut state = file.inode.state.lock();
+                if error.is_some() {
+                    state.cache.is_in_doubt = is_in_doubt;
+                }
                 state.invalid |= fields::MTIME | fields::OTHERS;
                 state.cache.errors += u64::from(error.is_some());
                 state.cache.writing.retain(|index| !folio.contains(index));

@@ -504,7 +504,10 @@ impl Program {
     async fn sync(&mut self, file: usize) -> Result<(), Errno> {
         let (descriptor, is_data_only) = (self.descriptor(file, O_RDONLY).await?, self.world().chance(50));
         let call = self.invoke(&[]);
-        self.thread.sync(&descriptor, is_data_only).await?;
+        if unless(self.thread.sync(&descriptor, is_data_only).await, known::ZEROES_IN_DOUBT)?.is_none() {
+            self.complete(call, &[]);
+            return Ok(());
+        }
         let attributes = [Object::Owner { file }, Object::Mode { file }].into_iter().filter(|_| !is_data_only);
         let objects = layout::cells(file, 0..u64::MAX).chain([Object::Size { file }]).chain(attributes);
         self.complete(call, &objects.map(|object| (object, Action::Sync)).collect::<Vec<_>>());
