@@ -245,6 +245,13 @@ pub fn parse_header(block: &[u8], position: u32) -> Option<LogHeader> {
     })
 }
 
+/// As [`parse_header`], at any position.
+#[doc(hidden)]
+#[must_use]
+pub fn parse_any_header(block: &[u8]) -> Option<LogHeader> {
+    parse_header(block, RawLogHeader::ref_from_prefix(block).ok()?.0.blkno.get())
+}
+
 /// Others leave zeroes there.
 fn writer(block: &[u8]) -> Writer {
     let raw = RawWriter::ref_from_suffix(before_stamp(block)).ok();

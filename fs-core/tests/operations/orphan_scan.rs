@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use block::device::{BlockDevice, Durability, IoBuf};
-use fs_core::format::{log, meta};
+use fs_core::format::log;
 use fs_core::fs::Fs;
 use test_kit::disk::YieldingDisk;
 
@@ -31,7 +31,7 @@ async fn crashed_volume() -> (Arc<ForkDisk>, u64) {
 async fn remove_orphan_lists(disk: &ForkDisk) {
     for offset in (0..16 << 20).step_by(4096) {
         let mut block = disk.read(offset, IoBuf::zeroed(4096)).await.unwrap();
-        if meta::header(&block).is_some_and(|header| header.kind.get() == meta::BlockKind::LOG_HEADER.0) {
+        if log::parse_any_header(&block).is_some() {
             block[log::HEADER_BYTES..4096 - 32].fill(0);
             let crc = !crc32c::crc32c(&block[52..]);
             block[48..52].copy_from_slice(&crc.to_be_bytes());
