@@ -7,7 +7,6 @@
 //! 5. `lunfs clear` ends the refusal.
 
 pub(crate) mod processes;
-mod refused;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,6 @@ use fs_core::types::fast::HashMap;
 use parking_lot::Mutex;
 
 use processes::{Family, Processes};
-pub(crate) use refused::{Refused, Store};
 
 /// It adopts orphans and starts all services, so it answers for none of its children.
 const INIT: u32 = 1;
@@ -61,14 +59,14 @@ impl Author {
 }
 
 /// A process and its ancestors below init and below this daemon.
-struct Lineage {
-    processes: Vec<Family>,
+pub(crate) struct Lineage {
+    pub(crate) processes: Vec<Family>,
     /// The process is this daemon or descends from it.
     is_service: bool,
 }
 
 impl Lineage {
-    fn of(thread: u32, family: impl Fn(u32) -> Option<Family>) -> Self {
+    pub(crate) fn of(thread: u32, family: impl Fn(u32) -> Option<Family>) -> Self {
         // These groups are never empty.
         let shared_groups = [INIT, std::process::id()].map(|pid| family(pid).and_then(|it| it.group));
         let mut processes = Vec::new();
@@ -85,7 +83,7 @@ impl Lineage {
     }
 
     /// The names of the process's own program.
-    fn program(&self) -> Vec<ProgramId> {
+    pub(crate) fn program(&self) -> Vec<ProgramId> {
         let mut names = match self.processes.first() {
             None => vec![ProgramId::UNSEEN],
             Some(first) if first.group.is_some() => names_of(first).to_vec(),
@@ -97,7 +95,7 @@ impl Lineage {
     }
 
     /// Whether the process or one of its ancestors has such a name.
-    fn has(&self, is_meant: impl Fn(&ProgramId) -> bool) -> bool {
+    pub(crate) fn has(&self, is_meant: impl Fn(&ProgramId) -> bool) -> bool {
         !self.is_service && self.processes.iter().flat_map(names_of).any(|name| is_meant(&name))
     }
 }

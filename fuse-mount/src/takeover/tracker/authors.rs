@@ -1,11 +1,10 @@
 //! The ledger's records of programs. Each record gives one name of a program a role.
 
-use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
+use std::collections::HashSet;
 
 use crate::kernel::NodeId;
-use crate::programs::{Author, ProgramId, Store};
-use crate::takeover::ledger::{Field, Ledger, Record, Table};
+use crate::programs::{Author, ProgramId};
+use crate::takeover::ledger::{Ledger, Record, Table};
 
 /// The words of a record. The subject is a node ID, or the handle of a mapper.
 const PID: usize = 0;
@@ -15,9 +14,9 @@ const SUBJECT: usize = 3;
 
 /// Roles: the program has a change that is not on the disk, is refused,
 pub(super) const AUTHOR: u64 = 1;
-const REFUSED: u64 = 2;
+pub(super) const REFUSED: u64 = 2;
 /// has lost a change and has not been looked for yet, or can store to the file of a handle through a mapping.
-const LOST: u64 = 4;
+pub(super) const LOST: u64 = 4;
 pub(super) const MAPPER: u64 = 8;
 const IS_SERVICE: u64 = 1 << 8;
 
@@ -61,10 +60,6 @@ pub(super) fn with_role(ledger: &Ledger, role: u64) -> impl Iterator<Item = (u64
     records.filter(move |it| it.get(ROLE) % IS_SERVICE == role).map(|it| (it.get(SUBJECT), it))
 }
 
-pub(super) fn record_lost(ledger: &Ledger, author: &Author, id: NodeId) {
-    record_all(ledger, author, LOST, id.0);
-}
-
 /// Ends the authorship of the previous daemon's changes, of which those of the `lost` inodes are not on the disk.
 pub(super) fn settle(ledger: &Ledger, lost: &HashSet<NodeId>) {
     for (id, record) in with_role(ledger, AUTHOR) {
@@ -76,29 +71,6 @@ pub(super) fn settle(ledger: &Ledger, lost: &HashSet<NodeId>) {
     }
 }
 
-pub(super) fn lost(ledger: &Ledger) -> Vec<(NodeId, Author)> {
-    with_role(ledger, LOST).map(|(id, record)| (NodeId(id), read(record))).collect()
-}
-
 pub(super) fn forget_lost(ledger: &Ledger) {
     ledger.free_all(Table::Processes, with_role(ledger, LOST).map(|(_, record)| record));
-}
-
-#[derive(Debug)]
-pub(super) struct RefusedNames(pub(super) Arc<Ledger>);
-
-impl Store for RefusedNames {
-    type Key = Record;
-
-    fn load(&self) -> BTreeMap<ProgramId, Record> {
-        with_role(&self.0, REFUSED).filter_map(|(_, it)| Some((*read(it).program.first()?, it))).collect()
-    }
-
-    fn insert(&self, name: ProgramId) -> Option<Record> {
-        (self.0.get(Field::Refusal) != 0).then(|| record(&self.0, name, false, REFUSED, 0))
-    }
-
-    fn remove(&self, record: Record) {
-        self.0.free(Table::Processes, record);
-    }
 }

@@ -10,6 +10,7 @@ mod mappings;
 mod refusal;
 #[cfg(test)]
 mod refusal_test;
+mod refused;
 mod request;
 mod subject;
 mod usage;
@@ -28,12 +29,13 @@ use crate::kernel::native::intercept::{Executor, Interceptor};
 use crate::kernel::native::{Opcode, Stoppable};
 use crate::kernel::{Errno, Lock, NodeId};
 use crate::programs::processes::Device;
-use crate::programs::{Authors, Recent, Refused};
+use crate::programs::{Authors, Recent};
 use crate::takeover::{Host, Peers, Successor};
 use inodes::{Adoption, Inodes, untagged};
 pub(super) use inodes::{has_unsynced, mark_unwritten};
 pub(crate) use inodes::{inventory::Inventory, listed};
 use mappings::Doubts;
+use refused::Refused;
 
 /// The handles of one daemon differ from those of all others in the bits from this one on.
 const INCARNATION_SHIFT: u32 = 43;
@@ -86,7 +88,7 @@ pub(crate) struct Tracker {
     /// Set if the node has peers, with the device of the mount.
     pub(crate) peers: OnceLock<(Box<dyn Peers>, Device)>,
     authors: Authors,
-    refused: Refused<authors::RefusedNames>,
+    refused: Refused,
     /// The inodes with a lost change that this daemon has found, and for which no refused process answers.
     unanswered: OnceLock<BTreeSet<NodeId>>,
     /// The threads that were not refused at some [`Refused::version`].
@@ -120,7 +122,7 @@ impl Tracker {
                 if slot.is_writeback() {
                     inodes.lose_changes(slot.node());
                     for mapper in inodes.mappers(slot.node()) {
-                        authors::record_lost(&tracker.ledger, &mapper, slot.node());
+                        authors::record_all(&tracker.ledger, &mapper, authors::LOST, slot.node().0);
                     }
                 } else {
                     inodes.revoke_handle(slot.io().fh)
@@ -144,7 +146,7 @@ impl Tracker {
             inodes: Mutex::new(Inodes::load(Arc::clone(&ledger), is_synced)),
             directories: AtomicU64::new(DIRECTORY | Self::first_handle(&ledger)),
             authors: Authors::default(),
-            refused: Refused::load(authors::RefusedNames(Arc::clone(&ledger)), Arc::clone(&host.processes)),
+            refused: Refused::load(Arc::clone(&ledger), Arc::clone(&host.processes)),
             host,
             ledger,
             service,

@@ -61,7 +61,8 @@ impl Tracker {
     }
 
     fn search(&self, device: Device) {
-        let lost = authors::lost(&self.ledger);
+        let lost = authors::with_role(&self.ledger, authors::LOST);
+        let lost: Vec<(NodeId, Author)> = lost.map(|(id, record)| (NodeId(id), authors::read(record))).collect();
         for (_, author) in &lost {
             self.refused.add(&author.program);
         }

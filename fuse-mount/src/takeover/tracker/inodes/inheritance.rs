@@ -51,17 +51,10 @@ impl Inodes {
             mappers.entry(handle).or_default().push(record);
         }
         for record in self.ledger.records(Table::Handles) {
-            let mut mapper = mappers.remove(&record.get(ID)).unwrap_or_default();
-            let pid = authors::pid_in(record.get(MAPPER));
-            if mapper.is_empty() && pid != 0 {
-                mapper.push(authors::record(
-                    &self.ledger,
-                    ProgramId::Process(pid),
-                    false,
-                    authors::MAPPER,
-                    record.get(ID),
-                ));
-            }
+            let (handle, pid) = (record.get(ID), authors::pid_in(record.get(MAPPER)));
+            let of_old_release =
+                || authors::record(&self.ledger, ProgramId::Process(pid), false, authors::MAPPER, handle);
+            let mapper = mappers.remove(&handle).unwrap_or_else(|| Vec::from_iter((pid != 0).then(of_old_release)));
             self.insert_handle(Handle { record, mapper });
         }
         self.ledger.free_all(Table::Processes, mappers.into_values().flatten());
@@ -137,7 +130,7 @@ impl Inodes {
             self.losses.begin_refusal();
             self.record_loss(id, LOST_LOCKS);
             for mapper in self.mappers(id).iter().filter(|it| it.is_stand_in()) {
-                authors::record_lost(&self.ledger, mapper, id);
+                authors::record_all(&self.ledger, mapper, authors::LOST, id.0);
             }
             let holders: Vec<Record> = self.handles_of(id).filter(|it| it.has(LOCKED)).map(|it| it.record).collect();
             for holder in holders {

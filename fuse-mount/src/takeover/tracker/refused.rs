@@ -9,90 +9,79 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use control::loss::Process;
 use parking_lot::Mutex;
 
-use super::processes::{Device, Family, Processes};
-use super::{Lineage, ProgramId};
+use super::authors::{self, REFUSED};
+use crate::programs::processes::{Device, Family, Processes};
+use crate::programs::{Lineage, ProgramId};
+use crate::takeover::ledger::{Field, Ledger, Record, Table};
 
 /// How often one snapshot lists the processes.
 const LISTINGS_MAX: usize = 32;
 
-/// Keeps the names of the refused programs for the next daemon.
-pub(crate) trait Store: std::fmt::Debug {
-    type Key: std::fmt::Debug;
-
-    fn load(&self) -> BTreeMap<ProgramId, Self::Key>;
-    /// `None`: the refusal has ended.
-    fn insert(&self, name: ProgramId) -> Option<Self::Key>;
-    fn remove(&self, key: Self::Key);
-}
-
 /// The inodes that the refused processes use.
 #[derive(Debug, Default)]
-pub(crate) struct Files {
+pub(super) struct Files {
     /// Open for reading and writing, so they can still be mapped.
-    pub(crate) writable: HashSet<u64>,
+    pub(super) writable: HashSet<u64>,
     /// Shared and writable.
-    pub(crate) mapped: HashSet<u64>,
+    pub(super) mapped: HashSet<u64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Refused<S: Store> {
-    store: S,
+pub(super) struct Refused {
+    ledger: Arc<Ledger>,
     processes: Arc<dyn Processes>,
-    names: Mutex<BTreeMap<ProgramId, S::Key>>,
+    names: Mutex<BTreeMap<ProgramId, Record>>,
     /// The number of names that have been added.
     version: AtomicU64,
     /// As of the last refresh, in ascending order.
     members: Mutex<Vec<Process>>,
 }
 
-impl<S: Store> Refused<S> {
-    pub(crate) fn load(store: S, processes: Arc<dyn Processes>) -> Self {
-        Self {
-            names: Mutex::new(store.load()),
-            store,
-            processes,
-            version: AtomicU64::new(0),
-            members: Mutex::default(),
-        }
+impl Refused {
+    pub(super) fn load(ledger: Arc<Ledger>, processes: Arc<dyn Processes>) -> Self {
+        let records = authors::with_role(&ledger, REFUSED);
+        let names = records.filter_map(|(_, it)| Some((*authors::read(it).program.first()?, it))).collect();
+        Self { ledger, processes, names: Mutex::new(names), version: AtomicU64::new(0), members: Mutex::default() }
     }
 
-    pub(crate) fn add(&self, program: &[ProgramId]) {
+    /// Does nothing if the refusal has ended.
+    pub(super) fn add(&self, program: &[ProgramId]) {
         let mut names = self.names.lock();
-        for name in program {
-            if !names.contains_key(name) {
-                names.extend(self.store.insert(*name).map(|key| (*name, key)));
+        for name in program.iter().filter(|_| self.ledger.get(Field::Refusal) != 0) {
+            names.entry(*name).or_insert_with(|| {
                 self.version.fetch_add(1, Ordering::Release);
-            }
+                authors::record(&self.ledger, *name, false, REFUSED, 0)
+            });
         }
     }
 
     /// A thread that is not refused stays so until this changes.
-    pub(crate) fn version(&self) -> u64 {
+    pub(super) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    pub(crate) fn contains(&self, name: &ProgramId) -> bool {
+    pub(super) fn contains(&self, name: &ProgramId) -> bool {
         self.names.lock().contains_key(name)
     }
 
     /// Whether a process of a refused program may still be running.
-    pub(crate) fn has_members(&self) -> bool {
+    pub(super) fn has_members(&self) -> bool {
         self.names.lock().keys().any(|name| !name.is_stand_in())
     }
 
-    pub(crate) fn members(&self) -> Vec<Process> {
+    pub(super) fn members(&self) -> Vec<Process> {
         self.members.lock().clone()
     }
 
     /// Whether a thread is refused. One that the daemon cannot see is. Blocks.
-    pub(crate) fn covers(&self, thread: u32) -> bool {
+    pub(super) fn covers(&self, thread: u32) -> bool {
         let lineage = Lineage::of(thread, |pid| self.processes.family(pid));
         lineage.processes.is_empty() || self.contains(&ProgramId::ALL) || lineage.has(|name| self.contains(name))
     }
 
     /// Adds the programs that use a lost file of `device`. Returns the files of the refused processes, or of `all`
     /// processes. Blocks.
-    pub(crate) fn search(&self, device: Device, is_lost: impl Fn(u64) -> bool, all: bool) -> Files {
+    pub(super) fn search(&self, device: Device, is_lost: impl Fn(u64) -> bool, all: bool) -> Files {
         let mut users = Vec::new();
         self.snapshot(|pid| {
             let lineage = std::cell::LazyCell::new(|| Lineage::of(pid, |it| self.processes.family(it)));
@@ -116,7 +105,7 @@ impl<S: Store> Refused<S> {
     }
 
     /// Adds the names of all members, and removes the names that no member has. Blocks.
-    pub(crate) fn refresh(&self) {
+    pub(super) fn refresh(&self) {
         let mut unused: BTreeSet<ProgramId> = self.names.lock().keys().copied().collect();
         let (families, is_complete) = self.snapshot(|_| {});
         let running = families.values().filter(|it| !it.has_exited && !it.is_kernel);
@@ -138,9 +127,8 @@ impl<S: Store> Refused<S> {
         }
         members.sort_unstable_by_key(|it| it.pid);
         let mut names = self.names.lock();
-        for (_, key) in names.extract_if(.., |name, _| is_complete && !name.is_stand_in() && unused.contains(name)) {
-            self.store.remove(key);
-        }
+        let ended = names.extract_if(.., |name, _| is_complete && !name.is_stand_in() && unused.contains(name));
+        self.ledger.free_all(Table::Processes, ended.map(|(_, record)| record));
         members.retain(|it| names.contains_key(&ProgramId::Process(it.pid)));
         *self.members.lock() = members;
     }
@@ -166,11 +154,8 @@ impl<S: Store> Refused<S> {
         (families, false)
     }
 
-    pub(crate) fn clear(&self) {
-        let mut names = self.names.lock();
-        while let Some((_, key)) = names.pop_first() {
-            self.store.remove(key);
-        }
+    pub(super) fn clear(&self) {
+        self.ledger.free_all(Table::Processes, std::mem::take(&mut *self.names.lock()).into_values());
         self.members.lock().clear();
     }
 }
