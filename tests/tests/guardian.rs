@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use lunfs_tests::cgroup::Cgroup;
 use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::detached::{self, Detached, wait_for_successor};
 
@@ -153,7 +154,9 @@ fn who_dies_while_it_takes_pages_back_leaves_nothing_that_hangs() {
         let file = dir.join(format!("file{round}"));
         std::fs::write(&file, vec![1; 1 << 20]).unwrap();
         // Ends by SIGBUS or an error when the daemon is gone.
-        let mut writer = Command::new("python3").args(["-c", WRITER]).arg(&file).stderr(Stdio::null()).spawn().unwrap();
+        let group = Cgroup::create();
+        let mut writer =
+            group.command("python3").args(["-c", WRITER]).arg(&file).stderr(Stdio::null()).spawn().unwrap();
         let shared = near.path(&format!("file{round}"));
         until("its changes are seen", Duration::from_secs(60), || std::fs::read(&shared).unwrap()[0] > 20);
         let daemon = daemon_at(&dir, "far");

@@ -1,6 +1,8 @@
 //! Faults stay visible on every node until they are repaired or cleared, and status commands do not wait without limit.
 
 use cluster::area::layout::{Layout, START_BYTES};
+use lunfs_tests::cgroup::Cgroup;
+use lunfs_tests::command::finish;
 use lunfs_tests::detached::{Detached, daemon_at, wait_for_successor};
 use lunfs_tests::nodes::Nodes;
 use lunfs_tests::volume::called;
@@ -149,10 +151,10 @@ const ODD: &str = "<img src=x>\x1b[2J";
 const SHOWN: &str = r"<img src=x>\u{1b}[2J";
 
 /// Crashes the daemon under a process named [`ODD`] that writes to the file of that name, and lives on after its error.
-fn lose_changes(site: &Site, node: &Detached) -> Background {
+fn lose_changes(site: &Site, node: &Detached, group: &Cgroup) -> Background {
     const SCRIPT: &str = r#"printf %s "$2" > /proc/$$/comm; exec 3>> "$1/$2"; sync "$1"; echo 1 >&3; echo ready
         while echo data >&3; do :; done; kill -STOP $$"#;
-    let mut command = Command::new("bash");
+    let mut command = group.command("bash");
     command.args(["-c", SCRIPT, "bash"]).arg(node.dir()).arg(ODD);
     let writer = Background::start(&mut command, &site.scratch.path("writer"));
     eventually("the process writes", || site.read("writer").contains("ready"));
@@ -166,7 +168,8 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     let (site, port) = (Site::new("faults-loss"), free_port());
     let b = site.mount("b", &format!("metrics=127.0.0.1:{port}"));
     let a = Detached::mount(site.volume.image(), site.scratch.path("a"), "node=a,commit=600");
-    let writer = lose_changes(&site, &a);
+    let group = Cgroup::create();
+    let writer = lose_changes(&site, &a, &group);
     let (file, process) = (format!("/{SHOWN}"), format!("{SHOWN} (PID {})", writer.0.id()));
     let names_both = |text: &str| text.contains(&file) && text.contains(&process) && !text.contains('\x1b');
     for spec in [a.dir(), b.dir()] {
@@ -200,7 +203,11 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
 
     // Only the node itself ends its refusal.
     assert!(lunfs(&[&"clear", &b.dir()]).ok().stdout.contains("run on a: lunfs clear"));
-    let touch = || run("touch", [a.path("new")]);
+    let touch = || {
+        let mut command = group.command("touch");
+        command.arg(a.path("new"));
+        finish(command)
+    };
     touch().status_is(&[1]);
     let cleared = lunfs(&[&"clear", &a.dir()]).ok().stdout;
     assert!(names_both(&cleared) && cleared.contains("can corrupt their data"), "{cleared}");
@@ -210,7 +217,7 @@ fn a_loss_shows_on_every_node_until_it_is_cleared() {
     drop(writer);
 
     // A refusal that has ended leaves a record, which outlasts a restart and which any node can clear.
-    let writer = lose_changes(&site, &a);
+    let writer = lose_changes(&site, &a, &group);
     eventually("the node refuses changes", || lunfs(&[&"status", &b.dir()]).stdout.contains("refuses changes"));
     drop(writer);
     // The event of `lunfs clear` has the same words.
