@@ -8,7 +8,7 @@
 //!   step that cannot fail. An error on the way leaves nothing behind.
 //! * A block is changed only under the glock that covers it, and its in-place write follows its commit to the journal.
 
-#[macro_use(mutant)]
+#[macro_use(invariant, mutant)]
 extern crate mutant;
 
 pub mod acl;

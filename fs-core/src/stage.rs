@@ -442,6 +442,8 @@ impl<'v> Stage<'v> {
             inodes: std::mem::take(&mut self.inodes),
         };
         #[cfg(debug_assertions)]
+        self.check_glocks(&change);
+        #[cfg(debug_assertions)]
         let change = self.quota_apart(change).await?;
         let number = self.volume.journal.commit(change).await?;
         charge.into_iter().for_each(Charge::applied);
@@ -458,6 +460,41 @@ fn has_tag(charged: Option<Charged>) -> bool {
 
 #[cfg(debug_assertions)]
 impl Stage<'_> {
+    /// The node holds the glock of each inode and resource group that `change` touches exclusively.
+    fn check_glocks(&self, change: &Change) {
+        use zerocopy::FromBytes;
+
+        use crate::format::dinode::{RawDinode, flags};
+        use crate::glock::service::{Kind, Mode, Name};
+        use crate::journal::owner::OwnerKind;
+
+        let Volume { glocks, rgrps, .. } = self.volume;
+        if !glocks.is_shared() {
+            return;
+        }
+        let owners = change.blocks.values().map(|block| block.owner);
+        let owners = owners.chain(change.data.iter().map(|block| self.volume.owner(block.ino)));
+        let inodes = owners.filter(|owner| owner.kind() == OwnerKind::INODE).map(|owner| (Kind::Inode, owner.number()));
+        let groups = change.bits.iter().filter_map(|run| Some((Kind::Rgrp, rgrps.place(run.group)?.addr)));
+        // Other glocks cover some system files, such as that of a journal its node's counters.
+        let is_user_file = |addr: BlockAddr| {
+            let staged = change.blocks.get(&addr).map(|block| Arc::clone(&block.image));
+            let image = staged.or_else(|| self.volume.cache.get(addr));
+            let header = image.and_then(|image| Some(RawDinode::read_from_prefix(&image).ok()?.0));
+            header.is_some_and(|header| header.flags.get() & flags::SYSTEM == 0)
+        };
+        let mut checked = None;
+        for (kind, addr) in inodes.chain(groups) {
+            let name = Name { kind, number: addr.0 };
+            if checked.replace(name) != Some(name) {
+                invariant!(
+                    glocks.has(name, Mode::Exclusive) || kind == Kind::Inode && !is_user_file(addr),
+                    "a change lacks the exclusive glock {name}"
+                );
+            }
+        }
+    }
+
     /// A mutant: quotas change in a transaction of their own. Returns what is left to be committed.
     async fn quota_apart(&self, mut change: Change) -> Result<Change, FsError> {
         if mutant!(QuotaInTwo) && !change.quota.is_empty() {

@@ -103,8 +103,17 @@ fn run(mutant: &str, candidate: &str) -> Option<String> {
     try_plan(&plan, JUDGES, &Vec::from_iter(0..CUTS), &mut Tally::default()).err().map(|failure| failure.reason)
 }
 
+const DETECTOR: Detector =
+    Detector { candidates: |_| (1..=SEEDS_MAX).map(|seed| format!("seed {seed}")).collect(), run };
+
 #[test]
 fn every_mutant_is_detected() {
-    let candidates = |_: &str| (1..=SEEDS_MAX).map(|seed| format!("seed {seed}")).collect();
-    Detector { candidates, run }.check("crash", POWER_CUTS);
+    DETECTOR.check("crash", POWER_CUTS);
+}
+
+#[test]
+fn mutants_violate_the_invariants_of_the_journal() {
+    DETECTOR.assert_violates("LogOverwritten", "overwrites the tail");
+    DETECTOR.assert_violates("TailTooFar", "not checkpointed");
+    DETECTOR.assert_violates("CleanTooEarly", "clean log header");
 }

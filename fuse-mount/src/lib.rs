@@ -11,7 +11,7 @@
 //! * A request that waits holds no FUSE thread.
 //! * A mount appears only when the filesystem behind it can answer, and the daemon ends only when all is on disk.
 
-#[macro_use(mutant)]
+#[macro_use(invariant, mutant)]
 extern crate mutant;
 
 mod bounded;

@@ -5,7 +5,7 @@
 //!
 //! Each thread starts with the switches in `LUNFS_MUTANT`, a comma-separated list of names.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 /// Whether this switch of the calling crate is enabled.
 #[cfg(debug_assertions)]
@@ -26,6 +26,15 @@ macro_rules! mutant {
     };
 }
 
+/// Panics in a debug build if `condition` is false. The condition must have no side effect, and must hold whatever a
+/// disk or a peer supplies.
+#[macro_export]
+macro_rules! invariant {
+    ($condition:expr, $($message:tt)+) => {
+        debug_assert!($condition || $crate::ignores_invariants(), "invariant violated: {}", format_args!($($message)+))
+    };
+}
+
 /// Declares groups of switches. Each group becomes a public list of names, from which a test takes its mutants.
 #[macro_export]
 macro_rules! declare {
@@ -42,6 +51,20 @@ macro_rules! declare {
 
 thread_local! {
     static ENABLED: RefCell<Vec<String>> = RefCell::new(parse(&std::env::var("LUNFS_MUTANT").unwrap_or_default()));
+    static IGNORES_INVARIANTS: Cell<bool> = Cell::new(is_enabled("IgnoreInvariants"));
+}
+
+/// Sets whether [`invariant!`] ignores violations on this thread, so that a mutant can show that a test notices its
+/// consequences. `IgnoreInvariants` in `LUNFS_MUTANT` does that for a process.
+pub fn ignore_invariants(ignores: bool) {
+    IGNORES_INVARIANTS.set(ignores);
+}
+
+/// For [`invariant!`]. A second panic would abort the process before the first one is reported.
+#[doc(hidden)]
+#[must_use]
+pub fn ignores_invariants() -> bool {
+    IGNORES_INVARIANTS.get() || std::thread::panicking()
 }
 
 fn parse(names: &str) -> Vec<String> {

@@ -378,7 +378,11 @@ impl Glocks {
         let mut glocks: Vec<_> = self.table.lock().glocks.drain().map(|(_, glock)| glock).collect();
         glocks.sort_unstable_by_key(|glock| glock.name);
         for glock in glocks {
-            let granted = std::mem::replace(&mut glock.state.lock().granted, Mode::Unlocked);
+            let granted = {
+                let mut state = glock.state.lock();
+                state.is_new = false;
+                std::mem::replace(&mut state.granted, Mode::Unlocked)
+            };
             if granted != Mode::Unlocked {
                 self.service.release(glock.name, Mode::Unlocked);
             }
@@ -411,6 +415,8 @@ impl Glocks {
         {
             let mut state = glock.state.lock();
             state.users -= 1;
+            state.check(glock.name);
+            invariant!(table.retained.get(glock.name).is_none(), "glock {} is retained while in use", glock.name);
             if state.users > 0 || state.idle {
                 return;
             }
@@ -553,6 +559,12 @@ impl GlockGuard<'_> {
     pub(crate) fn give_back_with(self, keep: Mode, payload: Option<&[u8]>) {
         let before = {
             let mut state = self.glock.state.lock();
+            let name = self.glock.name;
+            invariant!(state.granted.covers(keep), "a demotion raises the mode of glock {name}");
+            invariant!(
+                state.shared + usize::from(state.exclusive) == 1,
+                "glock {name} is demoted while another operation holds it"
+            );
             state.is_new &= keep == Mode::Exclusive;
             state.follows_writer &= state.is_upgraded_early && keep == Mode::Shared;
             (state.is_upgraded_early, state.has_turn) = (false, false);
@@ -685,6 +697,23 @@ mod tests {
         let _third = third.await.unwrap();
         assert!(glocks.try_lock(name(1), Mode::Shared).await.unwrap().is_some());
         assert_eq!(glocks.table.lock().glocks.len(), 1);
+    }
+
+    #[cfg(debug_assertions)]
+    #[tokio::test]
+    #[should_panic(expected = "is demoted while another operation holds it")]
+    async fn a_demotion_beside_a_holder_violates_an_invariant() {
+        let glocks = local();
+        let _holder = glocks.lock(name(1), Mode::Shared).await.unwrap();
+        glocks.lock(name(1), Mode::Shared).await.unwrap().give_back(Mode::Unlocked);
+    }
+
+    #[cfg(debug_assertions)]
+    #[tokio::test]
+    #[should_panic(expected = "has more holders and waiters than users")]
+    async fn a_holder_that_the_table_does_not_count_violates_an_invariant() {
+        let glocks = local();
+        glocks.lock(name(1), Mode::Shared).await.unwrap().glock.state.lock().admit(Mode::Shared);
     }
 
     #[tokio::test]

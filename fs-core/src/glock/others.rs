@@ -110,6 +110,7 @@ impl Glocks {
 
     /// See [`LockService::lend`].
     pub fn lend(&self, name: Name, range_bytes: Range<u64>) {
+        invariant!(self.has(name, Mode::Shared), "the kernel gets pages without glock {name}");
         self.service.lend(name, range_bytes);
     }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use tokio::sync::oneshot;
 
-use super::service::Mode;
+use super::service::{Mode, Name};
 use crate::age::Age;
 
 pub(super) struct State {
@@ -100,6 +100,21 @@ impl State {
         // A glimpse can overtake the operation that has just been granted the glock.
         (self.granted == Mode::Exclusive || self.exclusive)
             && self.waiting.iter().all(|(mode, _)| *mode != Mode::Exclusive)
+    }
+
+    /// Checks the queue between two of its changes.
+    pub(super) fn check(&self, name: Name) {
+        let holders = self.shared + usize::from(self.exclusive);
+        invariant!(!self.exclusive || self.shared == 0, "glock {name} has an exclusive holder beside shared ones");
+        // The table would replace an unused glock by a second one, with holders of its own.
+        invariant!(holders + self.waiting.len() <= self.users, "glock {name} has more holders and waiters than users");
+        invariant!(self.working as usize <= holders, "glock {name} counts work without a holder");
+        invariant!(
+            self.waiting.front().is_none_or(|(mode, _)| !self.admits(*mode)),
+            "glock {name} is free for its first waiter"
+        );
+        // A new inode is deallocated without asking the peers whether they use it.
+        invariant!(!self.is_new || self.granted == Mode::Exclusive, "glock {name} is not exclusive, but counts as new");
     }
 
     /// Those who have given up keep nobody waiting.

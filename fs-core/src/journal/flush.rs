@@ -192,6 +192,7 @@ impl Journal {
                     meta::seal(*addr, block, jid, self.disk.next_version());
                 }
             });
+            invariant!(image.is_some(), "block {addr} of the running transaction has left the cache");
             let Some(image) = image else { continue };
             let target = if *class == LogClass::Metadata { &mut metadata } else { &mut jdata };
             target.push(LogImage { addr: *addr, image, owner: *owner });
@@ -232,6 +233,7 @@ impl Journal {
         };
         // Whatever came in meanwhile keeps the journal dirty.
         state.clean = header == Header::Clean && blocks == 0 && (state.flushed.is_empty() || mutant!(CleanTooEarly));
+        state.check_record(&self.map, start, blocks);
         let (sequence, tail, local, clean) = (state.sequence, state.tail_next, state.local_sealed, state.clean);
         Sealed {
             start,
@@ -379,6 +381,7 @@ impl Journal {
         }
         state.tail = sealed.tail;
         self.move_tail(state, sealed.header_position);
+        state.check_counts();
         state.sealed = None;
         state.group.complete(self.env.monotonic(), state.pace.latency.unwrap_or_default());
         self.durable.store(sealed.number, Ordering::Release);

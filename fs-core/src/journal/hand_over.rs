@@ -85,6 +85,9 @@ impl Journal {
         } else {
             self.release(owner_of(ino), self.write_inode_in_place(ino, checksum)).await?;
         }
+        if cfg!(debug_assertions) && self.is_shared {
+            self.state.lock().check_inode_released(ino);
+        }
         self.flush_data().await
     }
 
@@ -122,6 +125,9 @@ impl Journal {
     /// Device errors, `Withdrawn`.
     pub async fn hand_over(&self, owner: Owner) -> Result<(), FsError> {
         self.release(owner, std::future::ready(Ok(()))).await?;
+        if cfg!(debug_assertions) && self.is_shared {
+            self.state.lock().check_released(owner);
+        }
         self.disk.flush_staged_writes().await
     }
 

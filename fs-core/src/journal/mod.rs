@@ -13,6 +13,7 @@ mod group;
 mod hand_over;
 pub mod head;
 pub(crate) mod in_place;
+mod invariants;
 pub mod log;
 mod overwrite;
 pub mod owner;

@@ -256,6 +256,9 @@ impl Demotion<'_> {
         if !self.pages.is_complete() && !mutant!(KeepPages) {
             return false;
         }
+        if cfg!(debug_assertions) && !self.keeps_shared && self.cache.kernel().is_some() {
+            self.cache.table.lock().check_released(self.node);
+        }
         let is_cached = self.cache.table.lock().complete_demotion(self.node, self.keeps_shared, self.cache.now());
         if let Some(kernel) = self.cache.kernel().filter(|_| is_cached) {
             kernel.invalidate_attributes(self.node);

@@ -34,6 +34,19 @@ impl Detector {
         }
     }
 
+    /// Asserts that one of the first candidates of `mutant` violates the invariant whose message contains `text`.
+    pub fn assert_violates(&self, mutant: &str, text: &str) {
+        const CANDIDATES_MAX: usize = 100;
+        let violates = |candidate: &String| {
+            mutant::enable(mutant);
+            let failure = or_panic(|| (self.run)(mutant, candidate));
+            failure.is_some_and(|failure| failure.contains("invariant violated") && failure.contains(text))
+        };
+        let is_violated = (self.candidates)(mutant).iter().take(CANDIDATES_MAX).any(violates);
+        mutant::enable("");
+        assert!(is_violated, "{mutant} does not violate the invariant `{text}`");
+    }
+
     /// Returns a line for each witness that differs from the stored one.
     fn check_file(&self, path: &Path, mutants: &[&str], stores: bool) -> Vec<String> {
         let text = std::fs::read_to_string(path).unwrap();
@@ -60,9 +73,11 @@ impl Detector {
 
     /// `known` if that detects the mutant, or else the first of the `candidates` that does.
     pub fn find(&self, mutant: &str, known: Option<&str>, candidates: &[String]) -> Option<String> {
-        let run = |switches, candidate| {
+        let run = |switches: &str, candidate| {
             mutant::enable(switches);
+            mutant::ignore_invariants(!switches.is_empty());
             let failure = or_panic(|| (self.run)(mutant, candidate));
+            mutant::ignore_invariants(false);
             mutant::enable("");
             failure
         };

@@ -1,5 +1,6 @@
 //! A script or a seed of the mount simulation detects each mutant of cache coherence.
 
+use std::cell::RefCell;
 use std::panic::catch_unwind;
 
 use lunfs_sim::Scenario;
@@ -92,6 +93,30 @@ fn every_mutant_is_detected() {
     // The suite `cache_protocol` detects this one on the kernel of the guest.
     mutants.retain(|mutant| *mutant != "RereadFailedWrite");
     DETECTOR.check("mounts", &mutants);
+}
+
+#[test]
+fn mutants_violate_the_invariants_of_a_demotion() {
+    let cases = [
+        ("DemoteKeepsLog", Script::Create, "is demoted with uncommitted changes"),
+        ("KeepAttributes", Script::Chown, "is demoted with cached attributes"),
+        ("KeepPages", Script::Overwrite, "is demoted with cached pages"),
+        ("KeepReadOnlyPages", Script::Store, "has a writer beside read-only pages"),
+    ];
+    // A node catches the panics of its tasks.
+    thread_local!(static PANICS: RefCell<String> = RefCell::default());
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        PANICS.with_borrow_mut(|panics| panics.push_str(&panic.to_string()));
+        print(panic);
+    }));
+    for (mutant, script, text) in cases {
+        mutant::enable("");
+        let result = catch_unwind(|| check_script(script, Generation::WriteThrough, mutant));
+        assert!(!matches!(result, Ok(Ok(()))), "the simulation passes with {mutant}");
+        let panics = PANICS.take();
+        assert!(panics.contains(text), "{mutant}: {panics}");
+    }
 }
 
 #[test]

@@ -308,6 +308,19 @@ impl Table {
         is_unapplied || has_acl
     }
 
+    /// A peer is about to change the inode, so the kernel must ask before it uses anything of it.
+    pub(super) fn check_released(&self, node: NodeId) {
+        let Some(Inode { grant, directory, file, .. }) = self.inodes.get(&node).map(Box::as_ref) else { return };
+        let inode = node.0;
+        invariant!(grant.demotions > 0, "inode {inode} can get timeouts during its demotion");
+        invariant!(grant.expiry.is_none(), "inode {inode} is demoted with cached attributes");
+        invariant!(file.as_ref().is_none_or(|file| !file.has_pages()), "inode {inode} is demoted with cached pages");
+        invariant!(
+            directory.as_ref().is_none_or(|it| it.records.is_empty() || it.check == Check::Unchecked),
+            "directory {inode} is demoted with dentries that no barrier will check"
+        );
+    }
+
     /// Ends [`Table::begin_demotion`].
     pub(super) fn end_demotion(&mut self, node: NodeId, now: Time) {
         self.lose(node, now);

@@ -5,6 +5,7 @@ use std::ops::Range;
 use tokio::sync::oneshot;
 
 use super::{Reading, pages_of};
+use crate::kernel::NodeId;
 
 /// A file with more separate ranges is tracked as one range.
 const RANGES_MAX: usize = 256;
@@ -117,7 +118,7 @@ pub(in super::super) struct File {
 }
 
 impl File {
-    pub(super) const fn has_pages(&self) -> bool {
+    pub(in super::super) const fn has_pages(&self) -> bool {
         !self.cached.is_empty() || self.invalidating.is_some()
     }
 
@@ -126,6 +127,16 @@ impl File {
             && self.reading.is_empty()
             && self.parked.is_empty()
             && self.opens + self.writers + self.stale_tails + self.recalls + self.invalidators + self.exposures == 0
+    }
+
+    /// Checks the record between two of its changes.
+    pub(super) fn check(&self, NodeId(inode): NodeId) {
+        // A demotion to shared would leave such pages to a mapping, which changes them without a request.
+        invariant!(
+            self.writers == 0 || !self.has_pages() || self.is_writable,
+            "inode {inode} has a writer beside read-only pages"
+        );
+        invariant!(self.mappers <= self.writers, "inode {inode} has more mappable descriptions than writable ones");
     }
 
     pub(super) const fn admits_reads(&self, is_frozen: bool) -> bool {

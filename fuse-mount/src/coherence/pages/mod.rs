@@ -104,6 +104,7 @@ impl Table {
         let file = self.track(node).file.get_or_insert_default();
         let result = work(file, is_frozen);
         file.is_writable &= file.has_pages();
+        file.check(node);
         self.tidy(node);
         result
     }
