@@ -560,6 +560,10 @@ impl GlockGuard<'_> {
         let before = {
             let mut state = self.glock.state.lock();
             let name = self.glock.name;
+            // An unmount releases all glocks, including one whose demotion is in progress.
+            if state.granted == Mode::Unlocked && keep != Mode::Unlocked {
+                return;
+            }
             invariant!(state.granted.covers(keep), "a demotion raises the mode of glock {name}");
             invariant!(
                 state.shared + usize::from(state.exclusive) == 1,
