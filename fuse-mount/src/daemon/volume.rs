@@ -49,7 +49,9 @@ impl Volume {
         stop: impl Future<Output = ()>,
     ) -> Result<Self, MountError> {
         let (mut stop, mut how, path) = (pin!(stop), plan.options.fs.clone(), &plan.places.device);
-        let host = Arc::new(KernelHost::new(Handle::current()).of_mount(!how.read_only, plan.role.durable()));
+        let is_successor = !matches!(plan.role, Role::First);
+        let host =
+            Arc::new(KernelHost::new(Handle::current()).of_mount(!how.read_only, is_successor, plan.role.durable()));
         let sharing = {
             let (end, ended) = watch::channel(false);
             let mut joining = pin!(join(plan, &device, ended, &mut how, Arc::<KernelHost>::clone(&host)));

@@ -36,6 +36,7 @@ pub(crate) struct KernelHost {
     pub(crate) tracker: OnceLock<Weak<Tracker>>,
     pub(crate) epoch: Mutex<Option<Epoch>>,
     is_writable: bool,
+    is_successor: bool,
     /// The latest, and the ledger that keeps it for the next daemon.
     durable: Mutex<(Option<Durable>, Option<Arc<Ledger>>)>,
 }
@@ -59,13 +60,14 @@ impl KernelHost {
             tracker: OnceLock::new(),
             epoch: Mutex::default(),
             is_writable: true,
+            is_successor: false,
             durable: Mutex::default(),
         }
     }
 
     /// `durable` is the last record of the mount's previous daemon.
-    pub(crate) fn of_mount(self, is_writable: bool, durable: Option<Durable>) -> Self {
-        Self { is_writable, durable: Mutex::new((durable, None)), ..self }
+    pub(crate) fn of_mount(self, is_writable: bool, is_successor: bool, durable: Option<Durable>) -> Self {
+        Self { is_writable, is_successor, durable: Mutex::new((durable, None)), ..self }
     }
 
     /// Keeps what the node makes durable in `ledger`. To be called before the first request.
@@ -103,6 +105,10 @@ impl Host for KernelHost {
 
     fn is_writable(&self) -> bool {
         self.is_writable
+    }
+
+    fn is_successor(&self) -> bool {
+        self.is_successor
     }
 
     fn durable(&self) -> Option<Durable> {

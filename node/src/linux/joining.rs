@@ -156,7 +156,7 @@ impl Sharing {
         let (platform, ladder) = member::platform(clones::own_host(&settings).await?, &settings, fencing, setup)
             .map_err(MountError::system("joining the cluster"))?;
         // A daemon that replaces another one joins beside a twin, because programs depend on the mount.
-        let is_successor = terms.host.as_ref().is_some_and(|host| host.durable().is_some());
+        let is_successor = terms.host.as_ref().is_some_and(|host| host.is_successor());
         if !is_successor {
             tokio::select! {
                 checked = clones::refuse_twins(ladder.reserver().twins(), is_sole) => checked?,

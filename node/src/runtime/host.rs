@@ -24,6 +24,11 @@ pub trait Host: Send + Sync + 'static {
     fn is_writable(&self) -> bool {
         false
     }
+    /// Whether this daemon replaces an earlier one of the same mount.
+    #[doc(hidden)]
+    fn is_successor(&self) -> bool {
+        false
+    }
     /// What the mount has made durable. A new node joins only on a disk that holds its heartbeat.
     #[doc(hidden)]
     fn durable(&self) -> Option<Durable> {
