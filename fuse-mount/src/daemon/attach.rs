@@ -209,7 +209,11 @@ impl<F: Fn(u64) -> BoxFuture<'static, Option<u64>> + Send + Sync> Peers for Lock
     fn unlock(&self, node: NodeId, handle: u64, lock: Lock) {
         let Some(locks) = self.locks.upgrade() else { return };
         let unlock = Lock { kind: LockKind::Unlock, ..lock };
-        self.clock.spawn(async move { locks.set(node, handle, unlock, None).map(drop).await });
+        let mut release = Box::pin(async move { locks.set(node, handle, unlock, None).map(drop).await });
+        // The first poll releases the lock, and the rest waits for the master.
+        if release.as_mut().now_or_never().is_none() {
+            self.clock.spawn(release);
+        }
     }
 }
 

@@ -64,7 +64,7 @@ pub(crate) trait Peers: Send + Sync {
     /// The epoch after which no node has failed with the inode's glock in exclusive mode, if that is known.
     fn intact_since(&self, node: NodeId) -> BoxFuture<'static, Option<u64>>;
 
-    /// Starts to release a file lock.
+    /// Releases a file lock, ahead of any later request.
     fn unlock(&self, node: NodeId, handle: u64, lock: Lock);
 }
 

@@ -8,14 +8,14 @@
 //! peer did not hold the glock, it has synced everything that the memory describes.
 //!
 //! A process that is just starting can still find one of the old locks, and trust the memory. Therefore, during the
-//! *aftermath*, a file is also in doubt if a process tests its locks and then takes a shared one. A revoked file gets no
-//! shared lock until a process has had an exclusive one.
+//! recovery window, a file is also in doubt if a process tests its locks and then takes a shared one. A revoked file
+//! then gets no shared lock until a process has had an exclusive one.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 
 use super::Tracker;
 use super::inodes::{Inodes, untagged};
@@ -26,31 +26,33 @@ use crate::takeover::Peers;
 const DECIDE_MAX: Duration = Duration::from_secs(3);
 /// How long the master of a glock may take to tell whether a failed node held it.
 const MASTER_MAX: Duration = Duration::from_secs(1);
-/// The aftermath outlasts the recovery by this time, in which the other survivors release their shared locks.
-const AFTERMATH: Duration = Duration::from_secs(2);
+/// The window outlasts the recovery by this time, in which the other survivors release their shared locks.
+const WINDOW_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Doubt {
-    /// A node has failed after this epoch. Any process may have the file mapped,
+    /// A node has failed after this epoch, and may have held the glock.
     Unexamined(u64),
-    /// or only one that maps it from now on.
-    Unmapped(u64),
+    /// The file may have lost stores, and no process had it mapped.
+    Unmapped,
     Revoked,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Doubts {
     files: HashMap<NodeId, Doubt>,
-    /// The last epoch before the aftermath.
+    /// The last epoch before the recovery window.
     epoch: u64,
-    /// The end of the aftermath; [`Duration::MAX`] until the recovery is complete.
+    /// The end of the recovery window; [`Duration::MAX`] until the recovery is complete.
     until: Duration,
+    /// A decision that began before the latest of these cannot end a doubt.
+    failures: u64,
 }
 
 impl Doubts {
     /// The doubts of a daemon whose predecessor has failed after `epoch`, and has just been recovered.
     pub(super) fn of_successor(epoch: u64, now: Duration) -> Self {
-        Self { files: HashMap::new(), epoch, until: now + AFTERMATH }
+        Self { epoch, until: now + WINDOW_AFTER_RECOVERY, ..Self::default() }
     }
 }
 
@@ -63,12 +65,14 @@ impl Tracker {
             doubts.epoch = epoch;
         }
         doubts.until = Duration::MAX;
+        doubts.failures += 1;
         doubts.files.retain(|id, _| locked.contains(id));
         let mut files = Vec::new();
         for id in locked.into_iter().filter(|id| !self.service.holds_glock(untagged(*id))) {
             let since = match doubts.files.get(&id) {
                 Some(Doubt::Revoked) => continue,
-                Some(Doubt::Unexamined(earlier) | Doubt::Unmapped(earlier)) => *earlier,
+                Some(Doubt::Unexamined(earlier)) => *earlier,
+                Some(Doubt::Unmapped) => 0,
                 None => epoch,
             };
             doubts.files.insert(id, Doubt::Unexamined(since));
@@ -76,19 +80,39 @@ impl Tracker {
         }
         if !files.is_empty() {
             let tracker = Arc::clone(self);
-            self.host.clock.spawn(async move { tracker.examine(files, None).await });
+            self.host.clock.spawn(async move { tracker.examine(files).await });
         }
     }
 
     /// No failed node awaits its recovery.
     pub(crate) fn on_peers_recovered(&self) {
         let mut doubts = self.doubts.lock();
-        doubts.until = doubts.until.min(self.now() + AFTERMATH);
+        doubts.until = doubts.until.min(self.now() + WINDOW_AFTER_RECOVERY);
     }
 
-    /// Revokes the `files` that `thread`, or else any process, has mapped, unless they are intact since their epoch.
-    async fn examine(self: &Arc<Self>, files: Vec<(NodeId, u64)>, thread: Option<u32>) {
-        let Some((peers, device)) = self.peers.get() else { return };
+    /// Revokes the mapped `files`, unless they are intact since their epoch.
+    async fn examine(self: &Arc<Self>, files: Vec<(NodeId, u64)>) {
+        let Some((peers, _)) = self.peers.get() else { return };
+        let failures = self.doubts.lock().failures;
+        let ask = async |(id, epoch): (NodeId, u64)| {
+            let since = self.host.clock.timeout(MASTER_MAX, peers.intact_since(untagged(id))).await.flatten();
+            (id, since.is_some_and(|since| since <= epoch))
+        };
+        let verdicts = join_all(files.into_iter().map(ask)).await;
+        let damaged = verdicts.iter().filter(|(_, is_intact)| !is_intact).map(|(id, _)| *id).collect();
+        self.revoke_if_mapped(damaged, None).await;
+        let mut doubts = self.doubts.lock();
+        for (id, is_intact) in verdicts {
+            if doubts.failures == failures && matches!(doubts.files.get(&id), Some(Doubt::Unexamined(_))) {
+                doubts.files.remove(&id);
+                doubts.files.extend((!is_intact).then_some((id, Doubt::Unmapped)));
+            }
+        }
+    }
+
+    /// Revokes the `files` that `thread`, or else any process, has mapped.
+    async fn revoke_if_mapped(self: &Arc<Self>, files: Vec<NodeId>, thread: Option<u32>) {
+        let Some((_, device)) = self.peers.get().filter(|_| !files.is_empty()) else { return };
         let device = *device;
         let mapped = self.inspect(move |tracker| {
             let processes = &tracker.host.processes;
@@ -96,44 +120,21 @@ impl Tracker {
             let mappings = pids.into_iter().flat_map(|pid| processes.mappings(pid, device));
             mappings.filter(|it| it.is_shared).map(|it| it.inode).collect::<HashSet<u64>>()
         });
-        let mapped = &mapped.await.unwrap_or_default();
-        let decide = async |(id, epoch): (NodeId, u64)| {
-            if !mapped.contains(&untagged(id).0) {
-                return self.resolve(id, Some(Doubt::Unmapped(epoch)));
-            }
-            let since = self.host.clock.timeout(MASTER_MAX, peers.intact_since(untagged(id))).await.flatten();
-            if since.is_some_and(|since| since <= epoch) {
-                self.resolve(id, None)
-            } else {
-                self.revoke_mapped(&**peers, id)
-            }
-        };
-        join_all(files.into_iter().map(decide)).await;
-    }
-
-    fn is_doubted(&self, id: NodeId) -> bool {
-        self.doubts.lock().files.get(&id).is_some_and(|doubt| *doubt != Doubt::Revoked)
-    }
-
-    /// Records a decision, unless another one has come first.
-    fn resolve(&self, id: NodeId, next: Option<Doubt>) {
-        let mut doubts = self.doubts.lock();
-        if doubts.files.get(&id).is_some_and(|doubt| *doubt != Doubt::Revoked) {
-            doubts.files.remove(&id);
-            doubts.files.extend(next.map(|doubt| (id, doubt)));
+        let mapped = mapped.await.unwrap_or_default();
+        for id in files.into_iter().filter(|id| mapped.contains(&untagged(*id).0)) {
+            self.revoke_mapped(id);
         }
     }
 
-    fn revoke_mapped(&self, peers: &dyn Peers, id: NodeId) {
+    fn revoke_mapped(&self, id: NodeId) {
         let revoke = |inodes: &mut Inodes| {
-            self.is_doubted(id).then(|| {
-                self.resolve(id, Some(Doubt::Revoked));
-                inodes.end_shared_locks(id)
-            })
+            let mut doubts = self.doubts.lock();
+            *doubts.files.get_mut(&id).filter(|doubt| **doubt != Doubt::Revoked)? = Doubt::Revoked;
+            Some(inodes.end_shared_locks(id))
         };
         let Some(locks) = self.update(revoke).flatten() else { return };
         for (handle, lock) in locks {
-            peers.unlock(untagged(id), handle, lock);
+            self.unlock(id, handle, lock);
         }
         let path = String::from_utf8_lossy(&self.service.path(untagged(id))).into_owned();
         tracing::error!(
@@ -148,18 +149,28 @@ impl Tracker {
         lock.kind == LockKind::Shared && doubts.files.get(&id) == Some(&Doubt::Revoked) && self.now() < doubts.until
     }
 
-    /// Records a lock that the service has granted. Returns false if it is released again.
-    pub(super) fn accept_lock(&self, inodes: &mut Inodes, id: NodeId, handle: u64, lock: Lock) -> bool {
-        if let Some((peers, _)) = self.peers.get().filter(|_| self.denies_lock(id, lock)) {
-            inodes.lock(handle, Lock { kind: LockKind::Unlock, ..lock });
+    /// `inodes` must not be locked.
+    fn unlock(&self, id: NodeId, handle: u64, lock: Lock) {
+        if let Some((peers, _)) = self.peers.get() {
             peers.unlock(untagged(id), handle, lock);
+        }
+    }
+
+    /// Records a lock that the service has granted. Returns false if it is released again.
+    pub(super) fn accept_lock(&self, id: NodeId, handle: u64, lock: Lock) -> bool {
+        let mut inodes = self.inodes.lock();
+        if self.denies_lock(id, lock) {
+            inodes.lock(handle, Lock { kind: LockKind::Unlock, ..lock });
+            drop(inodes);
+            self.unlock(id, handle, lock);
             return false;
         }
+        inodes.changes.locate(id, || self.service.path(untagged(id)));
         let mut doubts = self.doubts.lock();
         if !inodes.has_locks(id) || doubts.files.get(&id) == Some(&Doubt::Revoked) {
             doubts.files.remove(&id);
             if lock.kind == LockKind::Shared && inodes.has_tested(handle) && self.now() < doubts.until {
-                let doubt = Doubt::Unmapped(doubts.epoch);
+                let doubt = Doubt::Unexamined(doubts.epoch);
                 doubts.files.insert(id, doubt);
             }
         }
@@ -170,16 +181,17 @@ impl Tracker {
     /// Whether the reply to a thread's READ may bring pages into the kernel.
     pub(super) async fn may_fill_pages(self: &Arc<Self>, id: NodeId, handle: u64, thread: u32) -> bool {
         let doubt = self.doubts.lock().files.get(&id).copied();
-        let examination = match doubt {
-            Some(Doubt::Unexamined(epoch)) => Some((epoch, None)),
-            Some(Doubt::Unmapped(epoch)) if self.inodes.lock().has_locks(id) => Some((epoch, Some(thread))),
+        let decision: Option<BoxFuture<'_, ()>> = match doubt {
+            Some(Doubt::Unexamined(epoch)) => Some(Box::pin(self.examine(vec![(id, epoch)]))),
+            Some(Doubt::Unmapped) if self.inodes.lock().has_locks(id) => {
+                Some(Box::pin(self.revoke_if_mapped(vec![id], Some(thread))))
+            }
             _ => None,
         };
-        if let Some((epoch, thread)) = examination {
-            let examined = Box::pin(self.examine(vec![(id, epoch)], thread));
-            if self.host.clock.timeout(DECIDE_MAX, examined).await.is_none() {
-                return false;
-            }
+        if let Some(decision) = decision
+            && self.host.clock.timeout(DECIDE_MAX, decision).await.is_none()
+        {
+            return false;
         }
         !self.inodes.lock().is_revoked(handle)
     }

@@ -404,12 +404,8 @@ impl Pending for Tracked {
             Effect::Unlocks { .. } if self.opcode == Opcode::FLUSH => {
                 errno = if tracker.ledger.get(Field::OmitsOpens) == 0 { 0 } else { Errno::NOSYS.0 };
             }
-            Effect::Locks { handle, lock } if errno == 0 => {
-                let mut inodes = tracker.inodes.lock();
-                inodes.changes.locate(self.id(), || self.path(self.id()));
-                if !tracker.accept_lock(&mut inodes, self.id(), handle, lock) {
-                    errno = self.denial().0;
-                }
+            Effect::Locks { handle, lock } if errno == 0 && !tracker.accept_lock(self.id(), handle, lock) => {
+                errno = self.denial().0;
             }
             Effect::Empties if errno == 0 => tracker.inodes.lock().note_emptied(self.id()),
             Effect::Syncs if errno == 0 && self.opcode == Opcode::SYNCFS => {
