@@ -23,7 +23,7 @@ const ANCESTORS_MAX: usize = 256;
 /// Thread IDs are not reused within this time.
 const THREADS_VALID: Duration = Duration::from_secs(1);
 
-/// A name of a program. A tree has one for each of its processes and sessions, so it outlives any of them.
+/// Identifies a program. A tree has one for each of its processes and sessions, so it outlives any of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum ProgramId {
     /// A process, or the session with that ID.
@@ -32,10 +32,11 @@ pub(crate) enum ProgramId {
 }
 
 impl ProgramId {
-    /// Stand-ins above all PIDs: for the kernel's threads, for the processes that `/proc` does not show,
+    /// Stands in for the kernel's threads. No PID is that high.
     pub(crate) const KERNEL: Self = Self::Process((1 << 22) + 1);
+    /// Stands in for the processes that `/proc` does not show.
     pub(crate) const UNSEEN: Self = Self::Process((1 << 22) + 2);
-    /// and for every program of the node.
+    /// Stands in for every program of the node.
     pub(crate) const ALL: Self = Self::Process((1 << 22) + 3);
 
     pub(crate) const fn is_stand_in(self) -> bool {
@@ -54,7 +55,7 @@ pub(crate) struct Author {
 
 impl Author {
     pub(crate) fn is_stand_in(&self) -> bool {
-        self.program.iter().any(|name| name.is_stand_in())
+        self.program.iter().any(|id| id.is_stand_in())
     }
 }
 
@@ -82,25 +83,25 @@ impl Lineage {
         Self { processes, is_service: false }
     }
 
-    /// The names of the process's own program.
+    /// The IDs of the process's own program.
     pub(crate) fn program(&self) -> Vec<ProgramId> {
-        let mut names = match self.processes.first() {
+        let mut ids = match self.processes.first() {
             None => vec![ProgramId::UNSEEN],
-            Some(first) if first.group.is_some() => names_of(first).to_vec(),
-            Some(_) => self.processes.iter().take_while(|it| it.group.is_none()).flat_map(names_of).collect(),
+            Some(first) if first.group.is_some() => ids_of(first).to_vec(),
+            Some(_) => self.processes.iter().take_while(|it| it.group.is_none()).flat_map(ids_of).collect(),
         };
-        names.sort_unstable();
-        names.dedup();
-        names
+        ids.sort_unstable();
+        ids.dedup();
+        ids
     }
 
-    /// Whether the process or one of its ancestors has such a name.
+    /// Whether the process or one of its ancestors has such an ID.
     pub(crate) fn has(&self, is_meant: impl Fn(&ProgramId) -> bool) -> bool {
-        !self.is_service && self.processes.iter().flat_map(names_of).any(|name| is_meant(&name))
+        !self.is_service && self.processes.iter().flat_map(ids_of).any(|id| is_meant(&id))
     }
 }
 
-fn names_of(process: &Family) -> [ProgramId; 2] {
+fn ids_of(process: &Family) -> [ProgramId; 2] {
     let own = ProgramId::Process(process.process);
     match process.group {
         _ if process.is_kernel => [ProgramId::KERNEL; 2],

@@ -1,4 +1,4 @@
-//! The ledger's records of programs. Each record gives one name of a program a role.
+//! The ledger's records of programs. Each record gives one [`ProgramId`] a role.
 
 use std::collections::HashSet;
 
@@ -12,11 +12,12 @@ const ROLE: usize = 1;
 const DETAIL: usize = 2;
 const SUBJECT: usize = 3;
 
-/// Roles: the program has a change that is not on the disk, is refused,
+/// The program has a change that is not on the disk.
 pub(super) const AUTHOR: u64 = 1;
 pub(super) const REFUSED: u64 = 2;
-/// has lost a change and has not been looked for yet, or can store to the file of a handle through a mapping.
+/// It has lost a change, and has not been looked for yet.
 pub(super) const LOST: u64 = 4;
+/// It can store to the file of a handle through a mapping.
 pub(super) const MAPPER: u64 = 8;
 const IS_SERVICE: u64 = 1 << 8;
 
@@ -32,8 +33,8 @@ pub(super) fn pid_in(word: u64) -> u32 {
     u32::try_from(word % (1 << PID_BITS)).unwrap_or(0)
 }
 
-pub(super) fn record(ledger: &Ledger, name: ProgramId, is_service: bool, role: u64, subject: u64) -> Record {
-    let (pid, detail) = match name {
+pub(super) fn record(ledger: &Ledger, id: ProgramId, is_service: bool, role: u64, subject: u64) -> Record {
+    let (pid, detail) = match id {
         ProgramId::Process(pid) => (pid, ANY_TIME),
         ProgramId::Group(id) => (GROUP, id),
     };
@@ -41,7 +42,10 @@ pub(super) fn record(ledger: &Ledger, name: ProgramId, is_service: bool, role: u
 }
 
 pub(super) fn record_all(ledger: &Ledger, author: &Author, role: u64, subject: u64) -> Vec<Record> {
-    author.program.iter().map(|name| record(ledger, *name, author.is_service, role, subject)).collect()
+    // A description can outlive the PID of its opener by months.
+    let group = author.program.iter().find(|id| role == MAPPER && matches!(id, ProgramId::Group(_)));
+    let ids = group.map_or(&*author.program, std::slice::from_ref);
+    ids.iter().map(|id| record(ledger, *id, author.is_service, role, subject)).collect()
 }
 
 pub(super) fn read(record: Record) -> Author {

@@ -69,7 +69,7 @@ const AT_LOSS: u64 = 64;
 const CLEARED: u64 = 128;
 /// It has lost a file lock, so the whole node is refused.
 const LOST_LOCK: u64 = 256;
-/// Flag of a handle: it has tested a file lock, or has requested an exclusive one.
+/// It has tested a file lock, or has requested an exclusive one.
 const TESTED: u64 = 512;
 
 /// The node ID by which the service knows the inode.
@@ -109,7 +109,7 @@ impl Inode {
 #[derive(Debug)]
 struct Handle {
     record: Record,
-    /// The names of the program that can map the file through it.
+    /// The IDs of the program that can map the file through it.
     mapper: Vec<Record>,
 }
 

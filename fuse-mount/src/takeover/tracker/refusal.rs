@@ -19,8 +19,9 @@ use crate::takeover::ledger::Field;
 
 /// How long requests wait for `/proc`. Afterwards they are refused.
 const SEARCH_MAX: Duration = Duration::from_secs(3);
-/// How often the refused programs are checked for exits and new children.
+/// How often the refused programs are checked for exits and new children. A host with many processes pauses longer.
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
+const REFRESH_EVERY_MAX: Duration = Duration::from_secs(3);
 /// The kernel releases the files of a process shortly after its exit.
 const RELEASE_MAX: Duration = Duration::from_millis(250);
 const RELEASE_POLL: Duration = Duration::from_millis(5);
@@ -143,9 +144,11 @@ impl Tracker {
     pub(crate) async fn follow_refusal(self: Arc<Self>) {
         let mut ended = self.refusal_ended.subscribe();
         while self.is_refusing() && !self.is_closed() {
+            let started = self.now();
             self.inspect(Self::refresh_refusal).await.ok();
+            let pause = REFRESH_EVERY.max(self.now().saturating_sub(started) * 20).min(REFRESH_EVERY_MAX);
             if self.is_refusing() {
-                self.host.clock.timeout(REFRESH_EVERY, ended.changed()).await;
+                self.host.clock.timeout(pause, ended.changed()).await;
             }
         }
     }

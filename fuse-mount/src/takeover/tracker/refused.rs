@@ -30,8 +30,8 @@ pub(super) struct Files {
 pub(super) struct Refused {
     ledger: Arc<Ledger>,
     processes: Arc<dyn Processes>,
-    names: Mutex<BTreeMap<ProgramId, Record>>,
-    /// The number of names that have been added.
+    ids: Mutex<BTreeMap<ProgramId, Record>>,
+    /// The number of IDs that have been added.
     version: AtomicU64,
     /// As of the last refresh, in ascending order.
     members: Mutex<Vec<Process>>,
@@ -40,17 +40,17 @@ pub(super) struct Refused {
 impl Refused {
     pub(super) fn load(ledger: Arc<Ledger>, processes: Arc<dyn Processes>) -> Self {
         let records = authors::with_role(&ledger, REFUSED);
-        let names = records.filter_map(|(_, it)| Some((*authors::read(it).program.first()?, it))).collect();
-        Self { ledger, processes, names: Mutex::new(names), version: AtomicU64::new(0), members: Mutex::default() }
+        let ids = records.filter_map(|(_, it)| Some((*authors::read(it).program.first()?, it))).collect();
+        Self { ledger, processes, ids: Mutex::new(ids), version: AtomicU64::new(0), members: Mutex::default() }
     }
 
     /// Does nothing if the refusal has ended.
     pub(super) fn add(&self, program: &[ProgramId]) {
-        let mut names = self.names.lock();
-        for name in program.iter().filter(|_| self.ledger.get(Field::Refusal) != 0) {
-            names.entry(*name).or_insert_with(|| {
+        let mut ids = self.ids.lock();
+        for id in program.iter().filter(|_| self.ledger.get(Field::Refusal) != 0) {
+            ids.entry(*id).or_insert_with(|| {
                 self.version.fetch_add(1, Ordering::Release);
-                authors::record(&self.ledger, *name, false, REFUSED, 0)
+                authors::record(&self.ledger, *id, false, REFUSED, 0)
             });
         }
     }
@@ -60,13 +60,13 @@ impl Refused {
         self.version.load(Ordering::Acquire)
     }
 
-    pub(super) fn contains(&self, name: &ProgramId) -> bool {
-        self.names.lock().contains_key(name)
+    pub(super) fn contains(&self, id: &ProgramId) -> bool {
+        self.ids.lock().contains_key(id)
     }
 
     /// Whether a process of a refused program may still be running.
     pub(super) fn has_members(&self) -> bool {
-        self.names.lock().keys().any(|name| !name.is_stand_in())
+        self.ids.lock().keys().any(|id| !id.is_stand_in())
     }
 
     pub(super) fn members(&self) -> Vec<Process> {
@@ -76,7 +76,7 @@ impl Refused {
     /// Whether a thread is refused. One that the daemon cannot see is. Blocks.
     pub(super) fn covers(&self, thread: u32) -> bool {
         let lineage = Lineage::of(thread, |pid| self.processes.family(pid));
-        lineage.processes.is_empty() || self.contains(&ProgramId::ALL) || lineage.has(|name| self.contains(name))
+        lineage.processes.is_empty() || self.contains(&ProgramId::ALL) || lineage.has(|id| self.contains(id))
     }
 
     /// Adds the programs that use a lost file of `device`. Returns the files of the refused processes, or of `all`
@@ -104,32 +104,32 @@ impl Refused {
         files
     }
 
-    /// Adds the names of all members, and removes the names that no member has. Blocks.
+    /// Adds the IDs of all members, and removes the IDs that no member has. Blocks.
     pub(super) fn refresh(&self) {
-        let mut unused: BTreeSet<ProgramId> = self.names.lock().keys().copied().collect();
+        let mut unused: BTreeSet<ProgramId> = self.ids.lock().keys().copied().collect();
         let (families, is_complete) = self.snapshot(|_| {});
         let running = families.values().filter(|it| !it.has_exited && !it.is_kernel);
         let mut others: Vec<_> =
             running.map(|it| (it, Lineage::of(it.process, |pid| families.get(&pid).cloned()))).collect();
         let mut members = Vec::new();
-        // The names of a member may be those of further processes, as in the session of an orphan.
-        while let found = Vec::from_iter(others.extract_if(.., |(_, lineage)| lineage.has(|name| self.contains(name))))
+        // The IDs of a member may be those of further processes, as in the session of an orphan.
+        while let found = Vec::from_iter(others.extract_if(.., |(_, lineage)| lineage.has(|id| self.contains(id))))
             && !found.is_empty()
         {
             for (process, lineage) in found {
                 let program = lineage.program();
                 self.add(&program);
-                for name in &program {
-                    unused.remove(name);
+                for id in &program {
+                    unused.remove(id);
                 }
                 members.push(Process { pid: process.process, name: process.name.clone() });
             }
         }
         members.sort_unstable_by_key(|it| it.pid);
-        let mut names = self.names.lock();
-        let ended = names.extract_if(.., |name, _| is_complete && !name.is_stand_in() && unused.contains(name));
+        let mut ids = self.ids.lock();
+        let ended = ids.extract_if(.., |id, _| is_complete && !id.is_stand_in() && unused.contains(id));
         self.ledger.free_all(Table::Processes, ended.map(|(_, record)| record));
-        members.retain(|it| names.contains_key(&ProgramId::Process(it.pid)));
+        members.retain(|it| ids.contains_key(&ProgramId::Process(it.pid)));
         *self.members.lock() = members;
     }
 
@@ -139,10 +139,12 @@ impl Refused {
         let mut seen = HashSet::new();
         let mut families = BTreeMap::new();
         for _ in 0..LISTINGS_MAX {
-            let mut new = self.processes.all();
-            new.retain(|pid| seen.insert(*pid));
+            let listed = self.processes.all();
+            let new: Vec<u32> = listed.iter().copied().filter(|pid| seen.insert(*pid)).collect();
             if new.is_empty() {
-                return (families, !seen.is_empty());
+                // A read of `/proc` can also fail for lack of memory or descriptors.
+                let is_complete = !listed.is_empty() && listed.iter().all(|pid| families.contains_key(pid));
+                return (families, is_complete);
             }
             for pid in new {
                 families.extend(self.processes.family(pid).map(|it| (pid, it)));
@@ -155,7 +157,7 @@ impl Refused {
     }
 
     pub(super) fn clear(&self) {
-        self.ledger.free_all(Table::Processes, std::mem::take(&mut *self.names.lock()).into_values());
+        self.ledger.free_all(Table::Processes, std::mem::take(&mut *self.ids.lock()).into_values());
         self.members.lock().clear();
     }
 }

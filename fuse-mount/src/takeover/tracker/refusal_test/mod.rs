@@ -128,7 +128,9 @@ impl Run {
         let flags = if description.is_writable { libc::O_RDWR } else { libc::O_RDONLY };
         let Some(handle) = self.mount.open(pid, description.file, flags) else { return };
         let mut state = self.machine.lock();
-        let opener = Dependants::of(&state, pid);
+        let mut opener = Dependants::of(&state, pid);
+        // The group that the process has now answers for the description.
+        opener.ids.retain(|_| opener.groups.is_empty());
         let process = state.processes.get_mut(&pid).unwrap();
         process.files.insert(handle, description);
         let opened = Opened { description, origin: process.origin, opener, has_lock: false, has_lost_lock: false };
