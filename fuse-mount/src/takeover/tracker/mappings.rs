@@ -20,7 +20,6 @@ use futures_util::future::{BoxFuture, join_all};
 use super::Tracker;
 use super::inodes::{Inodes, untagged};
 use crate::kernel::{Lock, LockKind, NodeId};
-use crate::takeover::Peers;
 
 /// How long a decision waits for `/proc`, which may in turn wait for a READ of the file.
 const DECIDE_MAX: Duration = Duration::from_secs(3);
