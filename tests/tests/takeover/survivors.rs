@@ -135,12 +135,13 @@ fn a_survivor_loses_only_the_locked_mappings_whose_stores_a_failed_node_may_have
     peer.gets("EIO", &["lock('shared', fcntl.F_RDLCK, 1, 1)"]);
     Program::on(pair.peer.dir()).gets("EAGAIN", &["lock('exclusive', fcntl.F_WRLCK, 1, 1)"]);
     // Neither node keeps a shared lock, so the next process knows that it has to rebuild the shared memory.
-    for name in ["shared", "exclusive"] {
-        Program::on(pair.peer.dir()).succeeds(&[&format!("lock('{name}', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)")]);
-    }
+    Program::on(pair.peer.dir()).succeeds(&["lock('shared', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]);
+    // The failed node has reclaimed its lock of the file that it had not changed.
+    drop(program);
+    Program::on(pair.peer.dir()).succeeds(&["lock('exclusive', fcntl.F_WRLCK, 0, 1, fcntl.F_SETLKW)"]);
     // Its work in progress may rely on the lock that it has lost.
     busy.gets("EIO", &["os.pread(fd('private'), 8, 0)"]);
-    drop((program, peer, busy));
+    drop((peer, busy));
     pair.end();
 }
 
