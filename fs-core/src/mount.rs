@@ -26,6 +26,7 @@ use crate::format::superblock::LOCK_PROTOCOL;
 use crate::gate::Gate;
 use crate::glock::service::{LockService, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
+use crate::inode::delete::FORGET_MAX;
 use crate::inode::refs::Refs;
 use crate::interrupt::patiently;
 use crate::journal::extents::JournalMap;
@@ -72,6 +73,9 @@ const MOUNTING_MAX: Duration = Duration::from_secs(600);
 const THAW_MAX: Duration = Duration::from_secs(10);
 /// How long who unmounts waits for each lock of what others can do as well.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
+/// How long an unmount waits for peers to release an orphan. If they unmount too, no node would try again, so a slow
+/// reply must not count as a use.
+const LAST_FORGET_MAX: Duration = Duration::from_secs(1);
 /// Mounts the volume on `device`.
 ///
 /// # Errors
@@ -355,7 +359,7 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
     }
     volume.refs.drop_all();
     unless_unreadable(patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await)?;
-    settle(volume).await
+    settle_within(volume, LAST_FORGET_MAX).await
 }
 
 /// Everything on disk and the journal clean. No operation runs meanwhile.
@@ -363,12 +367,18 @@ pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
 /// # Errors
 /// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then.
 pub async fn settle(volume: &Volume) -> Result<(), FsError> {
+    settle_within(volume, FORGET_MAX).await
+}
+
+/// `patience` applies to the last attempt to free the orphans that peers may use.
+async fn settle_within(volume: &Volume, patience: Duration) -> Result<(), FsError> {
     let freed = async {
         // Whoever still uses one of them frees it. Those who do not are asked by the first look, and have let go by the next one.
         let mut vain = 0;
         while vain < 2 {
             volume.refs.look_elsewhere();
-            vain = if volume.reclaim().await? { 0 } else { vain + 1 };
+            let is_freed = vain > 0 && volume.delete_orphans_within(patience).await?;
+            vain = if volume.reclaim().await? || is_freed { 0 } else { vain + 1 };
         }
         Ok(())
     };

@@ -34,13 +34,17 @@ impl Volume {
     /// # Errors
     /// `Interrupted`: the rest is freed later; device errors, `Corrupt`, `Withdrawn`.
     pub async fn delete_orphans(&self) -> Result<bool, FsError> {
+        self.delete_orphans_within(FORGET_MAX).await
+    }
+
+    /// The same. An inode counts as in use if the peers do not release it within `patience`.
+    pub(crate) async fn delete_orphans_within(&self, mut patience: Duration) -> Result<bool, FsError> {
         let turn = self.deleting.try_lock();
         let mut found = turn.is_err();
         let _turn = match turn {
             Ok(turn) => turn,
             Err(_) => unless_interrupted(self.deleting.lock()).await?,
         };
-        let mut patience = FORGET_MAX;
         // Not those that come meanwhile: some may come again and again.
         let (mut left, mut unclaimed) = (self.refs.orphans(), 0);
         while left > 0 {
