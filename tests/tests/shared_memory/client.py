@@ -121,6 +121,8 @@ def checkpoint():
     while True:
         mode = random.choice(["passive", "passive", "full", "restart", "truncate"])
         database.execute(f"pragma wal_checkpoint({mode})").fetchall()
+        # A checkpoint reports a failed lock as "busy", so only a query notices that the lock is lost.
+        check(database)
         done()
         time.sleep(0.2)
 
