@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{FileType, SeekFrom, seek};
 use rustix::io::Errno;
 
 /// Files are read in pieces of this size.
@@ -58,6 +58,18 @@ pub fn read(root: &Path) -> Tree {
         }
         let before = tree.insert(relative, describe(&path, &meta));
         assert!(before.is_none(), "{} is listed twice", path.display());
+    }
+    tree
+}
+
+/// As [`read`], without the space that regular files use. A truncation that a crash has interrupted frees its blocks
+/// some time after the first stat(2).
+#[track_caller]
+#[must_use]
+pub fn read_after_crash(root: &Path) -> Tree {
+    let mut tree = read(root);
+    for entry in tree.values_mut().filter(|entry| FileType::from_raw_mode(entry.mode) == FileType::RegularFile) {
+        entry.sectors = 0;
     }
     tree
 }

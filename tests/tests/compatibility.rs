@@ -330,7 +330,8 @@ fn assert_one_cluster((commit, old_version): Release, operations: u64, also: fn(
         let first = mount(order[0]);
         assert_recovers(second, first.dir(), "second-killed", operations);
         let second = mount(order[1]);
-        tree::assert_same("after both recoveries", &tree::read(first.dir()), &tree::read(second.dir()));
+        let [on_first, on_second] = [first.dir(), second.dir()].map(tree::read_after_crash);
+        tree::assert_same("after both recoveries", &on_first, &on_second);
         also(&volume, &scratch);
         first.umount();
         second.umount();

@@ -89,13 +89,14 @@ fn kill_under_load(mode: Mode, rounds: u64) {
         }
         let mount = Mount::foreground(&volume, &dir, mode.options());
         adopt(&mut histories, &read_found(&dir), rules);
-        let ours = copy.as_ref().map(|_| tree::read(&dir));
+        let ours = copy.as_ref().map(|_| tree::read_after_crash(&dir));
         site.umount(mount);
 
         if let (Some(copy), Some(ours)) = (copy, ours) {
             copy.repair();
             let mount = Mount::foreground(&copy, &copy_dir, "single");
-            tree::assert_same("replayed by lunfs, replayed by the referee", &ours, &tree::read(&copy_dir));
+            let theirs = tree::read_after_crash(&copy_dir);
+            tree::assert_same("replayed by lunfs, replayed by the referee", &ours, &theirs);
             mount.umount();
             copy.assert_clean();
             std::fs::remove_file(copy.image()).unwrap();
