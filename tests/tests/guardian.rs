@@ -59,13 +59,9 @@ while True:
     for at in range(0, len(pages), 4096): pages[at] = number
 "#;
 
-fn reader(how: &str, path: &Path, over: &Path) -> Child {
-    let mut reader = Command::new("python3")
-        .args(["-c", READER, how])
-        .args([path, over])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("python3 can be run");
+fn reader(mut python: Command, how: &str, path: &Path, over: &Path) -> Child {
+    let mut reader =
+        python.args(["-c", READER, how]).args([path, over]).stdout(Stdio::piped()).spawn().expect("python3 can be run");
     let mut said = String::new();
     BufReader::new(reader.stdout.as_mut().unwrap()).read_line(&mut said).unwrap();
     assert_eq!(said, "ready\n", "{how}");
@@ -105,11 +101,13 @@ fn what_is_left_of_a_daemon_is_seen_by_nobody() {
         let changed = format!("changed{round}");
         write_durably(&dir.join(&file), "before");
         write_durably(&dir.join(&changed), "before and before");
-        let mut readers: Vec<(&str, Child)> =
-            ["mapped", "read", "size"].map(|how| (how, reader(how, &dir.join(&file), &over))).into();
+        // The node refuses the program that loses a store, which must not be this test.
+        let group = Cgroup::create();
+        let start = |how, name| (how, reader(group.command("python3"), how, &dir.join(name), &over));
+        let mut readers: Vec<(&str, Child)> = ["mapped", "read", "size"].map(|how| start(how, &file)).into();
         // In every other round nothing has to be written back.
         if round % 4 > 1 {
-            readers.push(("changed", reader("changed", &dir.join(&changed), &over)));
+            readers.push(start("changed", &changed));
         }
         let daemon = daemon_at(&dir, "far");
         bash("kill -\"$1\" \"$2\"", [signal, &daemon.to_string()]).ok();
@@ -418,8 +416,10 @@ fn a_mapping_shows_nothing_stale_after_a_signal_has_forced_the_unmount() {
     let setup = Setup::new("guardian-term");
     let (node, peer) = (setup.mount("node"), setup.mount("peer"));
     write_durably(&peer.path("file"), "before");
-    let (daemon, mut reader) =
-        (detached::daemon_at(node.dir()), reader("mapped", &node.path("file"), &peer.path("over")));
+    let (daemon, mut reader) = (
+        detached::daemon_at(node.dir()),
+        reader(Command::new("python3"), "mapped", &node.path("file"), &peer.path("over")),
+    );
     signal("TERM", &[daemon]);
     until("the daemon has exited", PATIENCE, || has_exited(daemon));
     write_durably(&peer.path("file"), "AFTERWARDS");

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use lunfs_tests::cgroup::Cgroup;
 use lunfs_tests::command::{bash, run, until};
 use lunfs_tests::mounts::Mounts;
 use lunfs_tests::need;
@@ -233,8 +234,10 @@ while is_cached.value:
     time.sleep(0.05)
 open(sys.argv[2], 'w')";
     let (file, dropped) = (nodes.dir(0).join("file"), nodes.path("dropped"));
+    // The node may lose the store, and then refuses the program that made it.
+    let group = Cgroup::create();
     let mut child =
-        Command::new("python3").args(["-c", program]).args([&file, &dropped]).stdout(Stdio::piped()).spawn().unwrap();
+        group.command("python3").args(["-c", program]).args([&file, &dropped]).stdout(Stdio::piped()).spawn().unwrap();
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     nodes.hosts().cut(Cut::Node(0));
     nodes.hosts()[0].disk().set(Io::Held);
