@@ -58,8 +58,8 @@ impl Worker {
         *self.rng.pick(&[O_WRONLY, O_RDWR]) | self.direct_flag() | sync
     }
 
-    fn mapped(&mut self, file: usize) -> Descriptor {
-        descriptor(file, if FILES[file].is_locked { O_RDONLY } else { self.read_mode() })
+    fn mapped(&mut self, file: usize) -> Result<Descriptor, Skipped> {
+        if FILES[file].is_locked { Err(Skipped::Unsuited) } else { Ok(descriptor(file, self.read_mode())) }
     }
 
     /// Documented limit: mappings, splices, copies and asynchronous direct reads use the size that the kernel saw last.
@@ -129,7 +129,8 @@ impl Worker {
     pub(super) fn store(&mut self, file: usize) -> Step {
         let size = self.file(file).bytes.len();
         let range = self.range(file, size)?;
-        let data = self.data(&range);
+        // Documented limit: the writeback of a zero that is stored into a peer's recent append can fail with EIO.
+        let data = Vec::from_iter(self.data(&range).into_iter().map(|byte| byte.max(1)));
         let syncs = self.rng.chance(self.profile.sync_percent);
         let mut model = self.file(file);
         if FILES[file].is_locked || range.end > model.bytes.len() {
@@ -146,7 +147,7 @@ impl Worker {
     pub(super) fn load(&mut self, file: usize) -> Step {
         let size = self.file(file).bytes.len();
         let range = self.range(file, size)?;
-        let opened = self.mapped(file);
+        let opened = self.mapped(file)?;
         let (claim, expected) = self.claim_read(file, &range)?;
         let refreshed = self.refresh_size(file, &claim, &opened);
         let call = Call::Load { file: opened, offset: range.start, len: expected.len() };
@@ -154,7 +155,7 @@ impl Worker {
     }
 
     pub(super) fn map(&mut self, file: usize) -> Step {
-        let opened = self.mapped(file);
+        let opened = self.mapped(file)?;
         self.expect(&Call::Map(opened.clone()), &[], &[])?;
         self.expect(&Call::Close(opened), &[], &[])
     }

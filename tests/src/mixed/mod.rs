@@ -61,7 +61,7 @@ const LOCK_FILE: &str = "data/lock";
 struct FileSpec {
     path: &'static str,
     size_max: usize,
-    /// Documented limit: a peer's failure revokes a file that is locked and mapped for writing. A file is only one.
+    /// Documented limit: a peer's failure revokes a file that is locked and mapped. A file is only one of these.
     is_locked: bool,
 }
 

@@ -61,6 +61,20 @@ impl Names {
         }
     }
 
+    /// Whether `call` looks up an entry that is a directory.
+    pub(super) fn meets_directory(&self, call: &Call) -> bool {
+        let is_directory = |name: &str| {
+            (0..NAMES).any(|slot| path(slot) == name && is_kind(self.slots[slot].inode.as_ref(), EntryKind::Directory))
+        };
+        match call {
+            Call::Create(path, _) | Call::CreateUnnamed(path) | Call::Inspect(path) | Call::Remove(path) => {
+                is_directory(path)
+            }
+            Call::Link(from, to) | Call::Rename { from, to, .. } => is_directory(from) || is_directory(to),
+            _ => false,
+        }
+    }
+
     pub(super) fn record(&mut self, line: String) {
         if self.history.len() == HISTORY_MAX {
             self.history.pop_front();

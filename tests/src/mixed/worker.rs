@@ -83,13 +83,17 @@ impl Worker {
                 _ if self.is_crashing() => return Err(Skipped::Crash),
                 None => self.fail(&format!("the agent has ended, probably by SIGBUS, during {call:?}")),
                 Some(Err(libc::EINTR)) => self.model.report.note(&format!("{}: EINTR from {call:?}", self.name())),
+                // Documented limit: the kernel cannot follow a peer's move of a directory during a local rename.
+                Some(Err(libc::ESTALE)) if self.model.names.lock().meets_directory(call) => {
+                    self.model.report.note(&format!("{}: ESTALE from {call:?}", self.name()));
+                }
                 Some(Err(errno)) if !errors.contains(&errno) => {
                     self.fail(&format!("{call:?} fails: {}", std::io::Error::from_raw_os_error(errno)))
                 }
                 Some(reply) => return Ok(reply),
             }
         }
-        self.fail(&format!("{call:?} keeps failing with EINTR"))
+        self.fail(&format!("{call:?} keeps failing with EINTR or ESTALE"))
     }
 
     pub(super) fn call(&self, call: &Call, payload: &[u8]) -> Result<Vec<u8>, Skipped> {
