@@ -5,15 +5,20 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::time::Duration;
 
 pub use mounts::features::open_fuse;
 pub use mounts::mountinfo::{FsType, is_covered};
 use rustix::fs::CWD;
+use rustix::io::Errno;
 use rustix::mount::{FsPickFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 
 use super::mountinfo::{self, FsId};
 use super::options::Options;
 use crate::kernel::READ_MAX_BYTES;
+
+const BUSY_RETRIES: usize = 25;
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// What is mounted.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +61,7 @@ pub fn mount(fuse: &OwnedFd, source: Source<'_>, target: &Path, options: &Option
 /// # Errors
 /// What the operating system says, `EBUSY` among it when it shall be read-only and files are open for writing.
 pub fn remount(point: &Path, flags: MountFlags) -> io::Result<()> {
-    Ok(rustix::mount::mount_remount(point, flags, c"")?)
+    retry_if_busy(|| rustix::mount::mount_remount(point, flags, c""))
 }
 
 /// Makes the kernel refuse changes of a filesystem, by whatever mount. The flags of its mounts stay.
@@ -94,7 +99,18 @@ pub fn forget_unused(fs: FsId) -> io::Result<()> {
 /// # Errors
 /// What the operating system says, `EBUSY` among it.
 pub fn unmount(point: &Path, flags: UnmountFlags) -> io::Result<()> {
-    Ok(rustix::mount::unmount(point, flags | UnmountFlags::NOFOLLOW)?)
+    retry_if_busy(|| rustix::mount::unmount(point, flags | UnmountFlags::NOFOLLOW))
+}
+
+/// The daemon's probes use the mount for a moment, also without a local program, when a peer requests a glock.
+fn retry_if_busy(mut call: impl FnMut() -> Result<(), Errno>) -> io::Result<()> {
+    for _ in 0..BUSY_RETRIES {
+        match call() {
+            Err(Errno::BUSY) => std::thread::sleep(BUSY_PAUSE),
+            result => return Ok(result?),
+        }
+    }
+    Ok(call()?)
 }
 
 /// Puts what was mounted last at `point` in the place of the dead mount below it. Nobody sees the directory under both, to write there what is
@@ -159,4 +175,24 @@ pub fn mounted_at(point: &Path) -> io::Result<mountinfo::Mount> {
         let shown = point.as_os_str().as_bytes().escape_ascii();
         io::Error::new(io::ErrorKind::NotFound, format!("no lunfs volume is mounted on {shown}"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_busy_mount_is_retried_and_not_forever() {
+        let run = |error, failures| {
+            let mut calls = 0;
+            let result = retry_if_busy(|| {
+                calls += 1;
+                if calls > failures { Ok(()) } else { Err(error) }
+            });
+            (result.err().and_then(|error| error.raw_os_error()), calls)
+        };
+        assert_eq!(run(Errno::BUSY, 2), (None, 3));
+        assert_eq!(run(Errno::BUSY, usize::MAX), (Some(libc::EBUSY), BUSY_RETRIES + 1));
+        assert_eq!(run(Errno::PERM, 2), (Some(libc::EPERM), 1));
+    }
 }
