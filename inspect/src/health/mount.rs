@@ -101,8 +101,8 @@ pub fn hung() -> Problem {
 pub fn failure(place: &str, cause: &str) -> Problem {
     let detail = format!(
         "Every access to {place} fails, because {cause}. The log has details, and shows whether a new daemon is \
-         about to take over (journalctl -t lunfs). Otherwise unmount the volume and mount it again. For the other nodes, \
-         run lunfs status on one of them."
+         about to take over (journalctl -t lunfs); none can while the disk hangs. Otherwise unmount the volume and \
+         mount it again. For the other nodes, run lunfs status on one of them."
     );
     Problem { health: Health::Failed, summary: "the mount is unusable".to_owned(), detail }
 }
@@ -111,8 +111,9 @@ pub fn no_daemon(place: &str, mount: &Mount) -> Problem {
     if !mounts::registry::awaits_daemon(mount.fs) {
         return failure(place, "the daemon has died, or has exited after an eviction");
     }
-    let cause = mounts::registry::obstacle(mount.fs)
-        .map_or_else(|| "The log says what delays that (journalctl -t lunfs)".to_owned(), |reason| escape(&reason));
+    let unreported =
+        "A daemon can neither exit nor start while the disk hangs; for other causes see journalctl -t lunfs";
+    let cause = mounts::registry::obstacle(mount.fs).map_or_else(|| unreported.to_owned(), |reason| escape(&reason));
     let detail = format!(
         "The daemon has died, has left the cluster or is restarting. Until a new one has joined, programs that use \
          {place} wait, by default for 60 s, and then get EIO. {cause}. To give up, run: umount -f {place}"
