@@ -49,7 +49,7 @@ def sqlite(name, number):
 
 
 def careful(name, number):
-    """A bystander that has nothing to lose. It also reads the files of its peers, as a backup would."""
+    """A bystander that can lose only a write in flight. It also reads the files of its peers, as a backup would."""
     if number % 8:
         return "idle"
     file = os.open(OWN / "careful", os.O_WRONLY | os.O_APPEND | os.O_SYNC)

@@ -118,7 +118,8 @@ class Round:
 
     def restart(self, program):
         """The remedy that status names."""
-        least = {"sqlite": Harm.DISTURBED, "shell": None, "careful": None}.get(program.kind, Harm.CRASHED)
+        # A write in flight counts as lost if the daemon ends without its lease.
+        least = {"sqlite": Harm.DISTURBED, "shell": None, "careful": Harm.DEAD}.get(program.kind, Harm.CRASHED)
         if least is None or self.harm(program.machine) < least:
             self.violate(3 if self.harm(program.machine) == Harm.NONE else 4, f"{program} needs a restart")
         self.restarted.append(program)
