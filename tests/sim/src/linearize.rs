@@ -181,6 +181,18 @@ struct Search<'a> {
 /// `loses_after` gives for each process the last invocation of an operation that succeeded. It had a lease afterwards,
 /// so no operation that returned earlier can have seen its changes undone.
 pub(super) fn check(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
+    // A write that has not returned need not take effect. Those that nothing reads multiply the orders to try.
+    let is_read =
+        |stamp| operations.iter().any(|it| [Action::Read(stamp), Action::Glimpse(stamp)].contains(&it.action));
+    let is_optional = |it: &Operation| it.end.is_none() && matches!(it.action, Action::Write(stamp) if !is_read(stamp));
+    let required: Vec<_> = operations.iter().copied().filter(|it| !is_optional(it)).collect();
+    if required.len() < operations.len() && find_order(&required, loses_after).is_ok() {
+        return Ok(());
+    }
+    find_order(operations, loses_after)
+}
+
+fn find_order(operations: &[Operation], loses_after: &BTreeMap<Pid, u64>) -> Result<(), String> {
     let mut operations: Vec<_> = operations.iter().copied().filter(|it| it.action != Action::Nothing).collect();
     operations.sort_by_key(Operation::deadline);
     let is_done = vec![false; operations.len()];
@@ -355,5 +367,12 @@ mod tests {
         let twice =
             [(2, 1, 2, MoveIn(0)), (2, 3, 4, Lookup { name: 0, stamp: 7 }), (3, 5, 6, Lookup { name: 0, stamp: 8 })];
         assert!(is_accepted(0, &twice[..2]) && !is_accepted(0, &twice));
+    }
+
+    #[test]
+    fn unread_writes_that_never_return_do_not_exhaust_the_search() {
+        let mut operations = Vec::from_iter((100..140).map(|stamp| (1, 1, 0, Write(stamp))));
+        operations.extend([(1, 2, 10, Write(1)), (1, 3, 4, Write(2)), (1, 5, 6, Read(2)), (1, 11, 12, Read(2))]);
+        assert!(is_accepted(20, &operations));
     }
 }
