@@ -278,11 +278,15 @@ def reopened() -> None:
 
 @contextmanager
 def stopped_peer() -> Iterator[None]:
+    def is_stopped() -> bool:
+        with open(f"/proc/{DAEMON_B}/stat") as state:
+            return ") T " in state.read()
+
     os.kill(int(DAEMON_B), signal.SIGSTOP)
     try:
+        until("the peer has stopped", is_stopped)
         yield
-        with open(f"/proc/{DAEMON_B}/stat") as state:
-            assert ") T " in state.read(), "the locks have waited until the peer was replaced"
+        assert is_stopped(), "the locks have waited until the peer was replaced"
     finally:
         os.kill(int(DAEMON_B), signal.SIGCONT)
 
