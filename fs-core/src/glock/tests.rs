@@ -1,0 +1,136 @@
+//! Unit tests of the glock table.
+
+use super::service::{Answer, LocalLocks, Neighbours};
+use super::*;
+
+fn name(number: u64) -> Name {
+    Name { kind: Kind::Inode, number }
+}
+
+fn local() -> Glocks {
+    Glocks::new(Arc::new(LocalLocks), Arc::default())
+}
+
+/// The locks of a cluster whose other nodes never answer.
+struct Silent;
+
+impl LockService for Silent {
+    fn neighbours(&self) -> Option<Neighbours> {
+        None
+    }
+
+    fn ask_by(&self, _: Arc<Demands>) {}
+
+    fn acquire(&self, _: Name, _: Mode, waits: bool) -> Answer<'_> {
+        if waits { Box::pin(std::future::pending()) } else { Box::pin(std::future::ready(Ok(Grant::Refused))) }
+    }
+
+    fn release(&self, _: Name, _: Mode) {}
+}
+
+/// The demotion would wait for a truncation, and the truncation for the demotion.
+#[tokio::test]
+async fn an_operation_with_a_refused_conversion_uses_the_grant_of_another() {
+    let glocks = Glocks { is_shared: true, ..local() };
+    let mut refused = Box::pin(glocks.demands.let_go(name(1)));
+    assert!(futures_util::poll!(&mut refused).is_pending());
+    drop(glocks.lock_for_node(name(1)).await.unwrap());
+    assert!(futures_util::poll!(&mut refused).is_ready());
+}
+
+/// It may have what the other node needs first.
+#[tokio::test]
+async fn who_does_not_wait_for_others_does_not_wait_for_who_waits_for_them() {
+    let glocks = Glocks::new(Arc::new(Silent), Arc::default());
+    let mut waits = Box::pin(glocks.lock_for_node(name(1)));
+    assert!(futures_util::poll!(&mut waits).is_pending());
+    let mut at_once = Box::pin(glocks.lock_for_node_at_once(name(1)));
+    assert!(matches!(futures_util::poll!(&mut at_once), std::task::Poll::Ready(Ok(None))));
+}
+
+#[tokio::test]
+async fn shared_holders_share_and_an_exclusive_one_waits_for_all_of_them() {
+    let glocks = local();
+    let first = glocks.lock(name(1), Mode::Shared).await.unwrap();
+    let second = glocks.lock(name(1), Mode::Shared).await.unwrap();
+    let mut exclusive = Box::pin(glocks.lock(name(1), Mode::Exclusive));
+    assert!(futures_util::poll!(&mut exclusive).is_pending());
+    // Who comes after an exclusive waiter waits behind it.
+    let mut third = Box::pin(glocks.lock(name(1), Mode::Shared));
+    assert!(futures_util::poll!(&mut third).is_pending());
+    drop(first);
+    assert!(futures_util::poll!(&mut exclusive).is_pending());
+    drop(second);
+    let exclusive = exclusive.await.unwrap();
+    assert!(futures_util::poll!(&mut third).is_pending());
+    drop(exclusive);
+    let _third = third.await.unwrap();
+}
+
+/// Making a file tries the lock of the new inode. Who waited for less than that tried again for ever.
+#[tokio::test]
+async fn who_was_refused_by_an_operation_of_this_node_waits_for_its_end() {
+    let glocks = local();
+    let looks = glocks.lock(name(1), Mode::Shared).await.unwrap();
+    assert!(glocks.lock_at_once(name(1), Mode::Exclusive).await.unwrap().is_none());
+    let mut free = Box::pin(glocks.until_free(name(1)));
+    assert!(futures_util::poll!(&mut free).is_pending());
+    drop(looks);
+    free.await.unwrap();
+    assert!(glocks.lock_at_once(name(1), Mode::Exclusive).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn who_does_not_want_to_wait_overtakes_nobody_and_leaves_nothing() {
+    let glocks = local();
+    let first = glocks.try_lock(name(1), Mode::Shared).await.unwrap().unwrap();
+    let mut exclusive = Box::pin(glocks.lock(name(1), Mode::Exclusive));
+    assert!(futures_util::poll!(&mut exclusive).is_pending());
+    assert!(glocks.try_lock(name(1), Mode::Shared).await.unwrap().is_none());
+    drop(first);
+    let exclusive = exclusive.await.unwrap();
+    assert!(glocks.try_lock(name(1), Mode::Exclusive).await.unwrap().is_none());
+    drop(exclusive);
+    assert!(glocks.try_lock(name(1), Mode::Exclusive).await.unwrap().is_some());
+    assert_eq!(glocks.table.lock().glocks[&name(1)].state.lock().users, 0);
+}
+
+#[tokio::test]
+async fn a_waiter_that_gives_up_blocks_nobody() {
+    let glocks = local();
+    let _first = glocks.lock(name(1), Mode::Shared).await.unwrap();
+    let mut gone = Box::pin(glocks.lock(name(1), Mode::Exclusive));
+    assert!(futures_util::poll!(&mut gone).is_pending());
+    let mut third = Box::pin(glocks.lock(name(1), Mode::Shared));
+    assert!(futures_util::poll!(&mut third).is_pending());
+    drop(gone);
+    let _third = third.await.unwrap();
+    assert!(glocks.try_lock(name(1), Mode::Shared).await.unwrap().is_some());
+    assert_eq!(glocks.table.lock().glocks.len(), 1);
+}
+
+#[cfg(debug_assertions)]
+#[tokio::test]
+#[should_panic(expected = "is demoted while another operation holds it")]
+async fn a_demotion_beside_a_holder_violates_an_invariant() {
+    let glocks = local();
+    let _holder = glocks.lock(name(1), Mode::Shared).await.unwrap();
+    glocks.lock(name(1), Mode::Shared).await.unwrap().give_back(Mode::Unlocked);
+}
+
+#[cfg(debug_assertions)]
+#[tokio::test]
+#[should_panic(expected = "has more holders and waiters than users")]
+async fn a_holder_that_the_table_does_not_count_violates_an_invariant() {
+    let glocks = local();
+    glocks.lock(name(1), Mode::Shared).await.unwrap().glock.state.lock().admit(Mode::Shared);
+}
+
+#[tokio::test]
+async fn idle_locks_stay_granted_up_to_a_limit() {
+    let glocks = local();
+    for number in 0..(IDLE_MAX as u64 + 1000) {
+        let _guard = glocks.lock(name(number), Mode::Shared).await.unwrap();
+    }
+    assert_eq!(glocks.table.lock().glocks.len(), IDLE_MAX);
+}
