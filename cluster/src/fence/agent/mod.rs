@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::{FenceError, FenceMethod, Target};
 use process::Finished;
-pub use set::{AgentSet, CheckedAgents, Options, Refusal};
+pub use set::{AgentSet, CheckedAgents, Options, Rejection};
 
 const NAME: &str = "fence agent";
 /// What an agent answers to `status` when the machine is off.

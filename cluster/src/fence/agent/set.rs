@@ -38,20 +38,20 @@ impl std::fmt::Debug for AgentSet {
 #[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum Rejection {
     /// The agent reports a running machine as off. Releases up to 0.3.0 accepted it.
     Ineffective(FenceError),
     /// The program is missing or unsuitable in another way, or the options are wrong.
     Invalid(FenceError),
 }
 
-impl From<FenceError> for Refusal {
+impl From<FenceError> for Rejection {
     fn from(error: FenceError) -> Self {
         Self::Invalid(error)
     }
 }
 
-impl Refusal {
+impl Rejection {
     /// The reason.
     #[must_use]
     pub fn into_error(self) -> FenceError {
@@ -74,7 +74,7 @@ impl AgentSet {
     /// # Errors
     /// The program is missing or unsuitable, or the options do not tell the machines apart.
     pub fn check(&self) -> Result<CheckedAgents, FenceError> {
-        self.examine().map_err(Refusal::into_error)
+        self.examine().map_err(Rejection::into_error)
     }
 
     /// As [`Self::check`].
@@ -82,7 +82,7 @@ impl AgentSet {
     /// # Errors
     /// As [`Self::check`], by kind.
     #[doc(hidden)]
-    pub fn examine(&self) -> Result<CheckedAgents, Refusal> {
+    pub fn examine(&self) -> Result<CheckedAgents, Rejection> {
         let mut set = self.clone();
         set.common.program = process::locate(Path::new(&self.common.program)).map_err(unusable)?.into();
         let query = AgentFence { options: Vec::new(), timeout: METADATA_TIMEOUT, ..set.common.clone() };
@@ -90,7 +90,7 @@ impl AgentSet {
         let metadata = Metadata::parse(&output.stdout);
         let names = Names::of(Path::new(&set.common.program), metadata.as_ref());
         if let Some(reason) = names.ineffective(&Vec::from_iter(self.options())) {
-            return Err(Refusal::Ineffective(unusable(reason)));
+            return Err(Rejection::Ineffective(unusable(reason)));
         }
         let checked = match &metadata {
             Some(metadata) => set.check_program(metadata).and_then(|()| set.check_selection(metadata)),

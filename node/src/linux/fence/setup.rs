@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster::area::Area;
 use cluster::area::policy::Stored;
-use cluster::fence::agent::{AgentSet, CheckedAgents, Refusal};
+use cluster::fence::agent::{AgentSet, CheckedAgents, Rejection};
 use cluster::times::DeadAfter;
 
 use super::host_file::{self, HostConfig, HostFile};
@@ -103,7 +103,7 @@ impl Setup {
                     self.agent = Some(Arc::new(agent));
                 }
                 Err(refusal) => {
-                    let fails_mount = !matches!(refusal, Refusal::Ineffective(_));
+                    let fails_mount = !matches!(refusal, Rejection::Ineffective(_));
                     let reason = in_words(&refusal.into_error());
                     self.agent_refusal = Some(AgentRefusal { at: Instant::now(), reason, fails_mount });
                 }
