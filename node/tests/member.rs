@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::{Duration, Instant};
 
 use block::device::Operation;
 use block::faulty::FaultyDevice;
@@ -16,6 +16,7 @@ use cluster::times::Lease;
 use node::io::{Input, Output};
 use node::runtime::member::{Client, Member, Settings};
 use parking_lot::Mutex;
+use tokio::runtime::Builder;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use transport::identity::{NodeId, VolumeId};
 use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
@@ -99,20 +100,38 @@ async fn who_sends_nonsense_is_named_and_cut_off_and_the_member_goes_on() {
     assert!(clean.await);
 }
 
-/// Comes back from hearing something only when it is told to.
-struct Slow {
-    go_on: Mutex<std::sync::mpsc::Receiver<()>>,
-    is_slow: AtomicBool,
+/// Blocks once in its event handler, until the test releases it.
+struct Blocking {
+    release: Mutex<Option<mpsc::Receiver<()>>>,
+    /// The name of the thread to block. Without one, the first event blocks.
+    thread: Option<&'static str>,
     ears: Ears,
 }
 
-impl Client for Slow {
+impl Client for Blocking {
     fn hear(&self, member: &Member, news: Output) {
-        if self.is_slow.swap(false, Ordering::SeqCst) {
-            self.go_on.lock().recv().unwrap();
+        let is_chosen = self.thread.is_none() || self.thread == std::thread::current().name();
+        if let Some(release) = self.release.lock().take_if(|_| is_chosen) {
+            // A test that fails drops the sender.
+            release.recv().ok();
         }
         self.ears.hear(member, news);
     }
+}
+
+/// A member with a [`Blocking`] client, the sender that releases it, and its events.
+async fn join_blocking(thread: Option<&'static str>) -> (Member, mpsc::Sender<()>, UnboundedReceiver<Output>) {
+    let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
+    let (sender, events) = unbounded_channel();
+    let (release, released) = mpsc::channel();
+    let client = Blocking { release: Mutex::new(Some(released)), thread, ears: Ears(sender) };
+    let addresses = vec![Ipv4Addr::LOCALHOST.into()];
+    let settings = Settings { area, name: "slow".to_owned(), port: 0, addresses, is_sole: false };
+    (Member::join(settings, Arc::new(client)).unwrap(), release, events)
+}
+
+fn joined(event: &Output) -> Option<()> {
+    matches!(event, Output::Membership(membership::Output::Joined { .. })).then_some(())
 }
 
 /// What is logged in this process.
@@ -131,37 +150,70 @@ impl std::io::Write for Log {
 }
 
 impl Log {
-    async fn wait_for(&self, part: &str) {
-        while !String::from_utf8_lossy(&self.0.lock()).contains(part) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+    fn capture() -> Self {
+        static LOG: OnceLock<Log> = OnceLock::new();
+        let install = || {
+            let log = Self::default();
+            let writer = log.clone();
+            tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).init();
+            log
+        };
+        LOG.get_or_init(install).clone()
+    }
+
+    /// Needs no runtime, because the client may have blocked it.
+    fn wait_for(&self, part: &str, times: usize) {
+        let began = Instant::now();
+        while String::from_utf8_lossy(&self.0.lock()).matches(part).count() < times {
+            assert!(began.elapsed() < Duration::from_secs(60), "the log does not have {part:?} {times} times");
+            std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_come_back_is_named_in_the_log_and_the_node_goes_on() {
-    let log = Log::default();
-    let writer = log.clone();
-    tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).init();
-    let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
-    let (sender, mut news) = unbounded_channel();
-    let (go_on, wait) = std::sync::mpsc::channel();
-    let client = Slow { go_on: Mutex::new(wait), is_slow: AtomicBool::new(true), ears: Ears(sender) };
-    let settings = Settings {
-        area,
-        name: "slow".to_owned(),
-        port: 0,
-        addresses: vec![Ipv4Addr::LOCALHOST.into()],
-        is_sole: false,
+#[test]
+fn a_handler_that_blocks_the_whole_runtime_is_logged() {
+    let log = Log::capture();
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let (_member, release, _events) = runtime.block_on(join_blocking(None));
+    log.wait_for("lock grants are delayed elapsed_ms=", 2);
+    release.send(()).unwrap();
+    log.wait_for("cluster event handler was slow", 1);
+}
+
+#[test]
+fn the_lease_is_renewed_while_a_handler_blocks_another_thread() {
+    let log = Log::capture();
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let (member, release, mut events) = runtime.block_on(join_blocking(Some("requester")));
+    runtime.block_on(hear(&mut events, joined));
+
+    // The thread that causes an event delivers it, unless another thread is delivering at that moment.
+    let is_done = Arc::new(AtomicBool::new(false));
+    let name = dlm::ResourceName { class: dlm::Class(2), number: 1, generation: 0 };
+    let request_locks = {
+        let member = member.clone();
+        let is_done = Arc::clone(&is_done);
+        move || {
+            while !is_done.load(Ordering::SeqCst) {
+                member.new_glimpse(|glimpse| dlm::Input::Glimpse { glimpse, name }).unwrap();
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
     };
-    let member = Member::join(settings, Arc::new(client)).unwrap();
-    log.wait_for("lock grants are delayed elapsed_ms=1").await;
-    log.wait_for("lock grants are delayed elapsed_ms=2").await;
-    assert!(member.look(|node| node.membership().has_lease()), "its lease is renewed meanwhile");
-    go_on.send(()).unwrap();
-    log.wait_for("cluster event handler was slow").await;
-    let joined = |news: &Output| matches!(news, Output::Membership(membership::Output::Joined { .. })).then_some(());
-    hear(&mut news, joined).await;
+    let requester = std::thread::Builder::new().name("requester".to_owned()).spawn(request_locks).unwrap();
+
+    // The second line comes after two leases.
+    log.wait_for("lock grants are delayed elapsed_ms=", 2);
+    let began = Instant::now();
+    while !member.look(|node| node.membership().has_lease()) {
+        assert!(began.elapsed() < Duration::from_secs(60), "the lease is not renewed");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    is_done.store(true, Ordering::SeqCst);
+    release.send(()).unwrap();
+    requester.join().unwrap();
+    log.wait_for("cluster event handler was slow", 1);
 }
 
 #[tokio::test]

@@ -165,6 +165,7 @@ impl Sharing {
         }
         retry.use_reserver(ladder.reserver());
         let sharing = Self::start(device, settings, platform, terms);
+        member::watch_handler(&sharing.member);
         sharing.member.use_keys(keys);
         tokio::spawn(sharing.member.clone().follow_keys());
         ladder.maintain(&sharing.member);

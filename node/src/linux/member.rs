@@ -16,6 +16,7 @@ use crate::runtime::platform::Platform;
 
 /// How long a killed process may take to exit before its fence counts as failed: longer than a write that a disk still answers.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The platform of the process `host`. `setup` is present for a mount. [`Ladder::maintain`] must follow the start.
 pub(super) fn platform(
@@ -29,6 +30,22 @@ pub(super) fn platform(
     let same_host = SameHostFence { own: host, executable: proc::link("self", "exe")?, timeout: EXIT_TIMEOUT };
     let ladder = Arc::new(Ladder::new(settings.area.clone(), fencing, setup, settings.name.clone(), same_host));
     Ok((Platform { clock: clock::current(), network, fencer: Arc::<Ladder>::clone(&ladder), seed: random() }, ladder))
+}
+
+/// Reports a blocked event handler for as long as `member` exists. A task could not do that: every task that calls
+/// the member may run the handler, and tokio does not move the task that a blocked worker has woken last.
+pub(super) fn watch_handler(member: &Member) {
+    let weak = member.downgrade();
+    let watch = move || {
+        loop {
+            std::thread::sleep(HANDLER_CHECK_INTERVAL);
+            let Some(member) = weak.upgrade() else { return };
+            member.check_handler();
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("lunfs-watch".to_owned()).spawn(watch) {
+        tracing::warn!(%error, "cannot start the thread that reports a blocked cluster event handler");
+    }
 }
 
 impl Member {
@@ -48,6 +65,7 @@ impl Member {
     pub fn join_fenced(settings: Settings, fencing: Fencing, client: Arc<dyn Client>) -> io::Result<Self> {
         let (platform, ladder) = platform(host_of(std::process::id())?, &settings, fencing, None)?;
         let member = Self::start(settings, platform, client);
+        watch_handler(&member);
         ladder.maintain(&member);
         tokio::spawn(member.clone().follow_keys());
         Ok(member)

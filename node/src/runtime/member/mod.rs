@@ -463,7 +463,6 @@ async fn keep_time(member: Member, receiver: AbortHandle) {
     loop {
         let deadline = {
             let mut state = member.0.state.lock();
-            state.queue.look(member.now());
             state.alarm = state.node.next_deadline().filter(|_| !state.is_over);
             state.alarm
         };

@@ -51,13 +51,6 @@ impl Queue {
         })
     }
 
-    /// Looks whether the client comes back. Costs nothing, so whoever wakes up anyway may do it.
-    pub(super) fn look(&mut self, now: Tick) {
-        if let Some(waited) = self.complaint(now) {
-            tracing::warn!(elapsed_ms = waited.as_ms(), "cluster event handler blocked; lock grants are delayed");
-        }
-    }
-
     fn heard(&mut self, now: Tick) {
         let Some((since, _)) = self.hearing.take() else { return };
         if now.since(since) >= PATIENCE {
@@ -67,6 +60,14 @@ impl Queue {
 }
 
 impl Member {
+    /// Logs a warning if the client's event handler has not returned in time.
+    pub(crate) fn check_handler(&self) {
+        let waited = self.0.state.lock().queue.complaint(self.now());
+        if let Some(waited) = waited {
+            tracing::warn!(elapsed_ms = waited.as_ms(), "cluster event handler blocked; lock grants are delayed");
+        }
+    }
+
     /// One thread at a time tells the client, so that news stay in order; the others leave theirs to it.
     pub(super) fn tell_client(&self) {
         let was_telling = std::mem::replace(&mut self.0.state.lock().queue.is_telling, true);
