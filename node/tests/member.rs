@@ -175,10 +175,12 @@ impl Log {
 fn a_handler_that_blocks_the_whole_runtime_is_logged() {
     let log = Log::capture();
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let (_member, release, _events) = runtime.block_on(join_blocking(None));
+    let (_member, release, mut events) = runtime.block_on(join_blocking(None));
     log.wait_for("lock grants are delayed elapsed_ms=", 2);
     release.send(()).unwrap();
     log.wait_for("cluster event handler was slow", 1);
+    let joining = async { tokio::time::timeout(Duration::from_secs(60), hear(&mut events, joined)).await };
+    runtime.block_on(joining).expect("the node joins afterwards");
 }
 
 #[test]
