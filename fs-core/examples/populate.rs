@@ -1,4 +1,4 @@
-//! Fills an empty volume with files for `tests/bench-fsck`, without FUSE: `populate IMAGE FILES`.
+//! Fills an empty volume with files for `tests/bench/fsck`, without FUSE: `populate IMAGE FILES`.
 //!
 //! The tree has two levels of directories, with 200 files in each lower directory. One file in 1,000 has 1 MiB, one in
 //! 8 has 16 KiB, and the others have 1 KiB and are stuffed.

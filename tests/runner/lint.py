@@ -19,7 +19,7 @@ def scripts() -> tuple[list[str], list[str]]:
     listing = subprocess.check_output(command, text=True)
     shell, python = [], []
     for name in listing.split("\0"):
-        if name in exempt or not Path(name).is_file():
+        if name in exempt or Path(name).is_symlink() or not Path(name).is_file():
             continue
         with open(name, "rb") as file:
             first_line = file.readline(200)
