@@ -1,4 +1,4 @@
-//! The fencing methods on devices, one line for each check. `tests/vm` runs it in a virtual machine. What it is given suffers:
+//! The fencing methods on devices, one line for each check. `tests/machines/run` runs it in a virtual machine. What it is given suffers:
 //! the disk is written to and loses its reservations, and some of the watchdog's checks end with a reset.
 //!
 //! `fencing disk KIND ONE[,ONE…] TWO[,TWO…]`: KIND is `scsi` or `nvme`; ONE and TWO are paths of two initiators to one disk.

@@ -66,7 +66,7 @@ def clean_up(directory: Path, keep: bool) -> None:
 
 
 def parse_arguments(known: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="tests/vm", description=__doc__,
+    parser = argparse.ArgumentParser(prog="tests/machines/run", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="default: all")
     parser.add_argument("--list", action="store_true", help="list the scenarios")
@@ -92,10 +92,10 @@ def main() -> int:
         programs.lunfs()
         results = [(name, run_scenario(name, guest_kernel, arguments.keep)) for name in arguments.scenarios or known]
     except Failure as failure:
-        print(f"tests/vm: {failure}", file=sys.stderr)
+        print(f"tests/machines/run: {failure}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
-        print("tests/vm: interrupted", file=sys.stderr)
+        print("tests/machines/run: interrupted", file=sys.stderr)
         return 130
     print()
     for name, outcome in results:
