@@ -1,4 +1,4 @@
-//! Incidents on simulated machines stay small and heal without an operator; see `tests/incidents`.
+//! Incidents on simulated machines stay small and heal without an operator; see `tests/machines/incidents`.
 #![allow(clippy::unwrap_used, missing_docs)] // A failed check panics.
 
 use std::process::Command;
@@ -9,9 +9,9 @@ fn site(arguments: &str) {
     need::root_and_fuse();
     need::linux_at_least((5, 14), "shared mappings and time namespaces");
     need::tools(&["python3", "unshare", "nft", "nginx", "redis-server"]);
-    let mut command = Command::new(need::repository().join("tests/incidents/run"));
+    let mut command = Command::new(need::repository().join("tests/machines/incidents/run"));
     let status = command.args(arguments.split(' ')).env("LUNFS_BIN", need::lunfs()).status().unwrap();
-    assert!(status.success(), "repeat with: tests/incidents/run {arguments}");
+    assert!(status.success(), "repeat with: tests/machines/incidents/run {arguments}");
 }
 
 #[test]

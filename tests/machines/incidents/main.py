@@ -19,7 +19,7 @@ from rules import Round
 
 
 def parse():
-    parser = argparse.ArgumentParser("tests/incidents/run", description=__doc__, epilog=" ".join(INCIDENTS))
+    parser = argparse.ArgumentParser("tests/machines/incidents/run", description=__doc__, epilog=" ".join(INCIDENTS))
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--machines", type=int, choices=[2, 3, 5], help="default: from the seed")
     parser.add_argument("--fencing", choices=["agent", "none"], help="default: from the seed")

@@ -10,7 +10,7 @@ GETFH, LOOKUP, PUTFH, PUTROOTFH, READ = 10, 15, 22, 24, 25
 
 
 def block(containing):
-    blocks = re.findall(r"```\w+\n(.*?)```", (HERE / "../../docs/manual/recipes.md").read_text(), re.S)
+    blocks = re.findall(r"```\w+\n(.*?)```", (HERE / "../../../docs/manual/recipes.md").read_text(), re.S)
     return next(text for text in blocks if containing in text).replace("/mydata", MOUNT)
 
 
