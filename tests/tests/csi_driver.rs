@@ -1,4 +1,4 @@
-//! `lunfs csi` over its sockets, on real mounts and without Kubernetes. `tests/kubernetes` runs it in a cluster.
+//! `lunfs csi` over its sockets, on real mounts and without Kubernetes. `tests/kubernetes/run` runs it in a cluster.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
 mod access;

@@ -57,7 +57,7 @@ def save_logs() -> None:
 
 def main() -> int:
     listing = "\n".join(f"  {name:9} {scenario.__doc__}" for name, scenario in SCENARIOS.items())
-    parser = argparse.ArgumentParser("tests/kubernetes", description=__doc__, epilog=f"scenarios:\n{listing}")
+    parser = argparse.ArgumentParser("tests/kubernetes/run", description=__doc__, epilog=f"scenarios:\n{listing}")
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("scenario", nargs="*", help="default: all")
     parser.add_argument("--keep", action="store_true", help="reuse a running cluster, and leave it running")
