@@ -111,7 +111,7 @@ class Run:
         if {"links", "lint"} & set(self.names):
             with self.stages.gate("format") as stage:
                 if "links" in self.names:
-                    stage.check("links", ["tests/check-links"])
+                    stage.check("links", ["tests/runner/check-links"])
                 if "lint" in self.names:
                     stage.check("rustfmt", ["cargo", "fmt", "--all", "--check"])
         if "lint" in self.names:
