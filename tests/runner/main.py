@@ -16,7 +16,7 @@ name of one test function; SUITE::TEXT for the tests of a suite whose names cont
   ci           all of the above, with only a part of `guest`
   unit         all tests outside tests/tests
   mutants      checks that the stored witnesses detect each deliberate fault
-  witnesses    finds the witnesses that are missing or outdated, and stores them in tests/witnesses
+  witnesses    finds the witnesses that are missing or outdated, and stores them in tests/fixtures/witnesses
   baseline     clusters of the current code and older releases than the newest
   kernels      `guest` on Debian's current 6.1 and 6.12, and on the newest kernel that it packages
   soak         all tests, or those of the other NAMEs, with fresh seeds and more cases

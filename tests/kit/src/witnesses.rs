@@ -1,5 +1,5 @@
-//! A *witness* is a script or a seed that fails with a mutant and passes without it. Each file in `tests/witnesses` has
-//! one line for each mutant of a simulation: its name, and its witness.
+//! A *witness* is a script or a seed that fails with a mutant and passes without it. Each file in
+//! `tests/fixtures/witnesses` has one line for each mutant of a simulation: its name, and its witness.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,12 +21,12 @@ pub fn seed_of(candidate: &str, kind: &str) -> Option<u64> {
 }
 
 impl Detector {
-    /// Asserts that the witnesses in `tests/witnesses/FILE` detect all `mutants`.
+    /// Asserts that the witnesses in `tests/fixtures/witnesses/FILE` detect all `mutants`.
     ///
     /// A change of the product can give a seed another meaning. The first candidate that works then replaces it, and
     /// the test reports that. With `LUNFS_STORE_WITNESSES` it updates the file instead, and also adds new mutants.
     pub fn check(&self, file: &str, mutants: &[&str]) {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../witnesses").join(file);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures/witnesses").join(file);
         let stores = std::env::var_os("LUNFS_STORE_WITNESSES").is_some();
         let advice = if stores { "" } else { "; store it with: tests/run witnesses" };
         for change in self.check_file(&path, mutants, stores) {
