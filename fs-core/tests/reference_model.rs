@@ -1,5 +1,5 @@
 //! Random sequences by several users, on the model and on a volume in memory: the same answers, errors and trees. What
-//! permissions forbid is the kernel's to refuse, and is compared on real mounts (`tests/tests/posix_model.rs`).
+//! permissions forbid is the kernel's to refuse, and is compared on real mounts (`tests/suites/posix/posix_model.rs`).
 //!
 //! `LUNFS_MODEL_SEQUENCES` sets how many sequences are tried, `LUNFS_MODEL_SEED` the first seed. A failure prints the line
 //! that repeats it, and the shortest sequence that was found to fail.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import guest
-from programs import MOUNT_PACKAGE, Batch
-from suites import UNIT, Metadata, find_suites, listed, select
+from programs import Batch
+from suites import MOUNT_PACKAGE, UNIT, Metadata, find_suites, listed, select
 
 TESTS = ["basic", "mounts", "simulations", "guest"]
 CI = ["links", "lint", "doc", "api", *TESTS]

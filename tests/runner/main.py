@@ -3,8 +3,9 @@
 Without a name: the group `basic`, on the unoptimised build of the demo. All other runs share one optimised build. Tests
 that need root or /dev/fuse are skipped without them. The last line is "N passed, N failed, N skipped".
 
-A NAME is a suite, which is a file in the `tests` folder of a package without `.rs` (kill, crash, operations, ...); the
-name of one test function; SUITE::TEXT for the tests of a suite whose names contain TEXT; or one of:
+A NAME is a suite, which is a file in a folder of tests/suites or in the `tests` folder of a package, without `.rs`
+(kill, crash, operations, ...); the name of one test function; SUITE::TEXT for the tests of a suite whose names contain
+TEXT; or one of:
   links        links in the documentation
   lint         rustfmt, shellcheck, ruff, mypy, the tests of this runner, cargo-deny, and a build with clippy
   doc          the examples in the documentation
@@ -14,7 +15,7 @@ name of one test function; SUITE::TEXT for the tests of a suite whose names cont
   simulations  the suites that work in memory, including `mutants`
   guest        coherence, mapping, lock and daemon replacement tests in a virtual machine with Linux 6.1
   ci           all of the above, with only a part of `guest`
-  unit         all tests outside tests/tests
+  unit         all tests outside tests/suites
   mutants      checks that the stored witnesses detect each deliberate fault
   witnesses    finds the witnesses that are missing or outdated, and stores them in tests/fixtures/witnesses
   baseline     clusters of the current code and older releases than the newest
@@ -47,12 +48,12 @@ import guest
 import lint
 import tools
 from groups import CI, COUNTS, GROUPS, TESTS, batches
-from programs import MOUNT_PACKAGE, Batch, Programs, build
+from programs import Batch, Programs, build
 from results import FAILED, SKIPPED, print_summary
 from slices import Slice, all_slices
 from soak import Soak
 from stages import Stage, Stages, Stop
-from suites import Metadata, UnknownName, find_suites
+from suites import MOUNT_PACKAGE, Metadata, UnknownName, find_suites
 
 
 def can_mount() -> bool:
@@ -189,7 +190,7 @@ class Run:
         with tempfile.TemporaryDirectory(dir=self.target) as work:
             programs = self.build(Path(work))
             with self.stages.gate("tools") as stage:
-                self.install(stage, [test.name for batch in self.batches for test in programs.tests(batch)])
+                self.install(stage, [test.short_name for batch in self.batches for test in programs.tests(batch)])
             if self.build_only:
                 return
             if self.soak:

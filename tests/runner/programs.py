@@ -13,11 +13,10 @@ from pathlib import Path
 import guest
 from results import FAILED, SKIPPED, Result, read_junit, suite_and_test
 from stages import Stage
-from suites import UNIT, Metadata, Suite, expression
+from suites import MOUNT_PACKAGE, UNIT, Metadata, Suite, expression, without_folder
 
 # Simulations allocate and free whole disks. With these settings, glibc keeps that memory for the next one.
 KEEP_MEMORY = "glibc.malloc.trim_threshold=0x10000000:glibc.malloc.mmap_threshold=0x2000000"
-MOUNT_PACKAGE = "lunfs-tests"
 
 
 def build(stage: Stage, profile: str, *arguments: str) -> None:
@@ -47,6 +46,10 @@ class Test:
     binary_id: str
     name: str
     is_ignored: bool
+
+    @property
+    def short_name(self) -> str:
+        return without_folder(self.binary_id, self.name)
 
     def skipped(self, reason: str) -> Result:
         return Result(*suite_and_test(self.binary_id, self.name), SKIPPED, detail=reason)

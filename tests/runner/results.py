@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from xml.etree import ElementTree
 
+from suites import without_folder
+
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 
 # On one CPU, Rust's test harness prints the name first, and the test's output continues that line.
@@ -38,7 +40,7 @@ def suite_and_test(binary_id: str, name: str) -> tuple[str, str]:
     package, _, program = binary_id.partition("::")
     if not program or program.startswith("bin/"):
         return f"{package} (unit)", name
-    suite, _, test = name.partition("::")
+    suite, _, test = without_folder(binary_id, name).partition("::")
     return suite, test
 
 

@@ -8,7 +8,8 @@ from results import FAILED, PASSED, SKIPPED, Result, print_summary, read_junit
 
 
 def classify(body):
-    case = f'<testcase classname="lunfs-tests::mount-suites" name="kill::survives" time="1.5">{body}</testcase>'
+    names = 'classname="lunfs-tests::mount-suites" name="failures::kill::survives"'
+    case = f'<testcase {names} time="1.5">{body}</testcase>'
     (result,) = read_junit(f"<testsuites><testsuite>{case}</testsuite></testsuites>")
     return result
 

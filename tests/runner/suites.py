@@ -11,6 +11,8 @@ from typing import Any
 
 # The name of the suite that stands for the tests in a package's `src`.
 UNIT = "src"
+# The package of the tests on mounts. It has a folder for each subject, whose name precedes that of each test in it.
+MOUNT_PACKAGE = "lunfs-tests"
 
 # The output of `cargo metadata`.
 Metadata = dict[str, Any]
@@ -22,7 +24,7 @@ class UnknownName(Exception):
 
 @dataclass(frozen=True)
 class Suite:
-    """A module in the `tests` folder of a package, or some of its tests."""
+    """A module in the `tests` folder of a package or in a folder of `tests/suites`, or some of its tests."""
 
     package: str
     name: str
@@ -32,14 +34,24 @@ class Suite:
     program: str = ""
     # A regular expression that the names of the selected tests contain.
     pattern: str = ""
+    # Its folder in `tests/suites`, if it is there.
+    folder: str = ""
+
+
+def without_folder(binary_id: str, test: str) -> str:
+    """The name of a test from its suite on, given nextest's names of the test and of its program."""
+    return test.partition("::")[2] if binary_id == f"{MOUNT_PACKAGE}::mount-suites" else test
 
 
 def expression(suites: Iterable[Suite]) -> str:
     """The nextest filter that selects `suites`."""
 
     def term(suite: Suite) -> str:
-        tests = "!kind(test)" if suite.name == UNIT else f"kind(test) & test(/^{suite.name}::/)"
-        return f"(package(={suite.package}) & {tests}" + (f" & test(/{suite.pattern}/))" if suite.pattern else ")")
+        folder = f"{suite.folder}::" if suite.folder else ""
+        tests = "!kind(test)" if suite.name == UNIT else f"kind(test) & test(/^{folder}{suite.name}::/)"
+        # The pattern must not match the name of the folder.
+        pattern = f"^{folder}.*{suite.pattern}" if folder else suite.pattern
+        return f"(package(={suite.package}) & {tests}" + (f" & test(/{pattern}/))" if suite.pattern else ")")
 
     return f"({'|'.join(map(term, suites)) or 'none()'})"
 
@@ -50,6 +62,12 @@ def find_suites(metadata: Metadata) -> Iterator[Suite]:
         for target in package["targets"]:
             main = Path(target["src_path"])
             if target["kind"] != ["test"]:
+                continue
+            if package["name"] == MOUNT_PACKAGE:
+                for file in sorted(main.parent.glob("*/*.rs")):
+                    if file.name != "mod.rs":
+                        source = file.with_suffix("")
+                        yield Suite(MOUNT_PACKAGE, source.name, source, target["name"], folder=file.parent.name)
                 continue
             sources = [file.with_suffix("") for file in main.parent.glob("*.rs") if file != main]
             # The modules that the suites share can have tests of their own.

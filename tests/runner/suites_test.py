@@ -14,16 +14,21 @@ METADATA = json.loads(subprocess.check_output(["cargo", "metadata", "--format-ve
 class Names(unittest.TestCase):
     def test_a_suite_selects_all_of_its_tests(self) -> None:
         found = expression(select("kill", METADATA))
-        self.assertEqual(found, "((package(=lunfs-tests) & kind(test) & test(/^kill::/)))")
+        self.assertEqual(found, "((package(=lunfs-tests) & kind(test) & test(/^failures::kill::/)))")
 
     def test_text_narrows_a_suite(self) -> None:
-        self.assertIn("/^takeover::/) & test(/losses::a/)", expression(select("takeover::losses::a", METADATA)))
+        found = expression(select("takeover::losses::a", METADATA))
+        self.assertIn("/^failures::takeover::/) & test(/^failures::.*losses::a/)", found)
 
     def test_each_suite_is_a_module_of_its_program(self) -> None:
         for suite in find_suites(METADATA):
-            if suite.name != UNIT:
-                main = suite.source.with_name("main.rs")
-                self.assertTrue(f"\nmod {suite.name};" in main.read_text(), f"add `mod {suite.name};` to {main}")
+            if suite.name == UNIT:
+                continue
+            declarations = [(suite.name, suite.source.with_name("mod.rs" if suite.folder else "main.rs"))]
+            if suite.folder:
+                declarations.append((suite.folder, suite.source.parent.with_name("main.rs")))
+            for module, file in declarations:
+                self.assertTrue(f"\nmod {module};" in file.read_text(), f"add `mod {module};` to {file}")
 
     def test_each_file_with_tests_belongs_to_a_suite(self) -> None:
         sources = [suite.source for suite in find_suites(METADATA)]

@@ -1,4 +1,4 @@
-//! What the suites in `tests/tests` share: volumes and mounts that clean up after themselves, loads that remember what
+//! What the suites in `tests/suites` share: volumes and mounts that clean up after themselves, loads that remember what
 //! they were promised, checks of those promises, and the referees of gfs2-utils.
 //!
 //! A check that fails panics, with everything needed to look into it in its message: that is the verdict of a test.

@@ -56,8 +56,8 @@ def protocol(lab: Lab, cluster: Cluster) -> None:
 
 
 def run(lab: Lab) -> None:
-    shutil.copy(host.REPOSITORY / "tests/tests/programs/sqlite.py", lab.share)
-    shutil.copy(host.REPOSITORY / "tests/tests/cache_protocol/steps.py", lab.share)
+    shutil.copy(host.REPOSITORY / "tests/suites/workloads/programs/sqlite.py", lab.share)
+    shutil.copy(host.REPOSITORY / "tests/suites/caching/cache_protocol/steps.py", lab.share)
     cluster = Cluster(lab, 2)
     lab.note(f"Linux {cluster.nodes[0].run('uname -r').strip()}")
     cluster.nodes[0].run(f"mkfs.lunfs -q -K -j 3 -J 8 {cluster.device}")

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A new operation takes a variant of [`op::Op`], a line in [`generate`], its effect in [`tree`], and its execution in
-//! each of the places that run sequences (`fs-core/tests/machine/run.rs`, `tests/tests/posix_model/run.rs`).
+//! each of the places that run sequences (`fs-core/tests/machine/run.rs`, `tests/suites/posix/posix_model/run.rs`).
 //!
 //! Laws
 //! * Any list of steps is a valid program: names are paths, and what does not exist is an answer too. So a list can be

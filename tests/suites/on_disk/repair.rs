@@ -6,18 +6,18 @@
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]
 
 // The volumes and corruptions of the checker's tests.
-#[path = "../../fs-core/tests/check_rules/directories.rs"]
+#[path = "../../../fs-core/tests/check_rules/directories.rs"]
 mod directories;
-#[path = "../../fs-core/tests/check_rules/files.rs"]
+#[path = "../../../fs-core/tests/check_rules/files.rs"]
 mod files;
 #[allow(dead_code)] // Some fields serve only the checker's tests.
-#[path = "../../fs-core/tests/check_rules/lab.rs"]
+#[path = "../../../fs-core/tests/check_rules/lab.rs"]
 mod lab;
-#[path = "../../fs-core/tests/check_rules/structure.rs"]
+#[path = "../../../fs-core/tests/check_rules/structure.rs"]
 mod structure;
-#[path = "../../fs-core/tests/check_rules/system.rs"]
+#[path = "../../../fs-core/tests/check_rules/system.rs"]
 mod system;
-#[path = "../../fs-core/tests/check_rules/xattrs.rs"]
+#[path = "../../../fs-core/tests/check_rules/xattrs.rs"]
 mod xattrs;
 
 mod interrupted;

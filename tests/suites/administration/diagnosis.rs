@@ -306,7 +306,7 @@ fn doctor_warns_of_an_fstab_line_that_would_not_survive_a_slow_takeover() {
     doctor("_netdev").assert_has("warning", "fstab", &["/my data", "90 s"]);
     doctor("x-systemd.mount-timeout=15min").assert_has("warning", "fstab", &["_netdev"]);
 
-    let manual = include_str!("../../docs/manual/administration.md");
+    let manual = include_str!("../../../docs/manual/administration.md");
     let line = manual.lines().find(|line| line.starts_with("LABEL=mydata /mydata lunfs ")).unwrap();
     let report = doctor(line.split(' ').nth(3).unwrap());
     report.assert_has("ok", "fstab", &["/my data"]);

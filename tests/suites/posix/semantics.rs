@@ -14,8 +14,11 @@ use lunfs_tests::watchdog::Watchdog;
 
 /// The files of a suite: its own, and those of its folder.
 fn sources(suite: &str) -> Vec<PathBuf> {
-    let roots = ["tests/tests", "fs-core/tests", "fs-core/tests/operations", "fuse-mount/tests"]
-        .map(|folder| need::repository().join(folder));
+    let mut roots = ["fs-core/tests", "fs-core/tests/operations", "fuse-mount/tests"]
+        .map(|folder| need::repository().join(folder))
+        .to_vec();
+    let subjects = std::fs::read_dir(need::repository().join("tests/suites")).unwrap();
+    roots.extend(subjects.map(|entry| entry.unwrap().path()));
     let own = roots.iter().map(|root| root.join(format!("{suite}.rs")));
     let inside = roots.iter().filter_map(|root| std::fs::read_dir(root.join(suite)).ok()).flatten().flatten();
     own.chain(inside.map(|entry| entry.path())).filter(|path| path.is_file()).collect()

@@ -18,7 +18,7 @@ fn needs() {
 
 #[track_caller]
 fn handles(verb: &str, dir: &Path, argument: impl AsRef<OsStr>) -> Outcome {
-    let script = need::repository().join("tests/tests/file_handles/handles.py");
+    let script = need::repository().join("tests/suites/posix/file_handles/handles.py");
     run("python3", ["-B".as_ref(), script.as_os_str(), verb.as_ref(), dir.as_os_str(), argument.as_ref()])
 }
 

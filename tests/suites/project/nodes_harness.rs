@@ -338,7 +338,7 @@ fn what_a_killed_run_has_left_is_cleared_by_the_next() {
     let scratch = Scratch::new("killed");
     let image = image(&scratch);
     let mut victim = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "nodes_harness::what_a_killed_run_has_left_is_cleared_by_the_next", "--nocapture"])
+        .args(["--exact", "project::nodes_harness::what_a_killed_run_has_left_is_cleared_by_the_next", "--nocapture"])
         .env(VICTIM, &image)
         .stdout(Stdio::piped())
         .spawn()

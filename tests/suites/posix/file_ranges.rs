@@ -20,7 +20,7 @@ fn needs() {
 
 /// A file of this suite's folder.
 fn script(name: &str) -> PathBuf {
-    need::repository().join("tests/tests/file_ranges").join(name)
+    need::repository().join("tests/suites/posix/file_ranges").join(name)
 }
 
 /// Runs a script in a folder of volumes of several kinds, and of ext4. Gives what it says.

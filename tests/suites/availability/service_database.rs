@@ -19,7 +19,7 @@ use lunfs_tests::watchdog::Watchdog;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 
-const MANUAL: &str = include_str!("../../docs/manual/database.md");
+const MANUAL: &str = include_str!("../../../docs/manual/database.md");
 /// Replies to `POST /N` with status 200 once order N is committed.
 const APPLICATION: &str = r#"
 import http.server, subprocess, sys

@@ -81,7 +81,7 @@ impl Site {
 
     fn command(&mut self, group: &Cgroup, dir: &Path, function: &str, index: usize) -> std::process::Command {
         let mut command = group.command("python3");
-        command.arg("-BS").arg(need::repository().join("tests/tests/shared_memory/client.py")).arg(function);
+        command.arg("-BS").arg(need::repository().join("tests/suites/failures/shared_memory/client.py")).arg(function);
         command.arg(dir).arg(&self.records).arg(index.to_string()).arg(self.rng.next_u64().to_string());
         command
     }

@@ -1,7 +1,7 @@
 //! The running kernel sends the same requests as the simulation's model of it: both must match `tests/sim/traces.txt`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs)] // A failed check panics.
 
-#[path = "../sim/src/fuse/trace_table.rs"]
+#[path = "../../sim/src/fuse/trace_table.rs"]
 mod trace_table;
 
 use std::fs::{self, File, FileTimes, Permissions};

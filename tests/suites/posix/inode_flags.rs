@@ -33,7 +33,7 @@ fn what_flags_forbid_is_what_ext4_forbids() {
     let _watchdog = Watchdog::minutes("what_flags_forbid_is_what_ext4_forbids", 20);
     let scratch = Scratch::new("flags");
     let ext4 = Ext4::new(&scratch);
-    let script = need::repository().join("tests/tests/inode_flags/flags.py");
+    let script = need::repository().join("tests/suites/posix/inode_flags/flags.py");
     for options in ["single", "single,transport=fuser", "node=one"] {
         let volume = small(&scratch);
         let mount = Mount::new(&volume, &scratch.path("mnt"), options);

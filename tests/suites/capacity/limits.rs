@@ -104,7 +104,7 @@ fn nothing_but_refusals(mode: Mode, limit: Limit, left: u64) {
     let scratch = Scratch::new("limits");
     std::fs::set_permissions(scratch.dir(), Permissions::from_mode(0o755)).unwrap();
     let script = scratch.path("grow.py");
-    std::fs::copy(need::repository().join("tests/tests/limits/grow.py"), &script).unwrap();
+    std::fs::copy(need::repository().join("tests/suites/capacity/limits/grow.py"), &script).unwrap();
     let volume = Volume::make(scratch.path("volume.img"), "128M", &["-j", "2", "-J", "8M"]);
     let site = Site::new(mode, &volume, &scratch);
     let mount = site.mount_with("quota=on");

@@ -18,7 +18,7 @@ fn privileges_go_when_they_go_on_ext4() {
     let _watchdog = Watchdog::minutes("privileges_go_when_they_go_on_ext4", 10);
     let scratch = Scratch::new("privileges");
     let ext4 = Ext4::new(&scratch);
-    let script = need::repository().join("tests/tests/privileges/privileges.py");
+    let script = need::repository().join("tests/suites/posix/privileges/privileges.py");
     // Where others may have it as well, the kernel writes past its pages, and looks for less.
     for options in ["single", "single,transport=fuser", "node=one"] {
         let volume = Volume::make(scratch.path("volume.img"), "200M", &["-j", "1", "-J", "8M"]);

@@ -23,7 +23,7 @@ struct Holder {
 
 impl Holder {
     fn new(path: &Path, flags: &str, uid: u32) -> Self {
-        let script = need::repository().join("tests/tests/open_files/held.py");
+        let script = need::repository().join("tests/suites/caching/open_files/held.py");
         let mut command = Command::new("python3");
         command.arg("-B").arg(script).arg(path).args([flags, &uid.to_string()]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -34,7 +34,7 @@ fn needs() {
 
 /// A file of this suite's folder.
 fn script(name: &str) -> PathBuf {
-    need::repository().join("tests/tests/xattrs").join(name)
+    need::repository().join("tests/suites/posix/xattrs").join(name)
 }
 
 #[test]

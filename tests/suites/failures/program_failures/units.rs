@@ -24,7 +24,7 @@ impl Program {
     /// `how` is `once` or `unit`; see `main.py`.
     pub(crate) fn command(&self, how: &str, group: &Cgroup, records: &Records, mount: &Path) -> Command {
         let mut command = group.command("python3");
-        command.arg("-BS").arg(need::repository().join("tests/tests/program_failures/main.py")).arg(how);
+        command.arg("-BS").arg(need::repository().join("tests/suites/failures/program_failures/main.py")).arg(how);
         command.arg(records.folder()).args([self.workload, self.role, self.name]).arg(mount.join(self.workload));
         command
     }
