@@ -8,4 +8,5 @@ pub mod map;
 pub(crate) mod placement;
 pub mod punch;
 pub mod refs;
+pub(crate) mod tree;
 pub mod truncate;

@@ -1,6 +1,6 @@
 //! Chooses where the data blocks of a file go.
 
-use super::map::{self, Extent};
+use super::tree::{self, Extent};
 use crate::alloc::group::{Chunk, WINDOW_BLOCKS};
 use crate::alloc::promise::{Layout, Purpose, Request};
 use crate::blocks::Blocks;
@@ -29,11 +29,11 @@ pub(crate) async fn is_sparse(blocks: &impl Blocks, dinode: &Dinode, first: u64,
         return Ok(false);
     }
     // fallocate(2) sets the size last.
-    Ok(end <= eof || first > eof && map::extent_at(blocks, dinode, first - 1, first).await?.addr.is_none())
+    Ok(end <= eof || first > eof && tree::extent_at(blocks, dinode, first - 1, first).await?.addr.is_none())
 }
 
 /// Allocates the beginning of the hole from `first` up to `end`, as far from its nearest neighbour on the device as it
-/// is in the file. [`map::fill_hole`] then adds it to the file.
+/// is in the file. `map::fill_hole` then adds it to the file.
 pub(crate) async fn allocate_sparse(
     stage: &mut Stage<'_>,
     dinode: &Dinode,
@@ -42,7 +42,7 @@ pub(crate) async fn allocate_sparse(
 ) -> Result<Extent, FsError> {
     let pointers = stage.block_size().indirect_pointers() as u64;
     let (index, narrow) = (first % pointers, |count: u64| u32::try_from(count).unwrap_or(1));
-    let neighbours = map::extents(&*stage, dinode, first - index, pointers).await?.into_iter();
+    let neighbours = tree::extents(&*stage, dinode, first - index, pointers).await?.into_iter();
     let distance = |it: &Extent| it.first.abs_diff(first).min((it.first + it.count).abs_diff(first));
     let nearest = neighbours.filter(|it| it.addr.is_some()).min_by_key(distance);
     let (goal, layout) = match nearest.and_then(|it| it.addr?.0.checked_add(first)?.checked_sub(it.first)) {

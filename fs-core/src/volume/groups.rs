@@ -14,7 +14,7 @@ use crate::format::dinode::{self, Dinode};
 use crate::format::meta::BlockKind;
 use crate::format::rgrp::{RINDEX_ENTRY_BYTES, RawRindexEntry, RgrpPlace};
 use crate::glock::service::{Mode, Name};
-use crate::inode::map;
+use crate::inode::tree;
 use crate::types::BlockAddr;
 use crate::volume::Volume;
 
@@ -59,7 +59,7 @@ pub(crate) async fn prefetch(cache: &Cache, rindex: &Dinode) -> Result<(), FsErr
     let block_bytes = cache.block_size().bytes_u64();
     let (mut at, end) = (0, (rindex.size / block_bytes).min(cache.prefetch_budget() as u64));
     while at < end {
-        let extent = map::extent_at(cache, rindex, at, end).await?;
+        let extent = tree::extent_at(cache, rindex, at, end).await?;
         let Some(addr) = extent.addr else { break };
         cache
             .since(Age::START)
@@ -94,7 +94,7 @@ pub(crate) async fn read(blocks: &impl Blocks, rindex: &Dinode, disk: &Disk) -> 
     // An entry may begin in one block and end in the next.
     let mut piece: Vec<u8> = Vec::new();
     while number < count {
-        let extent = map::extent_at(blocks, rindex, number, count).await?;
+        let extent = tree::extent_at(blocks, rindex, number, count).await?;
         let Some(start) = extent.addr else {
             return Err(CorruptKind::SystemFileShape { name: "rindex" }.at(at));
         };
