@@ -32,7 +32,7 @@ use crate::inode::refs::Refs;
 use crate::journal::log::Journal;
 use crate::journal::owner::{Owner, OwnerKind};
 use crate::patterns::Job;
-use crate::quota::{self, Quotas};
+use crate::quota::state::{BRIEFLY, Quotas};
 use crate::stats::Stats;
 use crate::types::options::{MountOptions, Synchronous};
 use crate::types::{Attr, FileKind, InodeNo, Timestamp};
@@ -252,8 +252,8 @@ impl Volume {
     /// `error`, if it is another one; what the lock service says.
     pub async fn wait_for_lock(&self, error: FsError) -> Result<(), FsError> {
         let FsError::Contended { lock } = error else { return Err(error) };
-        if lock == quota::BRIEFLY {
-            Box::pin(quota::wait_briefly(self)).await
+        if lock == BRIEFLY {
+            Box::pin(self.quotas.wait_briefly(&self.env, &self.glocks)).await
         } else {
             self.glocks.until_free(lock).await
         }

@@ -73,7 +73,7 @@ impl Fs {
             return Ok(());
         }
         if self.volume.quotas.is_blocked.load(Ordering::Relaxed) {
-            return quota::wait_briefly(&self.volume).await;
+            return self.volume.quotas.wait_briefly(&self.volume.env, &self.volume.glocks).await;
         }
         self.if_open(quota::sync(&self.volume)).await?;
         // A peer's first allocation in a quota needs this glock, and would wait if this node failed while holding it.

@@ -1,17 +1,13 @@
 //! What is known of users and groups while the volume is mounted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 
 use super::charge::Postings;
-use super::{BRIEFLY, Quota, QuotaId, Quotas, Record, file};
+use super::{Quota, QuotaId, Record};
 use crate::age::Age;
 use crate::alloc::avail::Avail;
 use crate::error::FsError;
-use crate::glock::GlockGuard;
-use crate::glock::service::{Mode as LockMode, Name};
 use crate::types::BlockAddr;
-use crate::volume::Volume;
 
 /// On a shared volume a node folds when it has taken this part of what somebody may still have.
 pub(super) const PENDING_SHARE: u64 = 8;
@@ -93,13 +89,13 @@ impl Accounts {
     }
 
     /// One more user of the account, if it is in memory.
-    fn take(&mut self, id: QuotaId) -> bool {
+    pub(super) fn take(&mut self, id: QuotaId) -> bool {
         let account = self.table.get_mut(&id);
         account.map(|account| account.users += 1).is_some()
     }
 
     /// One more user of the account; `record` is what the quota file says, unless that is known.
-    fn insert(&mut self, id: QuotaId, record: Record, since: Age) {
+    pub(super) fn insert(&mut self, id: QuotaId, record: Record, since: Age) {
         if self.table.len() >= self.sweep_at {
             self.forget_idle();
             // Whoever is left is in use: so this is not done for each one that comes.
@@ -109,18 +105,18 @@ impl Accounts {
     }
 
     /// What the quota file says now.
-    fn renew(&mut self, id: QuotaId, record: Record, since: Age) {
+    pub(super) fn renew(&mut self, id: QuotaId, record: Record, since: Age) {
         if let Some(account) = self.table.get_mut(&id) {
             (account.record, account.since) = (record, since);
         }
     }
 
-    fn since(&self, id: QuotaId) -> Option<Age> {
+    pub(super) fn since(&self, id: QuotaId) -> Option<Age> {
         self.table.get(&id).map(|account| account.since)
     }
 
     /// One user less.
-    fn put(&mut self, id: QuotaId) {
+    pub(super) fn put(&mut self, id: QuotaId) {
         if let Some(account) = self.table.get_mut(&id) {
             account.users = account.users.saturating_sub(1);
             if account.is_idle()
@@ -265,91 +261,6 @@ impl Accounts {
     pub(super) fn pinned(&mut self, block: BlockAddr) -> bool {
         self.pinned.insert(block)
     }
-}
-
-/// Accounts that stay in memory as long as this exists.
-pub(super) struct Held<'v> {
-    quotas: &'v Quotas,
-    ids: Vec<QuotaId>,
-}
-
-impl Drop for Held<'_> {
-    fn drop(&mut self) {
-        let mut accounts = self.quotas.accounts.lock();
-        self.ids.iter().for_each(|id| accounts.put(*id));
-    }
-}
-
-/// Brings accounts into memory, and keeps them there. The lock of the quota file is not held, unless all are up to date. `waits`: for other
-/// nodes, which nobody does with a resource group in hand.
-///
-/// # Errors
-/// `Unsupported` without a quota file; `Contended`; errors of reading.
-pub(super) async fn hold<'v>(volume: &'v Volume, ids: &[QuotaId], waits: bool) -> Result<Held<'v>, FsError> {
-    let quotas = &volume.quotas;
-    let mut held = Held { quotas, ids: Vec::with_capacity(ids.len()) };
-    for id in ids {
-        let is_known = quotas.accounts.lock().take(*id);
-        let may_be_old = is_known && !waits && id.is_directory();
-        if is_known {
-            held.ids.push(*id);
-            if is_up_to_date(volume, *id) || (may_be_old && quotas.is_blocked.load(Ordering::Relaxed)) {
-                continue;
-            }
-        }
-        // What the file says, and what is known of it, agree while its lock is held.
-        let _lock = match lock_shared(volume, waits).await {
-            Err(FsError::Contended { .. }) if may_be_old => return Err(FsError::Contended { lock: BRIEFLY }),
-            locked => locked?,
-        };
-        if is_known {
-            renew(volume, *id).await?;
-        } else {
-            let (record, since) = read(volume, *id).await?;
-            quotas.accounts.lock().insert(*id, record, since);
-            held.ids.push(*id);
-        }
-    }
-    Ok(held)
-}
-
-/// Locks the quota file. Without `waits`, returns `Contended` instead of waiting for another node.
-pub(super) async fn lock_shared(volume: &Volume, waits: bool) -> Result<GlockGuard<'_>, FsError> {
-    let lock = Name::QUOTAS;
-    let guard = if waits || !volume.glocks.is_shared() {
-        volume.glocks.lock(lock, LockMode::Shared).await?
-    } else {
-        volume.glocks.lock_at_once(lock, LockMode::Shared).await?.ok_or(FsError::Contended { lock })?
-    };
-    volume.quotas.is_blocked.store(false, Ordering::Relaxed);
-    Ok(guard)
-}
-
-/// No other node can have changed the quota file since the account was read.
-fn is_up_to_date(volume: &Volume, id: QuotaId) -> bool {
-    let glocks = &volume.glocks;
-    !glocks.is_shared()
-        || (glocks.has(Name::QUOTAS, LockMode::Shared)
-            && volume.quotas.accounts.lock().since(id) == Some(glocks.since(Name::QUOTAS)))
-}
-
-/// What the quota file says, whose lock is held.
-pub(super) async fn read(volume: &Volume, id: QuotaId) -> Result<(Record, Age), FsError> {
-    let (since, ino) = (volume.glocks.since(Name::QUOTAS), volume.quotas.file()?);
-    let dinode = volume.dinode(ino).await?;
-    Ok((file::read(&volume.blocks(ino), &dinode, id).await?, since))
-}
-
-/// Brings an account in memory up to date. The lock of the quota file is held.
-///
-/// # Errors
-/// `Corrupt`; errors of reading.
-pub(super) async fn renew(volume: &Volume, id: QuotaId) -> Result<(), FsError> {
-    if !is_up_to_date(volume, id) {
-        let (record, since) = read(volume, id).await?;
-        volume.quotas.accounts.lock().renew(id, record, since);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use zerocopy::FromBytes;
 
-use super::accounts::{self, Held};
-use super::{QuotaId, Quotas, Record, fold};
+use super::state::Held;
+use super::{QuotaId, Quotas, Record, fold, load};
 use crate::error::FsError;
 use crate::format::dinode::{RawDinode, flags};
 use crate::format::directory_quota::Tag;
@@ -116,7 +116,7 @@ impl<'v> Charge<'v> {
     pub(crate) async fn promise(volume: &'v Volume, postings: Postings, enforce: bool) -> Result<Self, FsError> {
         let quotas = &volume.quotas;
         let ids: Vec<QuotaId> = postings.keys().copied().collect();
-        let held = accounts::hold(volume, &ids, false).await?;
+        let held = load::hold(volume, &ids, false).await?;
         let enforce = enforce && quotas.mode.enforces();
         let mut promised = quotas.accounts.lock().promise(&postings, enforce)?;
         if promised.is_none() && volume.glocks.is_shared() {

@@ -3,12 +3,11 @@
 //! An account's usage is the sum of `di_blocks` over the inodes with its [`Tag`], whether or not its quota still exists.
 //! Every mount keeps these accounts, whatever its quota mode.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
 use zerocopy::IntoBytes;
 
-use super::{QuotaId, Record, accounts, file, leftover};
+use super::{QuotaId, Record, file, leftover, load};
 use crate::blocks::{Blocks, Edit};
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -22,32 +21,6 @@ use crate::volume::Volume;
 
 const HEADER: QuotaId = QuotaId::group(HEADER_ID);
 
-/// What a node knows of the volume's directory quotas.
-#[derive(Default)]
-pub(crate) struct Directories {
-    /// The header's, or zero until the node has seen one. It changes only while no other node is mounted.
-    serial: AtomicU32,
-    /// The format version of the cluster area may not match the number of quotas.
-    pub(crate) is_format_due: AtomicBool,
-    pub(crate) maintenance: tokio::sync::Notify,
-    /// The names of the directories that a report has passed. They may be outdated.
-    pub(crate) names: parking_lot::Mutex<BTreeMap<InodeNo, Vec<u8>>>,
-}
-
-impl Directories {
-    pub(crate) fn known_serial(&self) -> Option<u32> {
-        Some(self.serial.load(Ordering::Acquire)).filter(|serial| *serial != 0)
-    }
-
-    /// Has the background task correct the format version and finish interrupted walks.
-    pub(crate) fn request_maintenance(&self) {
-        if self.known_serial().is_some() {
-            self.is_format_due.store(true, Ordering::Release);
-            self.maintenance.notify_one();
-        }
-    }
-}
-
 /// The caller holds [`Name::QUOTAS`].
 async fn read_locked(volume: &Volume, id: QuotaId) -> Result<RawQuota, FsError> {
     let ino = volume.quotas.file()?;
@@ -59,7 +32,7 @@ pub(crate) async fn header(volume: &Volume, waits: bool) -> Result<Option<Header
     if volume.quotas.file.is_none() {
         return Ok(None);
     }
-    let _lock = accounts::lock_shared(volume, waits).await?;
+    let _lock = volume.quotas.lock_shared(&volume.glocks, waits).await?;
     match Header::of(&read_locked(volume, HEADER).await?) {
         Some(header) if header.version.get() != VERSION => Err(FsError::NotMountable(format!(
             "unsupported directory quota format version {}; upgrade lunfs",
@@ -118,13 +91,13 @@ pub(crate) async fn stage_tag(stage: &mut Stage<'_>, ino: InodeNo, tag: Tag) -> 
 }
 
 pub(crate) async fn entry(volume: &Volume, id: u32) -> Result<Entry, FsError> {
-    let _lock = accounts::lock_shared(volume, true).await?;
+    let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
     Ok(extension(&read_locked(volume, QuotaId::group(id)).await?))
 }
 
 /// Up to `count_max` accounts from `from` on that have a limit or usage in the quota file.
 pub(crate) async fn entries(volume: &Volume, from: u32, count_max: usize) -> Result<Vec<(u32, Entry)>, FsError> {
-    let (_lock, ino) = (accounts::lock_shared(volume, true).await?, volume.quotas.file()?);
+    let (_lock, ino) = (volume.quotas.lock_shared(&volume.glocks, true).await?, volume.quotas.file()?);
     let (blocks, dinode, mut found) = (volume.blocks(ino), volume.dinode(ino).await?, Vec::new());
     let first = file::index_of(QuotaId::group(from.max(IDS.start)));
     let mut scan = file::Scan::new(&blocks, &dinode, first, volume.disk.block_count());
@@ -140,7 +113,7 @@ pub(crate) async fn entries(volume: &Volume, from: u32, count_max: usize) -> Res
 
 /// An ID without a quota and without usage. IDs are used in turn, since open files can outlive their quota.
 pub(crate) async fn unused_id(volume: &Volume, header: &Header) -> Result<u32, FsError> {
-    let _lock = accounts::lock_shared(volume, true).await?;
+    let _lock = volume.quotas.lock_shared(&volume.glocks, true).await?;
     let next = header.last_id.get().saturating_add(1).clamp(IDS.start, IDS.end);
     for id in (next..IDS.end).chain(IDS.start..next) {
         if Record::from(&read_locked(volume, QuotaId::group(id)).await?) == Record::default() {
@@ -157,9 +130,9 @@ pub(crate) async fn update(
     change: &(dyn Fn(&mut Record, &mut Entry) + Sync),
 ) -> Result<(), FsError> {
     let id = QuotaId::group(id);
-    let _held = accounts::hold(volume, &[id], true).await?;
+    let _held = load::hold(volume, &[id], true).await?;
     let _lock = volume.glocks.lock(Name::QUOTAS, Mode::Exclusive).await?;
-    accounts::renew(volume, id).await?;
+    load::renew(volume, id).await?;
     let known = volume.quotas.accounts.lock().record(id);
     let (mut record, pending) = known.ok_or(FsError::Bug("held quota account is missing"))?;
     let mut header: Header = extension(&read_locked(volume, HEADER).await?);

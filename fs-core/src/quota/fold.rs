@@ -1,6 +1,6 @@
 //! Folding: what is pending goes from the change file into the quota file.
 
-use super::{QuotaId, Record, accounts, file};
+use super::{QuotaId, Record, file, load};
 use crate::blocks::Edit;
 use crate::error::FsError;
 use crate::format::dinode::flags;
@@ -67,14 +67,14 @@ async fn fold_some(volume: &Volume, ino: InodeNo, ids: &[QuotaId], max: usize) -
     let mut taken = 0;
     let result = async {
         // First: who is not in memory is read under the lock.
-        let _held = accounts::hold(volume, ids.get(..max).unwrap_or(ids), true).await?;
+        let _held = load::hold(volume, ids.get(..max).unwrap_or(ids), true).await?;
         let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Exclusive).await?;
         let mut stage = Stage::new(volume, ino);
         let mut dinode = volume.dinode(ino).await?;
         dinode.flags |= flags::JDATA;
         for id in ids.iter().take(max) {
             taken += 1;
-            accounts::renew(volume, *id).await?;
+            load::renew(volume, *id).await?;
             let known = volume.quotas.accounts.lock().record(*id);
             // Who has nothing pending any more may be gone from memory.
             let Some((old, change)) = known.filter(|(_, change)| *change != 0) else { continue };

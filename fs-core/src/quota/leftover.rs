@@ -3,7 +3,7 @@
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::changes::{ChangeFile, SLOT_BYTES, offset_in_block, slots_per_block};
-use super::{Kind, QuotaId, accounts, fold};
+use super::{Kind, QuotaId, fold, load};
 use crate::blocks::{Blocks, Edit, read_dinode};
 use crate::error::{CorruptKind, FsError};
 use crate::format::dinode::Dinode;
@@ -156,7 +156,7 @@ async fn adopt(volume: &Volume, own: bool, block: u32, found: Vec<Leftover>) -> 
         }
         let record = {
             let _lock = volume.glocks.lock(Name::QUOTAS, Mode::Shared).await?;
-            accounts::read(volume, left.id).await?
+            load::read(volume, left.id).await?
         };
         let index = u32::try_from(left.index).unwrap_or(u32::MAX);
         let slot = (!read_only).then(|| block.saturating_mul(per_block).saturating_add(index));

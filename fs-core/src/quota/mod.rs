@@ -32,55 +32,21 @@ pub(crate) mod directory;
 pub(crate) mod file;
 mod fold;
 pub(crate) mod leftover;
+mod load;
+mod record;
+pub(crate) mod state;
 
 #[doc(hidden)]
 pub use certificate::request_recount;
 pub(crate) use charge::Charge;
+pub use record::{Quota, Record};
+pub use state::Quotas;
 
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
-use parking_lot::Mutex;
-
-use self::accounts::Accounts;
-use self::changes::ChangeFile;
 use crate::error::FsError;
 use crate::glock::service::{Mode as LockMode, Name};
-use crate::interrupt::patiently;
 use crate::stage::Stage;
-use crate::types::InodeNo;
 pub use crate::types::quota::{Kind, Mode, QuotaId};
 use crate::volume::Volume;
-
-/// In `Contended`, stands for [`Name::QUOTAS`] where the last known record of a directory quota will do. Otherwise one
-/// failed node could stop the writers in all of them.
-pub(crate) const BRIEFLY: Name = Name { number: 1, ..Name::QUOTAS };
-const BRIEF_WAIT: Duration = Duration::from_secs(2);
-
-/// A record of the quota file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Record {
-    /// Hard limit, in blocks; zero: none.
-    pub limit_blocks: u64,
-    /// From here on the log warns, in blocks; zero: never.
-    pub warn_blocks: u64,
-    /// In use, in blocks. Negative only where somebody else wrote it.
-    pub value_blocks: i64,
-}
-
-/// What somebody may have, and has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Quota {
-    /// Who.
-    pub id: QuotaId,
-    /// Hard limit, in blocks; zero: none.
-    pub limit_blocks: u64,
-    /// From here on the log warns, in blocks; zero: never.
-    pub warn_blocks: u64,
-    /// In use, in blocks.
-    pub used_blocks: u64,
-}
 
 /// What [`set`] changes: whatever is `Some`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -93,82 +59,6 @@ pub struct SetQuota {
     pub used_blocks: Option<u64>,
 }
 
-/// The quotas of a mounted volume.
-pub struct Quotas {
-    mode: Mode,
-    /// The quota file; `None` on a damaged volume, which can be mounted without quotas.
-    file: Option<InodeNo>,
-    change_file: InodeNo,
-    /// A mount without user and group quotas opens it when it meets a directory quota.
-    changes: OnceLock<ChangeFile>,
-    pub(crate) directories: directory::Directories,
-    accounts: Mutex<Accounts>,
-    /// The last wait for the glock of the quota file has timed out.
-    pub(crate) is_blocked: AtomicBool,
-    /// Held by whoever folds.
-    folding: tokio::sync::Mutex<()>,
-    /// Rung when other nodes should soon know what is pending.
-    pub(crate) due: tokio::sync::Notify,
-}
-
-impl Quotas {
-    pub(crate) fn new(mode: Mode, file: Option<InodeNo>, change_file: InodeNo) -> Self {
-        Self {
-            mode,
-            file,
-            change_file,
-            changes: OnceLock::new(),
-            directories: directory::Directories::default(),
-            accounts: Mutex::new(Accounts::new(0)),
-            is_blocked: AtomicBool::new(false),
-            folding: tokio::sync::Mutex::default(),
-            due: tokio::sync::Notify::new(),
-        }
-    }
-
-    /// Whether this mount keeps the account of `id`.
-    const fn keeps(&self, id: QuotaId) -> bool {
-        self.mode.accounts() || id.is_directory()
-    }
-
-    /// What the mount does.
-    #[must_use]
-    pub const fn mode(&self) -> Mode {
-        self.mode
-    }
-
-    /// It is the quota file.
-    pub(crate) fn is_file(&self, ino: InodeNo) -> bool {
-        self.file == Some(ino)
-    }
-
-    fn file(&self) -> Result<InodeNo, FsError> {
-        self.file.ok_or(FsError::Unsupported("quotas on a volume without a quota file"))
-    }
-
-    /// An operation was refused in the end: the log says so, once until there is room again.
-    pub(crate) fn refused(&self, id: QuotaId) {
-        if self.mode == Mode::Quiet {
-            return;
-        }
-        let told = self.accounts.lock().tell_exceeded(id);
-        if let Some(quota) = told {
-            tracing::warn!("quota exceeded: {}", line(&quota));
-        }
-    }
-
-    fn warn(&self, quota: &Quota) {
-        if self.mode == Mode::On || (self.mode != Mode::Quiet && quota.id.is_directory()) {
-            tracing::warn!("quota warning: {}", line(quota));
-        }
-    }
-}
-
-fn line(quota: &Quota) -> String {
-    let Quota { id, limit_blocks, warn_blocks, used_blocks } = quota;
-    format!("{id} uses {used_blocks} blocks (limit {limit_blocks}, warning threshold {warn_blocks})")
-}
-
 /// What `id` may have, and has.
 ///
 /// # Errors
@@ -177,17 +67,9 @@ pub async fn get(volume: &Volume, id: QuotaId) -> Result<Quota, FsError> {
     account(volume, id, true).await
 }
 
-/// See [`BRIEFLY`].
-pub(crate) async fn wait_briefly(volume: &Volume) -> Result<(), FsError> {
-    if patiently(&volume.env, BRIEF_WAIT, accounts::lock_shared(volume, true)).await?.is_none() {
-        volume.quotas.is_blocked.store(true, Ordering::Relaxed);
-    }
-    Ok(())
-}
-
 /// As [`get`]. Without `waits`, returns `Contended` instead of waiting for another node.
 pub(crate) async fn account(volume: &Volume, id: QuotaId, waits: bool) -> Result<Quota, FsError> {
-    let held = accounts::hold(volume, &[id], waits).await?;
+    let held = load::hold(volume, &[id], waits).await?;
     let quota = volume.quotas.accounts.lock().quota(id);
     drop(held);
     quota.ok_or(FsError::Bug("held quota account is missing"))
@@ -252,10 +134,10 @@ pub async fn set(volume: &Volume, id: QuotaId, change: &SetQuota) -> Result<Quot
     }
     let used = signed(change.used_blocks)?;
     let ino = volume.quotas.file()?;
-    let held = accounts::hold(volume, &[id], true).await?;
+    let held = load::hold(volume, &[id], true).await?;
     {
         let _lock = volume.glocks.lock(Name::QUOTAS, LockMode::Exclusive).await?;
-        accounts::renew(volume, id).await?;
+        load::renew(volume, id).await?;
         let mut stage = Stage::new(volume, ino);
         let (old, pending) =
             volume.quotas.accounts.lock().record(id).ok_or(FsError::Bug("held quota account is missing"))?;

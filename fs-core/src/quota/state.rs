@@ -1,0 +1,159 @@
+//! The quota state that a mounted volume keeps in memory.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::accounts::Accounts;
+use super::changes::ChangeFile;
+use super::record::Quota;
+use crate::env::Env;
+use crate::error::FsError;
+use crate::glock::service::{Mode as LockMode, Name};
+use crate::glock::{GlockGuard, Glocks};
+use crate::interrupt::patiently;
+use crate::types::InodeNo;
+use crate::types::quota::{Mode, QuotaId};
+
+/// In `Contended`, stands for [`Name::QUOTAS`] where the last known record of a directory quota will do. Otherwise one
+/// failed node could stop the writers in all of them.
+pub(crate) const BRIEFLY: Name = Name { number: 1, ..Name::QUOTAS };
+const BRIEF_WAIT: Duration = Duration::from_secs(2);
+
+/// The quotas of a mounted volume.
+pub struct Quotas {
+    pub(super) mode: Mode,
+    /// The quota file; `None` on a damaged volume, which can be mounted without quotas.
+    pub(super) file: Option<InodeNo>,
+    pub(super) change_file: InodeNo,
+    /// A mount without user and group quotas opens it when it meets a directory quota.
+    pub(super) changes: OnceLock<ChangeFile>,
+    pub(crate) directories: Directories,
+    pub(super) accounts: Mutex<Accounts>,
+    /// The last wait for the glock of the quota file has timed out.
+    pub(crate) is_blocked: AtomicBool,
+    /// Held by whoever folds.
+    pub(super) folding: tokio::sync::Mutex<()>,
+    /// Rung when other nodes should soon know what is pending.
+    pub(crate) due: tokio::sync::Notify,
+}
+
+impl Quotas {
+    pub(crate) fn new(mode: Mode, file: Option<InodeNo>, change_file: InodeNo) -> Self {
+        Self {
+            mode,
+            file,
+            change_file,
+            changes: OnceLock::new(),
+            directories: Directories::default(),
+            accounts: Mutex::new(Accounts::new(0)),
+            is_blocked: AtomicBool::new(false),
+            folding: tokio::sync::Mutex::default(),
+            due: tokio::sync::Notify::new(),
+        }
+    }
+
+    /// Whether this mount keeps the account of `id`.
+    pub(super) const fn keeps(&self, id: QuotaId) -> bool {
+        self.mode.accounts() || id.is_directory()
+    }
+
+    /// What the mount does.
+    #[must_use]
+    pub const fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// It is the quota file.
+    pub(crate) fn is_file(&self, ino: InodeNo) -> bool {
+        self.file == Some(ino)
+    }
+
+    pub(super) fn file(&self) -> Result<InodeNo, FsError> {
+        self.file.ok_or(FsError::Unsupported("quotas on a volume without a quota file"))
+    }
+
+    /// Locks the quota file. Without `waits`, returns `Contended` instead of waiting for another node.
+    pub(super) async fn lock_shared<'g>(&self, glocks: &'g Glocks, waits: bool) -> Result<GlockGuard<'g>, FsError> {
+        let lock = Name::QUOTAS;
+        let guard = if waits || !glocks.is_shared() {
+            glocks.lock(lock, LockMode::Shared).await?
+        } else {
+            glocks.lock_at_once(lock, LockMode::Shared).await?.ok_or(FsError::Contended { lock })?
+        };
+        self.is_blocked.store(false, Ordering::Relaxed);
+        Ok(guard)
+    }
+
+    /// See [`BRIEFLY`].
+    pub(crate) async fn wait_briefly(&self, env: &Arc<dyn Env>, glocks: &Glocks) -> Result<(), FsError> {
+        if patiently(env, BRIEF_WAIT, self.lock_shared(glocks, true)).await?.is_none() {
+            self.is_blocked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// An operation was refused in the end: the log says so, once until there is room again.
+    pub(crate) fn refused(&self, id: QuotaId) {
+        if self.mode == Mode::Quiet {
+            return;
+        }
+        let told = self.accounts.lock().tell_exceeded(id);
+        if let Some(quota) = told {
+            tracing::warn!("quota exceeded: {}", line(&quota));
+        }
+    }
+
+    pub(super) fn warn(&self, quota: &Quota) {
+        if self.mode == Mode::On || (self.mode != Mode::Quiet && quota.id.is_directory()) {
+            tracing::warn!("quota warning: {}", line(quota));
+        }
+    }
+}
+
+fn line(quota: &Quota) -> String {
+    let Quota { id, limit_blocks, warn_blocks, used_blocks } = quota;
+    format!("{id} uses {used_blocks} blocks (limit {limit_blocks}, warning threshold {warn_blocks})")
+}
+
+/// Accounts that stay in memory as long as this exists.
+pub(super) struct Held<'v> {
+    pub(super) quotas: &'v Quotas,
+    pub(super) ids: Vec<QuotaId>,
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        let mut accounts = self.quotas.accounts.lock();
+        self.ids.iter().for_each(|id| accounts.put(*id));
+    }
+}
+
+/// What a node knows of the volume's directory quotas.
+#[derive(Default)]
+pub(crate) struct Directories {
+    /// The header's, or zero until the node has seen one. It changes only while no other node is mounted.
+    pub(super) serial: AtomicU32,
+    /// The format version of the cluster area may not match the number of quotas.
+    pub(crate) is_format_due: AtomicBool,
+    pub(crate) maintenance: tokio::sync::Notify,
+    /// The names of the directories that a report has passed. They may be outdated.
+    pub(crate) names: Mutex<BTreeMap<InodeNo, Vec<u8>>>,
+}
+
+impl Directories {
+    pub(crate) fn known_serial(&self) -> Option<u32> {
+        Some(self.serial.load(Ordering::Acquire)).filter(|serial| *serial != 0)
+    }
+
+    /// Has the background task correct the format version and finish interrupted walks.
+    pub(crate) fn request_maintenance(&self) {
+        if self.known_serial().is_some() {
+            self.is_format_due.store(true, Ordering::Release);
+            self.maintenance.notify_one();
+        }
+    }
+}
