@@ -2,7 +2,8 @@
 //!
 //! Everything that the operation changes is kept here, seen by nobody else. Reading, allocating and changing may fail
 //! or wait at any point; dropping the stage then undoes all of it, promises of blocks included. [`Stage::commit`]
-//! reserves journal space for exactly what was staged, and applies it in one step.
+//! reserves journal space for exactly what was staged, and applies it in one step. It is in `quota/commit.rs`, because
+//! it first charges the quotas, which can take a transaction of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,7 +22,8 @@ use crate::format::rgrp::BlockState;
 use crate::glock::GlockGuard;
 use crate::journal::change::{Change, ChangedBlock, DataBlock, LogClass};
 use crate::quota::charge::{self, Charged, Postings};
-use crate::quota::{Charge, QuotaId, Record, directory};
+use crate::quota::reservation::Charge;
+use crate::quota::{QuotaId, Record};
 use crate::types::{BlockAddr, Caller, InodeNo, Timestamp};
 use crate::volume::Volume;
 
@@ -127,7 +129,7 @@ impl<'v> Stage<'v> {
     }
 
     /// What happens to quotas.
-    fn postings(&mut self) -> Postings {
+    pub(crate) fn postings(&mut self) -> Postings {
         let (mut postings, quotas) = (std::mem::take(&mut self.postings), &self.volume.quotas);
         for (addr, before) in std::mem::take(&mut self.charged) {
             let after = self.blocks.get(&addr).and_then(|block| Charged::of(&block.image));
@@ -411,24 +413,20 @@ impl<'v> Stage<'v> {
         }
     }
 
-    /// Reserves journal space and applies everything. Returns the number of the transaction.
-    ///
-    /// # Errors
-    /// Before anything has changed: `QuotaExceeded`, `NoSpace` where no more quotas can be kept account of, device errors
-    /// while room is made, `Withdrawn`.
-    pub async fn commit(mut self) -> Result<u64, FsError> {
-        let changes_tagged = |(addr, before): (&BlockAddr, &Option<Charged>)| {
+    /// Whether the transaction changes the charge of a dinode that has a directory quota tag.
+    pub(crate) fn changes_tagged(&self) -> bool {
+        self.charged.iter().any(|(addr, before)| {
             has_tag(*before) && *before != self.blocks.get(addr).and_then(|block| Charged::of(&block.image))
-        };
-        if self.volume.quotas.directories.known_serial().is_none() && self.charged.iter().any(changes_tagged) {
-            directory::serial(self.volume, false).await?;
-        }
-        let postings = self.postings();
-        let charge = if postings.is_empty() {
-            None
-        } else {
-            Some(Box::pin(Charge::promise(self.volume, postings, self.limited)).await?)
-        };
+        })
+    }
+
+    /// Whether the limits of user and group quotas apply.
+    pub(crate) const fn is_limited(&self) -> bool {
+        self.limited
+    }
+
+    /// The last step of [`Stage::commit`]: reserves journal space, and applies the staged changes and `charge`.
+    pub(crate) async fn apply(&mut self, charge: Option<Charge<'v>>) -> Result<u64, FsError> {
         crate::interrupt::bind();
         let change = Change {
             blocks: std::mem::take(&mut self.blocks),

@@ -1,17 +1,12 @@
-//! What a transaction does to quotas: found out from its dinodes, promised before it is applied, and booked after.
+//! What a transaction does to quotas: found out from its dinodes.
 
 use std::collections::BTreeMap;
 
 use zerocopy::FromBytes;
 
-use super::state::Held;
-use super::{QuotaId, Quotas, Record, fold, load};
-use crate::error::FsError;
+use super::{QuotaId, Record};
 use crate::format::dinode::{RawDinode, flags};
 use crate::format::directory_quota::Tag;
-use crate::format::meta::BlockKind;
-use crate::journal::change::SlotChange;
-use crate::volume::Volume;
 
 /// Whom the blocks of a dinode are charged to, and how many they are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,85 +88,6 @@ pub(crate) fn post_directories(
         }
     }
     postings.retain(|_, posting| posting.change != 0 || posting.record.is_some());
-}
-
-/// A transaction's claim on the accounts. Dropped before it is [`Charge::applied`], it never was.
-#[must_use]
-pub(crate) struct Charge<'v> {
-    quotas: &'v Quotas,
-    postings: Postings,
-    slots: Vec<SlotChange>,
-    /// Promised and not applied.
-    open: bool,
-    /// Others may take something at the same time.
-    is_shared: bool,
-    _held: Held<'v>,
-}
-
-impl<'v> Charge<'v> {
-    /// Promises what `postings` ask for. With `enforce`, nobody gets more than the limit.
-    ///
-    /// # Errors
-    /// `QuotaExceeded`; `Contended`; `NoSpace` when the change file is full, and cannot be emptied; errors of reading.
-    pub(crate) async fn promise(volume: &'v Volume, postings: Postings, enforce: bool) -> Result<Self, FsError> {
-        let quotas = &volume.quotas;
-        let ids: Vec<QuotaId> = postings.keys().copied().collect();
-        let held = load::hold(volume, &ids, false).await?;
-        let enforce = enforce && quotas.mode.enforces();
-        let mut promised = quotas.accounts.lock().promise(&postings, enforce)?;
-        if promised.is_none() && volume.glocks.is_shared() {
-            // Another node may need what this transaction has locked, before it gives the quota file back.
-            quotas.due.notify_one();
-        } else if promised.is_none() {
-            // The change file is full of what could be in the quota file.
-            Box::pin(fold::fold(volume)).await?;
-            promised = quotas.accounts.lock().promise(&postings, enforce)?;
-        }
-        let slots = promised.ok_or(FsError::NoSpace)?;
-        let (is_shared, room) = (volume.glocks.is_shared(), Vec::with_capacity(slots.len()));
-        let mut charge = Self { quotas, postings, slots: room, open: true, is_shared, _held: held };
-        for (id, slot) in slots {
-            let place = quotas.changes.get().and_then(|changes| changes.place(slot));
-            let place = place.ok_or(FsError::Bug("slot beyond the end of the quota change file"))?;
-            if !quotas.accounts.lock().is_pinned(place.block) {
-                volume.cache.meta_pinned(place.block, BlockKind::QUOTA_CHANGE).await?;
-                if !quotas.accounts.lock().pinned(place.block) {
-                    // Somebody else was faster: one pin is enough.
-                    volume.cache.unpin(place.block);
-                }
-            }
-            let change = charge.postings.get(&id).map_or(0, |posting| posting.change);
-            let file = quotas.change_file;
-            charge.slots.push(SlotChange { file, addr: place.block, offset: place.offset, id, change });
-        }
-        Ok(charge)
-    }
-
-    /// What the transaction does to the change file.
-    pub(crate) fn slots(&self) -> Vec<SlotChange> {
-        self.slots.clone()
-    }
-
-    /// The transaction is applied.
-    pub(crate) fn applied(mut self) {
-        self.open = false;
-        let (warned, is_due) = {
-            let mut accounts = self.quotas.accounts.lock();
-            (accounts.applied(&self.postings), self.is_shared && accounts.is_due(&self.postings))
-        };
-        if is_due {
-            self.quotas.due.notify_one();
-        }
-        warned.iter().for_each(|quota| self.quotas.warn(quota));
-    }
-}
-
-impl Drop for Charge<'_> {
-    fn drop(&mut self) {
-        if self.open {
-            self.quotas.accounts.lock().withdraw(&self.postings);
-        }
-    }
 }
 
 #[cfg(test)]

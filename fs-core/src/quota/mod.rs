@@ -28,17 +28,18 @@ mod accounts;
 pub(crate) mod certificate;
 mod changes;
 pub(crate) mod charge;
+mod commit;
 pub(crate) mod directory;
 pub(crate) mod file;
 mod fold;
 pub(crate) mod leftover;
 mod load;
 mod record;
+pub(crate) mod reservation;
 pub(crate) mod state;
 
 #[doc(hidden)]
 pub use certificate::request_recount;
-pub(crate) use charge::Charge;
 pub use record::{Quota, Record};
 pub use state::Quotas;
 
