@@ -1,7 +1,8 @@
 //! The real world of one mounted node: FUSE, the daemon behind a mount, and what mount(8) and umount(8) call.
 //!
 //! From the bottom: [`kernel`] speaks FUSE, `takeover` lets a connection outlive its daemon, `coherence` keeps the
-//! kernel's caches correct, [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
+//! kernel's caches correct, and `file_locks` implements flock(2) and fcntl(2) locks across nodes. The node reaches those
+//! through `kernel_host`. [`handlers`] serve requests, and [`daemon`] and `guardian` are the processes.
 //!
 //! Laws
 //! * [`kernel`] is the only module that knows a FUSE library. It turns what arrives into calls of [`handlers`], and
@@ -18,10 +19,11 @@ mod bounded;
 mod coherence;
 mod compat;
 pub mod daemon;
+mod file_locks;
 mod guardian;
 pub mod handlers;
-mod host;
 pub mod kernel;
+mod kernel_host;
 pub mod mount;
 #[doc(hidden)]
 pub mod mutants;

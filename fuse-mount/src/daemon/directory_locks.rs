@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::takeover::reclaim::Reclaimed;
 use super::trees;
 use crate::control::Refusal;
-use crate::host::FileLocks;
+use crate::file_locks::FileLocks;
 use crate::kernel::{Errno, Lock, LockKind, NodeId};
 use crate::takeover::{DIRECTORY_LOCK, Ledger, Tracker};
 

@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use super::services::Services;
 use super::ward::Guardian;
 use crate::coherence::KernelCache;
+use crate::file_locks::{FileLocks, HeldLock, Protection};
 use crate::guardian::machine::Ending;
-use crate::host::{FileLocks, HeldLock, Protection};
 use crate::kernel::Notifier;
 use crate::takeover::{Ledger, Tracker};
 

@@ -25,7 +25,7 @@ use super::volume::Volume;
 use crate::control::loss::Loss;
 use crate::guardian::successor::{GO, READY, STOPPED};
 use crate::handlers::{Handlers, IsSuperseded};
-use crate::host::KernelHost;
+use crate::kernel_host::KernelHost;
 use crate::system::mountinfo::FsId;
 use crate::takeover::{Field, Ledger, Tracker};
 use reclaim::{Reclaim, Reclaimed};

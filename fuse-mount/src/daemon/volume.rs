@@ -21,7 +21,7 @@ use crate::coherence::Mode;
 use crate::error::MountError;
 use crate::guardian::link::CacheNote;
 use crate::handlers::IsSuperseded;
-use crate::host::KernelHost;
+use crate::kernel_host::KernelHost;
 
 /// A volume that can serve requests.
 pub(super) struct Volume {

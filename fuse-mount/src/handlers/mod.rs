@@ -13,8 +13,9 @@ use node::runtime::platform::Clock;
 
 use crate::coherence::kernel::Kernel;
 use crate::coherence::{Coherence, Mode};
-use crate::host::{FileLocks, KernelHost};
+use crate::file_locks::FileLocks;
 use crate::kernel::{Errno, NodeId};
+use crate::kernel_host::KernelHost;
 use crate::system::mountinfo::FsId;
 
 mod attrs;

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::super::restart::Note;
-use crate::host::{Census, FileLocks, Protection, Witness};
+use crate::file_locks::{Census, FileLocks, Protection, Witness};
 use crate::kernel::NodeId;
 use crate::takeover::{Field, Granted, Ledger, Tracker};
 

@@ -66,11 +66,11 @@ impl Witness {
     }
 
     /// See [`NodeLocks::on_event`].
-    pub(super) fn on_event(&self, event: &Output) -> bool {
+    pub(crate) fn on_event(&self, event: &Output) -> bool {
         self.locks.on_event(event)
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.locks.close();
     }
 

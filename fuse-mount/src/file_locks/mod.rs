@@ -8,13 +8,17 @@
 //! owner's locks as they were, except that a shared flock(2) lock is released before an exclusive one is requested.
 
 mod flock;
+mod grace;
+mod lock_releases;
 mod node_flock;
+mod node_locks;
 mod patience;
 mod queues;
 mod range_set;
 mod ranges;
 mod requests;
 mod transfer;
+mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -29,13 +33,14 @@ use node::status::{FileLock, LockCall};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::grace::Grace;
-use super::lock_releases::{self, Releases};
-use super::witness::Witness;
 use crate::coherence::kernel::Kernel;
 use crate::kernel::{Errno, Interruption, Lock, LockKind, NodeId};
+use grace::Grace;
+pub(crate) use grace::Protection;
+use lock_releases::Releases;
 use patience::Patience;
 pub(crate) use transfer::HeldLock;
+pub(crate) use witness::{Census, Witness};
 
 /// Resources of flock(2) and of fcntl(2), after those of the filesystem; the numbers are those of the format's lock types.
 const FLOCK: Class = Class(6);
@@ -128,7 +133,7 @@ fn refused(reason: Refusal) -> Errno {
 }
 
 impl FileLocks {
-    pub(super) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(crate) fn new(member: Member, gate: Arc<Gate>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let (releases, grace) =
             (Releases::new(member.clone(), Arc::clone(&clock)), Grace::new(member.clone(), Arc::clone(&clock)));
         Arc::new_cyclic(|this| Self {
@@ -151,7 +156,7 @@ impl FileLocks {
     }
 
     /// Handles an event of the lock manager. True if it concerns file locks only.
-    pub(super) fn hear(self: &Arc<Self>, news: &Output) -> bool {
+    pub(crate) fn hear(self: &Arc<Self>, news: &Output) -> bool {
         match *news {
             Output::Show { asker, glimpse, lock } if self.beacons.lock().values().any(|it| it.get() == Some(&lock)) => {
                 let this = Arc::clone(self);
@@ -187,7 +192,7 @@ impl FileLocks {
     }
 
     /// This node has lost all locks: who waits for one gets an error.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.grace.close();
         let files = std::mem::take(&mut *self.table.lock());
         let replies = std::mem::take(&mut *self.replies.lock());
@@ -201,7 +206,7 @@ impl FileLocks {
     }
 
     /// What programs of this node hold or wait for, and what others hold of files that are looked after here.
-    pub(super) fn list(&self) -> Vec<FileLock> {
+    pub(crate) fn list(&self) -> Vec<FileLock> {
         let files: Vec<_> = self.table.lock().files.iter().map(|(number, file)| (*number, Arc::clone(file))).collect();
         let mut found = Vec::new();
         for (inode, file) in files {
@@ -339,7 +344,7 @@ impl FileLocks {
     }
 
     /// The volume is unmounted: nobody has a lock any more. The kernel does not wait until the last descriptors are closed here as well.
-    pub(super) fn give_all_back(&self) {
+    pub(crate) fn give_all_back(&self) {
         self.grace.close();
         let beacons = std::mem::take(&mut *self.beacons.lock());
         beacons.values().filter_map(|beacon| beacon.get()).for_each(|beacon| self.unlock(*beacon));

@@ -1,11 +1,5 @@
 //! The kernel's caches and file locks, as the node reaches them.
 
-mod file_locks;
-mod grace;
-mod lock_releases;
-mod node_locks;
-mod witness;
-
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -18,11 +12,9 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::coherence::{ALL, KernelCache, Uptime};
+use crate::file_locks::FileLocks;
 use crate::programs::processes::Proc;
 use crate::takeover::{self, Ledger, Tracker};
-pub(crate) use file_locks::{FileLocks, HeldLock};
-pub(crate) use grace::Protection;
-pub(crate) use witness::{Census, Witness};
 
 /// The kernel's side of one mount.
 pub(crate) struct KernelHost {
