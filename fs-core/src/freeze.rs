@@ -9,7 +9,7 @@ use crate::gate::Closing;
 use crate::glock::Outside;
 use crate::glock::service::{Mode, Name};
 use crate::interrupt::{patiently, unless_interrupted};
-use crate::mount;
+use crate::mount::{clean, survey};
 use crate::ops::journals;
 use crate::volume::Volume;
 
@@ -45,12 +45,12 @@ pub(crate) async fn stop_changes(volume: &Volume) -> Result<Stopped<'_>, FsError
         return Err(FsError::Frozen);
     }
     // It changes the volume without passing the gate, once.
-    mount::survey::survey(volume).await?;
+    survey::survey(volume).await?;
     let outside = unless_interrupted(volume.glocks.freeze()).await?;
     let stopped = Stopped { closing: volume.gate.close().await?, outside };
     if !volume.options.read_only {
         crate::peers::deferred::release_all(volume).await?;
-        mount::settle(volume).await?;
+        clean::settle(volume).await?;
     }
     Ok(stopped)
 }

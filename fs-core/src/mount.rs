@@ -19,23 +19,20 @@ use crate::cache::Cache;
 use crate::dir::CookieKey;
 use crate::disk::Disk;
 use crate::env::Env;
-use crate::error::{CorruptKind, FsError, one_line, unless_unreadable};
+use crate::error::{CorruptKind, FsError};
 use crate::format::log::{StatfsDelta, Writer};
 use crate::format::meta::BlockKind;
 use crate::format::superblock::LOCK_PROTOCOL;
 use crate::gate::Gate;
 use crate::glock::service::{LockService, Mode, Name};
 use crate::glock::{GlockGuard, Glocks};
-use crate::inode::delete::FORGET_MAX;
 use crate::inode::refs::Refs;
 use crate::interrupt::patiently;
 use crate::journal::extents::JournalMap;
 use crate::journal::head;
 use crate::journal::log::{Journal, NodeFiles, Start};
-use crate::ops::directory_quota::maintenance;
 use crate::peers::demote;
 use crate::quota::{self, Quotas};
-use crate::stage::Stage;
 use crate::types::FileKind;
 use crate::types::options::{MountOptions, Replay};
 use crate::volume::patience::Patience;
@@ -45,6 +42,7 @@ use crate::volume::walks::Walks;
 use crate::volume::{Volume, groups};
 
 mod ask;
+pub(crate) mod clean;
 pub mod counts;
 pub mod dead;
 mod journals;
@@ -52,6 +50,7 @@ mod quotas;
 pub(crate) mod survey;
 pub(crate) mod system;
 
+pub use clean::{settle, unmount};
 pub use system::read_superblock;
 use system::{REPAIR, SystemFiles};
 
@@ -71,11 +70,7 @@ const MOUNTING_SAY_AFTER: Duration = Duration::from_secs(10);
 const MOUNTING_MAX: Duration = Duration::from_secs(600);
 /// How long a mount waits for a volume that is frozen.
 const THAW_MAX: Duration = Duration::from_secs(10);
-/// How long who unmounts waits for each lock of what others can do as well.
-const SETTLE_MAX: Duration = Duration::from_secs(3);
-/// How long an unmount waits for peers to release an orphan. If they unmount too, no node would try again, so a slow
-/// reply must not count as a use.
-const LAST_FORGET_MAX: Duration = Duration::from_secs(1);
+
 /// Mounts the volume on `device`.
 ///
 /// # Errors
@@ -337,71 +332,4 @@ async fn complete(
         return Err(CorruptKind::SystemFileShape { name: "root directory" }.at(root.ino.addr()));
     }
     Ok(())
-}
-
-/// Leaves a clean volume behind, as far as nodes that are gone, and not recovered, are not in the way. No operation runs any more.
-///
-/// # Errors
-/// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then.
-pub async fn unmount(volume: &Volume) -> Result<(), FsError> {
-    volume.disk.health.check()?;
-    if volume.options.read_only {
-        return Ok(());
-    }
-    if volume.glocks.is_shared()
-        && !volume.is_read_only()
-        && let Err(error) = patiently(&volume.env, SETTLE_MAX, counts::take_over(volume)).await
-    {
-        tracing::warn!("cannot clean up after failed nodes; the next mount will do it: {}", one_line(&error));
-    }
-    if patiently(&volume.env, SETTLE_MAX, crate::peers::deferred::release_all(volume)).await?.is_none() {
-        tracing::warn!("a failed node blocks the mtime update of files that several nodes have written with O_DIRECT");
-    }
-    volume.refs.drop_all();
-    unless_unreadable(patiently(&volume.env, SETTLE_MAX, survey::survey(volume)).await)?;
-    settle_within(volume, LAST_FORGET_MAX).await
-}
-
-/// Everything on disk and the journal clean. No operation runs meanwhile.
-///
-/// # Errors
-/// Device errors, `Corrupt`, `Withdrawn`: the journal stays dirty then.
-pub async fn settle(volume: &Volume) -> Result<(), FsError> {
-    settle_within(volume, FORGET_MAX).await
-}
-
-/// `patience` applies to the last attempt to free the orphans that peers may use.
-async fn settle_within(volume: &Volume, patience: Duration) -> Result<(), FsError> {
-    let freed = async {
-        // Whoever still uses one of them frees it. Those who do not are asked by the first look, and have let go by the next one.
-        let mut vain = 0;
-        while vain < 2 {
-            volume.refs.look_elsewhere();
-            let is_freed = vain > 0 && volume.delete_orphans_within(patience).await?;
-            vain = if volume.reclaim().await? || is_freed { 0 } else { vain + 1 };
-        }
-        Ok(())
-    };
-    if !volume.is_read_only() {
-        patiently(&volume.env, SETTLE_MAX, crate::peers::inode::restore_checksums(volume)).await?;
-    }
-    let is_given_up = patiently(&volume.env, SETTLE_MAX, freed).await?.is_none();
-    let is_searched = volume.survey_due.try_lock().is_ok_and(|due| due.is_none());
-    // Also for whoever mounts a copy of this volume.
-    volume.journal.leave_orphans(is_given_up || !is_searched || volume.refs.has_unlinked());
-    // What has been made read-only meanwhile is settled already. The node's own files keep what is not added to those of all.
-    if !volume.is_read_only() {
-        unless_unreadable(patiently(&volume.env, SETTLE_MAX, quota::sync(volume)).await)?;
-        if let Err(error) = patiently(&volume.env, SETTLE_MAX, maintenance::correct_format(volume)).await {
-            tracing::warn!("cannot update the format version; the next mount will do it: {}", one_line(&error));
-        }
-    }
-    let local = volume.journal.local();
-    if volume.glocks.is_shared() {
-        unless_unreadable(patiently(&volume.env, SETTLE_MAX, counts::fold(volume)).await)?;
-    } else if local != StatfsDelta::default() {
-        let truth = volume.counts();
-        unless_unreadable(counts::write_master(volume, Stage::new(volume, volume.statfs_file), truth, local).await)?;
-    }
-    volume.journal.close().await
 }
