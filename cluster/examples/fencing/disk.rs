@@ -1,4 +1,4 @@
-//! Reservations: two nodes with one disk, each over its own paths.
+//! Checks persistent reservations with two simulated nodes that reach one disk, each over its own paths.
 
 use std::fs::File;
 use std::io;
@@ -19,15 +19,15 @@ const ONE: u64 = 0x1111_0000_0000_0001;
 const TWO: u64 = 0x2222_0000_0000_0002;
 const TWO_AGAIN: u64 = 0x2222_0000_0000_0003;
 const THREE: u64 = 0x3333_0000_0000_0004;
-/// How many writes a victim has under way at any time.
+/// The number of writes that the victim keeps in flight.
 const WRITERS: u64 = 4;
-/// Longer than the disk takes for a write.
+/// The wait for late writes; longer than any write to the disk takes.
 const LATER: Duration = Duration::from_secs(3);
 
 #[repr(align(4096))]
 struct Block([u8; 4096]);
 
-/// What data goes through: past the page cache, which each path has of its own.
+/// One path to the disk, opened with `O_DIRECT` because each path has its own page cache.
 struct Data(File);
 
 impl Data {
@@ -48,7 +48,7 @@ impl Data {
     }
 }
 
-/// How far writers came, and what stopped them.
+/// Joins the writers. Returns the last acknowledged number of each, and the errors that stopped them.
 fn ends_of(writers: Vec<Writer>) -> (Vec<u64>, Vec<io::Error>) {
     let ends = writers.into_iter().map(|writer| writer.join().expect("a writer"));
     let (acknowledged, errors): (Vec<_>, Vec<_>) = ends.unzip();
@@ -57,8 +57,8 @@ fn ends_of(writers: Vec<Writer>) -> (Vec<u64>, Vec<io::Error>) {
 
 type Writer = JoinHandle<(u64, Option<io::Error>)>;
 
-/// Writes rising numbers to a block until that fails, or nobody wants it any more; the last one that was acknowledged, and
-/// the error.
+/// Starts a thread that writes increasing numbers to one block until a write fails or `keep_writing` is cleared. The
+/// thread returns the last acknowledged number and the error.
 fn writer(path: &str, place: u64, is_wanted: &Arc<AtomicBool>) -> Writer {
     let (data, is_wanted) = (Data::open(path), is_wanted.clone());
     std::thread::spawn(move || {
@@ -179,7 +179,7 @@ pub(crate) fn check<R: Reservations>(report: &mut Report, open: impl Fn(&str) ->
     let late = fence_one.fence(&target(TWO));
     report.check("a late fence of its former life does not hit it", data_two.write(9, 4).is_ok(), said(&late));
 
-    // The first node has made the reservation; it has to outlive it.
+    // The first node created the reservation, which must survive the fencing of that node.
     let start = Instant::now();
     let answer = fence_two.fence(&target(ONE));
     let took = start.elapsed();

@@ -1,10 +1,13 @@
-//! The fencing methods on devices, one line for each check. `tests/machines/run` runs it in a virtual machine. What it is given suffers:
-//! the disk is written to and loses its reservations, and some of the watchdog's checks end with a reset.
+//! Checks the fencing methods on real devices and prints one line for each check. Guest tests run it in a virtual
+//! machine. **It is destructive**: it overwrites the disk and removes its reservations, and some watchdog checks reset
+//! the machine.
 //!
-//! `fencing disk KIND ONE[,ONE…] TWO[,TWO…]`: KIND is `scsi` or `nvme`; ONE and TWO are paths of two initiators to one disk.
-//! `fencing absent KIND DEVICE`: the device has no reservations, and the probe says so.
-//! `fencing watchdog DEVICE WHAT TIMEOUT_S`: WHAT is `refused`, `petted`, or ends with a reset: `forgotten`, `killed`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A tool for developers: what goes wrong ends it.
+//! - `fencing disk KIND ONE[,ONE…] TWO[,TWO…]`: KIND is `scsi` or `nvme`; ONE and TWO are the paths of two initiators
+//!   to one disk.
+//! - `fencing absent KIND DEVICE`: checks that the probe rejects a device without support for reservations.
+//! - `fencing watchdog DEVICE WHAT TIMEOUT_S`: WHAT is `refused`, `petted`, `forgotten` or `killed`. The last two end
+//!   with a reset.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A developer tool: any error ends it.
 
 mod disk;
 mod timer;
@@ -15,9 +18,9 @@ use std::process::ExitCode;
 use cluster::fence::nvme::{Nvme, NvmeDevice};
 use cluster::fence::scsi::{Scsi, SgDevice};
 
-/// Prints what was looked at, and remembers whether all of it was well.
+/// Prints the result of each check, and counts the failures.
 pub(crate) struct Report {
-    /// What the checks are about, for the head of each line.
+    /// The device or method under test, which starts each line.
     about: String,
     failed: u32,
 }

@@ -1,4 +1,4 @@
-//! Watchdogs: refused, armed, petted, forgotten.
+//! Checks that an unsuitable watchdog is refused, and that an armed one resets the machine only if keepalives stop.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use cluster::fence::watchdog::{Watchdog, is_guest};
 
 use crate::Report;
 
-/// An attribute that the kernel shows of a watchdog.
+/// Reads a sysfs attribute of a watchdog.
 fn attribute(device: &Path, name: &str) -> String {
     let device = device.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     std::fs::read_to_string(format!("/sys/class/watchdog/{device}/{name}")).unwrap_or_default().trim().to_owned()
@@ -35,11 +35,11 @@ pub(crate) fn check(report: &mut Report, device: &str, what: &str, timeout_s: u3
     let watchdog = Watchdog::arm(device, timeout_s, true).expect("arming it");
     let start = Instant::now();
     if what != "petted" {
-        // Both clocks are the guest's; who watches from outside compares them.
+        // Prints the guest's uptime, from which the test outside measures the time until the reset.
         let uptime = std::fs::read_to_string("/proc/uptime").expect("the time since boot");
         println!("armed {} {}", watchdog.fires_within_ms(), uptime.trim_end());
         if what == "killed" {
-            // The kernel closes the device then, without the letter that disarms it.
+            // The kernel then closes the device without the magic character that disarms it.
             let own = rustix::process::getpid();
             rustix::process::kill_process(own, rustix::process::Signal::KILL).expect("killing itself");
         }

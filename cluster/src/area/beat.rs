@@ -1,4 +1,4 @@
-//! The beat sector of a slot: who has it, and that he lives. Written by its owner at every beat.
+//! The disk heartbeat: the first sector of a slot, which its owner rewrites periodically to show that it is alive.
 
 use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -12,26 +12,27 @@ use super::tolerance::{RawTolerance, Tolerance};
 use crate::id::{Generation, Nonce, SlotSet, Span};
 use crate::times::Lease;
 
-/// What the owner of a slot is doing.
+/// The state of the node that writes a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum State {
-    /// Found nobody alive and proposes itself; not a member yet.
+    /// Bootstrapping: the node found no live member and proposes itself. It is not a member yet.
     Founding = 1,
     /// A member.
     Member = 2,
-    /// A member whose lease has lapsed: its gate is closed.
+    /// Suspended: the node is a member whose lease has expired, so its lease gate is closed.
     Frozen = 3,
-    /// Left with everything in its place. The slot may be given away.
+    /// The node has left cleanly, with everything written back. The slot may be reused.
     Clean = 4,
-    /// Evicted, or left in a hurry: the gate is closed for good and nothing is on its way. The journal needs recovery; the
-    /// slot may be given away after it.
+    /// The node was evicted or could not leave cleanly. Its lease gate is closed permanently and no write is in flight.
+    /// The journal needs recovery, after which the slot may be reused.
     Drained = 5,
-    /// The same, but a write of its register failed, and may land late: the slot stays as it is.
+    /// As `Drained`, but a write of the node's register failed and may still reach the disk, so the slot must not be
+    /// reused.
     DrainedInDoubt = 6,
 }
 
-/// Why a node should lose a tie in a partition. Releases up to 0.2.0 write zeroes and ignore it.
+/// Reasons why a node should lose a tie in a network partition. Releases up to 0.2.0 write zeroes and ignore them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) lacks_link: bool,
@@ -46,26 +47,26 @@ impl Condition {
     }
 }
 
-/// A beat.
+/// A disk heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Beat {
-    /// Whose.
+    /// The nonce of the incarnation that wrote it.
     pub nonce: Nonce,
-    /// Which owner of the slot that is.
+    /// The writer's generation in this slot.
     pub generation: Generation,
-    /// Rises with each beat of the generation.
+    /// Increases with each heartbeat of this generation.
     pub sequence: u64,
-    /// What it is doing.
+    /// The writer's state.
     pub state: State,
-    /// The lease in force: for so long after this beat it may go on.
+    /// The lease duration: the writer may continue its I/O for this long after the heartbeat.
     pub lease: Lease,
-    /// Whom it heard on the network in the last moments.
+    /// The members from which the writer has received a membership datagram within `net_silent`.
     pub hears: SlotSet,
-    /// The last epoch it knows.
+    /// The number of the latest epoch that the writer knows.
     pub epoch: u64,
-    /// How long the last beat took, writing and reading.
+    /// The duration of the previous heartbeat, including the read that follows the write.
     pub latency: Span,
-    /// Who it is.
+    /// The writer's node descriptor.
     pub person: Person,
 }
 
@@ -89,19 +90,19 @@ struct RawBeat {
 const _: () = assert!(size_of::<RawBeat>() == 400);
 
 impl Beat {
-    /// The sector, for `place`.
+    /// Encodes the sealed sector that belongs at `offset` in the area.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
         self.encode_with(None, seal, place)
     }
 
-    /// The same for a node that states a tolerance.
+    /// As `encode`, with an optional tolerance.
     #[must_use]
     pub fn encode_with(&self, tolerance: Option<Tolerance>, seal: &Seal, place: u64) -> Vec<u8> {
         self.encode_as(None, tolerance, Condition::default(), None, seal, place)
     }
 
-    /// The same for a node that may state its version and its lineage.
+    /// As `encode`, with all fields that later releases have added.
     pub(crate) fn encode_as(
         &self,
         version: Option<Version>,
@@ -132,18 +133,18 @@ impl Beat {
         record
     }
 
-    /// Reads a sector.
+    /// Decodes the sector that was read at `offset` in the area.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
         Self::decode_with(seal, place, record).map(|(beat, _)| beat)
     }
 
-    /// Reads a sector, and the tolerance if it states one.
+    /// As `decode`, and also returns the tolerance if the heartbeat has one.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn decode_with(seal: &Seal, place: u64, record: &[u8]) -> Result<(Self, Option<Tolerance>), Flaw> {
         let body = seal.open(Kind::Beat, place, record)?;
         let (raw, _) = RawBeat::read_from_prefix(body).map_err(|_| Flaw::Short)?;

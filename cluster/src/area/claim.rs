@@ -1,4 +1,5 @@
-//! Claim sectors: nodes that want to join. Anybody may write any of them; who finds another's claim in his takes another.
+//! Join requests, with which nodes ask for admission. The sectors have no owner: a joining node that finds another
+//! node's request in the sector that it chose moves to a different one.
 
 use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -10,28 +11,28 @@ use super::release::Version;
 use super::seal::{Flaw, Kind, Seal, record_of};
 use crate::id::{Generation, NodeId, Nonce, SlotNo, SlotSet, Span};
 
-/// Most generations of which one claim can tell that they are over.
+/// The maximum number of incarnations that one join request can report as drained.
 pub const DRAINED_COUNT_MAX: usize = 8;
 
-/// A claim.
+/// A join request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
-    /// Whose.
+    /// The nonce of the joining node.
     pub nonce: Nonce,
-    /// Rises with each beat.
+    /// Increases with each rewrite, which happens at the heartbeat interval.
     pub sequence: u64,
-    /// Who has answered it on the network in the last moments.
+    /// The members that have replied to the node's membership datagrams within `net_silent`.
     pub hears: SlotSet,
-    /// How long the last beat took.
+    /// The duration of the node's previous write and read of the area.
     pub latency: Span,
-    /// It is not wanted any more.
+    /// The node has been admitted or has given up, so members must not admit this request.
     pub withdrawn: bool,
-    /// Generations that are certain to write nothing any more: what this process was before it was evicted, and processes
-    /// of its host that have exited. At most [`DRAINED_COUNT_MAX`]. True for ever, also when the claim is long past.
+    /// Incarnations that can never write again: earlier ones of this process, and those of same-host processes that
+    /// have exited. At most [`DRAINED_COUNT_MAX`]. The statement stays true however old the request is.
     pub drained: Vec<NodeId>,
-    /// For each of them, in their order: a write of its register failed, and may land late.
+    /// For each entry of `drained`: whether a write of its register failed and may still reach the disk.
     pub in_doubt: Vec<bool>,
-    /// Who it is.
+    /// The node descriptor of the joining node.
     pub person: Person,
 }
 
@@ -52,7 +53,7 @@ struct RawClaim {
     hears: [u8; 16],
     latency_us: U32,
     withdrawn: u8,
-    /// A bit for each of `drained`, the lowest for the first.
+    /// One bit for each entry of `drained`, starting with the lowest bit.
     in_doubt: u8,
     drained_count: u8,
     pad: u8,
@@ -62,17 +63,17 @@ struct RawClaim {
 
 const _: () = assert!(size_of::<RawClaim>() == 488);
 
-/// This byte is 1 if the host has no network link. Releases up to 0.2.0 write 0.
+/// The offset of the byte that is 1 if the host has no network link. Releases up to 0.2.0 write 0.
 pub(crate) const LACKS_LINK_AT: usize = 1023;
 
 impl Claim {
-    /// The sector, for `place`.
+    /// Encodes the sealed sector that belongs at `offset` in the area.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
         self.encode_as(None, &[], false, seal, place)
     }
 
-    /// The same for a node that may state its version, a reboot and its link.
+    /// As `encode`, with the node's version, the incarnations that its reboot has ended, and its link state.
     pub(crate) fn encode_as(
         &self,
         version: Option<Version>,
@@ -116,10 +117,10 @@ impl Claim {
         record
     }
 
-    /// Reads a sector.
+    /// Decodes the sector that was read at `offset` in the area.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
         let body = seal.open(Kind::Claim, place, record)?;
         let (raw, _) = RawClaim::read_from_prefix(body).map_err(|_| Flaw::Short)?;

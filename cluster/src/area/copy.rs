@@ -62,7 +62,7 @@ fn records(layout: &Layout) -> Vec<(Kind, u64, u64)> {
     records
 }
 
-/// Seals a record that was valid under the old key.
+/// Seals a record that was valid under the old key, and marks its node as stopped and without a process.
 fn reseal(seal: &Seal, kind: Kind, offset: u64, record: &mut [u8]) {
     // The key is the first field of a header.
     if let (Kind::Header, Some(key)) = (kind, record.get_mut(SEAL_BYTES..SEAL_BYTES + seal.key.len())) {

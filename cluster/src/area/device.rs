@@ -1,4 +1,4 @@
-//! The area on its device: making it, finding it, reading and writing its records.
+//! Creates and locates the cluster area on a device, and reads and writes its records.
 
 use std::sync::Arc;
 
@@ -15,21 +15,21 @@ use crate::engine::io::Piece;
 use crate::id::SlotNo;
 use crate::times::Lease;
 
-/// Why there is no area to meet in.
+/// Why the cluster area cannot be created or opened.
 #[derive(Debug, thiserror::Error)]
 pub enum AreaError {
-    /// No room was left for one.
+    /// The volume is too small to have a cluster area.
     #[error("the volume is too small for a cluster area (minimum 128 MiB)")]
     TooSmall,
-    /// The part of the device that it was to lie in cannot hold it.
+    /// The given extent cannot hold a cluster area.
     #[error("not enough contiguous free space for the cluster area (4 MiB, or 1 MiB on volumes under 1 GiB)")]
     NoRoom,
-    /// Neither copy of the header counts.
+    /// Neither copy of the header is valid, or the area does not match its pointer or its volume.
     #[error(
         "no usable cluster area: {0} (fsck.lunfs restores a destroyed one; lunfs adopt creates one on a GFS2 volume)"
     )]
     Header(Flaw),
-    /// It was made on another device.
+    /// The area was created on another device, so this device is a copy.
     #[error(
         "the device is a copy: its identity differs from the one recorded in the cluster area, so its nodes would \
          join the cluster of the original"
@@ -40,7 +40,7 @@ pub enum AreaError {
     Device(#[from] DeviceError),
 }
 
-/// The area of a volume, on the device that it was found on.
+/// An open cluster area: its device, location and header.
 #[derive(Clone)]
 pub struct Area {
     device: Arc<dyn BlockDevice>,
@@ -55,8 +55,8 @@ impl std::fmt::Debug for Area {
 }
 
 impl Area {
-    /// Makes the area of a new volume, in the gap before its first resource group. Nobody may have it mounted. `identity`: what tells
-    /// the device from a copy; empty if it has nothing.
+    /// Creates the area of a new volume, in the gap before its first resource group. The volume must not be mounted.
+    /// `identity` distinguishes the device from a copy of it, and is empty if the device has none.
     ///
     /// # Errors
     /// [`AreaError::TooSmall`], [`AreaError::Device`].
@@ -68,7 +68,7 @@ impl Area {
     ) -> Result<Self, AreaError> {
         let layout = Layout::of_volume(device.geometry().size_bytes).ok_or(AreaError::TooSmall)?;
         let header = Header { seal, layout, lease, device: identity.to_vec() };
-        // An earlier volume may have had its area elsewhere.
+        // Erase the pointer that an earlier, adopted volume may have left.
         let nothing = IoBuf::zeroed(sector_bytes(SECTOR_BYTES));
         device.write(POINTER_BYTES, nothing, Durability::Durable).await?;
         let area = Self { device, extent: Extent::gap(&layout), header };
@@ -76,8 +76,8 @@ impl Area {
         Ok(area)
     }
 
-    /// Makes the area of a volume that has no gap for it, in `extent`: the blocks of a file that was made for it, and that nobody else
-    /// reads or writes. Nobody may have the volume mounted.
+    /// Creates the area of a volume that has no gap for it. `extent` is the data of a file that is used for nothing
+    /// else. The volume must not be mounted.
     ///
     /// # Errors
     /// [`AreaError::NoRoom`], [`AreaError::Device`].
@@ -91,14 +91,14 @@ impl Area {
         let layout = extent.layout(device.geometry().size_bytes).ok_or(AreaError::NoRoom)?;
         let area = Self { device, extent, header: Header { seal, layout, lease, device: identity.to_vec() } };
         area.lay_out().await?;
-        // Last: who finds it finds everything.
+        // The pointer is written last, so that it never leads to an incomplete area.
         area.write_pointer().await?;
         Ok(area)
     }
 
     async fn lay_out(&self) -> Result<(), AreaError> {
         let layout = &self.header.layout;
-        // What an earlier owner of the device has left is nobody's slot.
+        // Zero the area, so that old content of the device is not mistaken for a slot.
         self.write(0, &vec![0; sector_bytes(layout.len)]).await?;
         for place in [layout.header_b, 0] {
             self.write(place, &self.header.encode(place)).await?;
@@ -106,7 +106,8 @@ impl Area {
         Ok(())
     }
 
-    /// Finds the area of a volume: where a pointer says, else in the gap; by the first copy of its header that counts.
+    /// Opens the area of a volume: at the extent in the pointer if there is one, otherwise in the gap. Uses the first
+    /// valid copy of the header.
     ///
     /// # Errors
     /// [`AreaError`].
@@ -123,12 +124,14 @@ impl Area {
         };
         extent.layout(size).ok_or(AreaError::Header(Flaw::Field("location of the area")))?;
         let area = Self::find(device, extent, identity).await?;
-        // Blocks that were given to another file may hold anything, also the area of another volume.
+        // Verify the pointer with the key of the area: blocks that another file has reused may hold anything, even the
+        // area of another volume.
         area.header.seal.open(Kind::Pointer, POINTER_BYTES, &sector).map_err(AreaError::Header)?;
         Ok(area)
     }
 
-    /// The area, if it is that of the volume with this UUID. A disk keeps what earlier volumes have left.
+    /// Returns the area if it belongs to the volume with this UUID. An earlier volume may have left its area on the
+    /// disk.
     ///
     /// # Errors
     /// [`Flaw::Cluster`].
@@ -136,7 +139,7 @@ impl Area {
         if self.header.seal.cluster == uuid { Ok(self) } else { Err(AreaError::Header(Flaw::Cluster)) }
     }
 
-    /// Finds the area of the volume with this UUID in `extent`, although no pointer says so any more, and writes that anew.
+    /// Finds the area of the volume with this UUID in `extent`, and rewrites the lost pointer to it.
     ///
     /// # Errors
     /// [`AreaError`].
@@ -174,7 +177,7 @@ impl Area {
                     let extent = Extent { len_bytes: header.layout.len, ..extent };
                     return Ok(Self { device, extent, header });
                 }
-                // The first copy says best what is wrong.
+                // Report the flaw of the first copy that is not empty; it is the most informative.
                 Err(found) if flaw == Flaw::Empty => flaw = found,
                 Err(_) => {}
             }
@@ -182,14 +185,14 @@ impl Area {
         Err(failed.map_or(AreaError::Header(flaw), AreaError::Device))
     }
 
-    /// Nobody finds it any more. Nobody may have the volume mounted.
+    /// Erases the pointer and the headers, so that the area cannot be found. The volume must not be mounted.
     ///
     /// # Errors
-    /// The device's.
+    /// A write failed.
     pub async fn remove(self) -> Result<(), DeviceError> {
         let nothing = vec![0; sector_bytes(SECTOR_BYTES)];
         self.device.write(POINTER_BYTES, IoBuf::copied_from(&nothing), Durability::Durable).await?;
-        // Wherever a header is looked for.
+        // All offsets at which `find` looks for a header.
         for place in [0, Layout::LARGE.header_b, Layout::SMALL.header_b] {
             if self.extent.part(place, SECTOR_BYTES).is_some() {
                 self.write(place, &nothing).await?;
@@ -198,7 +201,7 @@ impl Area {
         Ok(())
     }
 
-    /// Key, shape and lease.
+    /// The header, which has the key, the layout and the initial lease.
     #[must_use]
     pub const fn header(&self) -> &Header {
         &self.header
@@ -219,25 +222,26 @@ impl Area {
     /// Reads and decodes every record. Nodes may be writing meanwhile.
     ///
     /// # Errors
-    /// The device's.
+    /// The read failed.
     pub async fn survey(&self) -> Result<Survey, DeviceError> {
         Ok(Survey::decode(&self.header, &self.read_range(0, self.header.layout.len).await?))
     }
 
-    /// Writes `bytes`, whole sectors, at `offset_bytes` of the area, durably.
+    /// Durably writes `bytes`, which are whole sectors, at `offset_bytes` in the area.
     ///
     /// # Errors
-    /// The device's; also where that is not in the area. Any part may have been written then, or be written later.
+    /// The range is outside the area, or the write failed. Any part of a failed write may have reached the disk, or may
+    /// reach it later.
     pub async fn write(&self, offset_bytes: u64, bytes: &[u8]) -> Result<(), DeviceError> {
         let place = self.part(Operation::Write, offset_bytes, bytes.len() as u64)?;
         self.device.write(place, IoBuf::copied_from(bytes), Durability::Durable).await?;
         Ok(())
     }
 
-    /// Reads pieces of the area, neighbours at once.
+    /// Reads pieces of the area. Adjacent pieces share one device request.
     ///
     /// # Errors
-    /// The device's.
+    /// A read failed.
     pub async fn read(&self, pieces: &[Piece]) -> Result<Vec<Vec<u8>>, DeviceError> {
         let layout = &self.header.layout;
         let ranges: Vec<(u64, u64)> = pieces.iter().map(|piece| piece.range(layout)).collect();
@@ -255,26 +259,27 @@ impl Area {
         Ok(found)
     }
 
-    /// What all nodes have recorded of what has happened to them, in order. May be called while they go on.
+    /// The event logs of all nodes, merged in order. Nodes may be writing meanwhile.
     ///
     /// # Errors
-    /// The device's.
+    /// The read failed.
     pub async fn events(&self) -> Result<Vec<Event>, DeviceError> {
         let layout = &self.header.layout;
         let rings = self.read_range(layout.rings, RING_BYTES * u64::from(layout.ring_count)).await?;
         Ok(ring::events(&self.header.seal, layout, &rings))
     }
 
-    /// Where a part of the area stands on its device, in bytes; `None`: it is not in the area, or not in one piece.
+    /// Converts a range of the area to a byte offset on the device. `None` if the range is not entirely within the
+    /// area.
     #[must_use]
     pub fn place(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
         self.extent.part(offset_bytes, len_bytes)
     }
 
-    /// The last beat of each node that has not left in good order, alive or dead.
+    /// The last heartbeat of each node, alive or dead, that has neither left cleanly nor reported that it has drained.
     ///
     /// # Errors
-    /// The device's.
+    /// The read failed.
     pub async fn beats(&self) -> Result<Vec<Beat>, DeviceError> {
         let layout = &self.header.layout;
         let slots = self.read_range(layout.slots, SLOT_BYTES * u64::from(layout.slot_count)).await?;
@@ -285,10 +290,10 @@ impl Area {
         Ok(beats.filter(|beat| matches!(beat.state, State::Founding | State::Member | State::Frozen)).collect())
     }
 
-    /// Reads whole sectors at `offset_bytes` of the area.
+    /// Reads whole sectors at `offset_bytes` in the area.
     ///
     /// # Errors
-    /// The device's; also if the range is not in the area.
+    /// The range is outside the area, or the read failed.
     pub async fn read_range(&self, offset_bytes: u64, len_bytes: u64) -> Result<IoBuf, DeviceError> {
         let place = self.part(Operation::Read, offset_bytes, len_bytes)?;
         self.device.read(place, IoBuf::zeroed(sector_bytes(len_bytes))).await
@@ -303,7 +308,7 @@ async fn read_sector(device: &dyn BlockDevice, offset_bytes: u64) -> Result<IoBu
     device.read(offset_bytes, IoBuf::zeroed(sector_bytes(SECTOR_BYTES))).await
 }
 
-/// Lengths in the area are a few MiB at most.
+/// Converts a length. Lengths in the area are a few MiB at most.
 fn sector_bytes(len_bytes: u64) -> usize {
     usize::try_from(len_bytes).unwrap_or(usize::MAX)
 }

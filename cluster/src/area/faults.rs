@@ -1,5 +1,5 @@
-//! The fault table: sectors after the fencing policy, in which nodes publish their faults. The content of a record is
-//! the caller's. Membership does not depend on it.
+//! The fault table: sectors after the fencing policy, in which nodes publish their faults. The caller defines the
+//! content of a record. Membership does not depend on the table.
 
 use block::device::DeviceError;
 
@@ -13,7 +13,7 @@ use super::survey::range;
 pub const RECORD_COUNT: u8 = 16;
 /// The longest content of a record.
 pub const CONTENT_BYTES_MAX: usize = 4096 - SEAL_BYTES;
-/// The second header and the sectors of the fencing policy come first.
+/// In sectors from the second header, which is followed by the three sectors of the fencing policy.
 const FIRST_SECTOR: u64 = 4;
 
 const _: () = assert!(sector(&Layout::SMALL, RECORD_COUNT) <= Layout::SMALL.len);

@@ -1,5 +1,5 @@
-//! The header of the area: which cluster, its key, its shape. Written by mkfs, twice; its fields never change while
-//! the cluster lives. The state of key rotation follows them.
+//! The header of the cluster area: the cluster's UUID and key, and the layout. mkfs writes two copies, and these fields
+//! never change afterwards. The state of key rotation follows them in the sector.
 
 use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -8,20 +8,20 @@ use super::layout::{Layout, SECTOR_BYTES};
 use super::seal::{Flaw, Kind, SEAL_BYTES, Seal, check_form, record_of};
 use crate::times::Lease;
 
-/// Longest identity of a device, in bytes.
+/// The maximum length of a device identity, in bytes.
 pub const DEVICE_BYTES_MAX: usize = 128;
 
-/// The header.
+/// The decoded header of a cluster area.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     /// UUID and key.
     pub seal: Seal,
-    /// Shape of the area.
+    /// The offsets and numbers of the records.
     pub layout: Layout,
-    /// The lease with which the first epoch begins.
+    /// The lease duration of the first epoch.
     pub lease: Lease,
-    /// Identity of the device that the area was made on (its WWN or NGUID); empty: it has none. On another one it is a
-    /// copy, whose nodes must not meet those of the original.
+    /// The identity (WWN or NGUID) of the device on which the area was created; empty if it has none. An area on any
+    /// other device is a copy, whose nodes must not join the cluster of the original.
     pub device: Vec<u8>,
 }
 
@@ -49,7 +49,8 @@ const _: () = assert!(size_of::<RawHeader>() == 216);
 pub(super) const FIELDS_END: usize = SEAL_BYTES + size_of::<RawHeader>();
 
 impl Header {
-    /// The sector, for `place`: 0 or [`Layout::header_b`]. An identity that is too long is cut.
+    /// Encodes the sealed sector for `offset`, which is 0 or [`Layout::header_b`]. A device identity that is too long
+    /// is truncated.
     #[must_use]
     pub fn encode(&self, place: u64) -> Vec<u8> {
         let mut device = [0; DEVICE_BYTES_MAX];
@@ -76,10 +77,11 @@ impl Header {
         record
     }
 
-    /// Reads a sector. It brings its own key, so the checks say that it is whole, not that it is genuine.
+    /// Decodes a sector. The header contains its own key, so the checks show that it is intact, not that it is
+    /// authentic.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn decode(place: u64, record: &[u8]) -> Result<Self, Flaw> {
         let (head, body) = check_form(Kind::Header, record)?;
         let (raw, _) = RawHeader::read_from_prefix(body).map_err(|_| Flaw::Short)?;
@@ -107,7 +109,7 @@ impl Header {
         })
     }
 
-    /// Whether the device with this identity is another one than the area was made on.
+    /// Whether `identity` differs from that of the device on which the area was created. False if none was recorded.
     #[must_use]
     pub fn is_on_another_device(&self, identity: &[u8]) -> bool {
         let identity = identity.get(..DEVICE_BYTES_MAX).unwrap_or(identity);

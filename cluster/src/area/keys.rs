@@ -1,7 +1,8 @@
 //! The key that authenticates nodes on the network, and the steps of its rotation.
 //!
-//! Until the first rotation it is the key in the header. That one keeps sealing the records, for which it need not be
-//! secret: a machine that can write a record can read the header. Later keys are derived from it and a random salt.
+//! Until the first rotation it is the key in the header. The header's key always seals the records, for which it need
+//! not be secret: a machine that can write a record can read the header. Later keys are derived from it and a random
+//! salt.
 //!
 //! | Step modulo 3 | A node sends with | and also accepts |
 //! | --- | --- | --- |
@@ -9,8 +10,8 @@
 //! | 2 | the new key | the old key |
 //! | 0 | the new key | nothing |
 //!
-//! Nodes that are one step apart understand each other, so a rotation can stop at any step for any time. The state
-//! follows the fields of both header copies, where commits f1ef123 and 678aa35 write zeroes and read nothing.
+//! Nodes that are one step apart accept each other's messages, so a rotation can stop at any step for any time. The
+//! state follows the fields of both header copies, where 0.1.0 writes zeroes and reads nothing.
 
 use block::device::DeviceError;
 use zerocopy::byteorder::big_endian::U64;
@@ -25,7 +26,7 @@ const STEPS: u64 = 3;
 /// The salt that stands for the key in the header itself.
 pub const ORIGINAL: [u8; 32] = [0; 32];
 
-/// The state of a volume's key.
+/// The rotation state of a volume's network key.
 #[derive(Clone, Copy, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Keys {
@@ -39,14 +40,14 @@ pub(super) const KEYS_END: usize = FIELDS_END + size_of::<Keys>();
 const _: () = assert!(KEYS_END <= 512);
 
 impl std::fmt::Debug for Keys {
-    /// Without the salts.
+    /// Omits the salts, which are secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Keys").field("step", &self.step()).finish_non_exhaustive()
     }
 }
 
 impl Keys {
-    /// Rises with each change.
+    /// The step number, which increases with each change.
     #[must_use]
     pub const fn step(&self) -> u64 {
         self.step.get()
@@ -58,18 +59,19 @@ impl Keys {
         self.step() / STEPS
     }
 
-    /// Whether two keys are accepted.
+    /// Whether a rotation is in progress, so that two keys are accepted.
     #[must_use]
     pub const fn is_rotating(&self) -> bool {
         !self.step().is_multiple_of(STEPS)
     }
 
-    /// Whether nodes send with the key in the header, the only one that f1ef123 and 678aa35 know.
+    /// Whether nodes send with the key in the header, the only one that 0.1.0 knows.
     #[must_use]
     pub fn is_original(&self) -> bool {
         self.salts().0 == ORIGINAL
     }
 
+    /// The salt of the key to send with, and that of the other key.
     const fn salts(&self) -> ([u8; 32], [u8; 32]) {
         if self.step() % STEPS == 1 { (self.old_salt, self.new_salt) } else { (self.new_salt, self.old_salt) }
     }
@@ -80,7 +82,7 @@ impl Keys {
         derive(seal, self.salts().0)
     }
 
-    /// The key that is accepted as well.
+    /// The second key that is accepted during a rotation.
     #[must_use]
     pub fn other(&self, seal: &Seal) -> Option<[u8; 32]> {
         self.is_rotating().then(|| derive(seal, self.salts().1))
@@ -98,7 +100,7 @@ impl Keys {
         Some((self.step()..=settled.checked_add(STEPS)?).skip(1).map(at).collect())
     }
 
-    /// The sector of `header` for `place`, with this state.
+    /// Encodes the sector of `header` for `offset`, with this state.
     #[must_use]
     pub fn encode(&self, header: &Header, place: u64) -> Vec<u8> {
         self.encode_as(header, place, false)
@@ -139,10 +141,10 @@ impl Area {
         found.map(|(keys, _)| keys).map_err(|_| AreaError::Header(Flaw::Short))
     }
 
-    /// Writes both header copies, the better one last. The caller excludes other writers.
+    /// Writes both header copies, the newer or only valid one last. The caller excludes other writers.
     ///
     /// # Errors
-    /// A read or a write failed. The old or the new state is valid then.
+    /// A read or a write failed. The disk then holds either the old or the new state.
     pub async fn set_keys(&self, keys: Keys) -> Result<(), DeviceError> {
         self.write_headers(keys, self.has_directory_quotas().await?).await
     }

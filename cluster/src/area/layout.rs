@@ -1,41 +1,41 @@
-//! Where each record lies.
+//! The offsets of the records in the cluster area, and of the area on its device.
 
 use super::ring::ENTRY_COUNT;
 use crate::id::SlotNo;
 
-/// Header, claim sector, beat sector.
+/// The size of a header, a join request and a heartbeat.
 pub const SECTOR_BYTES: u64 = 4096;
-/// One copy of a slot's register.
+/// The size of one copy of a slot's Paxos register.
 pub const REGISTER_BYTES: u64 = 8192;
-/// A slot: beat sector, then two copies of the register.
+/// The size of a slot: the heartbeat, then two copies of the register.
 pub const SLOT_BYTES: u64 = SECTOR_BYTES + 2 * REGISTER_BYTES;
-/// A flight recorder's ring.
+/// The size of an event log ring.
 pub const RING_BYTES: u64 = 16 * 1024;
 
-/// Volumes of this size have the large area, in bytes.
+/// Volumes of at least this size have the large layout.
 const LARGE_VOLUME_BYTES_MIN: u64 = 1 << 30;
-/// Smaller ones cannot be shared, in bytes.
+/// Smaller volumes have no cluster area and cannot be shared.
 const SHARED_VOLUME_BYTES_MIN: u64 = 128 << 20;
 
 /// Where the area of a volume made by lunfs starts, in bytes from the start of the device.
 pub const START_BYTES: u64 = 128 * 1024;
-/// Where files may lie, in bytes from the start of the device: behind the superblock.
+/// The lowest device offset at which a file's data can lie: the end of the superblock.
 const VOLUME_BYTES: u64 = 68 * 1024;
 
 /// Offsets within an area, in bytes from its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
-    /// Claim sectors.
+    /// The offset of the first join request sector.
     pub claims: u64,
-    /// How many.
+    /// The number of join request sectors.
     pub claim_count: u16,
-    /// Slots.
+    /// The offset of the first slot.
     pub slots: u64,
-    /// How many.
+    /// The number of slots.
     pub slot_count: u16,
-    /// Rings.
+    /// The offset of the first event log ring.
     pub rings: u64,
-    /// How many; a slot `n` uses ring `n % ring_count`.
+    /// The number of rings. Slot `n` uses ring `n % ring_count`.
     pub ring_count: u16,
     /// Second copy of the header; the first one is at 0.
     pub header_b: u64,
@@ -55,7 +55,7 @@ impl Layout {
         header_b: 3840 << 10,
         len: 3968 << 10,
     };
-    /// For smaller ones.
+    /// For volumes from 128 MiB to under 1 GiB.
     pub const SMALL: Self = Self {
         claims: 4 << 10,
         claim_count: 15,
@@ -67,7 +67,8 @@ impl Layout {
         len: 896 << 10,
     };
 
-    /// The area of a volume of `size_bytes`, which starts at [`START_BYTES`]; `None`: too small to be shared.
+    /// The layout for a volume of `size_bytes`, whose area starts at [`START_BYTES`]. `None` if the volume is too small
+    /// to be shared.
     #[must_use]
     pub const fn of_volume(size_bytes: u64) -> Option<Self> {
         if size_bytes >= LARGE_VOLUME_BYTES_MIN {
@@ -91,32 +92,32 @@ impl Layout {
         }
     }
 
-    /// A claim sector. Indices beyond the last wrap around.
+    /// The offset of a join request sector. Indices beyond the last wrap around.
     #[must_use]
     pub fn claim(&self, index: u16) -> u64 {
         let index = index.checked_rem(self.claim_count).unwrap_or(0);
         self.claims + SECTOR_BYTES * u64::from(index)
     }
 
-    /// A slot: its beat sector.
+    /// The offset of a slot, and thus of its heartbeat.
     #[must_use]
     pub fn slot(&self, slot: SlotNo) -> u64 {
         self.slots + SLOT_BYTES * u64::from(slot.0)
     }
 
-    /// A copy (0 or 1) of a slot's register.
+    /// The offset of copy 0 or 1 of a slot's register.
     #[must_use]
     pub fn register(&self, slot: SlotNo, copy: u8) -> u64 {
         self.slot(slot) + SECTOR_BYTES + REGISTER_BYTES * u64::from(copy % 2)
     }
 
-    /// The ring of a slot.
+    /// The offset of a slot's event log ring.
     #[must_use]
     pub fn ring(&self, slot: SlotNo) -> u64 {
         self.rings + RING_BYTES * u64::from(u16::from(slot.0).checked_rem(self.ring_count).unwrap_or(0))
     }
 
-    /// An entry of it, by its number.
+    /// The offset of the entry with this sequence number in a slot's ring.
     #[must_use]
     pub fn ring_entry(&self, slot: SlotNo, sequence: u64) -> u64 {
         self.ring(slot) + SECTOR_BYTES * (sequence % ENTRY_COUNT)
@@ -138,7 +139,8 @@ const fn is_sound(layout: &Layout) -> bool {
 
 const _: () = assert!(is_sound(&Layout::LARGE) && is_sound(&Layout::SMALL));
 
-/// A contiguous part of the device. An area lies in one: in the gap of a volume that lunfs made, in a file of an adopted one.
+/// A contiguous range of the device. An area occupies one: the gap after the superblock on a volume that lunfs created,
+/// or a file's data on an adopted volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
     /// In bytes from the start of the device.
@@ -148,14 +150,14 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// The gap of a volume that lunfs made.
+    /// The gap after the superblock of a volume that lunfs created.
     #[must_use]
     pub const fn gap(layout: &Layout) -> Self {
         Self { offset_bytes: START_BYTES, len_bytes: layout.len }
     }
 
-    /// The layout of an area that lies here, on a device of `size_bytes`; `None`: none can. A sector of the area has to be one of the device, else it
-    /// could not be written at once.
+    /// The layout of an area in this extent, on a device of `size_bytes`; `None` if the extent cannot hold one. The
+    /// extent must be aligned, because a sector of the area could not be written atomically otherwise.
     #[must_use]
     pub fn layout(&self, size_bytes: u64) -> Option<Layout> {
         let is_aligned = self.offset_bytes.is_multiple_of(SECTOR_BYTES);
@@ -163,7 +165,7 @@ impl Extent {
         if self.offset_bytes >= VOLUME_BYTES && is_aligned && is_inside { Layout::of_len(self.len_bytes) } else { None }
     }
 
-    /// Where `len_bytes` from `offset_bytes` of it on are, in bytes from the start of the device; `None` past its end.
+    /// Converts a range of this extent to a byte offset on the device. `None` if the range extends beyond the extent.
     #[must_use]
     pub fn part(&self, offset_bytes: u64, len_bytes: u64) -> Option<u64> {
         let is_inside = offset_bytes.checked_add(len_bytes).is_some_and(|end| end <= self.len_bytes);

@@ -1,5 +1,5 @@
-//! The *lineage* of a slot: its recent owners, each with its last heartbeat. It tells a disk from a snapshot of it, and
-//! from a copy that has been mounted since, although all have one UUID.
+//! The *lineage* of a slot: its recent owners, each with its last heartbeat. Lineages distinguish a disk from a
+//! snapshot of it, and from a copy that has been mounted since, although all have the same UUID.
 //!
 //! Each heartbeat repeats the lineage that its node found in the slot. Releases up to 0.2.0 write none, which only
 //! shortens it: a disk is rejected on evidence, never for the lack of it.
@@ -17,7 +17,7 @@ use super::survey::range;
 use crate::engine::io::Piece;
 use crate::id::{Generation, NodeId, Nonce, SlotNo};
 
-/// The offset of the [`Stamp`] in a heartbeat.
+/// The offset of the [`LineageStamp`] in a heartbeat.
 const STAMP_AT: usize = 456;
 const PREDECESSORS_MAX: usize = 128;
 
@@ -25,7 +25,8 @@ const PREDECESSORS_MAX: usize = 128;
 const READER: u8 = 1;
 const WRITER: u8 = 2;
 
-/// A heartbeat that the disk has acknowledged. Every later state of that disk holds it.
+/// Identifies a heartbeat that the disk has acknowledged. Every later state of that disk holds this heartbeat, or a
+/// successor of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Mark {
@@ -34,13 +35,13 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The incarnation that wrote it.
+    /// The incarnation that wrote the heartbeat.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
     }
 
-    /// The form in which it is stored and sent. The first word is not 0, and differs for each incarnation.
+    /// The form in which a mark is stored and sent. The first word is not 0, and differs for each incarnation.
     #[must_use]
     pub fn to_words(self) -> [u64; 3] {
         [self.node.nonce.0, u64::from(self.node.slot.0) << 32 | u64::from(self.node.generation.0), self.sequence]
@@ -55,6 +56,7 @@ impl Mark {
     }
 }
 
+/// An incarnation that has owned a slot, with the sequence number of its last heartbeat.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub(crate) struct Owner {
@@ -76,7 +78,7 @@ impl Owner {
     }
 }
 
-/// What a heartbeat adds. The fields that change lie in its first 512 bytes, which no disk tears.
+/// The lineage fields of a heartbeat. Those that change lie in the first 512 bytes of the sector, which no disk tears.
 #[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub(crate) struct Stamp {
@@ -84,7 +86,7 @@ pub(crate) struct Stamp {
     settled: U64,
     role: u8,
     pad: [u8; 47],
-    /// The newest first, followed by zeroes.
+    /// The earlier owners of the slot, newest first, followed by zeroes.
     predecessors: [Owner; PREDECESSORS_MAX],
 }
 
@@ -96,7 +98,7 @@ impl Stamp {
         stamp
     }
 
-    /// `sector` is a heartbeat that is not sealed yet.
+    /// Writes the stamp into a heartbeat sector that is not sealed yet.
     pub(super) fn write_to(&self, sector: &mut [u8]) {
         self.write_to_prefix(sector.get_mut(STAMP_AT..).unwrap_or_default()).ok();
     }
@@ -117,13 +119,13 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
-    /// `bytes` are those of the whole slot, which lies at `place`.
+    /// Decodes the lineage from `bytes`, the whole slot at `offset` in the area.
     pub(crate) fn decode(seal: &Seal, slot: SlotNo, place: u64, bytes: &[u8]) -> Self {
         let beat = Beat::decode(seal, place, bytes.get(range(0, SECTOR_BYTES)).unwrap_or_default());
         Self::of(slot, bytes, &beat, &Record::of_slot(seal, place, bytes))
     }
 
-    /// The same from the records that `bytes` hold.
+    /// As `decode`, with the heartbeat and the register already decoded from `bytes`.
     pub(crate) fn of(slot: SlotNo, bytes: &[u8], beat: &Result<Beat, Flaw>, register: &Result<Record, Flaw>) -> Self {
         let mut lineage = Self { is_unused: matches!(beat, Err(Flaw::Empty)), ..Self::default() };
         if let (Ok(beat), Some(stamp)) = (beat, Stamp::of(bytes)) {
@@ -136,18 +138,20 @@ impl Lineage {
         let Some(register) = register.as_ref().ok().filter(|register| register.nonce != Nonce(0)) else {
             return lineage;
         };
-        // A bootstrapping node signs before an epoch has its generation.
+        // A bootstrapping node signs its register before any epoch records its generation.
         let is_listed = register.decided.member_called(register.nonce).is_some();
         let generation = register.decided.generation(slot).0.saturating_add((!is_listed).into());
         let signer = Owner::new(register.nonce, generation, u64::MAX, READER);
         if lineage.owners.is_empty() || !lineage.holds(Mark { sequence: 0, ..signer.mark(slot) }) {
-            // The heartbeat is torn, or is a late write of another node.
+            // The heartbeat is torn, or a late write of another node has replaced it. Only the register shows the
+            // owner.
             return Self { owners: vec![signer], ..Self::default() };
         }
         lineage
     }
 
-    /// False if the disk is older than `mark`, or has had another history. `mark` belongs to this slot.
+    /// False if the disk is older than `mark`, or has diverged from the disk that held it. `mark` must belong to this
+    /// slot.
     pub(crate) fn holds(&self, mark: Mark) -> bool {
         match self.owners.iter().find(|owner| owner.nonce == mark.node.nonce.0) {
             Some(owner) => owner.sequence >= mark.sequence,
@@ -162,17 +166,17 @@ impl Lineage {
 pub struct History(Vec<(SlotNo, Lineage)>);
 
 impl History {
-    /// Reads it. Nodes may be writing meanwhile.
+    /// Reads all slots. Nodes may be writing meanwhile.
     ///
     /// # Errors
-    /// The device's.
+    /// The read failed.
     pub async fn read(area: &Area) -> Result<Self, DeviceError> {
         let (seal, layout) = (&area.header().seal, &area.header().layout);
         let slots = layout.all_slots().zip(area.read(&Vec::from_iter(layout.all_slots().map(Piece::Slot))).await?);
         Ok(Self(slots.map(|(slot, bytes)| (slot, Lineage::decode(seal, slot, layout.slot(slot), &bytes))).collect()))
     }
 
-    /// Whether the disk holds a mark that existed before it was read.
+    /// Whether the disk holds `mark`, which must have existed before the lineages were read.
     #[must_use]
     pub fn holds(&self, mark: Mark) -> bool {
         self.0.iter().any(|(slot, lineage)| *slot == mark.node.slot && lineage.holds(mark))

@@ -1,3 +1,5 @@
+//! Tests that lineages detect snapshots and diverged copies, and never reject the original disk.
+
 use proptest::prelude::*;
 
 use super::*;

@@ -1,7 +1,8 @@
-//! The cluster area: where the nodes of a volume meet on its disk.
+//! The cluster area: the part of the shared disk through which the nodes of a volume find each other and agree on
+//! membership.
 //!
-//! Bytes are described in `docs/internals/format.md`. One file for each kind of record; [`seal`] is what they share,
-//! [`Layout`] says where they are.
+//! `docs/internals/format.md` describes the bytes. Each kind of record has its own file. [`seal`] defines the prefix
+//! that all records share, and [`Layout`] their offsets.
 
 pub mod beat;
 pub mod claim;

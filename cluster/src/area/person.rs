@@ -1,4 +1,5 @@
-//! What a node says about itself, in its claim and in every beat.
+//! The node descriptor: the name, addresses, process and fencing methods that a node publishes in its join request, its
+//! heartbeats and its register.
 
 use std::net::{Ipv6Addr, SocketAddrV6};
 
@@ -8,27 +9,27 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::seal::Flaw;
 use crate::id::Span;
 
-/// Most addresses of a node.
+/// The maximum number of addresses of a node.
 pub const ADDRESS_COUNT_MAX: usize = 8;
-/// Longest name of a node, in bytes.
+/// The maximum length of a node name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// The leading bytes of a machine identity, which every release copies from `/etc/machine-id`.
 pub(crate) const MACHINE_PREFIX_BYTES: usize = 8;
 
-/// A process of a host: enough to know it again, and to know that it is gone.
+/// Identifies a process and its host well enough to find the process again, or to prove that it has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Host {
-    /// Identity of the machine; zeroes: not known.
+    /// The identity of the machine; zeroes if unknown.
     pub machine: [u8; 16],
-    /// Identity of its boot; zeroes: not known.
+    /// The kernel's boot ID; zeroes if unknown.
     pub boot: [u8; 16],
-    /// In which number and start time mean something: inode number of its pid namespace, and in the upper half that of its time namespace.
-    /// 0: not known.
+    /// The namespaces in which `pid` and `start_time` are valid: the inode number of the PID namespace, and in the
+    /// upper half that of the time namespace. 0 if unknown.
     pub namespaces: u64,
     /// When the process was started, in the kernel's ticks since boot.
     pub start_time: u64,
-    /// The process.
+    /// The process ID.
     pub pid: u32,
 }
 
@@ -42,7 +43,8 @@ impl Host {
         are_known && prefix(self) == prefix(other) && self.boot == other.boot
     }
 
-    /// Whether `other` is a process of a later boot of the same machine.
+    /// Whether `other` is a process of a different boot of the same machine. Boot IDs have no order, and a running
+    /// clone with the same identity looks the same.
     #[must_use]
     pub fn rebooted(&self, other: &Self) -> bool {
         self.machine != [0; 16]
@@ -53,48 +55,49 @@ impl Host {
     }
 }
 
-/// Which fencing methods a node can be the object of.
+/// Flags for the methods by which a node can be fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Fences(pub u8);
 
 impl Fences {
-    /// It is registered with the disk, under its nonce, on every path.
+    /// Persistent reservation: the node is registered with the disk on every path, with its nonce as the key.
     pub const RESERVATION: Self = Self(1);
-    /// An agent is set up that can switch it off.
+    /// A fence agent is configured that can power off the node's machine.
     pub const AGENT: Self = Self(2);
-    /// Its process may be killed by another node of its host; see [`Host`].
+    /// A same-host peer may kill the node's process; see [`HostProcess`].
     pub const SAME_HOST: Self = Self(4);
-    /// Its watchdog may not stop its writes, and the operator has not accepted that risk. Only reports use this.
+    /// The node's watchdog might not stop its writes, and the operator has not accepted that risk. Only reports use
+    /// this.
     #[doc(hidden)]
     pub const UNSAFE_WATCHDOG: Self = Self(8);
-    /// Its agent relies on its watchdog, and it is a virtual machine. Only reports use this.
+    /// The node's fence agent relies on its watchdog, and it runs in a virtual machine. Only reports use this.
     #[doc(hidden)]
     pub const UNSAFE_AGENT: Self = Self(16);
 
-    /// Whether all of `other` are in it.
+    /// Whether all flags of `other` are set.
     #[must_use]
     pub const fn has(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Both.
+    /// The union of the flags.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 }
 
-/// Versions of what nodes say to each other over the network.
+/// The range of network protocol versions that a node supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Protocols {
-    /// The oldest one that a node speaks.
+    /// The oldest supported version.
     pub oldest: u8,
-    /// The newest one.
+    /// The newest supported version.
     pub newest: u8,
 }
 
 impl Protocols {
-    /// The newest version that all speak.
+    /// The newest version that lies in all ranges.
     #[must_use]
     pub fn in_common(all: impl IntoIterator<Item = Self>) -> Option<u8> {
         let everything = Self { oldest: 0, newest: u8::MAX };
@@ -106,22 +109,22 @@ impl Protocols {
     }
 }
 
-/// What a node says about itself.
+/// The description that a node publishes of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Person {
-    /// Its name, for people.
+    /// The node name that operators see.
     pub name: String,
-    /// Where it can be reached; IPv4 addresses as `::ffff:a.b.c.d`.
+    /// The node's network addresses; IPv4 addresses as `::ffff:a.b.c.d`.
     pub addresses: Vec<SocketAddrV6>,
-    /// Its process.
+    /// The node's process and machine.
     pub host: Host,
-    /// How it can be fenced.
+    /// The methods by which the node can be fenced.
     pub fences: Fences,
-    /// A hardware watchdog resets its machine when it was not petted for so long; zero: it has none.
+    /// The time without a keepalive after which a watchdog has reset the node's machine; zero if it has no watchdog.
     pub watchdog: Span,
-    /// It has the volume for itself, or wants it: nobody is let in beside it, nor it beside others.
+    /// Single-node mode: the node admits no other node, and no member admits it.
     pub is_sole: bool,
-    /// What it speaks with others.
+    /// The network protocol versions that the node supports.
     pub protocols: Protocols,
 }
 
@@ -157,7 +160,7 @@ pub(crate) struct RawPerson {
 const _: () = assert!(size_of::<RawPerson>() == 320);
 
 impl Person {
-    /// Says nothing.
+    /// A descriptor with all fields empty or zero.
     #[must_use]
     pub const fn nobody() -> Self {
         let host = Host { machine: [0; 16], boot: [0; 16], namespaces: 0, start_time: 0, pid: 0 };
@@ -172,7 +175,7 @@ impl Person {
         }
     }
 
-    /// A name that is too long is cut at a character; addresses beyond the last are left out.
+    /// Truncates a long name at a character boundary, and drops addresses beyond [`ADDRESS_COUNT_MAX`].
     pub(crate) fn to_raw(&self) -> RawPerson {
         let mut name = [0; NAME_BYTES_MAX];
         let end = (0..=self.name.len().min(NAME_BYTES_MAX)).rev().find(|end| self.name.is_char_boundary(*end));

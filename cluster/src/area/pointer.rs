@@ -1,6 +1,8 @@
-//! Where the area of an adopted volume lies. Such a volume has no gap for it, so it is in a file; this record says where the file's
-//! blocks are. It stands in the 64 KiB before the superblock, which `fsck.gfs2 -y` and `tunegfs2` zero: then the file is found by its name, and the
-//! pointer written anew.
+//! The pointer record, which locates the cluster area of an adopted volume.
+//!
+//! Such a volume has no gap for the area, so the area is a file, and the pointer holds that file's extent. The pointer
+//! lies in the 64 KiB before the superblock, which `fsck.gfs2 -y` and `tunegfs2` zero. lunfs then finds the file by its
+//! name and rewrites the pointer.
 
 use zerocopy::byteorder::big_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -8,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::layout::{Extent, SECTOR_BYTES};
 use super::seal::{Flaw, Kind, Seal, check_form, record_of};
 
-/// Where the record stands, in bytes from the start of the device: before the marker of the volume's checksums.
+/// The offset of the record from the start of the device. It precedes the volume's checksum marker.
 pub const POINTER_BYTES: u64 = 56 * 1024;
 
 /// The file in the root directory that holds the area.
@@ -21,7 +23,7 @@ struct RawPointer {
     len: U64,
 }
 
-/// The sector that points to `area`.
+/// Encodes the sealed sector that points to `area`.
 #[must_use]
 pub fn encode(area: Extent, seal: &Seal) -> Vec<u8> {
     let raw = RawPointer { offset: area.offset_bytes.into(), len: area.len_bytes.into() };
@@ -30,10 +32,11 @@ pub fn encode(area: Extent, seal: &Seal) -> Vec<u8> {
     record
 }
 
-/// Reads the sector. The key is where it points to; that it was made with that one, [`Seal::open`] tells afterwards.
+/// Decodes the sector without authenticating it, because the key is in the area that it points to. The caller verifies
+/// it with [`Seal::open`] afterwards.
 ///
 /// # Errors
-/// The first rule that it breaks.
+/// The first check that the record fails.
 pub fn decode(record: &[u8]) -> Result<Extent, Flaw> {
     let (_, body) = check_form(Kind::Pointer, record)?;
     let (raw, _) = RawPointer::read_from_prefix(body).map_err(|_| Flaw::Short)?;

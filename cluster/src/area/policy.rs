@@ -115,7 +115,7 @@ pub struct Stored {
     pub corruption: Option<Flaw>,
     /// A pending fencing test.
     pub test: Option<TestRequest>,
-    /// The node that runs it. 678aa35 does not name itself.
+    /// The node that runs the test. Late 0.1.0 does not record it.
     #[doc(hidden)]
     pub tester: Option<(SlotNo, Nonce)>,
     sequence: u64,
@@ -175,7 +175,7 @@ impl Area {
         self.set_test_request_by(None, request).await
     }
 
-    /// The same for a request that ends with the heartbeats of `tester`.
+    /// As `set_test_request`, for a request that expires when the heartbeats of `tester` stop.
     ///
     /// # Errors
     /// The write failed.

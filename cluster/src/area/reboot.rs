@@ -9,8 +9,8 @@ use crate::id::Nonce;
 const ENDED_AT: usize = 1024;
 const ENDED_MAX: usize = 128;
 
-/// An incarnation with its last heartbeat. A later heartbeat voids the statement, because it reveals a second machine
-/// with the same identity.
+/// An incarnation that ran before the reboot, with the sequence number of its last heartbeat. A later heartbeat voids
+/// the entry, because it reveals a second machine with the same identity.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub(crate) struct Ended {
@@ -29,7 +29,7 @@ impl Ended {
         entries.zip(all).take(ENDED_MAX).for_each(|(entry, ended)| entry.copy_from_slice(ended.as_bytes()));
     }
 
-    /// Whether a valid join request lists it.
+    /// Whether `sector`, a valid join request, lists this entry.
     pub(crate) fn is_in(self, sector: &[u8]) -> bool {
         let entries = sector.get(ENDED_AT..).unwrap_or_default().chunks_exact(size_of::<Self>());
         entries

@@ -1,7 +1,7 @@
-//! The register of a slot: its part in Disk Paxos, and the last epoch its owner knows to be decided.
+//! The register of a slot: its owner's Disk Paxos state, and the last epoch that the owner knows to be decided.
 //!
-//! Two copies are written in turn. A write that is torn spoils the copy with the older sequence number only, so what was
-//! acknowledged is never lost.
+//! Two copies are written alternately. A torn write destroys only the copy with the older sequence number, so an
+//! acknowledged write is never lost.
 
 use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -14,24 +14,24 @@ use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::paxos;
 use crate::times::Lease;
 
-/// A register as it stands on the disk.
+/// One decoded copy of a slot's register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Rises with each write. Its lowest bit says which copy it is in.
+    /// Increases with each write. The lowest bit selects the copy.
     pub sequence: u64,
-    /// Who wrote it.
+    /// The nonce of the incarnation that wrote it.
     pub nonce: Nonce,
-    /// The same at greater length: its beat may be gone, because one of an earlier owner has landed late, and then there
-    /// would be nothing to fence it by.
+    /// The writer's node descriptor. It is repeated here because a late write of an earlier owner may overwrite the
+    /// heartbeat, and peers need the descriptor to fence the writer.
     pub person: Person,
-    /// Its part in the election of the next epoch.
+    /// The writer's Paxos state for deciding the next epoch.
     pub paxos: paxos::Register<Epoch>,
     /// The last epoch that the writer knows to be decided.
     pub decided: Epoch,
 }
 
 impl Record {
-    /// Of a slot that was never written.
+    /// The register of a slot that was never written.
     #[must_use]
     pub const fn empty() -> Self {
         Self {
@@ -43,18 +43,18 @@ impl Record {
         }
     }
 
-    /// The copy that this sequence number belongs into.
+    /// The copy, 0 or 1, in which this record is stored.
     #[must_use]
     pub fn copy(&self) -> u8 {
         u8::from(self.sequence % 2 == 1)
     }
 
-    /// The later of the copies that count; `slot` is everything from its beat sector on, `place` where that is. A copy that
-    /// is torn was never written.
+    /// Decodes the newer valid copy. `slot` holds the whole slot, starting with its heartbeat, and `offset` is its
+    /// position in the area. A torn copy counts as never written.
     ///
     /// # Errors
-    /// Neither copy counts, and something stands in both: that is not a register that was never written, it is one that
-    /// cannot be read, and nothing may be concluded from it.
+    /// Both copies are invalid and neither is empty. Such a register is unreadable rather than unused, and the caller
+    /// must conclude nothing from it.
     pub fn of_slot(seal: &Seal, place: u64, slot: &[u8]) -> Result<Self, Flaw> {
         let copy = |number: u64| {
             let at = SECTOR_BYTES + number * REGISTER_BYTES;
@@ -70,7 +70,7 @@ impl Record {
         }
     }
 
-    /// The copy, for `place`.
+    /// Encodes the sealed copy that belongs at `offset` in the area.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
         let raw = RawRegister {
@@ -88,10 +88,10 @@ impl Record {
         record
     }
 
-    /// Reads a copy.
+    /// Decodes the copy that was read at `offset` in the area.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
         let body = seal.open(Kind::Register, place, record)?;
         let (raw, _) = RawRegister::read_from_prefix(body).map_err(|_| Flaw::Short)?;
@@ -115,7 +115,7 @@ impl Record {
 #[repr(C)]
 struct RawMember {
     slot: u8,
-    /// It is about to leave.
+    /// 1 if the member is leaving.
     leaves: u8,
     pad: [u8; 2],
     generation: U32,
@@ -126,9 +126,9 @@ struct RawMember {
 #[repr(C)]
 struct RawVictim {
     slot: u8,
-    /// [`Proof`]; 0: not fenced yet.
+    /// The fencing confirmation, a [`Proof`]; 0 if the victim is not fenced yet.
     proof: u8,
-    /// Slot of who recovers it; 0 while it is not fenced.
+    /// The slot of the member that recovers its journal; 0 while the victim is not fenced.
     recoverer: u8,
     pad: u8,
     generation: U32,
@@ -155,11 +155,11 @@ struct RawRegister {
     sequence: U64,
     nonce: U64,
     instance: U64,
-    /// Highest ballot begun.
+    /// The highest ballot that the writer has started.
     promised: U64,
     /// Ballot of `value`; 0: no value was accepted.
     accepted: U64,
-    /// Means nothing while `accepted` is 0.
+    /// The accepted proposal. Meaningless while `accepted` is 0.
     value: RawEpoch,
     decided: RawEpoch,
     person: RawPerson,

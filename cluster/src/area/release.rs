@@ -1,5 +1,5 @@
-//! The version of lunfs that a node runs. It ends the node's join requests and heartbeats, where commits f1ef123 and
-//! 678aa35 write zeroes.
+//! The version of lunfs that a node runs. It is stored in the last bytes of the node's join requests and heartbeats,
+//! where 0.1.0 writes zeroes.
 
 use block::device::DeviceError;
 
@@ -35,7 +35,7 @@ impl Version {
         Self(sector.last_chunk().copied().unwrap_or_default())
     }
 
-    /// Writes it to the end of a sector that is not sealed yet.
+    /// Writes the version to the end of a sector that is not sealed yet.
     pub(crate) fn stamp(self, sector: &mut [u8]) {
         sector.last_chunk_mut().into_iter().for_each(|end| *end = self.0);
     }

@@ -1,5 +1,7 @@
-//! Flight recorder: the last words of a node, where survivors can read them. Each entry is a sector, filled line by line; a node
-//! writes those of its ring in turn. Nothing depends on them.
+//! The on-disk event log (flight recorder), in which survivors can read the last events of a failed node.
+//!
+//! Each entry is a sector that its node fills line by line, and a node writes the entries of its ring in rotation.
+//! Membership does not depend on the log.
 
 use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -10,23 +12,23 @@ use crate::epoch::Proof;
 use crate::id::{Generation, NodeId, Nonce, SlotNo};
 
 const HEAD_BYTES: usize = 32;
-/// Longest text of an entry, in bytes.
+/// The maximum length of an entry's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 4096 - SEAL_BYTES - HEAD_BYTES;
-/// Entries of a ring.
+/// The number of entries in a ring.
 pub const ENTRY_COUNT: u64 = RING_BYTES / SECTOR_BYTES;
 
-/// An entry.
+/// One sector of an event log ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Whose.
+    /// The nonce of the incarnation that wrote it.
     pub nonce: Nonce,
-    /// Slot of who wrote it: slots may share a ring.
+    /// The writer's slot. Several slots may share a ring.
     pub slot: SlotNo,
-    /// Which owner of the slot.
+    /// The writer's generation in that slot.
     pub generation: Generation,
-    /// Rises with each entry of the ring, whoever writes it; `sequence % ENTRY_COUNT` says where it stands.
+    /// Increases with each entry of the ring, across all writers. `sequence % ENTRY_COUNT` is the position in the ring.
     pub sequence: u64,
-    /// What happened, in lines.
+    /// The events, one per line.
     pub text: String,
 }
 
@@ -45,7 +47,8 @@ struct RawEntry {
 const _: () = assert!(size_of::<RawEntry>() == HEAD_BYTES + TEXT_BYTES_MAX);
 
 impl Entry {
-    /// The sector, for `place`. A text that is too long is cut at a character.
+    /// Encodes the sealed sector that belongs at `offset` in the area. A long text is truncated at a character
+    /// boundary.
     #[must_use]
     pub fn encode(&self, seal: &Seal, place: u64) -> Vec<u8> {
         let end = (0..=self.text.len().min(TEXT_BYTES_MAX)).rev().find(|end| self.text.is_char_boundary(*end));
@@ -68,10 +71,10 @@ impl Entry {
         record
     }
 
-    /// Reads a sector.
+    /// Decodes the sector that was read at `offset` in the area.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn decode(seal: &Seal, place: u64, record: &[u8]) -> Result<Self, Flaw> {
         let body = seal.open(Kind::Ring, place, record)?;
         let (raw, _) = RawEntry::read_from_prefix(body).map_err(|_| Flaw::Short)?;
@@ -86,21 +89,21 @@ impl Entry {
     }
 }
 
-/// Something that a node has recorded.
+/// One line of a node's event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// The last epoch that it knew.
+    /// The latest epoch that the node knew.
     pub epoch: u64,
-    /// When, by its clock on the wall, in milliseconds since 1970.
+    /// The node's wall-clock time, in milliseconds since 1970.
     pub at_ms: u64,
-    /// Who.
+    /// The node that recorded the event.
     pub node: NodeId,
-    /// What.
+    /// The description of the event.
     pub text: String,
 }
 
 impl Event {
-    /// A line of an entry.
+    /// Formats an event as a line of an entry.
     pub(crate) fn line(at_ms: u64, epoch: u64, text: &str) -> String {
         format!("{at_ms} {epoch} {text}\n")
     }
@@ -136,7 +139,7 @@ impl Event {
     }
 }
 
-/// The entries that can be read of those from `place` on.
+/// The valid entries in `rings`, which was read at `offset` in the area.
 fn entries(seal: &Seal, place: u64, rings: &[u8]) -> impl Iterator<Item = Entry> {
     let sector = usize::try_from(SECTOR_BYTES).unwrap_or(usize::MAX);
     (place..)
@@ -145,13 +148,14 @@ fn entries(seal: &Seal, place: u64, rings: &[u8]) -> impl Iterator<Item = Entry>
         .filter_map(|(place, bytes)| Entry::decode(seal, place, bytes).ok())
 }
 
-/// Number of the entry that follows those of a ring, which starts at `place`.
+/// The sequence number for the next entry of `ring`, which was read at `offset` in the area.
 pub(crate) fn sequence_next(seal: &Seal, place: u64, ring: &[u8]) -> u64 {
     entries(seal, place, ring).map(|entry| entry.sequence.wrapping_add(1)).max().unwrap_or(0)
 }
 
-/// What all nodes have recorded, in order; `rings`: all rings of the area. First by epoch, because clocks differ: whatever led to an epoch
-/// stands before what followed from it. Entries that cannot be read are left out.
+/// The events of all nodes, in order. `rings` holds all rings of the area. Invalid entries are skipped.
+///
+/// Clocks differ between nodes, so events are sorted by epoch first: the causes of an epoch precede its effects.
 #[must_use]
 pub fn events(seal: &Seal, layout: &Layout, rings: &[u8]) -> Vec<Event> {
     let mut entries: Vec<Entry> = entries(seal, layout.rings, rings).collect();

@@ -2,7 +2,7 @@
 //! it.
 //!
 //! It has no lock, because status must work while the cluster is blocked. Rosters merge in any order with the same
-//! result, so a member that finds its knowledge missing after a racing or torn write stores it again.
+//! result, so a member that finds its entries missing after a racing or torn write stores them again.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ use crate::id::{Generation, NodeId, SlotNo};
 /// The most names in a roster. Beyond it, the oldest unmounted nodes are dropped, and then the oldest failed ones.
 const ENTRY_COUNT_MAX: usize = MEMBER_COUNT_MAX;
 const COPY_BYTES: u64 = 2 * SECTOR_BYTES;
-/// The second header, the fencing policy and the fault table come first.
+/// In sectors from the second header, which is followed by the fencing policy and the fault table.
 const FIRST_SECTOR: u64 = 4 + super::faults::RECORD_COUNT as u64;
 
 const _: () = assert!(place(&Layout::SMALL, 2) <= Layout::SMALL.len && place(&Layout::LARGE, 2) <= Layout::LARGE.len);
@@ -33,7 +33,7 @@ const fn place(layout: &Layout, copy: u64) -> u64 {
     layout.header_b + SECTOR_BYTES * FIRST_SECTOR + COPY_BYTES * copy
 }
 
-/// Within one epoch, a later state replaces an earlier one.
+/// The state of a node's last mount. Within one epoch, a later variant replaces an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Mounted = 1,
@@ -45,7 +45,7 @@ enum State {
 /// The latest incarnation of a name. The greater of two entries is the newer one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
-    /// The epoch in which it last changed.
+    /// The epoch in which the entry last changed.
     epoch: u64,
     state: State,
     time_s: u64,
@@ -82,13 +82,13 @@ pub struct Present {
     pub is_sole: bool,
 }
 
-/// A node that has had the volume mounted.
+/// A node whose last mount has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Absent {
     /// Its name.
     pub name: String,
-    /// It did not unmount.
+    /// The node failed instead of unmounting.
     pub has_failed: bool,
     /// When its absence was noticed, in seconds since 1970.
     pub since_s: u64,
@@ -129,7 +129,7 @@ impl Roster {
             let is_new = match self.0.get(name) {
                 // Of several members with one name, the roster follows one.
                 Some(known) => epoch.has(*node) && !is_member(known.id),
-                // A command that was killed is no node.
+                // A victim in single-node mode is usually a killed offline command, so it gets no entry.
                 None => epoch.has(*node) || !is_sole,
             };
             if let Some(version) = version.filter(|_| is_new) {
@@ -204,13 +204,14 @@ impl Roster {
     }
 }
 
-/// Whether an incarnation that is no member of `epoch`, and has not recorded an unmount, has failed.
+/// Whether an incarnation that is not a member of `epoch`, and has not recorded an unmount, has failed.
 fn has_failed(entry: &Entry, epoch: &Epoch) -> bool {
     let (slot, generation) = entry.id;
     if epoch.generation(slot) == generation {
         epoch.vacant.contains(slot) || epoch.victim(slot).is_some()
     } else {
-        // Its slot was reused. Nodes that state no version never record their unmount.
+        // The slot was reused, so the epoch does not tell. A missing unmount record means failure, except for 0.1.0,
+        // which stores neither a version nor its unmount.
         entry.version.is_stated()
     }
 }

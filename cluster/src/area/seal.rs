@@ -1,4 +1,5 @@
-//! What all records of the area begin with, and how one is known to be whole, ours and in its place.
+//! The seal: the prefix of every record in the cluster area. It shows that the record is intact, belongs to this
+//! cluster, and lies at the intended offset.
 
 use zerocopy::byteorder::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -20,19 +21,19 @@ fn version_of(kind: u16, record: &[u8]) -> u16 {
 pub enum Kind {
     /// Header of the area.
     Header = 1,
-    /// Claim of a node that wants to join.
+    /// Join request.
     Claim = 2,
-    /// Beat of a node.
+    /// Disk heartbeat.
     Beat = 3,
     /// Paxos register and decided epoch of a node.
     Register = 4,
-    /// Entry of a flight recorder.
+    /// Entry of an event log ring.
     Ring = 5,
-    /// Where the area of an adopted volume lies.
+    /// Pointer to the area of an adopted volume.
     Pointer = 6,
 }
 
-/// Kinds of records that were added after [`Kind`] was released, which callers match exhaustively.
+/// Record kinds that were added after [`Kind`] was released. It cannot grow, because callers match it exhaustively.
 pub(super) mod later_kind {
     pub(in crate::area) const POLICY: u16 = 7;
     pub(in crate::area) const FENCE_TEST: u16 = 8;
@@ -52,14 +53,14 @@ pub struct RawSeal {
     pub version: U16,
     /// The cluster's UUID.
     pub cluster: [u8; 16],
-    /// Where the record belongs, in bytes from the start of the area.
+    /// The offset at which the record belongs, in bytes from the start of the area.
     pub place: U64,
     /// CRC-32C of the whole record, with this field and `mac` taken as zero.
     pub crc32c: U32,
     /// Zero.
     pub pad: U32,
-    /// First half of the BLAKE3 hash of the whole record, keyed with the cluster's key, with this field and `crc32c` taken
-    /// as zero.
+    /// The first half of the BLAKE3 hash of the whole record, keyed with the cluster key, with this field and `crc32c`
+    /// taken as zero.
     pub mac: [u8; 16],
 }
 
@@ -71,34 +72,34 @@ const MAC_AT: usize = 40;
 const _: () = assert!(size_of::<RawSeal>() == SEAL_BYTES);
 const _: () = assert!(std::mem::offset_of!(RawSeal, crc32c) == CRC_AT && std::mem::offset_of!(RawSeal, mac) == MAC_AT);
 
-/// Why a record does not count.
+/// Why a record is not valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
-    /// Nothing was ever written there.
+    /// All bytes are zero: the record was never written.
     #[error("empty")]
     Empty,
-    /// Fewer bytes than such a record has.
+    /// The buffer is too short for this kind of record.
     #[error("short")]
     Short,
-    /// Something else stands there.
+    /// The magic number is wrong.
     #[error("not a cluster area record")]
     Foreign,
     /// A record of another kind.
     #[error("unexpected record type")]
     Kind,
-    /// Written by a release that this one does not know.
+    /// The record has a format version that this release does not know.
     #[error("unsupported cluster area format version {0}; upgrade lunfs")]
     Version(u16),
-    /// Torn, or changed on its way.
+    /// The checksum is wrong: the write was torn, or the data was corrupted.
     #[error("checksum mismatch")]
     Torn,
-    /// A record of another cluster: the volume was copied or made again.
+    /// The record belongs to another cluster: the volume was copied or recreated.
     #[error("the record belongs to another cluster")]
     Cluster,
-    /// A record of another place.
+    /// The record was sealed for another offset.
     #[error("the record belongs at another offset")]
     Misplaced,
-    /// Written by somebody who does not have the key.
+    /// The keyed hash is wrong: the writer did not have the cluster key.
     #[error("the record is not signed with the cluster key")]
     Forged,
     /// A field has a value that no release writes.
@@ -106,24 +107,25 @@ pub enum Flaw {
     Field(&'static str),
 }
 
-/// What seals and opens the records of one cluster.
+/// The UUID and key with which the records of one cluster are sealed and verified.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Seal {
     /// The cluster's UUID.
     pub cluster: [u8; 16],
-    /// Its key.
+    /// The cluster key.
     pub key: [u8; 32],
 }
 
 impl std::fmt::Debug for Seal {
-    /// Without the key.
+    /// Omits the key, which is secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Seal").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
 
 impl Seal {
-    /// Fills in the seal of `record`, which belongs at `place`. A record shorter than a seal stays as it is.
+    /// Seals `record`, which belongs at `offset` in the area, by filling in its prefix. A record shorter than a seal is
+    /// left unchanged.
     pub fn close(&self, kind: Kind, place: u64, record: &mut [u8]) {
         self.close_as(kind as u16, place, record);
     }
@@ -151,10 +153,10 @@ impl Seal {
         }
     }
 
-    /// What follows the seal of `record`, if it counts.
+    /// Verifies the seal of `record`, which was read at `offset` in the area, and returns the bytes after the seal.
     ///
     /// # Errors
-    /// The first rule that it breaks.
+    /// The first check that the record fails.
     pub fn open<'a>(&self, kind: Kind, place: u64, record: &'a [u8]) -> Result<&'a [u8], Flaw> {
         self.open_as(kind as u16, place, record)
     }
@@ -167,17 +169,16 @@ impl Seal {
         if head.place.get() != place {
             return Err(Flaw::Misplaced);
         }
-        // What an attacker learns from the time that this takes does not help to forge anything: whoever can write here
-        // can read the key.
+        // The comparison need not take constant time: an attacker that can write to the area can also read the key.
         if self.mac(record) != head.mac {
             return Err(Flaw::Forged);
         }
         Ok(body)
     }
 
-    /// Hash of `record`, keyed, over everything but the two fields that are computed.
+    /// The keyed hash of `record`, with the checksum and hash fields zeroed.
     fn mac(&self, record: &[u8]) -> [u8; 16] {
-        // In one piece: that is several times as fast as part by part.
+        // Hashing one contiguous copy is several times as fast as hashing the parts.
         let mut plain = record.to_vec();
         plain.iter_mut().take(SEAL_BYTES).skip(CRC_AT).for_each(|byte| *byte = 0);
         let hash = blake3::keyed_hash(&self.key, &plain);
@@ -185,7 +186,7 @@ impl Seal {
     }
 }
 
-/// Everything that can be checked without the key.
+/// Makes the checks that need no key: magic number, version, kind and checksum.
 pub(crate) fn check_form(kind: Kind, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
     check_form_as(kind as u16, record)
 }
@@ -209,7 +210,7 @@ fn check_form_as(kind: u16, record: &[u8]) -> Result<(RawSeal, &[u8]), Flaw> {
     Ok((head, body))
 }
 
-/// A record of `len` bytes: the seal's place, then `body`, then zeroes.
+/// Builds an unsealed record of `len` bytes: space for the seal, then `body`, then zeroes.
 pub(crate) fn record_of<T: IntoBytes + Immutable>(len: u64, body: &T) -> Vec<u8> {
     let mut record = vec![0; usize::try_from(len).unwrap_or(0)];
     let body = body.as_bytes();

@@ -1,5 +1,5 @@
-//! The part of a disk heartbeat that states how long its node may be silent. Release 0.1.0 writes zeroes there and
-//! ignores it.
+//! The part of a disk heartbeat that states how long its node may miss heartbeats before it is evicted. Early 0.1.0
+//! writes zeroes there and ignores it.
 
 use zerocopy::byteorder::big_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
@@ -7,20 +7,20 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 use super::seal::Flaw;
 use crate::times::DeadAfter;
 
-/// The volume's `dead_after`. Every node copies the greatest setting that it reads into its own heartbeats, so the
-/// setting outlives the nodes and needs no agreement.
+/// The volume's `dead_after`. Every node copies the setting with the highest serial number that it reads into its own
+/// heartbeats, so the setting outlives the nodes and needs no agreement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Setting {
-    /// Rises with each change.
+    /// Increases with each change.
     pub serial: u64,
     /// The value.
     pub dead_after: DeadAfter,
 }
 
-/// What a node relies on after this heartbeat. Its peers judge it by these values, not by their own.
+/// The eviction limits on which a node relies after this heartbeat. Its peers apply these values to it, not their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tolerance {
-    /// Total silence after which the node may be evicted.
+    /// The time without disk heartbeats and membership datagrams after which the node may be evicted.
     pub dead_after: DeadAfter,
     /// The node may keep services running after its lease has expired.
     pub runs_services: bool,

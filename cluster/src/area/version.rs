@@ -1,4 +1,4 @@
-//! Version 3 of the area's header, which keeps commits f1ef123 and 678aa35 from a volume with directory quotas.
+//! Version 3 of the area's header, which prevents 0.1.0 from mounting a volume with directory quotas.
 //!
 //! It differs from version 2 in one byte. All other records keep version 2.
 
@@ -13,7 +13,7 @@ const _: () = assert!(KEYS_END <= FEATURE_AT);
 
 #[doc(hidden)]
 impl Area {
-    /// Whether each valid copy of the header has version 3.
+    /// For each copy of the header, whether it has version 3; `None` if the copy is invalid or unreadable.
     pub async fn requires_directory_quotas(&self) -> [Option<bool>; 2] {
         self.versions().await.map(|copy| copy.ok().flatten())
     }
@@ -37,7 +37,7 @@ impl Area {
         [at(0).await, at(self.header().layout.header_b).await]
     }
 
-    /// Rewrites both copies of the header. The caller excludes a rotation of the key.
+    /// Rewrites both copies of the header with version 3 or 2. The caller excludes a concurrent key rotation.
     ///
     /// # Errors
     /// Both copies are corrupt, or a write fails.

@@ -1,4 +1,4 @@
-//! The identity of this machine.
+//! Derives the identity of this machine.
 //!
 //! A machine's next boot confirms that its previous nodes are dead, so two machines must never share an identity.
 //! Cloned images often share `/etc/machine-id`, so the DMI product UUID is mixed in. Some hypervisors copy that too.
@@ -10,7 +10,7 @@ use crate::area::person::MACHINE_PREFIX_BYTES;
 pub struct MachineId {
     /// `/etc/machine-id` alone, as earlier releases publish it.
     pub plain: [u8; 16],
-    /// The same with its second half replaced by a hash of it and the product UUID.
+    /// `plain` with its second half replaced by a hash of `plain` and the product UUID.
     pub mixed: [u8; 16],
 }
 

@@ -1,8 +1,8 @@
-//! Fencing methods: how it is made certain that a victim writes nothing any more.
+//! Fencing methods, which ensure that a victim can no longer write to the disk.
 //!
-//! Each says by a probe whether it works here, and answers a fence with a proof or with the reason why there is none. They
-//! block; a driver runs them on threads of their own. Which of them applies to a victim is the engine's business
-//! ([`Rung`](crate::engine::io::Rung)).
+//! Each method has a probe, which tests whether it works on this host, and a fence operation, which returns a fencing
+//! confirmation or the reason for its failure. Both block, so the engine's driver runs them on separate threads. The
+//! [engine](crate::engine) chooses the method for each victim.
 
 pub mod agent;
 pub mod machine;
@@ -18,62 +18,63 @@ mod watchdog_mux;
 use crate::area::person::Person;
 use crate::id::NodeId;
 
-/// Whom to fence.
+/// The node to fence.
 #[derive(Debug, Clone)]
 pub struct Target {
     /// The victim.
     pub node: NodeId,
-    /// What it said about itself while it lived.
+    /// The node descriptor that the victim published.
     pub person: Person,
 }
 
-/// Why there is no proof.
+/// Why a fencing method failed or cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
     /// The method cannot be used here.
     #[error("{method}: {reason}")]
     Unusable {
-        /// Which.
+        /// The name of the method.
         method: &'static str,
-        /// Why.
+        /// Why it cannot be used.
         reason: String,
     },
-    /// It was tried, and what it should have brought about is not so.
+    /// The method was tried, but its effect could not be confirmed.
     #[error("{method}: {reason}")]
     NotProven {
-        /// Which.
+        /// The name of the method.
         method: &'static str,
-        /// What was seen instead.
+        /// The state that was observed instead.
         reason: String,
     },
     /// The operating system reported an error.
     #[error("{method}: {doing}")]
     Io {
-        /// Which.
+        /// The name of the method.
         method: &'static str,
-        /// During what.
+        /// The step that failed.
         doing: &'static str,
-        /// What the operating system said.
+        /// The error of the operating system.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// A method that does something.
+/// A fencing method that acts on the victim, as opposed to waiting for a timeout.
 pub trait FenceMethod {
-    /// Its name, for status and logs.
+    /// The name of the method, for status and logs.
     fn name(&self) -> &'static str;
 
-    /// Looks whether it works here, without harm to anybody.
+    /// Tests whether the method works on this host, without fencing any node.
     ///
     /// # Errors
-    /// Why it does not.
+    /// The reason why it does not work.
     fn probe(&mut self) -> Result<(), FenceError>;
 
-    /// Fences. Success is a proof: the victim submits nothing any more. What it had submitted before was dropped
-    /// (reservations), or lands within [`drain`](crate::times::Times::drain), for which the engine waits.
+    /// Fences `target`. Success is a fencing confirmation: the victim can submit no further write. With a reservation,
+    /// its earlier writes have been aborted or waited for. With other methods they may reach the disk within
+    /// [`drain`](crate::times::Times::drain), for which the engine waits.
     ///
     /// # Errors
-    /// Why there is no proof. The victim may be fenced all the same.
+    /// The reason why the fencing is not confirmed. The victim may be fenced nevertheless.
     fn fence(&mut self, target: &Target) -> Result<(), FenceError>;
 }

@@ -1,5 +1,5 @@
-//! NVMe reservations, through the passthrough ioctl. Source of the bytes: NVM Express base specification, Reservation
-//! Register, Acquire and Report.
+//! NVMe reservations, through the passthrough ioctl. The encodings are those of the NVM Express base specification for
+//! Reservation Register, Acquire and Report.
 
 // The ioctls have no safe wrappers.
 #![allow(unsafe_code)]
@@ -15,13 +15,13 @@ const NAME: &str = "NVMe reservation";
 const REGISTER: u8 = 0x0d;
 const REPORT: u8 = 0x0e;
 const ACQUIRE: u8 = 0x11;
-/// Write exclusive, all registrants.
+/// The reservation type "write exclusive, all registrants".
 const TYPE: u8 = 5;
 const IGNORE_EXISTING_KEY: u32 = 1 << 3;
-/// Survives a power cut of the controller.
+/// Makes the registration persist through a power loss of the controller.
 const PERSIST: u32 = 0b11 << 30;
 const ANSWER_BYTES: usize = 8192;
-/// Header and entries of the extended report, in bytes.
+/// The size of the header and of each entry in the extended report.
 const EXTENDED_BYTES: usize = 64;
 /// The same for the short report of controllers with 64-bit host identifiers.
 const SHORT_BYTES: usize = 24;
@@ -52,12 +52,12 @@ pub struct Command {
 
 const _: () = assert!(size_of::<Command>() == 72);
 
-/// What a controller answered instead of "success": code, type of the code, and flags.
+/// The status of a failed command: status code, status code type and flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{} (status {:#x})", status_name(self.0), self.0)]
 pub struct Refused(pub i32);
 
-/// Code and type: the controller does not know the command.
+/// Status code and type for an invalid command opcode.
 const UNKNOWN_COMMAND: i32 = 0x001;
 const INVALID_FIELD: i32 = 0x002;
 const HOST_ID_FORMAT: i32 = 0x018;
@@ -82,7 +82,7 @@ fn status_of<T>(answer: &Result<T, FenceError>) -> Option<i32> {
     source.get_ref()?.downcast_ref::<Refused>().map(|Refused(status)| status & CODE_AND_TYPE)
 }
 
-/// What carries a command to a controller.
+/// The transport that submits commands to a controller.
 pub trait Carrier {
     /// Runs `command`; the controller reads or writes `data`.
     ///
@@ -111,7 +111,7 @@ fn keys(first: u64, second: u64) -> [u8; 16] {
     bytes
 }
 
-/// Type of the reservation (0: none) and all keys of a report; `None`: it is truncated.
+/// Returns the reservation type (0 if there is none) and all keys of a report. `None` if the report is truncated.
 fn parse_report(answer: &[u8], is_extended: bool) -> Option<(u8, Vec<u64>)> {
     let (size, key) = if is_extended { (EXTENDED_BYTES, 8..16) } else { (SHORT_BYTES, 16..24) };
     let kind = *answer.get(4)?;
@@ -149,7 +149,7 @@ impl<C: Carrier> Nvme<C> {
     }
 
     fn set_key(&mut self, key: u64, persistence: u32) -> Result<(), FenceError> {
-        // A host that is registered already has to replace its key; one that is not has to register.
+        // A registered host must replace its key (action 2), and an unregistered one must register (action 0).
         let flags = IGNORE_EXISTING_KEY | persistence;
         self.run(register(2, flags), &mut keys(0, key), "cannot replace the key")
             .or_else(|_| self.run(register(0, flags), &mut keys(0, key), "cannot register"))
@@ -204,21 +204,22 @@ impl<C: Carrier> Reservations for Nvme<C> {
 const NVME_IOCTL_ID: libc::c_ulong = 0x4e40;
 const NVME_IOCTL_IO_CMD: libc::c_ulong = 0xc048_4e43;
 
-/// A namespace's device of this host: one path. Opened for writing.
+/// The device file of a namespace, opened for writing. It represents one path.
 pub struct NvmeDevice(pub File);
 
 impl Carrier for NvmeDevice {
     fn run(&mut self, mut command: Command, data: &mut [u8]) -> io::Result<()> {
-        // SAFETY: takes no argument, answers with a number.
+        // SAFETY: this ioctl takes no argument and returns a number.
         let namespace = unsafe { libc::ioctl(self.0.as_raw_fd(), NVME_IOCTL_ID) };
-        // Other drivers have other answers to a call that is not theirs.
+        // Other drivers reject an unknown ioctl with various errors, so any failure means "not NVMe".
         let not_nvme = |_| io::Error::from_raw_os_error(libc::ENOTTY);
         command.namespace = u32::try_from(namespace).map_err(not_nvme)?;
         command.data_len = u32::try_from(data.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
         command.data = data.as_mut_ptr().expose_provenance() as u64;
         // `timeout_ms` stays 0, the driver's I/O timeout. A shorter one would reset the controller during a routine
-        // stall. SAFETY: the kernel reads and writes the command, and `data_len` bytes at `data`; both live until it
-        // returns.
+        // stall.
+        //
+        // SAFETY: the kernel reads and writes the command, and `data_len` bytes at `data`; both live until it returns.
         match unsafe { libc::ioctl(self.0.as_raw_fd(), NVME_IOCTL_IO_CMD, &raw mut command) } {
             -1 => Err(io::Error::last_os_error()),
             0 => Ok(()),

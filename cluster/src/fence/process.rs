@@ -16,7 +16,7 @@ use support::proc::{self, Status};
 
 const POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
-/// A process. Its descriptor becomes readable when all its threads have exited.
+/// A handle on a process. Its descriptor becomes readable when all threads of the process have exited.
 #[derive(Debug)]
 pub struct Process {
     pid: Pid,
@@ -26,10 +26,10 @@ pub struct Process {
 }
 
 impl Process {
-    /// `None`: no process has this PID.
+    /// Opens a handle. `None` if no process has this PID.
     ///
     /// # Errors
-    /// `InvalidInput` for a number that is no PID; those of open(2) and of starting a thread.
+    /// `InvalidInput` for a number that is not a valid PID; the errors of open(2) and of starting a thread.
     pub fn open(pid: u32) -> io::Result<Option<Self>> {
         let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
         match pidfd_open(pid, PidfdFlags::empty()) {
@@ -53,7 +53,8 @@ impl Process {
             let watched = directory.try_clone()?;
             std::thread::Builder::new().name("lunfs-exit".to_owned()).spawn(move || {
                 while !has_exited(&watched) {
-                    // The only event is the closing of the other end.
+                    // Sleep, but stop if the handle is dropped: the only possible event is the closing of the pipe's
+                    // read end.
                     if poll(&mut [PollFd::new(&exited, PollFlags::empty())], Some(&POLL)) == Ok(1) {
                         return;
                     }

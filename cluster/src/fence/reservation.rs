@@ -1,8 +1,8 @@
-//! Fencing by the disk itself: all nodes register, a reservation lets only registered nodes write, and a preempt
-//! removes the victim's registration.
+//! Fencing by persistent reservation: all nodes register a key with the disk, a reservation lets only registered nodes
+//! write, and a preempt removes the victim's registration.
 //!
-//! The type is "write exclusive, all registrants": it does not end when the node that made it leaves. The key is the nonce
-//! of the mount, so a late preemption never hits a victim's next life.
+//! The reservation type is "write exclusive, all registrants", which outlasts the node that created it. The key is the
+//! nonce of the incarnation, so a late preempt never hits a victim's next incarnation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,27 +16,27 @@ const NO_PATH: &str = "no working path to the disk";
 const SEPARATE: &str = "the paths to the disk keep separate reservations, as iSCSI gateways of Ceph do, so a fenced \
                         node could write through one of them. Use a fence agent";
 
-/// One path to a disk that knows reservations.
+/// The reservation commands of one path to a disk.
 pub trait Reservations {
-    /// Registers `key` for this path, whatever was registered before.
+    /// Registers `key` for this path, replacing any previous registration.
     ///
     /// # Errors
-    /// What the disk, or the operating system, said.
+    /// The disk or the operating system reported an error.
     fn register(&mut self, key: u64) -> Result<(), FenceError>;
 
-    /// Ends the registration of `key` on this path.
+    /// Removes the registration of `key` from this path.
     ///
     /// # Errors
     /// As above.
     fn unregister(&mut self, key: u64) -> Result<(), FenceError>;
 
-    /// Makes the reservation, if there is none of this type.
+    /// Creates the reservation, unless one of this type exists.
     ///
     /// # Errors
     /// As above.
     fn reserve(&mut self, key: u64) -> Result<(), FenceError>;
 
-    /// Ends all registrations of `victim`, and drops its commands.
+    /// Removes all registrations of the key `victim`, and asks the target to abort their commands.
     ///
     /// # Errors
     /// As above.
@@ -72,13 +72,14 @@ pub trait Reservations {
         Err(unusable("cannot verify the registration of a path"))
     }
 
-    /// Drops everybody's commands that are on their way, if the others can bear that: they send theirs again. `false`: it was
-    /// not done, and what [`preempt_and_abort`](Self::preempt_and_abort) answered is all that is known.
+    /// Aborts the in-flight commands of all initiators, provided that the target notifies them, so that they retry.
+    /// Returns `false` if it did nothing; the result of [`preempt_and_abort`](Self::preempt_and_abort) is then the only
+    /// evidence.
     ///
     /// [`ReservationFence`] does not call this: it can stall every node until the target gives up a dead connection.
     ///
     /// # Errors
-    /// It was tried, and commands may still be on their way.
+    /// The attempt failed, and commands may still be in flight.
     fn drop_commands(&mut self) -> Result<bool, FenceError> {
         Ok(false)
     }
@@ -147,7 +148,7 @@ impl<R: Reservations + ?Sized> Reservations for Box<R> {
 pub enum Preempted {
     /// The target has aborted them.
     Aborted,
-    /// Those that the target had accepted may still reach the disk. Wait for the drain time, then
+    /// Writes that the target had accepted may still reach the disk. Wait for the drain time, then
     /// [`confirm`](ReservationFence::confirm).
     Draining,
 }
@@ -185,7 +186,7 @@ pub enum Audit {
 pub struct ReservationFence<R> {
     paths: Vec<R>,
     key: u64,
-    /// Keys that the disk has listed. Only for these does absence mean that the owner cannot write.
+    /// Keys that the disk has listed at some time. Only for these does absence mean that the owner cannot write.
     verified: BTreeSet<u64>,
     /// Keys of this machine that the next registration removes from all paths.
     earlier: BTreeSet<u64>,
@@ -195,7 +196,7 @@ pub struct ReservationFence<R> {
 }
 
 impl<R: Reservations> ReservationFence<R> {
-    /// For a node whose nonce is `key`.
+    /// Creates the method for a node whose nonce is `key`. Sends no command.
     pub fn new(paths: Vec<R>, key: u64) -> Self {
         let drain = Duration::from_micros(Lease::DEFAULT.times().drain().0);
         Self { paths, key, verified: BTreeSet::new(), earlier: BTreeSet::new(), drain, has_separate_paths: false }
@@ -213,7 +214,7 @@ impl<R: Reservations> ReservationFence<R> {
         self.key
     }
 
-    /// Goes on over these paths: some may have gone since, and come back as other devices.
+    /// Replaces the paths, which may have disappeared and returned as other devices.
     pub fn use_paths(&mut self, paths: Vec<R>) {
         self.paths = paths;
     }
@@ -227,11 +228,12 @@ impl<R: Reservations> ReservationFence<R> {
         self.reserve()
     }
 
-    /// Makes the next [`register`](Self::register) remove the keys of this machine's earlier mounts, which a failed path
-    /// would keep: those in `known`, and those that a working path has now. `kept` are keys of nodes that may be alive.
+    /// Makes the next [`register`](Self::register) remove the keys of this machine's earlier mounts, which a failed
+    /// path would keep: those in `known`, and those that a working path has now. `kept` are keys of nodes that may be
+    /// alive.
     ///
     /// # Errors
-    /// The disk's.
+    /// A command failed on all paths.
     #[doc(hidden)]
     pub fn note_earlier_keys(&mut self, known: &[u64], kept: &[u64]) -> Result<(), FenceError> {
         // Without this type of reservation, a path's key may belong to other software.
@@ -296,8 +298,8 @@ impl<R: Reservations> ReservationFence<R> {
         if self.has_separate_paths { Err(unusable(SEPARATE)) } else { Ok(()) }
     }
 
-    /// The first path has shown the reservation. Verifies that each other working path does, and lacks the key
-    /// `fenced`.
+    /// Called after the reservation was seen on one path. Verifies that each working path after the first also shows
+    /// it, and does not list the key `fenced`.
     fn verify_other_paths(&mut self, fenced: Option<u64>) -> Result<(), FenceError> {
         self.require_common_state()?;
         let admits = |path: &mut R| {
@@ -309,7 +311,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// Creates the reservation if there is none, and reads it back.
     ///
     /// # Errors
-    /// The disk's.
+    /// A command failed on all paths, or the disk does not report the reservation.
     pub fn reserve(&mut self) -> Result<(), FenceError> {
         any(&mut self.paths, |path| path.reserve(self.key))?;
         if self.is_in_force()? {
@@ -319,18 +321,18 @@ impl<R: Reservations> ReservationFence<R> {
         }
     }
 
-    /// Whether the disk lets only registered nodes write. Changes nothing there.
+    /// Whether the disk lets only registered nodes write. Changes nothing on the disk.
     ///
     /// # Errors
-    /// What the disk said.
+    /// The command failed on all paths.
     pub fn is_reserved(&mut self) -> Result<bool, FenceError> {
         any(&mut self.paths, Reservations::is_reserved)
     }
 
-    /// The keys of all nodes. They count as verified from now on.
+    /// Reads the keys of all nodes, and records them as verified.
     ///
     /// # Errors
-    /// The disk's.
+    /// The command failed on all paths.
     pub fn keys(&mut self) -> Result<Vec<u64>, FenceError> {
         let keys = any(&mut self.paths, Reservations::keys)?;
         self.verified.extend(&keys);
@@ -343,11 +345,11 @@ impl<R: Reservations> ReservationFence<R> {
         self.verified.retain(keep);
     }
 
-    /// Compares the disk's keys with `members`, by key and descriptor. Renews a lost reservation once that blocks none
-    /// of them.
+    /// Compares the disk's keys with `members`, given as key and node descriptor. Recreates a lost reservation once
+    /// that blocks no member.
     ///
     /// # Errors
-    /// The disk's.
+    /// A command failed on all paths, or the paths keep separate reservations.
     pub fn audit(&mut self, members: &[(u64, Person)]) -> Result<Audit, FenceError> {
         // In this order: members register before the disk is reserved again.
         let (is_reserved, keys) = (self.is_reserved()?, self.keys()?);
@@ -369,8 +371,9 @@ impl<R: Reservations> ReservationFence<R> {
         Ok(if missing.is_empty() { Audit::InForce } else { Audit::KeysMissing(missing) })
     }
 
-    /// The one of `peers`, the keys of nodes on other machines, with which a path of this node is registered. The disk
-    /// then sees both machines as one initiator, and registering would replace that key.
+    /// Returns the key among `peers` with which a path of this node is registered, if any. `peers` are the keys of
+    /// nodes on other machines. The disk then sees both machines as one initiator, and registering would replace that
+    /// key.
     pub fn shared_initiator(&mut self, peers: &[u64]) -> Option<u64> {
         self.paths.iter_mut().find_map(|path| foreign_key(path, peers))
     }
@@ -389,7 +392,7 @@ impl<R: Reservations> ReservationFence<R> {
     /// eviction, so if `is_member` holds after the registration, any preempt comes later and removes it.
     ///
     /// # Errors
-    /// The disk's, before anything was registered.
+    /// A command failed before anything was registered.
     pub fn restore(
         &mut self,
         paths: &[usize],
@@ -402,7 +405,8 @@ impl<R: Reservations> ReservationFence<R> {
         if is_preempted && !mutant!(PreemptedNodeRegisters) || !is_member() {
             return Ok(Restored::Fenced);
         }
-        // In this order, because the key can only disappear meanwhile.
+        // Look for a path without the key first. The key can only disappear meanwhile, so a path that lists it
+        // afterwards proves that the paths disagree.
         let mut shows = |is_listed| self.paths.iter_mut().any(|path| lists(path, key) == Some(is_listed));
         self.has_separate_paths |= shows(false) && shows(true);
         let chosen = self.paths.iter_mut().enumerate().filter(|(index, _)| paths.contains(index));
@@ -415,7 +419,7 @@ impl<R: Reservations> ReservationFence<R> {
                 return Ok(Restored::SharedInitiator(peer));
             }
         }
-        // A registration that failed may have been executed.
+        // A registration that reported an error may have been executed, so the undo below covers all chosen paths.
         let registered = chosen.iter_mut().map(|path| path.register(key)).filter(Result::is_ok).count();
         if is_member() || mutant!(RegistrationNotRechecked) {
             return Ok(Restored::Paths(registered));
@@ -432,7 +436,8 @@ impl<R: Reservations> ReservationFence<R> {
     pub fn give_up(&mut self) -> Result<(), FenceError> {
         let key = self.key;
         let last = self.paths.iter_mut().position(|path| matches!(path.has_key(key), Ok(true))).unwrap_or(0);
-        // The list of keys decides in the end: with ALL_TG_PT, one command unregisters several paths.
+        // Errors are ignored and the final list of keys decides, because with `ALL_TG_PT` one command unregisters
+        // several paths.
         for (_, path) in self.paths.iter_mut().enumerate().filter(|(index, _)| *index != last) {
             path.unregister(key).ok();
         }
@@ -446,11 +451,11 @@ impl<R: Reservations> ReservationFence<R> {
         if self.keys()?.contains(&key) { answer.and(Err(not_proven("this node is still registered"))) } else { Ok(()) }
     }
 
-    /// Whether this node is still registered, and the disk still keeps others out: a disk that lost its reservations has
-    /// let everybody in again who was fenced.
+    /// Whether this node is still registered and the disk is still reserved. A disk that has lost its reservation
+    /// accepts the writes of fenced nodes again.
     ///
     /// # Errors
-    /// What the disk said.
+    /// A command failed on all paths.
     pub fn is_in_force(&mut self) -> Result<bool, FenceError> {
         Ok(!self.paths.is_empty() && self.keys()?.contains(&self.key) && self.is_reserved()?)
     }
@@ -544,7 +549,7 @@ fn lists(path: &mut impl Reservations, key: u64) -> Option<bool> {
     path.keys().ok().map(|keys| keys.contains(&key))
 }
 
-/// The one of `peers` with which the path is registered.
+/// The key among `peers` with which the path is registered, if any.
 fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
     let listed = path.keys().ok()?;
     let peers: Vec<u64> = peers.iter().copied().filter(|peer| listed.contains(peer)).collect();
@@ -555,12 +560,12 @@ fn foreign_key(path: &mut impl Reservations, peers: &[u64]) -> Option<u64> {
     peers.into_iter().find(|peer| matches!(path.has_key(*peer), Ok(true)))
 }
 
-/// Does something on every path. Succeeds if it does on one.
+/// Runs `action` on every path. Succeeds if it succeeds on at least one.
 fn each<R>(paths: &mut [R], action: impl FnMut(&mut R) -> Result<(), FenceError>) -> Result<(), FenceError> {
     paths.iter_mut().map(action).reduce(Result::or).unwrap_or_else(|| Err(unusable(NO_PATH)))
 }
 
-/// Does something on the first path where that works.
+/// Runs `action` on one path after another until it succeeds.
 fn any<R, T>(paths: &mut [R], mut action: impl FnMut(&mut R) -> Result<T, FenceError>) -> Result<T, FenceError> {
     let mut answer = Err(unusable(NO_PATH));
     for path in paths {

@@ -1,8 +1,10 @@
-//! Fencing of a node on the same host: its process is killed, and waited for. A process has exited when all its threads
-//! have, and a thread does not exit before its write has landed or failed; so its exit is a proof.
+//! Fences a node on the same host by killing its process and waiting for the exit.
 //!
-//! Counts only for processes that this one can see: same boot, same namespaces, and the process is the one that said so
-//! (start time, executable), not another that got its number.
+//! A process has exited when all its threads have, and a thread does not exit before its write has completed or failed,
+//! so the exit is a fencing confirmation.
+//!
+//! This applies only to a process that this one can identify: it has the same boot and namespaces, and its start time
+//! and executable show that the PID has not been reused.
 
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -18,21 +20,21 @@ use crate::area::person::Host;
 
 const NAME: &str = "same host";
 
-/// Kills processes of this host.
+/// The fencing method that kills a process on this host.
 #[derive(Debug, Clone)]
 pub struct SameHostFence {
     /// This process.
     pub own: Host,
-    /// What the victim must be running. Others are left alone.
+    /// The program that the victim must be running. A process that runs any other is not killed.
     pub executable: PathBuf,
-    /// How long to wait for its exit.
+    /// How long to wait for the victim's exit.
     pub timeout: Duration,
 }
 
-/// What this host says about a process.
+/// Reads the identity of a process on this host.
 ///
 /// # Errors
-/// It cannot be read, or there is no such process.
+/// `/proc` cannot be read, or there is no such process.
 pub fn host_of(pid: u32) -> io::Result<Host> {
     let boot = proc::system("sys/kernel/random/boot_id")?;
     Ok(Host {
@@ -44,18 +46,19 @@ pub fn host_of(pid: u32) -> io::Result<Host> {
     })
 }
 
-/// [`Host::namespaces`]. Where `/proc` is that of another pid namespace, a number leads to another process, whose end would be a false proof; and
-/// clocks that were set back or forward make one process look like two.
+/// Computes [`HostProcess::namespaces`]. Returns 0 if `/proc` belongs to another PID namespace, where the PID names a
+/// different process, whose exit would be a false confirmation. The time namespace is included because its offset
+/// changes the start time, which would make one process look like two.
 fn namespaces(pid: u32) -> io::Result<u64> {
     if !proc::is_own()? {
         return Ok(0);
     }
     let inode = |kind| proc::namespace(pid, kind);
-    // Kernels before 5.6 have one time for all.
+    // Kernels before 5.6 have no time namespaces.
     Ok(inode("pid")? | inode("time").unwrap_or(0) << 32)
 }
 
-/// 32 hexadecimal digits, dashes or not; zeroes for anything else.
+/// Parses 32 hexadecimal digits, with or without dashes. Returns zeroes for any other text.
 pub(super) fn hex16(text: &str) -> [u8; 16] {
     let digits: String = text.trim().chars().filter(|digit| *digit != '-').collect();
     u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32).map_or([0; 16], u128::to_be_bytes)
@@ -66,10 +69,10 @@ fn start_time(pid: u32) -> io::Result<u64> {
 }
 
 impl SameHostFence {
-    /// The process, as a descriptor that can be read when it has exited; `None`: it has already.
+    /// Returns a descriptor that becomes readable when the process exits; `None` if it is already gone.
     ///
     /// # Errors
-    /// It is not known, see [`FenceError::Unusable`].
+    /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
     pub fn open(&self, host: &Host) -> Result<Option<rustix::fd::OwnedFd>, FenceError> {
         Ok(self.process(host)?.map(Into::into))
     }
@@ -92,7 +95,8 @@ impl SameHostFence {
         let Some(process) = Process::open(host.pid).map_err(failed("cannot open the victim's process"))? else {
             return Ok(None);
         };
-        // From here on the number cannot be given to another process unseen.
+        // The handle is opened first, so a matching start time proves that it refers to the victim and not to a later
+        // user of the PID.
         match start_time(host.pid) {
             Ok(start) if start != host.start_time => return Ok(None),
             Ok(_) => {}
@@ -102,10 +106,10 @@ impl SameHostFence {
         Ok(Some(process))
     }
 
-    /// Whether the process has provably exited. Does nothing to it.
+    /// Whether the process has provably exited. Sends no signal.
     ///
     /// # Errors
-    /// It is not known, see [`FenceError::Unusable`].
+    /// This process cannot identify it ([`FenceError::Unusable`]) or cannot inspect it.
     pub fn has_exited(&self, host: &Host) -> Result<bool, FenceError> {
         match self.process(host)? {
             None => Ok(true),
@@ -114,7 +118,8 @@ impl SameHostFence {
     }
 }
 
-/// Whether two links to executables name one program; the kernel marks one that was replaced since, by an upgrade.
+/// Whether two `exe` links name the same program. The kernel appends " (deleted)" once an upgrade has replaced the
+/// file.
 fn is_same_program(one: &Path, other: &Path) -> bool {
     let name = |path: &Path| {
         let bytes = path.as_os_str().as_bytes();
@@ -161,7 +166,7 @@ impl FenceMethod for SameHostFence {
                 let reason = "the victim's PID belongs to another program".to_owned();
                 return Err(FenceError::Unusable { method: NAME, reason });
             }
-            // It is exiting just now.
+            // The process is exiting.
             Err(error) if is_gone(&error) => {}
             Err(source) => {
                 return Err(FenceError::Io { method: NAME, doing: "cannot inspect the victim's process", source });

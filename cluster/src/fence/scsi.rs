@@ -1,5 +1,5 @@
-//! SCSI-3 persistent reservations, through the SCSI generic ioctl. Source of the bytes: SPC-4, 6.15 and 6.16; 7.5.8 for the
-//! control mode page; 4.5 for sense data.
+//! SCSI-3 persistent reservations, through the SCSI generic ioctl. The encodings are those of SPC-4: 6.15 and 6.16 for
+//! the commands, 7.5.8 for the control mode page, and 4.5 for sense data.
 
 // The ioctls have no safe wrappers.
 #![allow(unsafe_code)]
@@ -20,9 +20,9 @@ const NAME: &str = "SCSI reservation";
 const IN: u8 = 0x5e;
 const OUT: u8 = 0x5f;
 const PARAMETER_BYTES: usize = 24;
-/// Write exclusive, all registrants; of the logical unit.
+/// The reservation type "write exclusive, all registrants", with the scope of the logical unit.
 const TYPE: u8 = 0x07;
-/// Survives a power cut of the target.
+/// Makes the registration persist through a power loss of the target.
 const APTPL: u8 = 0x01;
 /// The registration applies to all target ports. Some arrays accept no other.
 const ALL_TG_PT: u8 = 0x04;
@@ -33,24 +33,27 @@ const REGISTER_FLAGS: [u8; 4] = [APTPL, APTPL | ALL_TG_PT, 0, ALL_TG_PT];
 const INQUIRY: [u8; 6] = [0x12, 0, 0, 0, 36, 0];
 /// Vendor identification of tgt.
 const TGT_VENDOR: &[u8] = b"IET     ";
-/// Room for answers: 1023 keys.
+/// The size of the response buffer, enough for 1023 keys.
 const ANSWER_BYTES: u16 = 8192;
 /// The kernel's default timeout for the I/O of a SCSI disk.
 const TIMEOUT_DEFAULT_MS: u32 = 30_000;
 const MODE_SENSE: u8 = 0x5a;
 const CONTROL_PAGE: u8 = 0x0a;
-/// In byte 5 of the control mode page: who loses commands by somebody else's doing is told.
+/// "Task aborted status", in byte 5 of the control mode page: the target notifies an initiator whose commands another
+/// initiator has aborted.
 const TAS: u8 = 0x40;
-/// How often a command is sent at most: each time, a target gives only one piece of news instead of an answer.
+/// The maximum number of attempts for a command. A target reports one pending unit attention per attempt instead of
+/// executing the command.
 const TRIES: usize = 16;
 /// Sense key and additional sense code: invalid command operation code.
 const UNKNOWN_COMMAND: (u8, u16) = (ILLEGAL_REQUEST, 0x2000);
-/// Not ready, logical unit communication failure: what LIO answers where it has no folder for registrations.
+/// Not ready, logical unit communication failure: LIO's response if it lacks the directory for persistent
+/// registrations.
 const CANNOT_STORE: (u8, u16) = (0x02, 0x0800);
 /// Invalid field in CDB: the response to an unsupported service action.
 const UNKNOWN_ACTION: (u8, u16) = (ILLEGAL_REQUEST, 0x2400);
 
-/// Service actions of PERSISTENT RESERVE IN and OUT.
+/// Service actions of PERSISTENT RESERVE IN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum In {
@@ -58,6 +61,7 @@ enum In {
     ReadReservation = 1,
 }
 
+/// Service actions of PERSISTENT RESERVE OUT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Out {
@@ -77,24 +81,24 @@ fn reason(error: &io::Error) -> Option<(u8, u16)> {
     refused(error)?.reason()
 }
 
-/// What carries a command to a target. Where the target did not say "good", the error holds a [`Refused`].
+/// The transport that submits commands to a target. If the status is not GOOD, the error holds a [`Refused`].
 pub trait Carrier {
     /// Sends a command with data for the target.
     ///
     /// # Errors
-    /// The ioctl failed, or the target did not say "good".
+    /// The ioctl failed, or the status was not GOOD.
     fn send(&mut self, command: &[u8], data: &[u8]) -> io::Result<()>;
 
-    /// Sends a command that answers with data; the number of bytes that came.
+    /// Sends a command that returns data. Returns the number of bytes received.
     ///
     /// # Errors
     /// As above.
     fn fetch(&mut self, command: &[u8], answer: &mut [u8]) -> io::Result<usize>;
 
-    /// Resets the logical unit: nobody's commands are on their way any more.
+    /// Resets the logical unit, which aborts the in-flight commands of all initiators.
     ///
     /// # Errors
-    /// It was not done, or did not end in time.
+    /// The reset was not performed, or timed out.
     fn reset(&mut self) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -110,15 +114,15 @@ fn command_out(action: Out) -> [u8; 10] {
     [OUT, action as u8, kind, 0, 0, 0, 0, 0, 24, 0]
 }
 
-/// The control mode page, without block descriptors.
+/// MODE SENSE for the control mode page, without block descriptors.
 fn command_mode() -> [u8; 10] {
     let len = ANSWER_BYTES.to_be_bytes();
     [MODE_SENSE, 0x08, CONTROL_PAGE, 0, 0, 0, 0, len[0], len[1], 0]
 }
 
-/// Whether the control mode page in an answer to MODE SENSE has TAS set.
+/// Whether the control mode page in a response to MODE SENSE has TAS set.
 fn parse_tas(answer: &[u8]) -> Option<bool> {
-    // There may be descriptors all the same.
+    // The target may return block descriptors although the command disables them.
     let descriptors = usize::from(u16::from_be_bytes(answer.get(6..8)?.try_into().ok()?));
     let page = answer.get(8_usize.checked_add(descriptors)?..)?;
     (page.first()? & 0x3f == CONTROL_PAGE).then_some(page.get(5)? & TAS != 0)
@@ -139,14 +143,16 @@ fn be32(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(u32::from_be_bytes(field)).ok()
 }
 
-/// Keys of an answer to READ KEYS; `None`: it is cut off, so what is not in it means nothing.
+/// The keys in a response to READ KEYS. `None` if it is truncated, because the absence of a key would then prove
+/// nothing.
 fn parse_keys(answer: &[u8]) -> Option<Vec<u64>> {
     let len = be32(answer, 4)?;
     let keys = answer.get(8..8_usize.checked_add(len)?)?;
     Some(keys.as_chunks::<8>().0.iter().map(|key| u64::from_be_bytes(*key)).collect())
 }
 
-/// Type of the reservation in an answer to READ RESERVATION; `Some(None)`: there is none.
+/// The reservation type in a response to READ RESERVATION. `Some(None)` if there is no reservation, `None` if the
+/// response is truncated.
 fn parse_reservation(answer: &[u8]) -> Option<Option<u8>> {
     if be32(answer, 4)? == 0 {
         return Some(None);
@@ -199,7 +205,7 @@ impl<C: Carrier> Scsi<C> {
     }
 }
 
-/// Sends a command until it is answered for its own sake.
+/// Sends a command, and retries after a unit attention or an abort, up to `ATTEMPTS_MAX` attempts in all.
 fn again<T>(mut send: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let mut answer = send();
     for _ in 1..TRIES {
@@ -286,12 +292,12 @@ impl<C: Carrier> Reservations for Scsi<C> {
         Ok(false)
     }
 
-    /// By a reset of the logical unit. Only where those who lose commands by it are told: else they would wait for an answer
-    /// until they run out of time.
+    /// Resets the logical unit, but only if TAS is set. Without it, other initiators would wait for their aborted
+    /// commands until these time out.
     fn drop_commands(&mut self) -> Result<bool, FenceError> {
         let tells = match self.fetch(&command_mode()) {
             Ok(answer) => parse_tas(&answer).unwrap_or(false),
-            // It has no such page. After any other error nothing is known.
+            // The target has no control mode page. After any other error, TAS is unknown.
             Err(error) if reason(&error).is_some_and(|(key, _)| key == ILLEGAL_REQUEST) => false,
             Err(source) => return Err(failed("cannot read the control mode page", source)),
         };
@@ -348,12 +354,12 @@ const _: () = assert!(size_of::<SgIo>() == 88);
 
 const SG_IO: libc::c_ulong = 0x2285;
 const SG_SCSI_RESET: libc::c_ulong = 0x2284;
-/// Of the logical unit, and of nothing greater if that fails.
+/// Resets the logical unit, and does not escalate to a target, bus or host reset if that fails.
 const RESET_UNIT_ONLY: libc::c_int = 0x101;
 const TO_DEVICE: libc::c_int = -2;
 const FROM_DEVICE: libc::c_int = -3;
 
-/// A SCSI device of this host: one path. Opened for writing.
+/// The device file of a SCSI disk, opened for writing. It represents one path.
 pub struct SgDevice(pub File);
 
 /// The timeout in a device's `timeout` attribute, which counts seconds.
@@ -403,8 +409,8 @@ impl SgDevice {
             duration_ms: 0,
             info: 0,
         };
-        // SAFETY: the kernel reads the header and the command, and reads or writes `len` bytes at `data` and up to 32 at
-        // `sense`; all of them live until the call returns.
+        // SAFETY: the kernel reads the header and the command, and reads or writes `len` bytes at `data` and up to 32
+        // at `sense`; all of them live until the call returns.
         let answer = unsafe { libc::ioctl(self.0.as_raw_fd(), SG_IO, &raw mut request) };
         if answer == -1 {
             return Err(io::Error::last_os_error());
@@ -423,7 +429,7 @@ impl SgDevice {
 
 impl Carrier for SgDevice {
     fn send(&mut self, command: &[u8], data: &[u8]) -> io::Result<()> {
-        // The kernel only reads what goes to the device.
+        // The cast is sound because the kernel only reads data that goes to the device.
         self.run(command, data.as_ptr().cast_mut(), data.len(), TO_DEVICE).map(drop)
     }
 

@@ -1,5 +1,5 @@
-//! The hardware watchdog of this machine: a timer that resets it unless it is petted. It is petted only when a lease was
-//! renewed, so that others may count on the reset.
+//! Drives this machine's hardware watchdog: a timer that resets the machine unless it is petted. A node pets it only
+//! after renewing its lease, so that its peers can rely on the reset.
 
 // The ioctls have no safe wrappers.
 #![allow(unsafe_code)]
@@ -18,7 +18,7 @@ const NAME: &str = "watchdog";
 const WDIOC_GETSUPPORT: libc::c_ulong = 0x8028_5700;
 const WDIOC_KEEPALIVE: libc::c_ulong = 0x8004_5705;
 const WDIOC_SETTIMEOUT: libc::c_ulong = 0xc004_5706;
-/// The option that says that closing after a 'V' disarms it.
+/// `WDIOF_MAGICCLOSE`: closing the device after writing `V` disarms it.
 const MAGIC_CLOSE: u32 = 0x0100;
 /// The identities of the devices that are known to reset at their first expiry. Intel's `iTCO_wdt` waits for the
 /// second.
@@ -39,17 +39,17 @@ const _: () = assert!(size_of::<Info>() == 40);
 pub struct Watchdog {
     device: File,
     timeout_s: u32,
-    /// The most expiries until the reset.
+    /// The maximum number of expiries before the device resets the machine.
     expiries: u32,
     /// Present if `device` is the socket of `watchdog-mux`.
     mux: Option<watchdog_mux::Client>,
 }
 
-/// Whether a watchdog with this name may be counted on. `is_guest`: this machine is a virtual one, whose devices may stop
-/// with it. `is_told`: the user says that it is to be trusted.
+/// Checks whether fencing may rely on a watchdog with this identity. `is_guest` means that this is a virtual machine,
+/// whose watchdog may be paused with it. `is_overridden` means that the operator has declared the watchdog trusted.
 ///
 /// # Errors
-/// Why not.
+/// The reason why it is not trusted.
 pub fn may_be_trusted(identity: &str, is_guest: bool, is_told: bool) -> Result<(), FenceError> {
     let reason = match (identity, is_guest) {
         _ if is_told => return Ok(()),
@@ -73,7 +73,8 @@ fn may_be_guest(cpuinfo: &str) -> bool {
     flags.is_none_or(|flags| flags.split_whitespace().any(|flag| flag == "hypervisor"))
 }
 
-/// Checks without opening it that `path` can be a watchdog that can be disarmed. Returns its name, if sysfs has it.
+/// Checks, without opening it, that `path` may be a watchdog and can be disarmed. Returns its identity, if sysfs has
+/// it.
 ///
 /// # Errors
 /// There is no such file, it is another kind of device, or it has `nowayout` set.
@@ -95,23 +96,23 @@ pub fn inspect(path: &Path) -> Result<Option<String>, FenceError> {
     if class.is_none_or(|class| class.is_ok_and(|class| !class.ends_with("watchdog"))) {
         return Err(refuse("not a watchdog device".to_owned()));
     }
-    // Opening a device with `nowayout` would arm it for good.
+    // Opening a device with `nowayout` would arm it permanently.
     let unknown = || refuse("sysfs does not say whether it can be disarmed (CONFIG_WATCHDOG_SYSFS)".to_owned());
     let (identity, is_so) = attributes.as_deref().and_then(look).ok_or_else(unknown)?;
     can_be_disarmed(is_so).map(|()| Some(identity))
 }
 
-/// What the kernel says about a watchdog without its being opened, which would arm it: name, and whether it can be disarmed.
+/// Reads the identity of a watchdog, and whether it can be disarmed, from sysfs. Opening the device would arm it.
 fn look(attributes: &Path) -> Option<(String, bool)> {
     let read = |name: &str| std::fs::read_to_string(attributes.join(name)).ok();
     Some((read("identity")?.trim_end().to_owned(), read("nowayout")?.trim_end() == "0"))
 }
 
-/// Where these attributes are.
+/// The sysfs directory of the device at `path`.
 fn attributes_of(path: &Path) -> Option<PathBuf> {
     let device = std::fs::metadata(path).ok()?.rdev();
     Some(match (rustix::fs::major(device), rustix::fs::minor(device)) {
-        // The old name of the first one.
+        // `/dev/watchdog`, the legacy node of the first watchdog.
         (10, 130) => PathBuf::from("/sys/class/watchdog/watchdog0"),
         (major, minor) => PathBuf::from(format!("/sys/dev/char/{major}:{minor}")),
     })
@@ -123,14 +124,15 @@ fn can_be_disarmed(is_so: bool) -> Result<(), FenceError> {
 }
 
 impl Watchdog {
-    /// Arms the watchdog at `path` to fire `timeout_s` after it was petted last. Where it can only do longer times, that is
-    /// not an error; see [`Watchdog::timeout_s`].
+    /// Arms the watchdog at `path` to fire `timeout_s` after the last pet. A device may choose a longer timeout, which
+    /// is not an error; see [`Watchdog::timeout_s`]. `is_overridden` is as for [`may_be_trusted`].
     ///
     /// # Errors
-    /// It cannot be opened (also if another process has it), is not to be trusted, or could not be disarmed again.
+    /// The device cannot be opened (for example because another process has it open), is not trusted, or could not be
+    /// disarmed again.
     pub fn arm(path: &Path, timeout_s: u32, is_told: bool) -> Result<Self, FenceError> {
         let failed = |doing| move |source| FenceError::Io { method: NAME, doing, source };
-        // One that is armed for good by a mere look would reset the machine later.
+        // Check before opening: a device that cannot be disarmed would reset the machine later.
         if let Some(identity) = inspect(path)? {
             may_be_trusted(&identity, is_guest(), is_told)?;
         }
@@ -153,7 +155,7 @@ impl Watchdog {
         let trusted = supported.and_then(|()| may_be_trusted(&identity, is_guest(), is_told));
         let trusted = trusted.and_then(|()| can_be_disarmed(info.options & MAGIC_CLOSE != 0));
         if let Err(error) = trusted {
-            // Opening has armed it.
+            // Opening the device has armed it.
             device.write_all(b"V").map_err(failed("cannot disarm the device"))?;
             return Err(error);
         }
@@ -168,14 +170,14 @@ impl Watchdog {
         Ok(Self { device, timeout_s: u32::try_from(timeout).unwrap_or(u32::MAX), expiries, mux: None })
     }
 
-    /// When it fires after it was petted last, as it says itself.
+    /// The timeout that the device reports.
     #[must_use]
     pub const fn timeout_s(&self) -> u32 {
         self.timeout_s
     }
 
-    /// The machine is reset at most this long after it was petted last: what others may count on. Watchdogs count in ticks
-    /// of their own, up to a second long; an i6300ESB that says 6 s takes 6.1.
+    /// The longest time from the last pet to the reset, on which peers may rely. Watchdogs count in ticks of up to a
+    /// second: an i6300ESB that reports 6 s takes 6.1 s.
     #[must_use]
     pub const fn fires_within_ms(&self) -> u32 {
         if self.mux.is_some() {
@@ -184,17 +186,17 @@ impl Watchdog {
         self.timeout_s.saturating_add(1).saturating_mul(1000 * self.expiries)
     }
 
-    /// Puts the reset off.
+    /// Restarts the timer.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The keepalive failed.
     pub fn pet(&self) -> Result<(), FenceError> {
         let failed = |source| FenceError::Io { method: NAME, doing: "keepalive failed", source };
         if let Some(mux) = &self.mux {
             return mux.pet(&self.device).map_err(failed);
         }
         let mut unused: libc::c_int = 0;
-        // SAFETY: the kernel does not look at more than one integer, which lives until the call returns.
+        // SAFETY: the kernel accesses at most one integer, which lives until the call returns.
         let answer = unsafe { libc::ioctl(self.device.as_raw_fd(), WDIOC_KEEPALIVE, &raw mut unused) };
         check(answer).map_err(failed)
     }
@@ -210,10 +212,10 @@ impl Watchdog {
         self.device.write_all(b"V").map_err(failed)
     }
 
-    /// Disarms it: the gate is closed, and nothing is on its way.
+    /// Disarms the watchdog. The lease gate must be closed, with no write in flight.
     ///
     /// # Errors
-    /// What the operating system said; it is still armed then.
+    /// The write of the magic character failed. The watchdog is then still armed.
     pub fn disarm(mut self) -> Result<(), FenceError> {
         self.device.write_all(b"V").map_err(|source| FenceError::Io {
             method: NAME,

@@ -1,7 +1,7 @@
-//! The watchdog of a Proxmox host, which its `watchdog-mux` daemon shares through a socket.
+//! A client for the watchdog of a Proxmox host, which its `watchdog-mux` daemon shares through a socket.
 //!
-//! That daemon stops petting the device 60 s after a client's last byte, or when a client closes after another byte
-//! than `V`. The device has a timeout of 10 s.
+//! That daemon stops petting the device 60 s after a client's last byte, or when a client closes the socket after a
+//! byte other than `V`. The device has a timeout of 10 s.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,17 +12,18 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The daemon pets the device only after a second without a message, so a byte with each heartbeat would reset the
-/// host.
+/// The minimum time between two bytes. The daemon pets the device only after a second without a message, so a byte with
+/// each heartbeat would reset the host.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// No reset follows a shorter pause between two pets.
+/// The effective timeout: a shorter pause between two pets never causes a reset.
 pub(super) const TIMEOUT_S: u32 = 50;
 
-/// Includes the daemon's rounding, and a device that resets at its second expiry.
+/// The longest time from the last pet to the reset. It includes the daemon's rounding, and a device that resets at its
+/// second expiry.
 pub(super) const FIRES_WITHIN_MS: u32 = 85_000;
 
-/// When the client last sent a byte.
+/// Limits the rate of keepalives. Holds the time at which the last byte was sent.
 #[derive(Debug)]
 pub(super) struct Client(Mutex<Instant>);
 

@@ -1,4 +1,5 @@
-//! Agents of the fence-agents project whose metadata describes a power agent, although they are none.
+//! Recognizes agents of the fence-agents project that do not power a machine off, although their metadata describes a
+//! power agent.
 
 use std::path::Path;
 
@@ -12,7 +13,8 @@ const INEFFECTIVE: [(&str, Option<&str>, &str); 4] = [
     ("fence_evacuate", None, "only evacuates a compute host"),
 ];
 
-/// The names of one agent: those of its file, of a link to it, and in its metadata, which a wrapper passes on.
+/// The names by which an agent is recognized: the configured file name, the target of that link, and the name in its
+/// metadata, which a wrapper script passes on.
 pub(super) struct Names(Vec<String>);
 
 impl Names {

@@ -1,4 +1,4 @@
-//! The XML that an agent prints for the action `metadata`.
+//! Parses the XML that a fence agent prints for the action `metadata`.
 
 use std::collections::BTreeSet;
 

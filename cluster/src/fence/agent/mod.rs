@@ -1,5 +1,7 @@
-//! Fence agents: programs that switch a machine off. They are told what to do by `name=value` lines on standard input, and
-//! answer with their exit status (the protocol of the fence-agents project; any of its programs will do).
+//! Fencing by a fence agent: an external program that powers a machine off.
+//!
+//! An agent reads its action and options as `name=value` lines on standard input, and reports the result in its exit
+//! status. This is the protocol of the fence-agents project, whose programs can be used directly.
 
 mod known;
 mod metadata;
@@ -15,19 +17,19 @@ use process::Finished;
 pub use set::{AgentSet, CheckedAgents, Options, Rejection};
 
 const NAME: &str = "fence agent";
-/// What an agent answers to `status` when the machine is off.
+/// The exit status of the action `status` when the machine is off.
 const STATUS_OFF: i32 = 2;
 
-/// An agent, and how it is told whom to switch off.
+/// A fence agent, with its options and the mapping from nodes to machines.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AgentFence {
     /// The program.
     pub program: OsString,
-    /// Lines for every call, such as address and password.
+    /// Options for every call, such as address and password.
     pub options: Vec<(String, String)>,
-    /// For each node's name, what the agent calls its machine (`plug`). A node that is not listed goes by its name.
+    /// Maps a node name to the agent's name for its machine (`plug`). The plug of an unlisted node is the node name.
     pub plugs: Vec<(String, String)>,
-    /// How long an agent may take; then it is killed, and nothing is proven.
+    /// The time limit for one action. After it the agent is killed, and the fencing is not confirmed.
     pub timeout: Duration,
 }
 
@@ -39,21 +41,23 @@ impl std::fmt::Debug for AgentFence {
 }
 
 impl AgentFence {
-    /// What the agent calls the machine of a node.
+    /// The agent's name for the machine of `target`.
     fn plug_of(&self, target: &Target) -> String {
         let name = &target.person.name;
         self.plugs.iter().find(|(node, _)| node == name).map_or(name, |(_, plug)| plug).clone()
     }
 
-    /// Lets the machine come back that was switched off. Not before all others know that: they would switch it off once more.
+    /// Powers a fenced machine on again. The caller waits until all peers know of the fencing, because they would
+    /// otherwise power it off a second time.
     ///
     /// # Errors
-    /// The agent could not do it.
+    /// The agent failed.
     pub fn switch_on(&self, target: &Target) -> Result<(), FenceError> {
         self.expect_success("on", Some(&self.plug_of(target))).map(drop)
     }
 
-    /// Powers a machine off and verifies that. Returns whether the agent says that it was on, as fence-agents do.
+    /// Powers a machine off and verifies that it is off. Returns whether the agent's output shows that the machine had
+    /// been on, in the wording of fence-agents.
     fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
         let plug = self.plug_of(target);
         let said = self.expect_success("off", Some(&plug))?;
@@ -103,7 +107,7 @@ impl FenceMethod for AgentFence {
         Err(FenceError::Unusable { method: NAME, reason: format!("action 'monitor' failed {monitor}") })
     }
 
-    /// Switches the machine off, asks whether it is: an agent's word that it has done something is not enough.
+    /// Powers the machine off and then queries its status, because the success of `off` alone is not trusted.
     fn fence(&mut self, target: &Target) -> Result<(), FenceError> {
         self.switch_off(target).map(drop)
     }

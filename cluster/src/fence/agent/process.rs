@@ -20,7 +20,7 @@ const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/b
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// An action that has ended in time.
+/// The result of an action that exited within its time limit.
 pub(super) struct Finished {
     pub(super) status: ExitStatus,
     pub(super) stdout: Vec<u8>,

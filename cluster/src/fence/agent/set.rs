@@ -77,10 +77,10 @@ impl AgentSet {
         self.examine().map_err(Rejection::into_error)
     }
 
-    /// As [`Self::check`].
+    /// As [`Self::check`], with an error that distinguishes an ineffective agent from an invalid configuration.
     ///
     /// # Errors
-    /// As [`Self::check`], by kind.
+    /// As [`Self::check`].
     #[doc(hidden)]
     pub fn examine(&self) -> Result<CheckedAgents, Rejection> {
         let mut set = self.clone();
@@ -238,7 +238,7 @@ impl CheckedAgents {
     pub fn switch_off(&self, target: &Target) -> Result<bool, FenceError> {
         let agent = self.of_target(target)?;
         let was_on = agent.run("status", Some(&agent.plug_of(target))).is_ok_and(|it| it.status.success());
-        // Its power may return between the two actions.
+        // The machine may be powered on between the two actions, so both results count.
         Ok(agent.switch_off(target)? || was_on)
     }
 
@@ -281,5 +281,5 @@ impl CheckedAgents {
     }
 }
 
-/// Agents that a probe runs concurrently.
+/// The number of agents that a probe runs concurrently.
 const PROBES_AT_ONCE: usize = 8;

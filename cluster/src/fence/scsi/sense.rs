@@ -33,7 +33,7 @@ impl Refused {
         Some((key & 0x0f, u16::from_be_bytes(code)))
     }
 
-    /// Whether a retry can succeed: the target reported an event first, or aborted all commands.
+    /// Whether a retry can succeed: the target reported a unit attention, or aborted the command.
     pub(super) fn is_transient(&self) -> bool {
         self.status == TASK_ABORTED || self.reason().is_some_and(|(key, _)| key == UNIT_ATTENTION)
     }
