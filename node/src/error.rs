@@ -1,4 +1,4 @@
-//! Why a volume could not be mounted or unmounted: each message says what is wrong and what to do.
+//! The errors of mounting, unmounting and control requests. Each message says what is wrong and what to do.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,83 +11,83 @@ use rustix::io::Errno;
 
 /// Exit statuses of mount(8) and its helpers.
 pub mod status {
-    /// All is well.
+    /// Success.
     pub const OK: u8 = 0;
-    /// Wrong use, or no permission.
+    /// Incorrect invocation, or no permission.
     pub const USAGE: u8 = 1;
-    /// The system lacks something.
+    /// A system error, such as a missing resource.
     pub const SYSTEM: u8 = 2;
     /// The user interrupted it.
     pub const INTERRUPTED: u8 = 8;
-    /// This device cannot be mounted there, or not be unmounted.
+    /// The mount or the unmount failed.
     pub const FAILED: u8 = 32;
 }
 
 /// Why a mount or an unmount failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// The command line makes no sense.
+    /// The command line is invalid.
     #[error("{0}")]
     Usage(String),
     /// Mounting needs root.
     #[error("permission denied: this command requires root (try sudo)")]
     NotRoot,
-    /// Somebody keeps the volume as it is.
+    /// The volume is frozen.
     #[error("{}: the volume is frozen; thaw it first ({})", path.display(), by.as_ref().map_or_else(
         || format!("lunfs thaw {}", path.display()),
         |node| format!("run lunfs thaw on node {node}, which froze it")))]
     Frozen {
-        /// Where it is mounted.
+        /// The mount point.
         path: PathBuf,
-        /// The node that has frozen it, if that is another one.
+        /// The node that has frozen the volume, if that is a peer.
         by: Option<String>,
     },
-    /// The kernel does not change a mount.
+    /// The kernel refused a remount.
     #[error("{}: the kernel refused the remount{}", target.display(),
         if source.raw_os_error() == Some(16) { " because files are open for writing (see lsof)" } else { "" })]
     Remount {
-        /// Where it is mounted.
+        /// The mount point.
         target: PathBuf,
-        /// What the operating system said.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-    /// The daemon does not change a mount.
+    /// The daemon refused a remount.
     #[error("{}: remount failed", target.display())]
     RemountRefused {
-        /// Where it is mounted.
+        /// The mount point.
         target: PathBuf,
-        /// What the daemon said.
+        /// The daemon's error.
         #[source]
         source: Box<ControlError>,
     },
-    /// An option that only a new mount can have.
+    /// A remount tried to change an option that is fixed at mount time.
     #[error("{}: option '{asked}' cannot be changed by a remount{}; omit it, or unmount and mount again",
         target.display(), there.as_ref().map_or_else(String::new, |there| format!(" (currently {there})")))]
     Settled {
-        /// Where it is mounted.
+        /// The mount point.
         target: PathBuf,
-        /// What was asked for.
+        /// The requested option.
         asked: String,
-        /// What it is mounted with, if it is something.
+        /// The option's current setting, if it has one.
         there: Option<String>,
     },
-    /// It has to be mounted anew.
+    /// A volume that was first mounted read-only cannot be remounted read-write.
     #[error("{}: cannot remount read-write: it was first mounted read-only; run umount, then mount it with rw",
         target.display())]
     ReadOnlyFromTheStart {
-        /// Where it is mounted.
+        /// The mount point.
         target: PathBuf,
     },
     /// No such option.
     #[error("unknown option '{0}' (see lunfs help mount)")]
     UnknownOption(String),
-    /// An option has a value that it cannot have.
+    /// An option has an invalid value.
     #[error("option '{option}': {expected}")]
     BadValue {
         /// The option as it was given.
         option: String,
-        /// What it should have been.
+        /// A description of the valid values.
         expected: &'static str,
     },
     /// An option that this version cannot honour.
@@ -95,25 +95,25 @@ pub enum MountError {
     NotYet {
         /// The option as it was given.
         option: String,
-        /// What is missing.
+        /// Why it is not supported.
         reason: &'static str,
     },
-    /// No error of a volume is worth a machine, or what else runs on it.
+    /// `errors=panic` is refused: no error on one volume justifies stopping the machine and its other programs.
     #[error(
         "option 'errors=panic' is not supported; use errors=withdraw (the default): after an error the node \
          withdraws from the volume and every access fails with EIO"
     )]
     Panic,
-    /// What has to be known of all nodes, and is not yet.
+    /// An option is supported only in single-node mode.
     #[error(
         "option '{option}' is not supported on a shared mount; unmount the volume on all other nodes and add \
          '-o single'"
     )]
     NeedsSingle {
-        /// What was asked for.
+        /// The option.
         option: &'static str,
     },
-    /// Nodes would give the same place in the file to different blocks.
+    /// A dynamically allocated image cannot be shared: nodes would allocate the same file offset to different blocks.
     #[error(
         "{}: a dynamically allocated VHDX image cannot be shared; mount it with '-o single', or convert it to a \
          fully allocated image: qemu-img convert -O vhdx -o subformat=fixed,block_state_zero=off OLD NEW",
@@ -123,7 +123,7 @@ pub enum MountError {
         /// The image.
         device: PathBuf,
     },
-    /// Mounting again by itself would put one volume in the place of another one.
+    /// The device holds another volume than before, so an automatic remount would replace one volume with another.
     #[error("{} no longer holds the volume that was mounted on {}; unmount it and mount the volume by its new device name",
         device.display(), target.display())]
     AnotherVolume {
@@ -132,13 +132,13 @@ pub enum MountError {
         /// The mount point.
         target: PathBuf,
     },
-    /// Nodes may meet in a way that this release does not know.
+    /// The cluster area is unreadable, or has a version that this release does not know. Other nodes may be using it.
     #[error("cannot determine whether other nodes have the volume mounted: {0}")]
     UnknownArea(#[source] cluster::area::AreaError),
-    /// The nodes have no place to meet.
+    /// The volume has no usable cluster area.
     #[error("the volume cannot be shared: {0}; to mount it on one node only, use '-o single'")]
     Area(#[source] cluster::area::AreaError),
-    /// Others may have the volume mounted, and cannot be reached.
+    /// Nodes that did not unmount the volume are unreachable and cannot be fenced, so they may still be writing.
     #[error(
         "{nodes} did not unmount the volume and cannot be fenced. Mount it again on each of these nodes, or verify \
          that they are powered off and run, naming all of them: lunfs evict DEVICE NODE... --confirm-dead"
@@ -147,7 +147,7 @@ pub enum MountError {
         /// Their names.
         nodes: String,
     },
-    /// Somebody wants for himself what others use.
+    /// This node needs the volume exclusively, and other nodes are using it.
     #[error(
         "{}",
         used_by(
@@ -159,13 +159,13 @@ pub enum MountError {
         /// Their names.
         nodes: String,
     },
-    /// Somebody has it for himself.
+    /// Another node is using the volume in single-node mode.
     #[error("{}", used_by(node, " in single-node mode; unmount it there, or mount it there again without '-o single'"))]
     HadAlone {
         /// Its name.
         node: String,
     },
-    /// Nodes that do not understand each other cannot share a volume.
+    /// Other nodes run a release that has no protocol version in common with this one.
     #[error(
         "the volume is mounted on {nodes} with an incompatible version of lunfs; install the same version on all \
          nodes"
@@ -174,10 +174,10 @@ pub enum MountError {
         /// Their names.
         nodes: String,
     },
-    /// The other nodes have said no.
+    /// The members did not admit this node.
     #[error("cannot join the cluster: the other nodes did not admit this node; see their logs (journalctl -t lunfs)")]
     NotAdmitted,
-    /// Others have the volume mounted, and their messages do not come through.
+    /// Other nodes have the volume mounted, and are unreachable over the network.
     #[error(
         "cannot join the cluster: no network connection to {nodes}; allow TCP and UDP between the nodes in both \
          directions (-o addr=IP and -o port=N set this node's address and port)"
@@ -186,13 +186,13 @@ pub enum MountError {
         /// Their names and addresses.
         nodes: String,
     },
-    /// FUSE is not there.
+    /// `/dev/fuse` cannot be opened.
     #[error("cannot open /dev/fuse; load the module (modprobe fuse), or give this container access to the device")]
     NoFuse(#[source] io::Error),
-    /// UUID= or LABEL= without such a volume.
+    /// No volume matches a `UUID=` or `LABEL=` specification.
     #[error("{spec}: no such volume (lsblk -f lists labels and UUIDs)")]
     NoSuchVolume {
-        /// What was asked for.
+        /// The specification.
         spec: String,
     },
     /// The mount point cannot be used.
@@ -203,16 +203,16 @@ pub enum MountError {
         /// What is wrong with it.
         problem: &'static str,
     },
-    /// The mount point cannot be looked at.
+    /// The mount point cannot be accessed.
     #[error("cannot access mount point {}", path.display())]
     TargetLookup {
         /// The mount point.
         path: PathBuf,
-        /// What the operating system said.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-    /// A limit that this process may not lift would end it.
+    /// The image exceeds a file size limit that this process cannot raise. A write beyond it would kill the process.
     #[error("the file size limit of this process ({limit_bytes} bytes) is below the size of {}; raise it (ulimit -f \
          unlimited)", image.display())]
     FileSizeLimit {
@@ -221,30 +221,30 @@ pub enum MountError {
         /// The limit, in bytes.
         limit_bytes: u64,
     },
-    /// Something else hides the mount.
+    /// Another filesystem is mounted over the volume.
     #[error("{}: another filesystem is mounted over it; unmount that first", path.display())]
     Covered {
         /// The mount point.
         path: PathBuf,
     },
-    /// A living daemon has the device, and its mount cannot be seen.
+    /// A running daemon has the device open, and its mount is not visible to this process.
     #[error("{} is in use by a mount that cannot be seen from here (process {pid}): it was lazily unmounted \
          while busy, or is in another mount namespace; stop the processes that still use it", device.display())]
     MountedUnseen {
         /// The device.
         device: PathBuf,
-        /// Its daemon.
+        /// The daemon's process ID.
         pid: u32,
     },
-    /// A living daemon has the device.
+    /// A running daemon has the device mounted.
     #[error("{} is already mounted on {} (process {pid}); unmount it there first",
         device.display(), mounted_on.display())]
     MountedAlready {
         /// The device.
         device: PathBuf,
-        /// Where.
+        /// The mount point.
         mounted_on: PathBuf,
-        /// Its daemon.
+        /// The daemon's process ID.
         pid: u32,
     },
     /// The device is in use.
@@ -253,7 +253,7 @@ pub enum MountError {
     /// The device cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Something else is on the device.
+    /// The device does not hold a lunfs or GFS2 volume.
     #[error("{} is not a lunfs or GFS2 volume (it contains {found}); check the device name with lsblk -f, or create a \
          volume with mkfs.lunfs. If it did hold a volume, fsck.lunfs can rebuild the superblock", device.display())]
     Foreign {
@@ -262,12 +262,12 @@ pub enum MountError {
         /// What it holds instead.
         found: String,
     },
-    /// What the device contains cannot be mounted.
+    /// The filesystem on the device cannot be mounted.
     #[error("cannot mount {}", device.display())]
     Volume {
         /// The device.
         device: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: FsError,
     },
@@ -276,20 +276,20 @@ pub enum MountError {
     Refused {
         /// The mount point.
         target: PathBuf,
-        /// What the operating system said.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-    /// Something of the operating system failed.
+    /// An operating system call failed.
     #[error("{doing} failed")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What the operating system said.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-    /// The daemon ended before it could say anything.
+    /// The daemon exited before it reported a result.
     #[error("the daemon exited before the volume was mounted ({0}); see its log (journalctl -t lunfs, or dmesg)")]
     DaemonEnded(std::process::ExitStatus),
     /// An error that the daemon reported to the process that started it, or one without a variant of its own.
@@ -306,10 +306,10 @@ pub enum MountError {
     /// There is nothing to unmount.
     #[error("{}: not a mounted lunfs volume", path.display())]
     NotMounted {
-        /// What was given.
+        /// The path as it was given.
         path: PathBuf,
     },
-    /// It is in use.
+    /// The mount is in use.
     #[error("{}: target is busy (lsof or fuser -m lists the processes that use it)", path.display())]
     Busy {
         /// The mount point.
@@ -320,24 +320,24 @@ pub enum MountError {
     Unmount {
         /// The mount point.
         path: PathBuf,
-        /// What the operating system said.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-    /// Other nodes go on without this one.
+    /// This node was evicted from the cluster.
     #[error("{}: this node was evicted from the cluster; a new daemon rejoins it", device.display())]
     Expelled {
         /// The device.
         device: PathBuf,
     },
-    /// This node has only read, unseen by those who write now.
+    /// This node had a read-only mount without being a member, and other nodes have mounted the volume since.
     #[error("{}: the mount was shut down: other nodes mounted the volume, and this node cannot join them because its \
          device is read-only; unmount it, and mount it again after they have unmounted", device.display())]
     Outdated {
         /// The device.
         device: PathBuf,
     },
-    /// The volume did not end clean.
+    /// The unmount could not write all changes.
     #[error("{}: unmounted, but some changes could not be written: {problem}", device.display())]
     NotClean {
         /// The device.
@@ -412,13 +412,13 @@ impl MountError {
         Self::Reported { status: status::FAILED, message }
     }
 
-    /// What failed, for `map_err`.
+    /// Returns a function for `map_err` that wraps the error of the named operation.
     pub fn system(doing: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::System { doing, source }
     }
 }
 
-/// The predicate of a message about a device.
+/// The end of a message whose subject is a device that was rolled back.
 pub(crate) const ROLLED_BACK: &str = "lacks writes that it had acknowledged: it was rolled back or overwritten, or is \
     a snapshot. Attach the original disk. To use this one instead, stop the programs, unmount on all nodes \
     with umount -f, restore the snapshot again, and mount";
@@ -426,41 +426,41 @@ pub(crate) const ROLLED_BACK: &str = "lacks writes that it had acknowledged: it 
 /// How every release begins its refusal of a request that it cannot parse. Clients detect older daemons by it.
 pub const NOT_UNDERSTOOD: &str = "not understood";
 
-/// Why a daemon did not do what it was asked for.
+/// Why a control request to a daemon failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// Nothing of ours is mounted there.
+    /// No lunfs volume is mounted there.
     #[error("{}: no lunfs volume is mounted there; give the mount point or the device of a mounted volume", spec.display())]
     NotMounted {
-        /// What was asked for.
+        /// The mount point or device as it was given.
         spec: PathBuf,
     },
-    /// The volume cannot be looked for.
+    /// The lookup of the mount failed.
     #[error(transparent)]
     Lookup(#[from] MountError),
-    /// The daemon cannot be talked to.
+    /// The control socket is unreachable.
     #[error("cannot reach the daemon of {} through its control socket", device.display())]
     Unreachable {
-        /// What it serves.
+        /// The daemon's device.
         device: PathBuf,
-        /// What the operating system said.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
-    /// The daemon has answered in a way that is not to be understood.
+    /// The daemon's reply cannot be parsed.
     #[error("cannot parse the reply of the daemon of {}: {problem}; use the lunfs release that mounted the volume", device.display())]
     Foreign {
-        /// What it serves.
+        /// The daemon's device.
         device: PathBuf,
-        /// What is wrong with the answer.
+        /// What is wrong with the reply.
         problem: String,
     },
-    /// The daemon says no.
+    /// The daemon refused the request.
     #[error("{message}")]
     Refused {
-        /// As a system call would say it.
+        /// The error number.
         errno: i32,
-        /// What it says.
+        /// The daemon's message.
         message: String,
     },
 }

@@ -15,7 +15,7 @@ mutant::declare! {
         RecoveredTooEarly,
         /// The lock manager is not told which nodes are leaving.
         LeaverNotNamed,
-        /// A leaving node goes before it has transferred its lock state.
+        /// A leaving node leaves before it has transferred its lock state.
         HandedOverTooEarly,
         /// A dirty journal is reported as replayed without a replay.
         ReplaySkipped,
@@ -23,7 +23,7 @@ mutant::declare! {
         JournalLocksNotBlocked,
         /// A resumed node keeps writing log headers in the name of its predecessor.
         ResumeKeepsWriter,
-        /// A stopped node leaves the host's attributes cached.
+        /// A stopped node leaves the frontend's attributes cached.
         AttributesSurviveStop,
         /// A successor checks only the heartbeat that its predecessor has written to a rolled-back disk.
         KeepOwnMark,
@@ -31,7 +31,7 @@ mutant::declare! {
         GateIgnoresExpiry,
         /// A glock that was acquired again counts as converted, so its cached blocks stay valid.
         AcquiredAsConverted,
-        /// The host keeps its read-only cache of an inode whose glock is released.
+        /// The frontend keeps its read-only cache of an inode whose glock is demoted to unlocked.
         HostKeepsSharedCache,
         /// Deferred mode admits nodes that cache the file.
         DeferredBesideReaders,

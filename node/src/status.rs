@@ -1,35 +1,36 @@
-//! What a node reports of itself and its peers, in the form that the control protocol carries.
+//! The status reports of a node on itself and its peers, as the control protocol carries them. The *reporting node* is
+//! the one whose daemon got the request.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a request was not granted.
+/// The reply to a control request that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// As a system call would say it.
+    /// The error number.
     pub errno: i32,
-    /// For people.
+    /// The message for the user.
     pub message: String,
 }
 
-/// The nodes of a volume, as the one that was asked sees them.
+/// The nodes of a volume, as the reporting node sees them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nodes {
-    /// Members, and those that are gone and not recovered yet.
+    /// The members, and the evicted nodes that are not recovered yet.
     pub nodes: Vec<NodeStatus>,
-    /// Number of what they agreed on last.
+    /// The number of the latest epoch.
     pub epoch: u64,
-    /// For how long a node may go on after it wrote to the disk, in milliseconds.
+    /// The length of the lease: how long a node may use the disk after a disk heartbeat, in milliseconds.
     pub lease_ms: u32,
-    /// The node that was asked may use the volume now; else everything waits there.
+    /// The reporting node has a lease. Without one, all its filesystem I/O waits.
     pub has_lease: bool,
-    /// Who has frozen the volume: its changes wait.
+    /// The node that has frozen the volume, which blocks all changes.
     pub frozen_by: Option<String>,
-    /// It has the volume for itself.
+    /// The volume is in single-node mode.
     pub is_sole: bool,
-    /// What it can do about dead nodes.
+    /// The fencing methods of the reporting node.
     pub fencing: Vec<Fencing>,
 }
 
@@ -40,114 +41,114 @@ pub struct NodeStatus {
     pub name: String,
     /// Slot and generation.
     pub id: String,
-    /// Where it can be reached.
+    /// Its network addresses.
     pub addresses: Vec<SocketAddr>,
-    /// What it is.
+    /// Its membership state.
     pub state: NodeState,
-    /// Number of its journal. `None`: nobody could tell at once, or it is dead.
+    /// The number of its journal; `None` if the node has failed, or the number could not be determined promptly.
     #[serde(default)]
     pub journal: Option<u32>,
-    /// Since it was last seen to write to the disk, in milliseconds.
+    /// The time since its disk heartbeat was last seen to change, in milliseconds.
     pub silent_ms: u64,
-    /// It is heard over the network.
+    /// It is reachable over the network.
     pub is_heard: bool,
-    /// It is the one that was asked.
+    /// It is the reporting node.
     pub is_asked: bool,
 }
 
-/// What a node is.
+/// The membership state of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It uses the volume.
+    /// It is a member and uses the volume.
     Member,
-    /// It has no lease, and waits.
+    /// It is suspended: it has no lease, so its I/O waits. This is unrelated to `lunfs freeze`.
     Frozen,
     /// It is about to unmount.
     Leaving,
-    /// It is gone, and is being fenced.
+    /// It was evicted, and is being fenced.
     Evicted,
-    /// It is gone, and nothing can prove that it is dead.
+    /// It was evicted, and no method can fence it.
     Doubtful,
-    /// It is dead, and its journal is being recovered.
+    /// It is fenced, and its journal is being recovered.
     Recovering,
 }
 
-/// A method of fencing.
+/// A fencing method and its availability.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fencing {
     /// Its name.
     pub method: String,
-    /// Why it cannot be used; `None`: it can.
+    /// Why it cannot be used; `None` if it is available.
     pub problem: Option<String>,
 }
 
-/// Locks, as one node knows them.
+/// The locks that the reporting node knows of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Locks {
-    /// What operations of the node wait for because another node has it, longest first.
+    /// The glock requests that wait for another node, longest wait first.
     pub waits: Vec<Wait>,
-    /// Requests of programs without an answer for a second or more, longest first.
+    /// The FUSE requests that have had no reply for a second or more, longest wait first.
     #[serde(default)]
     pub requests: Vec<Waiting>,
-    /// Locks that programs have on files: all of this node, and those of others that it looks after.
+    /// The file locks of programs on this node, and those of peers for which this node is the master.
     pub files: Vec<FileLock>,
-    /// How many there are that this leaves out.
+    /// The number of entries that were omitted from these lists.
     pub left_out: u64,
-    /// Locks of the volume that the node has for itself or with others. It gives back what it has not used for long.
+    /// The number of glocks that the node holds or requests, in any mode. It demotes those that have long been unused.
     #[serde(default)]
     pub held: u64,
 }
 
-/// A program waits for an answer.
+/// A FUSE request that has no reply yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// What it has asked for, as the protocol of FUSE calls it.
+    /// The name of the FUSE operation.
     pub call: String,
-    /// The inode, as stat(2) has it, or the directory of a name.
+    /// The inode number, as in stat(2). For an operation on a directory entry, that of the directory.
     pub inode: u64,
-    /// The thread that waits; 0: the kernel itself.
+    /// The ID of the waiting thread; 0 for the kernel itself.
     pub process: u32,
-    /// For how long, in milliseconds.
+    /// How long it has waited, in milliseconds.
     pub waits_ms: u64,
 }
 
-/// An operation waits for another node.
+/// A glock request that waits for another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// What it is a lock of.
+    /// The glock's type.
     pub kind: String,
-    /// Which one: inodes as stat(2) has them, others by their block.
+    /// The glock's number: for an inode as in stat(2), for a resource group its block.
     pub number: u64,
-    /// Nobody else may have it.
+    /// The mode is exclusive.
     pub exclusive: bool,
-    /// For how long, in milliseconds.
+    /// How long it has waited, in milliseconds.
     pub waits_ms: u64,
-    /// The nodes that have it, by their names. None: it was just given back, or a dead node is being recovered.
+    /// The names of the nodes that hold the glock. Empty if it was just demoted, or a failed node is being recovered.
     #[serde(default)]
     pub held_by: Vec<String>,
 }
 
-/// A lock that a program has on a file.
+/// A file lock that a program holds or waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLock {
-    /// Its number, as stat(2) has it.
+    /// The inode number, as in stat(2).
     pub inode: u64,
-    /// By which call it was made.
+    /// The system call that requested it.
     pub call: LockCall,
-    /// Nobody else may have it.
+    /// The mode is exclusive.
     pub exclusive: bool,
     /// First byte.
     pub first: u64,
-    /// Last byte; `None`: to the end, however long the file gets.
+    /// Last byte; `None` if the range has no end.
     pub last: Option<u64>,
-    /// Whose it is; 0: a process of another node, or not that of one process.
+    /// The owner's process ID; 0 for a process on a peer, or for a lock that belongs to no single process.
     pub process: u32,
-    /// Somebody else is in the way.
+    /// The lock is not granted yet, because it conflicts with another one.
     pub waits: bool,
 }
 
-/// A call that locks files.
+/// A system call that locks files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LockCall {
@@ -172,7 +173,7 @@ pub struct FenceReport {
     pub problems: Vec<String>,
     /// Risks of the chosen methods.
     pub warnings: Vec<String>,
-    /// The silence after which a node is evicted, in milliseconds. Only a daemon reports it.
+    /// How long a node may miss its heartbeats before it is evicted, in milliseconds. Only a daemon reports it.
     pub dead_after_ms: Option<u32>,
 }
 
@@ -183,7 +184,7 @@ pub struct Coverage {
     pub name: String,
     /// Slot and generation.
     pub id: String,
-    /// It is the node that was asked.
+    /// It is the reporting node.
     pub is_local: bool,
     /// For a peer, the methods that this node can use; for this node, those that other machines can use.
     pub methods: Vec<String>,

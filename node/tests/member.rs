@@ -1,4 +1,4 @@
-//! Members with real sockets on a disk in memory.
+//! Tests of members with real sockets, on a disk in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -28,12 +28,12 @@ struct Ears(UnboundedSender<Output>);
 
 impl Client for Ears {
     fn hear(&self, _: &Member, news: Output) {
-        // The test may be over.
+        // The test may have ended.
         let _: Result<(), _> = self.0.send(news);
     }
 }
 
-/// Waits for the news that `wanted` takes.
+/// Waits for the first event for which `wanted` returns a value.
 async fn hear<T>(news: &mut UnboundedReceiver<Output>, wanted: impl Fn(&Output) -> Option<T>) -> T {
     loop {
         if let Some(found) = wanted(&news.recv().await.expect("the member lives")) {
@@ -42,7 +42,7 @@ async fn hear<T>(news: &mut UnboundedReceiver<Output>, wanted: impl Fn(&Output) 
     }
 }
 
-/// A node that is not a member, but has the key: it says what it hears of its connection.
+/// A node that has the key but is not a member. It forwards the events of its connection to the test.
 struct Liar(UnboundedSender<Event>);
 
 impl Handler for Liar {
@@ -119,7 +119,7 @@ impl Client for Blocking {
     }
 }
 
-/// A member with a [`Blocking`] client, the sender that releases it, and its events.
+/// A member with a [`BlockingClient`], the sender that releases it, and its events.
 async fn join_blocking(thread: Option<&'static str>) -> (Member, mpsc::Sender<()>, UnboundedReceiver<Output>) {
     let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
     let (sender, events) = unbounded_channel();
@@ -134,7 +134,7 @@ fn joined(event: &Output) -> Option<()> {
     matches!(event, Output::Membership(membership::Output::Joined { .. })).then_some(())
 }
 
-/// What is logged in this process.
+/// The log output of this process.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -227,7 +227,7 @@ async fn an_area_is_found_by_either_header_and_on_no_copy_of_its_device() {
         assert!(matches!(Area::open(device.clone(), b"one").await, Err(AreaError::Header(Flaw::Empty))));
         let made = Area::create(device.clone(), SEAL, Lease::DEFAULT, b"one").await.unwrap();
         assert!(matches!(Area::open(device.clone(), b"other").await, Err(AreaError::Copied)));
-        // One that cannot be read is as good as one that does not count.
+        // An unreadable header is skipped like an invalid one.
         let faulty = Arc::new(FaultyDevice::new(device.clone()));
         faulty.fail_nth(Operation::Read, 0);
         assert_eq!(Area::open(faulty, b"one").await.unwrap().header(), made.header());

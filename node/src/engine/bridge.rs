@@ -5,14 +5,14 @@ use dlm::{Class, ResourceName, Subject, Subjects};
 use fs_core::glock::service::{self, Name};
 use fs_core::journal::owner::{Owner, Owners};
 
-/// The resource of a glock.
+/// The lock manager's resource for a glock.
 #[must_use]
 pub const fn resource(name: Name) -> ResourceName {
     let name = name.resource();
     ResourceName { class: Class(name.kind as u8), number: name.number, generation: 0 }
 }
 
-/// The mode of the lock manager; `None`: no lock at all.
+/// The lock manager's mode for a glock mode; `None` for unlocked.
 #[must_use]
 pub const fn mode(mode: service::Mode) -> Option<dlm::Mode> {
     match mode {
@@ -22,7 +22,7 @@ pub const fn mode(mode: service::Mode) -> Option<dlm::Mode> {
     }
 }
 
-/// What a journal's changes belong to.
+/// Converts the glocks that cover a journal's blocks to the subjects that the lock manager blocks until the replay.
 #[must_use]
 pub fn subjects(owners: &Owners) -> Subjects {
     match owners {
@@ -43,7 +43,8 @@ mod tests {
 
     use super::*;
 
-    /// If these differed, a dead node's changes would be protected by a lock that nobody asks for.
+    /// If these differed, recovery would block a resource that no node requests, and leave a failed node's changes
+    /// unprotected.
     #[test]
     fn a_journal_names_its_locks_as_those_who_take_them() {
         let ino = InodeNo::new(4711).unwrap();

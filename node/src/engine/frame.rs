@@ -1,14 +1,15 @@
-//! What members send each other, as bytes. The last byte says what it is, so that the longest of them, those of the lock manager,
-//! need not be moved:
+//! Encodes and decodes the messages that members send over their streams. The type is the last byte, so that the
+//! longest messages, those of the lock manager, need not be moved in memory:
 //!
 //! | last byte | before it |
 //! | --- | --- |
 //! | 1 | a frame of the lock manager |
-//! | 2 | a part of what a journal's changes belong to: victim; number of the part, and of all parts, from 0 (u16 each); then for each its class (u8) and number (u64) |
-//! | 3 | everything may be concerned: victim |
+//! | 2 | one fragment of a journal scan: victim; index of this fragment and of the last one, from 0 (u16 each); then class (u8) and number (u64) of each subject |
+//! | 3 | the journal may touch any lock: victim |
 //! | 4 | the journal is replayed: victim |
 //!
-//! A victim is its slot (u16) and generation (u32). Numbers are little-endian.
+//! A victim is its slot (u16) and generation (u32). A subject identifies a lock that covers blocks in the victim's
+//! journal. Numbers are little-endian.
 
 use dlm::{Class, NodeId, Subject};
 
@@ -20,52 +21,52 @@ const ALL: u8 = 3;
 const REPLAYED: u8 = 4;
 
 const SUBJECT_BYTES: usize = 9;
-/// So many go into one message.
+/// The most subjects in one message.
 pub const SUBJECTS_MAX: usize = 7000;
 
-/// What a member says about a journal that it recovers.
+/// A recoverer's message to the other members about a victim's journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// A part of what its changes belong to.
+    /// One fragment of the list of locks that the journal touches.
     Scanned {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: NodeId,
-        /// Which part, from 0.
+        /// The index of this fragment, from 0.
         part: u16,
-        /// The last part.
+        /// The index of the last fragment.
         last: u16,
-        /// What is in it.
+        /// The locks in this fragment.
         subjects: Vec<Subject>,
     },
-    /// Its changes may belong to anything.
+    /// The journal may touch any lock.
     All {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: NodeId,
     },
-    /// It is replayed.
+    /// The journal is replayed.
     Replayed {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: NodeId,
     },
 }
 
-/// A message of a member.
+/// A decoded message from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// For the lock manager.
+    /// A frame for the lock manager.
     Locks(Vec<u8>),
-    /// About a journal.
+    /// The progress of a journal recovery.
     Journal(Part),
 }
 
-/// The message that carries a frame of the lock manager.
+/// Encodes the message that carries a frame of the lock manager.
 #[must_use]
 pub fn of_locks(mut frame: Vec<u8>) -> Vec<u8> {
     frame.push(LOCKS);
     frame
 }
 
-/// The message that tells about a journal.
+/// Encodes a recovery message.
 #[must_use]
 pub fn of_journal(part: &Part) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -103,10 +104,10 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Nonsense> {
     Ok(*head)
 }
 
-/// Reads a message.
+/// Decodes a message.
 ///
 /// # Errors
-/// [`Nonsense::Form`].
+/// `Form` if the message is malformed or of an unknown type.
 pub fn decode(mut bytes: Vec<u8>) -> Result<Frame, Nonsense> {
     let kind = bytes.pop().ok_or(Nonsense::Form)?;
     if kind == LOCKS {

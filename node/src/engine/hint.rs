@@ -1,33 +1,34 @@
-//! Hints between nodes that need not be members yet, as datagrams: who is there, and when to look at the disk. They may be lost, late or
-//! doubled; who has not the volume's key can make none, and one that was recorded does not count again.
+//! Encodes and authenticates membership datagrams. Nodes, which need not be members yet, use them to test reachability
+//! and to prompt each other to read the cluster area. A datagram may be lost, delayed or duplicated. Making one
+//! requires the cluster key, and [`ReplayFilter`] rejects a replayed one.
 //!
 //! ```text
-//! from u64 · to u64 · number u64, rising · message u8 · the first 16 bytes of the BLAKE3 hash of that, keyed
+//! from u64 · to u64 · number u64, rising · message u8 · the first 16 bytes of the keyed BLAKE3 hash of all that
 //! ```
-//! Little-endian.
+//! Numbers are little-endian.
 
 use std::collections::BTreeMap;
 
 use cluster::engine::io::Message;
 use cluster::id::Nonce;
 
-/// Length of a hint, in bytes.
+/// The length of a membership datagram, in bytes.
 pub const HINT_BYTES: usize = BODY_BYTES + MAC_BYTES;
 const BODY_BYTES: usize = 25;
 const MAC_BYTES: usize = 16;
-/// Most senders that are remembered.
+/// The most senders that a [`ReplayFilter`] remembers.
 const SENDERS_MAX: usize = 1024;
 
-/// A hint.
+/// A membership datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hint {
-    /// Who says it.
+    /// The sender.
     pub from: Nonce,
-    /// To whom.
+    /// The receiver.
     pub to: Nonce,
-    /// Higher than that of all hints which this sender has sent before.
+    /// A sequence number, higher than that of each earlier datagram of this sender.
     pub number: u64,
-    /// What.
+    /// The content.
     pub message: Message,
 }
 
@@ -39,7 +40,7 @@ fn mac(key: &[u8; 32], body: &[u8]) -> [u8; MAC_BYTES] {
     mac
 }
 
-/// An authenticated datagram of three numbers and a type.
+/// Builds an authenticated datagram of three numbers and a type.
 pub(crate) fn seal(key: &[u8; 32], numbers: [u64; 3], kind: u8) -> Vec<u8> {
     let mut bytes: Vec<u8> = numbers.into_iter().flat_map(u64::to_le_bytes).chain([kind]).collect();
     let mac = mac(key, &bytes);
@@ -50,7 +51,8 @@ pub(crate) fn seal(key: &[u8; 32], numbers: [u64; 3], kind: u8) -> Vec<u8> {
 /// The reverse of [`seal`]; `None` if the datagram is not authentic.
 pub(crate) fn open(key: &[u8; 32], bytes: &[u8]) -> Option<([u64; 3], u8)> {
     let (body, found) = bytes.split_at_checked(BODY_BYTES)?;
-    // Of bytes that everybody can send, none is acted upon before the check; how long it takes tells nothing.
+    // Any host can send these bytes, so none is used before this check. It takes constant time, to reveal nothing about
+    // the expected MAC.
     let expected = mac(key, body);
     let differing = found.iter().zip(&expected).fold(0, |all, (a, b)| all | (a ^ b));
     if found.len() != MAC_BYTES || differing != 0 {
@@ -62,13 +64,13 @@ pub(crate) fn open(key: &[u8; 32], bytes: &[u8]) -> Option<([u64; 3], u8)> {
 }
 
 impl Hint {
-    /// The datagram. `key`: the volume's.
+    /// The bytes, authenticated with the cluster key.
     #[must_use]
     pub fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
         seal(key, [self.from.0, self.to.0, self.number], self.message.to_byte())
     }
 
-    /// Reads a datagram; `None`: not from somebody who has the key.
+    /// Decodes a datagram; `None` if it is malformed or was not made with `key`.
     #[must_use]
     pub fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
         let ([from, to, number], message) = open(key, bytes)?;
@@ -76,15 +78,15 @@ impl Hint {
     }
 }
 
-/// What was heard last of each sender: nothing counts twice.
+/// Rejects duplicated and replayed datagrams. It holds the highest sequence number of each sender.
 #[derive(Debug, Default)]
 pub struct Heard(BTreeMap<Nonce, u64>);
 
 impl Heard {
-    /// Whether a hint counts: it is newer than all before.
+    /// Records a datagram, and returns whether it is newer than all earlier ones of its sender.
     pub fn takes(&mut self, hint: &Hint) -> bool {
         if self.0.len() >= SENDERS_MAX && !self.0.contains_key(&hint.from) {
-            // Each life of a node has another name; the old ones are never heard again.
+            // Each incarnation has a new nonce, so the map fills with senders that no longer exist.
             self.0.clear();
         }
         let last = self.0.entry(hint.from).or_default();

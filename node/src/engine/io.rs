@@ -1,92 +1,95 @@
-//! Everything that can happen to a node, and everything that it asks for.
+//! The inputs and outputs of the node's state machine. The *driver* is the code that performs its I/O.
 
 use std::net::SocketAddrV6;
 
 use cluster::engine::io as membership;
 use dlm::{NodeId, Subjects};
 
-/// Everything that can happen. What users of locks want comes by [`Node::lock`](crate::engine::Node::lock).
+/// An event that the driver passes to the node. Lock requests go through [`Node::lock`](crate::engine::Node::lock)
+/// instead.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// What a driver or an administrator has for the membership. [`membership::Input::Recovered`] is this node's own affair.
+    /// An input for the membership engine, from the driver or an operator. The node generates
+    /// [`membership::Input::Recovered`] itself.
     Membership(membership::Input),
-    /// A message of another member. Between two members they arrive in order, none lost, none twice, as long as both live.
+    /// A message from a peer. While both members are alive, their messages arrive exactly once and in order.
     Frame {
-        /// Whose, verified.
+        /// The authenticated sender.
         from: NodeId,
-        /// What.
+        /// The encoded message.
         bytes: Vec<u8>,
     },
-    /// After [`Output::Scan`]: the journal was found sound, and this is what its changes belong to.
+    /// The reply to [`Output::Scan`]: the journal is consistent.
     Scanned {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: cluster::id::NodeId,
-        /// What they belong to.
+        /// The locks that cover the blocks in the journal.
         subjects: Subjects,
     },
-    /// After [`Output::Replay`]: everything is in its place, durably, and the journal is closed.
+    /// The reply to [`Output::Replay`]: all blocks are durably written in place, and the journal is closed.
     Replayed {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: cluster::id::NodeId,
     },
 }
 
-/// Everything that a node asks for, to be done in this order.
+/// A request or an event from the node. The driver must handle them in order.
 #[allow(clippy::large_enum_variant)] // Epochs are large and rare; a box would have to be opened in every pattern.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// What the membership wants of disk, clock and network, and what it has to say. After
-    /// [`Expelled`](membership::Output::Expelled) and [`Left`](membership::Output::Left) all locks are void.
+    /// A request of the membership engine for the disk, the clock or the network, or one of its events. After
+    /// `Expelled` (evicted) and `Left`, all locks are void.
     Membership(membership::Output),
-    /// An answer to who uses locks.
+    /// An event of the lock manager for its local users, such as a grant or a blocking callback.
     Locks(dlm::Output),
-    /// For the stream to another member.
+    /// Send a message over the stream to a peer.
     Send {
-        /// To whom.
+        /// The receiver.
         to: NodeId,
-        /// What.
+        /// The encoded message.
         bytes: Vec<u8>,
     },
-    /// Streams are needed to these members and to no others, at these addresses. A node without an address will come by itself.
+    /// Keep streams to exactly these members, at these addresses. A peer without an address will connect to this node.
     Peers(Vec<(NodeId, Vec<SocketAddrV6>)>),
-    /// Read this node's journal, and change nothing; then say [`Input::Scanned`]. It is certain that its node writes nothing any more,
-    /// and that nobody else recovers it.
+    /// Read the victim's journal without changing it, then reply with [`Input::Scanned`]. The victim is fenced, and no
+    /// other node recovers it.
     Scan {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: cluster::id::NodeId,
     },
-    /// Replay it; then say [`Input::Replayed`]. Whoever has begun has to come to an end before it says
-    /// [`Leave`](membership::Input::Leave) or [`Drained`](membership::Input::Drained): another node would replay the same journal.
+    /// Replay the victim's journal, then reply with [`Input::Replayed`]. A replay that has begun must end before the
+    /// driver inputs [`Leave`](membership::Input::Leave) or [`Drained`](membership::Input::Drained), because another
+    /// node then replays the same journal.
     Replay {
-        /// Whose journal.
+        /// The failed node that wrote the journal.
         victim: cluster::id::NodeId,
     },
-    /// Said by drivers: messages between this node and a member that lives were lost, so locks may never be answered. Stop, and say
-    /// [`Leave`](membership::Input::Leave), not clean.
+    /// From the driver to its client: messages between this node and a live member were lost, so lock requests may
+    /// never get a reply. The client must stop, and input an unclean [`Leave`](membership::Input::Leave).
     StreamLost {
-        /// The other one.
+        /// The other end of the stream.
         peer: NodeId,
     },
-    /// Said by drivers: the disk has forgotten its reservations, so it keeps nobody out who was fenced. Stop, and say
-    /// [`Leave`](membership::Input::Leave), not clean; then join anew.
+    /// From the driver to its client: the disk had lost its keys and its persistent reservation, and with them its
+    /// exclusion of fenced nodes. The driver itself tries to restore them.
     ReservationLost,
-    /// A peer has sent what nobody who follows the protocol sends. It should be named, and cut off.
+    /// A peer has violated the protocol. The driver should log the peer and disconnect it.
     Nonsense {
-        /// Who.
+        /// The sender of the invalid message.
         peer: NodeId,
-        /// What.
+        /// The violation.
         what: Nonsense,
     },
 }
 
-/// What is wrong with a message of a member.
+/// A protocol violation in a peer's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Nonsense {
-    /// There is no message of this kind, or it has not the form of its kind.
+    /// The message is malformed or of an unknown type.
     Form,
-    /// Parts of a report on a journal do not follow each other, or are more than a journal can have.
+    /// The fragments of a journal scan are out of sequence, or exceed the limits.
     Parts,
-    /// What its lock manager says.
+    /// The lock manager has rejected the frame.
     Locks(dlm::Fault),
 }
 

@@ -1,22 +1,22 @@
-//! One node of a cluster: membership (`cluster`), locks (`dlm`) and the recovery of dead nodes, wired together as one state
-//! machine without I/O. The driver of a mounted volume and the simulated world run the same code.
+//! Combines membership (`cluster`), the lock manager (`dlm`) and the recovery of failed nodes into one state machine
+//! without I/O. A mounted volume and the simulation drive the same code.
 //!
 //! ```text
-//!                       disk, time, hints                     frames of members        who wants locks
+//!                     disk, time, datagrams                  frames from peers         lock requests
 //!                              │                                     │                       │
 //!                              ▼            epochs, fenced           ▼                       ▼
-//!                    cluster::Engine ───────────────────────▶ dlm::Lockspace ──▶ granted, in the way, …
+//!                    cluster::Engine ───────────────────────▶ dlm::Lockspace ──▶ grants, blocking callbacks, …
 //!                              │  ▲                                  ▲
-//!        this node recovers X  ▼  │ X is recovered                   │ what X's journal names · it is replayed
+//!        this node recovers X  ▼  │ X is recovered                   │ locks in X's journal · journal replayed
 //!                           recovery ────────────────────────────────┴──▶ the same to all members
 //! ```
 //!
-//! Laws
-//! * A journal is read after its node was fenced, and by one node: the one that the epoch names.
-//! * Nothing that a dead node may have changed is granted before its journal is replayed; everything else is granted as soon as the
-//!   journal has been read.
-//! * A node is another one after each loss of membership: frames and recoveries of the former incarnation are void, and
-//!   so are its locks unless the node [resumes](cluster::engine::resume).
+//! Invariants
+//! * A journal is read only after its node was fenced, and only by the recoverer that the epoch names.
+//! * No lock under which a failed node may have made changes is granted before its journal is replayed. All other locks
+//!   are granted as soon as the journal has been scanned.
+//! * After each loss of membership the node is a new incarnation. Frames and recoveries of the former incarnation are
+//!   void, and so are its locks unless the node [resumes](cluster::engine::resume).
 
 pub mod bridge;
 pub mod frame;
@@ -41,42 +41,42 @@ use frame::{Frame, Part};
 use io::{Input, Nonsense, Output};
 use recovery::{News, Recoveries};
 
-/// What exists while this node is a member: one life.
+/// The state of one incarnation, which exists while this node is a member.
 #[derive(Debug)]
 struct Life {
     locks: Lockspace,
     epoch: Epoch,
     recoveries: Recoveries,
-    /// What other members say of journals.
+    /// The scan results that peers are sending for the journals that they recover.
     news: News,
-    /// Locks were used since the epoch was entered: not everybody may have heard of it.
+    /// This node has used locks since it entered the epoch, so its peers may lack some of its lock state.
     has_used_locks: bool,
-    /// This node is about to leave, and nothing is lost with it.
+    /// This node is leaving, and has told the membership that its peers have all of its lock state.
     has_handed_over: bool,
-    /// The membership has yet to hear how the reclaim of inherited locks has ended.
+    /// The membership has yet to be told how the reclaim of the inherited locks has ended.
     is_reclaiming: bool,
 }
 
-/// One node.
+/// The state machine of one node.
 #[derive(Debug)]
 pub struct Node {
     membership: Engine,
     life: Option<Life>,
-    /// The locks of an evicted incarnation that may have a successor.
+    /// The locks of an evicted incarnation, kept for the next one in case this node resumes.
     suspended: Option<Lockspace>,
-    /// What was said last of the streams that are needed.
+    /// The content of the last [`Output::Peers`].
     peers: Vec<(NodeId, Vec<SocketAddrV6>)>,
     out: VecDeque<Output>,
 }
 
-/// The name of a member among those who share locks.
+/// The lock manager's ID for a member.
 #[must_use]
 pub const fn lock_node(node: cluster::id::NodeId) -> NodeId {
     NodeId { slot: node.slot.0 as u16, generation: node.generation.0 }
 }
 
 impl Node {
-    /// A node that wants to join.
+    /// Creates a node, which begins to join.
     #[must_use]
     pub fn new(config: membership::Config, now: Tick) -> Self {
         let mut node = Self {
@@ -90,10 +90,10 @@ impl Node {
         node
     }
 
-    /// Something has happened. Never blocks, never reads a clock: `now` is the caller's, and does not go back.
+    /// Handles an input. It never blocks and reads no clock: the caller supplies `now`, which must not decrease.
     pub fn handle(&mut self, input: Input, now: Tick) {
         match input {
-            // Most of all that happens, and of no concern to the membership.
+            // Most inputs are frames, and the membership does not need to see them.
             Input::Frame { from, bytes } => {
                 self.frame(from, bytes);
                 self.follow_locks();
@@ -158,8 +158,8 @@ impl Node {
         self.membership.poll_probe()
     }
 
-    /// What somebody here wants of locks: [`dlm::Input::Request`], `Create`, `Convert`, `Unlock`, `Cancel`, `Glimpse`, `Show`, `Range`. Everything else
-    /// that a lockspace is told is this node's own affair.
+    /// Passes a local request to the lock manager: [`dlm::Input::Request`], `Create`, `Convert`, `Unlock`, `Cancel`,
+    /// `Glimpse`, `Show` or `Range`. The node generates all other inputs of the lockspace itself.
     ///
     /// # Errors
     /// [`Misuse`]; [`Misuse::Outside`] also while this node is not a member. Nothing has changed then.
@@ -182,19 +182,19 @@ impl Node {
         result
     }
 
-    /// The next thing to do. To be called until there is none after every [`Node::handle`] and [`Node::lock`], and obeyed in
-    /// this order.
+    /// The next output. After each [`Node::handle`] and [`Node::lock`], call it until it returns `None`, and carry out
+    /// the outputs in order.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
-    /// When to say [`membership::Input::DeadlinePassed`]; changes only by [`Node::handle`].
+    /// When to input [`membership::Input::DeadlinePassed`]. Only [`Node::handle`] changes it.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
         self.membership.next_deadline()
     }
 
-    /// Its membership, to look at.
+    /// Read access to the membership engine.
     #[must_use]
     pub const fn membership(&self) -> &Engine {
         &self.membership
@@ -210,7 +210,7 @@ impl Node {
         &mut self.membership
     }
 
-    /// Its locks, to look at; `None`: it is not a member.
+    /// Read access to the lockspace; `None` if this node is neither a member nor about to resume.
     #[must_use]
     pub fn locks(&self) -> Option<&Lockspace> {
         self.life.as_ref().map(|life| &life.locks).or(self.suspended.as_ref())
@@ -231,7 +231,7 @@ impl Node {
         locks
     }
 
-    /// Does what the membership asks for.
+    /// Drains the membership's outputs: queues them for the driver, and applies epochs and evictions to the lockspace.
     fn follow_membership(&mut self) {
         while let Some(output) = self.membership.poll_output() {
             if let membership::Output::Recover { victim } = output {
@@ -269,7 +269,7 @@ impl Node {
         self.name_peers();
     }
 
-    /// Hands on what the locks ask for.
+    /// Queues the lock manager's outputs for the driver.
     fn follow_locks(&mut self) {
         while let Some(output) = self.locks_mut().and_then(Lockspace::poll_output) {
             self.out.push_back(match output {
@@ -280,7 +280,7 @@ impl Node {
         }
     }
 
-    /// The locks hear of a new epoch, and of what it says about the dead.
+    /// Passes a new epoch to the lock manager, along with the victims that it records as fenced.
     fn enter(&mut self, epoch: &Epoch) {
         let Some(life) = &mut self.life else { return };
         let before = std::mem::replace(&mut life.epoch, epoch.clone());
@@ -292,10 +292,10 @@ impl Node {
         }
         life.recoveries.retain(epoch);
         life.news.retain(epoch);
-        // Before anything is sent to them.
+        // The driver must know the new peers before it gets a message for them.
         self.name_peers();
         let Some(life) = &self.life else { return };
-        // Who is new has not heard what was said before.
+        // New members have missed the earlier recovery messages.
         let new: Vec<NodeId> =
             epoch.members.iter().filter(|node| !before.has(**node)).copied().map(lock_node).collect();
         let told: Vec<Part> = life.recoveries.told().collect();
@@ -303,7 +303,8 @@ impl Node {
         self.follow_locks();
     }
 
-    /// Tells the membership, once, that this node may go: it is about to leave, and the others know by now what only it knew.
+    /// Tells the membership, once per epoch, that this leaving node has transferred its lock state to its peers and may
+    /// go.
     fn hand_over(&mut self, now: Tick) {
         let Some(life) = &mut self.life else { return };
         let is_me = |node: &cluster::id::NodeId| lock_node(*node) == life.locks.me();
@@ -317,7 +318,7 @@ impl Node {
         }
     }
 
-    /// Says which streams are needed, if others are than before.
+    /// Outputs the peers that need a stream, if they or their addresses have changed.
     fn name_peers(&mut self) {
         let mut peers = Vec::new();
         if let Some(life) = &self.life {
@@ -345,7 +346,8 @@ impl Node {
         }
     }
 
-    /// The journal that this node recovers has been read: everybody may go on with what it does not name.
+    /// This node has scanned a victim's journal. Tells all members, which can then grant the locks that the journal
+    /// does not touch, and requests the replay.
     fn scanned(&mut self, victim: cluster::id::NodeId, subjects: dlm::Subjects, now: Tick) {
         let subjects = if mutant!(ScanForgotten) { dlm::Subjects::Some(BTreeSet::new()) } else { subjects };
         let Some(life) = &mut self.life else { return };
@@ -364,7 +366,7 @@ impl Node {
         self.out.push_back(Output::Replay { victim });
     }
 
-    /// It is replayed: everybody may have everything.
+    /// This node has replayed a victim's journal. Tells all members, which can then grant the remaining locks.
     fn replayed(&mut self, victim: cluster::id::NodeId, now: Tick) {
         let Some(life) = &mut self.life else { return };
         if !life.recoveries.replayed(victim) {
@@ -390,16 +392,17 @@ impl Node {
     }
 }
 
-/// What the node itself says to its locks breaks none of their rules.
+/// Passes an input that the node itself has generated to the lock manager. Such an input is never a misuse.
 fn tell(locks: &mut Lockspace, input: dlm::Input) {
     let result = locks.handle(input);
     debug_assert!(result.is_ok(), "{result:?}");
 }
 
-/// An epoch, as those who share locks need it. `before`: the last one that this node has entered.
+/// Converts an epoch to the lock manager's form. `before` is the previous epoch that this node has entered.
 fn record(before: &Epoch, epoch: &Epoch) -> EpochRecord {
     let victims: BTreeSet<_> = epoch.victims.iter().map(|victim| victim.node).collect();
-    // Who was evicted is a victim in the next epoch at least. Where some were missed, nobody knows.
+    // An evicted node is a victim at least in the next epoch. After missed epochs, a clean leave cannot be told from an
+    // eviction, so no node counts as having left.
     let follows = before.number.checked_add(1) == Some(epoch.number);
     let left = before
         .members

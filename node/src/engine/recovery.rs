@@ -1,9 +1,10 @@
-//! Journals of dead nodes: those that this node recovers, and what it hears of the others.
+//! Tracks the recovery of failed nodes' journals: those that this node recovers, and the scan results from peers that
+//! recover others.
 //!
 //! ```text
-//! (fenced, and this node is to do it) ──▶ scanning ──▶ replaying ──▶ done ──▶ (an epoch without the victim)
-//!                                                  │             │
-//!                                      all hear what it names    all hear that it is done
+//! (victim fenced, this node named) ──▶ scanning ──▶ replaying ──▶ done ──▶ (an epoch without the victim)
+//!                                                │             │
+//!                           members get the journal's locks    members learn of the replay
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +17,9 @@ use crate::engine::frame::{Part, SUBJECTS_MAX};
 use crate::engine::io::Nonsense;
 use crate::engine::lock_node;
 
-/// Most things that a journal names one by one; [`fs_core`] says that of more all are concerned.
+/// The most locks that a scan lists individually. Beyond that, [`fs_core`] reports that the journal touches all locks.
 const NAMED_MAX: usize = fs_core::journal::owner::OWNERS_MAX;
-/// Most journals of which a part was heard.
+/// The most scan results that can be incomplete at one time.
 const PARTIAL_MAX: usize = cluster::epoch::MEMBER_COUNT_MAX;
 
 #[derive(Debug)]
@@ -33,21 +34,21 @@ enum Step {
 pub(crate) struct Recoveries(BTreeMap<Member, Step>);
 
 impl Recoveries {
-    /// Begins with one; false: it has been begun before.
+    /// Begins the recovery of `victim`. Returns false if it has begun already.
     pub(crate) fn begin(&mut self, victim: Member) -> bool {
         let is_new = !self.0.contains_key(&victim);
         self.0.entry(victim).or_insert(Step::Scanning);
         is_new
     }
 
-    /// It was read; false: nobody asked for that.
+    /// Records the result of the scan. Returns false if no scan was pending.
     pub(crate) fn scanned(&mut self, victim: Member, subjects: &Subjects) -> bool {
         let Some(step @ Step::Scanning) = self.0.get_mut(&victim) else { return false };
         *step = Step::Replaying(subjects.clone());
         true
     }
 
-    /// It is replayed; false: nobody asked for that.
+    /// Records the end of the replay. Returns false if no replay was pending.
     pub(crate) fn replayed(&mut self, victim: Member) -> bool {
         let Some(step @ Step::Replaying(_)) = self.0.get_mut(&victim) else { return false };
         if let Step::Replaying(subjects) = std::mem::replace(step, Step::Scanning) {
@@ -56,12 +57,12 @@ impl Recoveries {
         true
     }
 
-    /// Forgets those that an epoch does not name any more.
+    /// Drops the recoveries of nodes that are not victims in `epoch`.
     pub(crate) fn retain(&mut self, epoch: &Epoch) {
         self.0.retain(|node, _| epoch.victims.iter().any(|victim| victim.node == *node));
     }
 
-    /// What members have to be told of one.
+    /// The messages that bring a member up to date on the recovery of `victim`.
     pub(crate) fn told_of(&self, victim: Member) -> impl Iterator<Item = Part> {
         let (subjects, done) = match self.0.get(&victim) {
             Some(Step::Replaying(subjects)) => (Some(subjects), false),
@@ -73,13 +74,13 @@ impl Recoveries {
         scan.into_iter().chain(done.then_some(Part::Replayed { victim }))
     }
 
-    /// What members have to be told of all.
+    /// The messages that bring a member up to date on all of these recoveries.
     pub(crate) fn told(&self) -> impl Iterator<Item = Part> {
         self.0.keys().flat_map(|victim| self.told_of(*victim))
     }
 }
 
-/// What a journal names, in parts that fit into messages.
+/// Splits a scan result into fragments that each fit into one message.
 fn parts(victim: NodeId, subjects: &Subjects) -> Vec<Part> {
     let Subjects::Some(subjects) = subjects else { return vec![Part::All { victim }] };
     let all: Vec<Subject> = subjects.iter().copied().collect();
@@ -94,7 +95,7 @@ fn parts(victim: NodeId, subjects: &Subjects) -> Vec<Part> {
         .collect()
 }
 
-/// What is not complete yet of what a journal names.
+/// The fragments of one scan result that have arrived so far.
 #[derive(Debug)]
 struct Partial {
     from: NodeId,
@@ -102,15 +103,15 @@ struct Partial {
     subjects: BTreeSet<Subject>,
 }
 
-/// What other members say of the journals that they recover.
+/// Reassembles the scan results that peers send for the journals that they recover.
 #[derive(Debug, Default)]
 pub(crate) struct News(BTreeMap<NodeId, Partial>);
 
 impl News {
-    /// Takes a part. Returns what it makes known.
+    /// Handles a recovery message. Returns the input for the lock manager, or `None` while fragments are missing.
     ///
     /// # Errors
-    /// [`Nonsense::Parts`].
+    /// `Parts` if the fragments are out of sequence or exceed the limits.
     pub(crate) fn take(&mut self, from: NodeId, part: Part) -> Result<Option<dlm::Input>, Nonsense> {
         let (victim, part, last, subjects) = match part {
             Part::All { victim } => return Ok(Some(dlm::Input::Scanned { victim, subjects: Subjects::All })),
@@ -118,7 +119,7 @@ impl News {
             Part::Scanned { victim, part, last, subjects } => (victim, part, last, subjects),
         };
         if part == 0 {
-            // Another one may have begun anew.
+            // A new recoverer may have started over.
             self.0.remove(&victim);
             if self.0.len() >= PARTIAL_MAX {
                 return Err(Nonsense::Parts);
@@ -140,7 +141,8 @@ impl News {
         Ok(Some(dlm::Input::Scanned { victim, subjects: Subjects::Some(subjects) }))
     }
 
-    /// Forgets what is begun of those that are recovered. News may come before the epoch that names their victim.
+    /// Drops the incomplete scan results of recovered nodes. Fragments can arrive before the epoch that names their
+    /// victim, so it keeps those of members and of generations that `epoch` does not know yet.
     pub(crate) fn retain(&mut self, epoch: &Epoch) {
         self.0.retain(|node, _| {
             let Ok(slot) = u8::try_from(node.slot).map(SlotNo) else { return false };
@@ -193,7 +195,7 @@ mod tests {
         assert_eq!(news.take(FROM, parts[0].clone()), Ok(None));
         assert_eq!(news.take(FROM, parts[2].clone()), Err(Nonsense::Parts));
         assert_eq!(news.take(other, parts[1].clone()), Err(Nonsense::Parts));
-        // The next one to recover it begins anew.
+        // The next recoverer starts over.
         for (part, is_last) in parts.iter().zip([false, false, true]) {
             assert_eq!(news.take(other, part.clone()).unwrap().is_some(), is_last);
         }

@@ -1,4 +1,4 @@
-//! Waits until a node is a member, or until that has become impossible.
+//! Waits until this node is admitted to the cluster, or until joining has failed.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ impl Sharing {
         }
     }
 
-    /// Stays until the cluster has recorded the end of this machine's failed nodes. Otherwise two machines with a
+    /// Waits until an epoch records the fencing of this machine's own failed nodes. Otherwise two machines with a
     /// failed node each would be refused in turn, each because of the other.
     async fn confirm_predecessors(&self) {
         let confirmed = async {

@@ -1,5 +1,5 @@
-//! What a node relies on that has the volume for itself: it gets every lock, and its kernel believes everything for ever. Both count only as
-//! long as nobody else can have the volume.
+//! The lock service of single-node mode. It grants every glock locally, so the kernel can cache everything without a
+//! timeout. Both are valid only while the lease keeps other nodes off the volume.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use fs_core::glock::service::{Answer, Demands, LocalLocks, LockService, Mode, Na
 use super::format::{self, Format};
 use super::gate::Gate;
 
-/// That this node has the volume for itself.
+/// Local glocks that are valid while the lease gate is open.
 #[derive(Debug, Clone)]
 pub struct Alone(pub(crate) Arc<Gate>, pub(super) Option<Arc<Format>>);
 
@@ -21,7 +21,8 @@ impl Alone {
         Self(gate, None)
     }
 
-    /// Returns when others may have the volume, for now or for good. [`LockService::in_force`] tells which.
+    /// Returns when the lease gate is closed, so that other nodes may be using the volume. The lock service's wait for
+    /// a lease then tells whether that is temporary or permanent.
     pub async fn lapsed(&self) {
         self.0.closed().await;
     }

@@ -1,7 +1,7 @@
-//! Tells whether a failed node held the glock of a file exclusively, for files that programs have locked here.
+//! Tells whether a failed node held the glock of a file exclusively, for files on which local programs hold file locks.
 //!
-//! Before a node gives up such a glock, it takes a null lock that keeps the lock value block (LVB) alive. It sets the
-//! LVB to the current epoch unless that is valid already. The lock manager invalidates an LVB when a node may have
+//! Before this node demotes such a glock, it takes a null lock that keeps the lock value block (LVB) alive. It sets the
+//! LVB to the current epoch unless the LVB is valid already. The lock manager invalidates an LVB when a node may have
 //! failed with an exclusive lock, so a valid one proves that none has since that epoch.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::engine::bridge;
 pub(super) struct Custody {
     /// The null lock of each inode.
     anchors: Mutex<BTreeMap<u64, LockId>>,
-    /// The requests in flight, and the receivers of those that only read the LVB.
+    /// The requests in flight. One that only reads the LVB has a channel for the result.
     requests: Mutex<BTreeMap<LockId, Option<oneshot::Sender<Option<Value>>>>>,
 }
 
@@ -35,7 +35,8 @@ impl Custody {
         member.new_lock(request).ok();
     }
 
-    /// The node is about to demote the glock. Returns the LVB for the case that it has to set one.
+    /// Takes the null lock, before this node demotes the inode's glock. Returns the LVB to set if the glock has no
+    /// valid one.
     pub(super) fn watch(&self, member: &Member, inode: u64) -> Vec<u8> {
         if !self.anchors.lock().contains_key(&inode) {
             self.request(member, inode, None);
@@ -70,15 +71,17 @@ impl Custody {
         self.anchors.lock().is_empty()
     }
 
-    /// Releases the null locks of all other inodes.
+    /// Unlocks the null lock of each inode for which `is_needed` is false.
     pub(super) fn retain(&self, member: &Member, is_needed: impl Fn(u64) -> bool) {
         let inodes: Vec<u64> = self.anchors.lock().keys().copied().collect();
         for inode in inodes.into_iter().filter(|inode| !is_needed(*inode)) {
             let Some(lock) = self.anchors.lock().remove(&inode) else { continue };
-            // A request in flight becomes a read, whose grant is released.
-            if self.requests.lock().get_mut(&lock).map(|reader| *reader = Some(oneshot::channel().0)).is_none() {
-                member.lock(Input::Unlock { lock, value: None }).ok();
+            // A request in flight becomes a read of the LVB, which `on_event` unlocks when it is granted.
+            if let Some(reader) = self.requests.lock().get_mut(&lock) {
+                *reader = Some(oneshot::channel().0);
+                continue;
             }
+            member.lock(Input::Unlock { lock, value: None }).ok();
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What a mount has made durable, in a form by which its next daemon recognises the disk.
+//! Records the last durable writes of a mount, by which its next daemon detects a disk that was rolled back or
+//! replaced.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::Host;
 
-/// The smallest block, and the largest sector.
+/// How much of a log header the digest covers: the smallest block size. Reads use the largest sector size.
 const DIGESTED_BYTES: usize = 512;
 const READ_BYTES: usize = 4096;
 
@@ -45,10 +46,10 @@ impl Durable {
         })
     }
 
-    /// Whether `device`, whose cluster area is `area`, holds it.
+    /// Whether `device`, whose cluster area is `area`, holds this heartbeat and this commit.
     ///
     /// # Errors
-    /// The device's.
+    /// A read of the device failed.
     pub async fn is_on(&self, device: &dyn BlockDevice, area: &Area) -> Result<bool, DeviceError> {
         if let Some((offset, expected)) = self.commit {
             let within = offset % READ_BYTES as u64;
@@ -67,7 +68,7 @@ impl Durable {
     }
 }
 
-/// Passes each change to the host, before a program can depend on it.
+/// Passes each new [`Durable`] to the frontend, before a program can depend on the write that it describes.
 pub(super) struct Recorder {
     host: Arc<dyn Host>,
     last: Mutex<Option<Durable>>,

@@ -1,4 +1,4 @@
-//! Passes the member's events to the life cycle, the locks and recovery, and carries out the life cycle's actions.
+//! Dispatches the member's events to the life cycle, the locks and recovery, and carries out the life cycle's actions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::{Core, Host, nodes, recovery};
 use crate::engine::io::{Input, Output};
 use crate::error::ROLLED_BACK;
 
-/// How long the replacement of a stopped node waits for the invalidation of the host's pages.
+/// How long the replacement of a stopped node waits for the invalidation of the frontend's pages.
 const INVALIDATION_MAX: Duration = Duration::from_secs(1);
 
 impl Client for Core {
@@ -79,10 +79,12 @@ impl Core {
                     node.membership().dead_after().disk_stall().max(times.single_evidence())
                 });
                 self.gate.set_limits(member.drain_time(), Duration::from_micros(stall.0));
-                member.look(|node| node.membership().mark()).inspect(|mark| self.durable.note_heartbeat(*mark));
+                if let Some(mark) = member.look(|node| node.membership().mark()) {
+                    self.durable.note_heartbeat(mark);
+                }
                 self.follow_isolation(member);
                 if !self.locks.custody.is_empty() {
-                    // A task, because the caller may hold the host's mutexes.
+                    // A task, because the caller may hold the frontend's mutexes.
                     let (locks, host, member) = (Arc::clone(&self.locks), Arc::clone(&self.host), member.clone());
                     self.clock.spawn(async move { locks.custody.retain(&member, |inode| host.has_file_lock(inode)) });
                 }
@@ -110,8 +112,9 @@ impl Core {
         self.handle(member, event);
     }
 
-    /// A shared mount can begin during a recovery, because the victims' locks stay held. Without a live peer it reports
-    /// unfenced victims instead of waiting for their locks. Single-node mode uses no locks.
+    /// Applies an epoch, and decides whether the mount can begin. A shared mount can begin during a recovery, because
+    /// the victims' locks stay held. Without a live peer it reports unfenced victims instead of waiting for their
+    /// locks. Single-node mode uses no cluster locks, so it waits until all victims are recovered.
     fn on_epoch(&self, member: &Member, epoch: &Epoch) {
         let Some(node) = self.lifecycle.borrow().node() else { return };
         self.locks.enter(writer(node), epoch);
@@ -209,7 +212,7 @@ impl Core {
         }
     }
 
-    /// Ready shortly before peers can take over from a node whose lease has just expired. A writeback that needs the disk
+    /// Ready shortly before peers can evict this node, whose lease has just expired. A writeback that needs the disk
     /// blocks the invalidation, and mappings would then show stale data. Only a stop can discard those pages.
     async fn until_evictable(&self, member: &Member) {
         let (mut stalled, mut unheard) = (0, 0);
@@ -231,8 +234,8 @@ impl Core {
         }
     }
 
-    /// Peers may get this node's glocks, so the host caches no pages until the gate opens or closes for good. Each
-    /// receiver is ready when the pages of one file are gone.
+    /// Invalidates the pages of all open files, because peers may get this node's glocks. The frontend caches no pages
+    /// until the gate opens, or closes for good. Each receiver is ready when the pages of one file are gone.
     fn invalidate_pages(&self) -> Vec<oneshot::Receiver<()>> {
         let mut files = Vec::new();
         for mut recall in self.host.invalidate_open_files() {

@@ -10,11 +10,11 @@ use futures_util::future::BoxFuture;
 use super::member::WeakMember;
 use super::{Core, Neighbourhood, rotation};
 
-/// How long the lock, or the version of a new member, may take.
+/// How long to wait for the lock on the cluster area's header, or for the version of a new member.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
 
-/// A node as its lock service refers to it.
+/// A weak [`ClusterHandle`], through which a lock service reaches the node that owns it.
 pub(super) struct Format {
     pub(super) member: WeakMember,
     pub(super) core: Weak<Core>,
@@ -50,7 +50,7 @@ impl Neighbourhood {
                 error => FsError::NotMountable(one_line(&error)),
             })?;
         }
-        // Again, for a node that has read the header just before.
+        // Checks again, for an older node that read the header just before the change.
         if is_required { self.refuse_older_members().await } else { Ok(()) }
     }
 

@@ -1,4 +1,5 @@
-//! The gate before the disk: without a lease nothing of the volume is read or written.
+//! The lease gate, which blocks all filesystem I/O while this node has no lease. It also counts the writes in flight,
+//! so that the node can tell when none can reach the disk any more.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,13 +12,14 @@ use tokio::sync::Notify;
 
 use super::platform::Clock;
 
-/// The end of a lease may come earlier than it was: it can be shortened, and a machine that sleeps does not notice how time goes by.
+/// The longest sleep between two checks of the lease. It can end earlier than expected: it can be shortened, and timers
+/// stop while the machine is suspended.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
 /// Failures that are fewer renewals apart are logged as one outage.
 const QUIET_RENEWALS: u64 = 20;
 
-/// Opens and closes with the lease of this node.
+/// Is open while this node has a lease.
 #[derive(Debug)]
 pub struct Gate {
     clock: Arc<dyn Clock>,
@@ -33,11 +35,11 @@ pub struct Gate {
 #[derive(Debug, Default)]
 struct State {
     open_until: Tick,
-    /// This node is no member any more, and will not be one again.
+    /// The gate is closed for good, because this node's membership has ended.
     is_over: bool,
-    /// Requests that change the disk.
+    /// The writes, flushes and discards in flight.
     under_way: usize,
-    /// When the disk last answered one of them with an error: it may land all the same.
+    /// When one of them last failed. It may still reach the disk.
     failed_at: Option<Tick>,
     renewals: u64,
     /// The first failed heartbeat since the last renewal.
@@ -61,7 +63,7 @@ impl Gate {
         }
     }
 
-    /// The lease allows requests until then.
+    /// Opens the gate until `until`. A time in the past closes it.
     pub(crate) fn open_until(&self, until: Tick) {
         {
             let mut state = self.state.lock();
@@ -109,12 +111,12 @@ impl Gate {
         self.pass(Operation::Read, |state| state.renewals >= wanted).await
     }
 
-    /// The lease allows requests.
+    /// Whether the lease allows requests.
     pub(crate) fn is_open(&self) -> bool {
         !self.rest().is_zero()
     }
 
-    /// Returns when it does not.
+    /// Returns when the gate is closed.
     pub(super) async fn closed(&self) {
         loop {
             let ended = self.ended.notified();
@@ -132,12 +134,12 @@ impl Gate {
         if state.is_over { Duration::ZERO } else { Duration::from_micros(state.open_until.since(self.clock.now()).0) }
     }
 
-    /// Until when the last lease allows requests, or has allowed them.
+    /// The end of the latest lease, which may be in the past.
     pub(super) fn open_until_last(&self) -> Tick {
         self.state.lock().open_until
     }
 
-    /// Closes it for good: what waits fails.
+    /// Closes the gate for good. Waiting requests fail.
     pub(crate) fn end(&self) {
         self.state.lock().is_over = true;
         self.changed.notify_waiters();
@@ -147,12 +149,13 @@ impl Gate {
     /// Returns when this node has a lease.
     ///
     /// # Errors
-    /// It will not have one any more.
+    /// The gate is closed for good.
     pub async fn in_force(&self) -> Result<(), DeviceError> {
         self.pass(Operation::Read, |_| true).await
     }
 
-    /// Waits until the gate is open, and `enter`, which runs before it can close, returns true.
+    /// Waits until the gate is open and `enter` returns true. `enter` runs under the gate's mutex, so it precedes any
+    /// closing.
     async fn pass(&self, operation: Operation, enter: impl Fn(&mut State) -> bool + Send) -> Result<(), DeviceError> {
         let mut waiter = None;
         loop {
@@ -171,8 +174,8 @@ impl Gate {
         }
     }
 
-    /// Returns when nothing of this node is on its way to the disk any more. `drain`: how long a request that was answered with an
-    /// error may still land.
+    /// Returns when no write of this node can reach the disk any more. `drain` is how long a failed write may still
+    /// reach it.
     pub(super) async fn drained(&self, drain: Duration) {
         loop {
             let changed = self.changed.notified();
@@ -192,7 +195,7 @@ impl Gate {
         operation: Operation,
         request: impl Future<Output = Result<T, DeviceError>>,
     ) -> Result<T, DeviceError> {
-        // Counted at once: whoever closes the gate waits for it.
+        // Counted in the same step as passing, so that `drained` cannot miss the request.
         self.pass(operation, |state| {
             state.under_way += 1;
             true
@@ -220,7 +223,8 @@ impl Drop for Waiter<'_> {
     }
 }
 
-/// A request that changes the disk. Whoever made it may end without waiting for its answer: then it may land late, like one that has failed.
+/// Counts one write, flush or discard as in flight. If its future is dropped early, the request may reach the disk
+/// late, like one that has failed.
 struct UnderWay<'a> {
     gate: &'a Gate,
     is_done: bool,
@@ -239,7 +243,7 @@ impl Drop for UnderWay<'_> {
     }
 }
 
-/// A device behind the gate.
+/// A device whose requests pass the lease gate.
 pub(super) struct Leased {
     pub(super) device: Arc<dyn BlockDevice>,
     pub(super) gate: Arc<Gate>,
@@ -254,7 +258,7 @@ impl BlockDevice for Leased {
         Box::pin(async move {
             self.gate.in_force().await?;
             let read = self.device.read(offset_bytes, buf).await;
-            // What came without a lease may be what another node has changed since.
+            // If the lease expired during the read, a peer may have changed the data since.
             self.gate.in_force().await?;
             read
         })

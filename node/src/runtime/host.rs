@@ -1,4 +1,4 @@
-//! The interface through which a node reaches the caches and file locks of the kernel that it serves.
+//! The interface through which a node reaches its frontend: the kernel's caches and the file locks of programs.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,12 +11,13 @@ use super::member::Member;
 use super::{Durable, Gate};
 use crate::status::FileLock;
 
-/// The kernel above a node. The defaults describe a host that caches nothing and has no file locks.
+/// The layer above the filesystem that serves programs; for a mount, FUSE and the kernel. The defaults describe a
+/// frontend that caches nothing and has no file locks.
 pub trait Host: Send + Sync + 'static {
     /// The node has become a member. Called once, before any lock is requested.
     fn on_joined(&self, _member: &Member, _lease: &Arc<Gate>) {}
-    /// The node has entered an epoch, and has been granted no lock of a node that it evicts. `predecessor` is the
-    /// incarnation whose locks this node has kept by resuming.
+    /// The node has entered an epoch. No lock that the epoch's new victims held has been granted to it yet.
+    /// `predecessor` is the incarnation whose locks this node has kept by resuming.
     #[doc(hidden)]
     fn on_epoch(&self, _epoch: &Epoch, _predecessor: Option<NodeId>) {}
     /// Whether the mount can change the volume.
@@ -29,27 +30,28 @@ pub trait Host: Send + Sync + 'static {
     fn is_successor(&self) -> bool {
         false
     }
-    /// What the mount has made durable. A new node joins only on a disk that holds its heartbeat.
+    /// The mount's last durable writes. A new node joins only on a disk that holds that heartbeat.
     #[doc(hidden)]
     fn durable(&self) -> Option<Durable> {
         None
     }
-    /// The node has made more durable. Must not block.
+    /// The node has written a newer heartbeat or commit. Must not block.
     #[doc(hidden)]
     fn on_durable(&self, _durable: Durable) {}
-    /// The host is about to cache a range of an inode, whose glock the caller holds.
+    /// The frontend is about to cache a range of an inode, whose glock the caller holds.
     fn cache_pages(&self, _inode: u64, _range_bytes: Range<u64>) {}
-    /// Whether the host may have cached pages of an inode.
+    /// Whether the frontend may have cached pages of an inode.
     fn has_cached_pages(&self, _inode: u64) -> bool {
         false
     }
-    /// A peer wants to deallocate an inode.
+    /// A peer wants to deallocate an inode. The frontend should drop its unused references to it.
     fn prune(&self, _inode: u64) {}
-    /// Begins to invalidate what an inode's glock covers, except for shared access if `keeps_shared`.
+    /// Begins to invalidate the caches that an inode's glock covers. With `keeps_shared`, those that shared mode allows
+    /// stay.
     fn demote(&self, _inode: u64, _keeps_shared: bool) -> Box<dyn Recall + '_> {
         Box::new(NothingOutside)
     }
-    /// Ready when dirty pages are written back and no page can be dirtied until [`Host::thaw`].
+    /// Ready when dirty pages are written back and no page can be dirtied until [`Frontend::thaw`].
     fn freeze(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
@@ -59,7 +61,7 @@ pub trait Host: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
 
-    /// Whether all completed changes are durable, and each further one will be when it completes.
+    /// Reports whether all completed changes are durable, and each further one will be when it completes.
     #[doc(hidden)]
     fn on_synchronous(&self, _is_synchronous: bool) {}
 
@@ -71,11 +73,12 @@ pub trait Host: Send + Sync + 'static {
     fn thaw(&self) {}
     /// Invalidates all attributes and dentries, because peers may get the node's glocks before its lease ends.
     fn invalidate_all_attributes(&self) {}
-    /// Invalidates the pages of each open file. That file caches no pages until its `Recall` is dropped.
+    /// Invalidates the pages of each open file. That file caches no pages until its element of the result is dropped.
     fn invalidate_open_files(&self) -> Vec<Box<dyn Recall>> {
         Vec::new()
     }
-    /// The mount is gone. Ready when the host serves nothing more from its caches, so that the glocks can go.
+    /// The mount is gone. Ready when the frontend serves nothing more from its caches, so that the glocks can be
+    /// demoted.
     fn drain(&self) -> Done<'_> {
         Box::pin(std::future::ready(()))
     }
@@ -99,7 +102,7 @@ pub trait Host: Send + Sync + 'static {
     fn end_file_locks(&self) {}
 }
 
-/// The host of a command.
+/// The frontend of a command on an unmounted volume.
 pub(super) struct NoHost;
 
 impl Host for NoHost {}

@@ -1,4 +1,5 @@
-//! A node that is [cut off](cluster::engine::partition) keeps no change in memory, and steps aside if that lasts.
+//! Handles a node that is [cut off](cluster::engine::partition) from its peers. It commits each change at once, so that
+//! an eviction loses none, and it leaves the cluster if the partition lasts.
 
 use std::sync::atomic::Ordering;
 
@@ -25,7 +26,7 @@ impl Core {
         let times = member.look(|node| node.membership().epoch().lease.times());
         let step = std::time::Duration::from_micros(times.keepalive().0);
         let mut is_throttled = false;
-        // Operations commit their own changes from now on. Stores to mappings have to be collected.
+        // Operations commit their own changes from now on. Pages dirtied through mappings need a periodic writeback.
         while self.phase().is_serving() && fs.commit().await.is_ok() {
             self.host.on_synchronous(true);
             match isolation(member) {
@@ -37,7 +38,8 @@ impl Core {
                     return self.locks.is_cut_off.store(false, Ordering::SeqCst);
                 }
                 Isolation::CutOff => {
-                    // If the writeback cannot keep up, page faults wait: the last one has little time.
+                    // If the writeback cannot keep up, page faults have to wait, because the final writeback has little
+                    // time.
                     let collecting = if is_throttled { self.host.freeze() } else { self.host.write_back() };
                     is_throttled |= self.clock.timeout(step, collecting).await.is_none();
                     self.clock.sleep(step).await;

@@ -53,7 +53,7 @@ impl Phase {
     }
 }
 
-/// The names of members that prevent joining.
+/// Why the current members prevent this node from joining, with their names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     /// They, or this node, want single-node mode.
@@ -67,19 +67,19 @@ pub(crate) enum Obstacle {
 pub(super) enum Cause {
     Evicted(ExpelReason),
     StreamLost(dlm::NodeId),
-    /// The node steps aside in a partition.
+    /// The node is on the losing side of a partition, and leaves.
     CutOff,
     DeviceRemoved,
     /// Heartbeats have failed for the disk stall limit.
     DeviceFailing,
     /// The disk lacks a heartbeat that it had acknowledged.
     RolledBack,
-    /// Peers may be about to evict the node, and the host still has pages.
+    /// Peers may be about to evict the node, and the frontend still has cached pages.
     PagesBlocked,
     Withdrawn {
         remounts: bool,
     },
-    /// The mount was interrupted, or the membership has ended unasked.
+    /// The mount was interrupted, or the membership has ended unexpectedly.
     Abandoned,
 }
 
@@ -122,12 +122,12 @@ pub(super) enum Event {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Connects the glocks and the host to the first incarnation.
+    /// Connects the glocks and the frontend to the first incarnation.
     Attach(NodeId),
     /// Names a new incarnation in the log headers.
     SetWriter(NodeId),
     OpenGate(Tick),
-    /// Invalidates the host's pages until the gate opens again.
+    /// Invalidates the frontend's pages until the gate opens again.
     Suspend {
         is_evicted: bool,
     },
@@ -135,23 +135,23 @@ pub(super) enum Action {
     TakeOver(NodeId),
     /// Closes the gate for good.
     CloseGate,
-    /// Closes the gate for good, voids all locks and invalidates the host's caches.
+    /// Closes the gate for good, voids all locks and invalidates the frontend's caches.
     Stop(Cause),
     /// Fails the requests for locks.
     EndLocks,
     AfterDrain(Signal),
 }
 
-/// What the membership may assume once no write is in flight.
+/// The input that the member gets once no write is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Signal {
-    /// The watchdog has nothing to guard.
+    /// The node is suspended, so the watchdog can be disarmed.
     Rest,
-    /// The evicted incarnation may have a successor.
+    /// The evicted incarnation may be succeeded by one that keeps its locks.
     Resume,
     /// The evicted incarnation may be recovered.
     Drained,
-    /// A clean leave releases all locks first.
+    /// Leaves the cluster. A clean leave unlocks all locks first.
     Leave { clean: bool },
 }
 
@@ -162,7 +162,7 @@ pub(super) struct Lifecycle {
     node: Option<NodeId>,
     /// The evicted incarnation whose journal and locks this node takes over.
     predecessor: Option<NodeId>,
-    /// See [`Event::StreamLost`].
+    /// See [`LifecycleEvent::StreamLost`].
     lost_stream: Option<(dlm::NodeId, Tick)>,
 }
 

@@ -1,4 +1,5 @@
-//! The locks of the filesystem, from the lock manager of all nodes.
+//! Implements the filesystem's lock service on the distributed lock manager. It turns glock requests into lock requests
+//! and conversions, and blocking callbacks into demote requests.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -31,17 +32,18 @@ use super::questions::Questions;
 use crate::engine::bridge;
 use crate::runtime::member::{Member, WeakMember};
 
-/// Other nodes give a lock back as soon as they can: within this time, unless something is wrong or slow.
+/// The interval between warnings about a blocked lock request. Peers demote a glock well within it, unless something is
+/// wrong or slow.
 const SAY_AFTER: Duration = Duration::from_secs(10);
 /// How long a leaving node waits for the replies to its cancelled requests.
 const CANCEL_MAX: Duration = Duration::from_secs(1);
 
-/// A node as the journals name it.
+/// The ID by which log headers name a node.
 pub(super) fn writer(node: cluster::id::NodeId) -> Writer {
     Writer { slot: u32::from(node.slot.0), generation: node.generation.0 }
 }
 
-/// The locks of this node.
+/// The lock manager's locks behind the glocks of this node.
 pub(crate) struct Locks {
     member: OnceLock<WeakMember>,
     pub(super) format: OnceLock<Format>,
@@ -66,11 +68,11 @@ struct Table {
 struct Held {
     lock: LockId,
     asked: Option<Box<Asked>>,
-    /// The lock is exclusive, and came without a valid value.
+    /// The lock is exclusive, and was granted without a valid lock value block (LVB).
     lacks_value: bool,
 }
 
-/// A wish that the lock manager has not answered.
+/// A request or conversion to which the lock manager has not replied yet.
 struct Asked {
     mode: dlm::Mode,
     since: Tick,
@@ -84,7 +86,7 @@ impl Asked {
 }
 
 impl Locks {
-    /// Nobody asks for a lock before [`Locks::are_of`].
+    /// No lock may be requested before [`ClusterLocks::attach_member`].
     pub(super) fn new(gate: Arc<Gate>, host: Arc<dyn Host>, clock: Arc<dyn Clock>, mounts_frozen: bool) -> Self {
         let (member, demands) = (OnceLock::new(), OnceLock::new());
         Self {
@@ -102,22 +104,22 @@ impl Locks {
         }
     }
 
-    /// Whose locks they are.
+    /// Sets the member through which locks are requested.
     pub(super) fn are_of(&self, member: &Member) {
         self.member.set(member.downgrade()).ok();
     }
 
-    /// There is a new epoch; `me` is in it.
+    /// Records the members and victims of a new epoch, whose journals are not free. `me` is one of the members.
     pub(super) fn enter(&self, me: Writer, epoch: &Epoch) {
         let nodes = epoch.members.iter().copied().chain(epoch.victims.iter().map(|victim| victim.node));
         let others: BTreeSet<Writer> = nodes.map(writer).filter(|node| *node != me).collect();
         self.table.lock().neighbours = Some(Neighbours { me, others });
     }
 
-    /// Gives back what there is: the filesystem has ended.
+    /// Unlocks all locks, after the filesystem has ended.
     pub(super) async fn give_all_back(&self) {
-        // The lock manager releases no lock with a request in flight, such as one of an unfinished demotion.
-        // Its requester gets `Withdrawn`.
+        // The lock manager does not unlock a lock with a request in flight, such as one of an unfinished demotion.
+        // Those requests are cancelled first, and their requesters get `Withdrawn`.
         let intercept = |held: &mut Held| {
             let (answer, reply) = oneshot::channel();
             Some((held.lock, std::mem::replace(&mut held.asked.as_mut()?.answer, answer), reply))
@@ -135,7 +137,7 @@ impl Locks {
         self.member().iter().for_each(|member| self.custody.retain(member, |_| false));
     }
 
-    /// All locks are void. Whoever waits for one gets an error.
+    /// Voids all locks. Each waiting request fails.
     pub(super) fn end(&self) {
         let mut table = self.table.lock();
         let mut held: Vec<_> = table.held.drain().collect();
@@ -147,12 +149,12 @@ impl Locks {
         self.questions.end();
     }
 
-    /// How many locks the node has, or asks for.
+    /// How many locks the node holds or requests.
     pub(super) fn count(&self) -> usize {
         self.table.lock().held.len()
     }
 
-    /// What operations of this node wait for, longest first: which lock, whether for it alone, and for how long.
+    /// The pending requests, oldest first: the glock, whether the mode is exclusive, and the time waited.
     pub(crate) fn waits(&self) -> Vec<(Name, bool, Duration)> {
         let table = self.table.lock();
         let asked = table.held.iter().filter_map(|(name, held)| Some((name.subject(), held.asked.as_ref()?)));
@@ -163,7 +165,7 @@ impl Locks {
         waits
     }
 
-    /// The other nodes that have a lock.
+    /// The peers that hold a glock.
     pub(super) async fn holders(&self, name: Name) -> Vec<dlm::NodeId> {
         match self.member() {
             Ok(member) => self.questions.holders(&member, name).await,
@@ -171,7 +173,7 @@ impl Locks {
         }
     }
 
-    /// The same, by their names.
+    /// The names of the peers that hold a glock.
     pub(crate) async fn names_of_holders(&self, name: Name) -> Vec<String> {
         match self.member() {
             Ok(member) => self.questions.names_of_holders(&member, name).await,
@@ -179,7 +181,7 @@ impl Locks {
         }
     }
 
-    /// What the lock manager has to say.
+    /// Handles an event of the lock manager.
     pub(super) fn hear(&self, news: dlm::Output) {
         match news {
             dlm::Output::Granted { lock, mode, value } => {
@@ -187,7 +189,7 @@ impl Locks {
             }
             dlm::Output::Refused { lock, reason, held: Some(_) } => self.answer(lock, Err(reason)),
             dlm::Output::Refused { lock, reason, held: None } => {
-                // Forgotten first: who hears of it may ask again at once, under the same name.
+                // The entry is removed first, because the requester may request the same glock again at once.
                 if let Some(asked) = self.forget(lock).and_then(|held| held.asked) {
                     asked.answer.send(Err(reason)).ok();
                 }
@@ -212,7 +214,7 @@ impl Locks {
                 };
                 match (name, self.demands.get()) {
                     (Some(name), Some(demands)) => demands.ask(Question::new(name, tell)),
-                    // Given up meanwhile.
+                    // This node has unlocked the lock in the meantime.
                     _ => tell(None),
                 }
             }
@@ -220,7 +222,7 @@ impl Locks {
         }
     }
 
-    /// A grant carries [`Held::lacks_value`].
+    /// Passes the lock manager's reply to the requester. A grant carries the new `lacks_lvb` of the lock.
     fn answer(&self, lock: LockId, answer: Result<bool, Refusal>) {
         let mut table = self.table.lock();
         let name = table.names.get(&lock).copied();
@@ -228,7 +230,7 @@ impl Locks {
         let Some(held) = name.and_then(|name| table.held.get_mut(&name)) else { return };
         if let Some(asked) = held.asked.take() {
             held.lacks_value = answer == Ok(true);
-            // Who asked may be gone, with the whole volume.
+            // The requester may be gone, along with the whole filesystem.
             asked.answer.send(answer.map(drop)).ok();
         }
     }
@@ -243,7 +245,7 @@ impl Locks {
         self.member.get().and_then(WeakMember::upgrade).ok_or(FsError::Withdrawn)
     }
 
-    /// A lock that the node has not.
+    /// Requests a lock that the node does not hold.
     async fn request(&self, name: Name, mode: dlm::Mode, manner: Manner) -> Result<Result<(), Refusal>, FsError> {
         let (sender, answer) = oneshot::channel();
         let asked = self.member()?.new_lock(|lock| {
@@ -257,7 +259,7 @@ impl Locks {
         self.patiently(name, mode, answer).await
     }
 
-    /// Another mode of one that it has.
+    /// Converts a lock that the node holds to another mode.
     async fn convert(&self, name: Name, mode: dlm::Mode, manner: Manner) -> Result<Result<(), Refusal>, FsError> {
         let (sender, answer) = oneshot::channel();
         let lock = {
@@ -270,8 +272,8 @@ impl Locks {
         self.patiently(name, mode, answer).await
     }
 
-    /// Waits for an answer, and says so if it takes long. If nobody waits for the operation any more the wish is taken back; it is answered
-    /// all the same, perhaps by the lock that has just come.
+    /// Waits for the reply to a request, and logs a warning if that takes long. If the operation is interrupted, it
+    /// cancels the request. A reply still follows, and may be a grant that overtook the cancellation.
     async fn patiently(
         &self,
         name: Name,
@@ -297,7 +299,7 @@ impl Locks {
                 None => {
                     waited += SAY_AFTER;
                     let holders = self.names_of_holders(name).await;
-                    // Who could tell may be the one that everybody waits for.
+                    // The node that knows the holders may itself be the one that hangs.
                     let unknown = || "unknown".to_owned();
                     let whose = if holders.is_empty() { unknown() } else { holders.join(", ") };
                     tracing::warn!(lock = %name, exclusive = mode == dlm::Mode::Exclusive, waited_s = waited.as_secs(), node = %whose, "lock request is blocked by another node; see 'lunfs status' and 'lunfs locks'");
@@ -309,7 +311,7 @@ impl Locks {
     fn unlock(&self, name: Name, value: Option<Vec<u8>>, payload: Option<Payload>) {
         let lock = {
             let mut table = self.table.lock();
-            // `give_all_back` cancels the request first.
+            // `unlock_all` cancels the request first.
             if table.held.get(&name).is_some_and(|held| held.asked.is_some()) {
                 return;
             }
@@ -408,7 +410,7 @@ impl LockService for Locks {
 
     fn recall(&self, name: Name, keep: Mode) -> Box<dyn Recall + '_> {
         if name.kind == Kind::Iopen {
-            // Somebody wants to free it. Where it is in use that changes nothing.
+            // A peer wants to deallocate the inode. Pruning has no effect if it is in use here.
             self.host.prune(name.number);
         }
         if name.kind != Kind::Inode {

@@ -1,10 +1,11 @@
-//! A whole node: filesystem, glocks, membership and recovery, over the traits of [`platform`] and a [`Host`].
+//! Assembles a whole node from filesystem, glocks, membership and recovery, over the traits of [`platform`] and a
+//! [`Frontend`].
 //!
 //! ```text
-//!   Host ◀── invalidation ── Locks ◀── grants, demote requests ── Member ──▶ Network, Fencer
-//!                              ▲                                    │ events
-//!                              │ lock requests                      ▼
-//!                             Fs ──▶ Gate ──▶ disk ◀── recovery ── Core ◀──▶ Lifecycle
+//!   Frontend ◀── invalidation ── ClusterLocks ◀── grants, blocking callbacks ── Member ──▶ Network, Fencer
+//!                                   ▲                                             │ events
+//!                                   │ lock requests                               ▼
+//!                                  Fs ──▶ Gate ──▶ disk ◀─────── recovery ────── Core ◀──▶ NodeLifecycle
 //! ```
 //!
 //! Invariants
@@ -66,10 +67,10 @@ pub use volume::unmount;
 /// How long a leaving node waits for its peers to acknowledge. They evict it afterwards.
 const LEAVE_MAX: Duration = Duration::from_secs(30);
 
-/// The terms on which a node joins.
+/// The options with which a node joins.
 #[derive(Default)]
 pub struct Terms {
-    /// Present for a mount, absent for a command.
+    /// The frontend: present for a mount, absent for a command.
     pub host: Option<Arc<dyn Host>>,
     /// The journals of failed nodes are left to the caller.
     pub skips_replay: bool,
@@ -95,9 +96,9 @@ pub(crate) struct Core {
     skips_replay: bool,
     dead: Vec<String>,
     lifecycle: watch::Sender<Lifecycle>,
-    /// See [`Sharing::lost`].
+    /// See [`ClusterNode::lost`].
     lost: watch::Sender<bool>,
-    /// See [`Sharing::expelled`].
+    /// See [`ClusterNode::replaceable`].
     expelled: watch::Sender<bool>,
 }
 
@@ -122,14 +123,14 @@ impl Core {
     }
 }
 
-/// One node of a volume.
+/// One running node of a volume's cluster, as a mount or a command uses it.
 pub struct Sharing {
     pub(crate) member: Member,
     pub(crate) core: Arc<Core>,
 }
 
 impl Sharing {
-    /// Begins to join the cluster of the volume on `device`. [`Sharing::admitted`] returns the outcome.
+    /// Begins to join the cluster of the volume on `device`. [`ClusterNode::admitted`] returns the outcome.
     #[must_use]
     pub fn start(device: Arc<dyn BlockDevice>, settings: Settings, platform: Platform, terms: Terms) -> Self {
         let clock = Arc::clone(&platform.clock);
@@ -174,12 +175,13 @@ impl Sharing {
     /// The lock service in single-node mode.
     #[must_use]
     pub fn has_alone(&self) -> Alone {
-        let format = format::Format { member: self.member.downgrade(), core: Arc::downgrade(&self.core) };
-        Alone(Arc::clone(&self.core.gate), Some(Arc::new(format)))
+        let member = self.member.downgrade();
+        let core = Arc::downgrade(&self.core);
+        Alone(Arc::clone(&self.core.gate), Some(Arc::new(format::Format { member, core })))
     }
 
-    /// A probe for the guardian's heartbeat, built by `word` from the end of the lease, its length and `dead_after`.
-    /// It locks the member, so it blocks if the node hangs.
+    /// Returns a function that makes the daemon's heartbeat for its guardian. That calls `build` with the end of the
+    /// lease, its length and `dead_after`. It locks the member, so it blocks if the node hangs.
     pub fn well<T: 'static>(&self, word: fn(Tick, Lease, DeadAfter) -> T) -> impl Fn() -> T + Send + Sync + 'static {
         let (member, gate) = (self.member.clone(), Arc::clone(&self.core.gate));
         move || {
@@ -216,8 +218,8 @@ impl Sharing {
     /// When this node must begin to stop its services; `Tick(0)` once it is not a member. It can also move backwards.
     ///
     /// It lasts only as long as the lease unless the node has given `StallInput::RunsServices(true)` to
-    /// [`Member::tell_stall`]. Give that only while the node owns a service, because after a total failure it delays a
-    /// takeover by reservation.
+    /// [`Member::handle_stall`]. Give that only while the node owns a service, because after a total failure it delays
+    /// a takeover by reservation.
     #[must_use]
     pub fn service_deadline(&self) -> watch::Receiver<Tick> {
         self.member.service_deadline()
@@ -230,7 +232,7 @@ impl Sharing {
         self.core.lost.subscribe()
     }
 
-    /// Follows [`Sharing::lost`] once the host has invalidated its caches, or has had a second to do so.
+    /// Follows [`ClusterNode::lost`] once the frontend has invalidated its caches, or has had a second to do so.
     #[must_use]
     pub fn expelled(&self) -> watch::Receiver<bool> {
         self.core.expelled.subscribe()

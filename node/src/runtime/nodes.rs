@@ -1,4 +1,4 @@
-//! The nodes of a volume, for those who ask this daemon about them.
+//! Serves the commands that report the nodes and locks of a volume, and `lunfs evict --confirm-dead`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::engine::io::Input;
 use crate::runtime::member::Member;
 use crate::status::{Fencing, Locks, NodeState, NodeStatus, Nodes, Refusal, Wait, Waiting};
 
-/// How long nodes are listed without their journals at the latest.
+/// How long to wait for the number of journals, before the nodes are listed without theirs.
 const JOURNALS_MAX: Duration = Duration::from_secs(1);
-/// Locks of each kind that are told at most: an answer has one line of limited length.
+/// The most entries in each list of locks, because a reply is one line of limited length.
 const LISTED_MAX: usize = 200;
 
-/// How long the journal of a node that was said to be dead may take to be recovered before whoever said so is told that it goes on.
+/// How long `confirm_dead` waits for the recovery, before it reports that the recovery continues.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked at meanwhile.
+/// The interval between its checks.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Knows the nodes that have the volume mounted.
+/// A handle for the status and the administration of the cluster.
 #[derive(Clone)]
 pub struct Neighbourhood {
     pub(crate) member: Member,
@@ -93,7 +93,7 @@ impl Neighbourhood {
         peers.filter(|peer| peer.is_heard && self.member.is_unstable(peer.node)).map(|peer| peer.person.name).collect()
     }
 
-    /// How all of them are.
+    /// The status of all members and victims.
     pub async fn report(&self, fs: &Arc<Fs>) -> Nodes {
         let journals = self.journals(fs).await;
         let freezer = self.freezer(fs).await;
@@ -139,7 +139,7 @@ impl Neighbourhood {
         }
     }
 
-    /// The other node that has frozen the volume: it has the locks of all others.
+    /// The name of the peer that has frozen the volume. That peer holds the per-node glocks of all other nodes.
     pub async fn freezer(&self, fs: &Fs) -> Option<String> {
         match fs.is_frozen() {
             true => self.core.locks.names_of_holders(Name::node(fs.jid())).await.into_iter().next(),
@@ -147,10 +147,10 @@ impl Neighbourhood {
         }
     }
 
-    /// Which node writes which journal: each holds the lock of its own.
+    /// The journal of each node, found through the holders of the journal glocks.
     async fn journals(&self, fs: &Arc<Fs>) -> HashMap<dlm::NodeId, u32> {
-        // Their number stands in a file that another node may be changing, and this one may have no lease. What has asked for a lock goes on
-        // until it has it.
+        // The number of journals is in a file that a peer may be changing, and this node may have no lease, so the read
+        // may block. It runs in a task, because an operation that has requested a glock must continue until the grant.
         let (fs, (reply, journals)) = (Arc::clone(fs), tokio::sync::oneshot::channel());
         self.core.clock.spawn(async move { drop(reply.send(fs.journals().await)) });
         let Some(Ok(Ok(journals))) = self.core.clock.timeout(JOURNALS_MAX, journals).await else {
@@ -164,7 +164,8 @@ impl Neighbourhood {
         join_all((0..journals.count).map(writers)).await.into_iter().flatten().collect()
     }
 
-    /// What this node waits for, and the locks of files that it knows of. `requests`: what its programs wait for.
+    /// The glock requests that are waiting, and the file locks that this node knows of. `requests` are the FUSE
+    /// requests that are waiting.
     pub async fn locks(&self, mut requests: Vec<Waiting>) -> Locks {
         let (mut waits, mut files) = (self.core.locks.waits(), self.core.host.file_locks());
         let left_out = shorten(&mut requests) + shorten(&mut waits) + shorten(&mut files);
@@ -184,11 +185,11 @@ impl Neighbourhood {
         }
     }
 
-    /// Takes somebody's word for it that a node is dead, and returns when its journal is recovered. `name`: its name, or its slot and
-    /// generation.
+    /// Passes on the operator's confirmation that a node is dead, and returns when its journal is recovered. `name` is
+    /// the node's name, or its slot and generation.
     ///
     /// # Errors
-    /// There is no such node, or it lives.
+    /// `name` matches no node or several, the node has a recent disk heartbeat, or the recovery takes too long.
     pub async fn bury(&self, name: &str) -> Result<(), Refusal> {
         let refusal = |errno: Errno, message: String| Refusal { errno: errno.raw_os_error(), message };
         let (standings, lease) =
@@ -242,7 +243,7 @@ impl Neighbourhood {
     }
 }
 
-/// Leaves what can be told; how many it has left out.
+/// Truncates a list to [`LISTED_MAX`] entries, and returns the number omitted.
 fn shorten<T>(list: &mut Vec<T>) -> u64 {
     let left_out = list.len().saturating_sub(LISTED_MAX);
     list.truncate(LISTED_MAX);
@@ -260,7 +261,8 @@ const fn kind(kind: Kind) -> &'static str {
     }
 }
 
-/// Whether `name` means this node: people know its name, and where two have the same one, slot and generation.
+/// Whether `name` refers to `node`: by its name `own_name`, or by slot and generation, which tell nodes of the same
+/// name apart.
 pub(super) fn is_called(name: &str, node: cluster::id::NodeId, own_name: &str) -> bool {
     name == own_name || name == node.to_string()
 }

@@ -45,7 +45,7 @@ pub trait Clock: std::fmt::Debug + Send + Sync + 'static {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
     /// Runs a task to its end, but not within this call.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>);
-    /// The clock of the filesystem.
+    /// The clock and timers for the filesystem.
     fn env(&self) -> Arc<dyn Env>;
 }
 
@@ -90,7 +90,8 @@ pub trait Network: Send + Sync + 'static {
     fn listen(&self, config: Config, handler: Arc<dyn StreamHandler>) -> io::Result<Arc<dyn Mesh>>;
 }
 
-/// The streams of one incarnation. Each method has the contract of its namesake in [`transport::mesh::Mesh`].
+/// The streams of one incarnation. Each method has the contract of its counterpart in [`transport::mesh::Mesh`]. `room`
+/// waits until a stream has space for a message of the given length.
 #[allow(missing_docs)]
 pub trait Mesh: Send + Sync + 'static {
     fn node(&self) -> NodeId;
@@ -123,7 +124,7 @@ pub enum Duty {
     PetWatchdog,
     /// The lease gate is closed, and no write is in flight.
     DisarmWatchdog,
-    /// The node has left.
+    /// The node has left, so the fencer ends its part in the disk's persistent reservation.
     GiveUpDisk {
         /// No peer needs to fence it.
         is_clean: bool,
@@ -134,7 +135,7 @@ pub enum Duty {
 pub trait Fencer: Any + Send + Sync {
     /// Identifies this process to its peers.
     fn host(&self) -> Host;
-    /// Whether a long silence counts as a fencing confirmation.
+    /// Whether heartbeats that are missing for long count as a fencing confirmation (the method `silence`).
     fn trusts_silence(&self) -> bool;
     /// Registers a new incarnation with the disk, and tells `member` the available methods.
     fn register(self: Arc<Self>, member: Member, nonce: Nonce) -> BoxFuture<'static, ()>;
@@ -161,7 +162,7 @@ pub trait Fencer: Any + Send + Sync {
     fn is_hanging(&self) -> bool {
         false
     }
-    /// Ready when it does not.
+    /// Ready when this node is not simulating a hang.
     fn resumed(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -171,12 +172,12 @@ pub trait Fencer: Any + Send + Sync {
     fn findings(&self) -> Vec<Finding>;
 }
 
-/// What was found out about a rung, for people.
+/// The availability of one fencing method, for display.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Which.
+    /// The name of the fencing method.
     pub rung: &'static str,
-    /// Whether it can be used, or else why not.
+    /// `Ok` if the method is available, otherwise the reason why it is not.
     pub answer: Result<(), String>,
 }
 
@@ -184,7 +185,7 @@ impl std::fmt::Display for Finding {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.answer {
             Ok(()) => write!(f, "{}: available", self.rung),
-            // It begins with the name of the method.
+            // The reason begins with the name of the method.
             Err(why) => write!(f, "{why}"),
         }
     }

@@ -1,4 +1,4 @@
-//! What this node asks others about locks that they have.
+//! Sends this node's glimpses and its queries for the holders of a glock, and matches the replies to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use tokio::sync::oneshot;
 use crate::engine::bridge;
 use crate::runtime::member::Member;
 
-/// Who has a lock is told at once, unless somebody is being recovered or the network is slow. Nobody waits for it.
+/// How long to wait for the holders of a lock. The reply is immediate unless a recovery is running or the network is
+/// slow, and callers can do without it.
 const HOLDERS_MAX: Duration = Duration::from_secs(1);
 
-/// Those without an answer. Each gets one; who has asked may be gone by then.
+/// The glimpses and holder queries in flight. Each gets a reply, even if its requester is gone by then.
 #[derive(Default)]
 pub(super) struct Questions {
     open: Mutex<BTreeMap<GlimpseId, Asked>>,
@@ -34,7 +35,7 @@ impl Questions {
         })
     }
 
-    /// What the holder of a lock tells of what it covers.
+    /// Glimpses a glock: returns the lock value block that its holder supplies.
     pub(super) async fn value(&self, member: &Member, name: Name) -> Option<Arc<[u8]>> {
         let (sender, answer) = oneshot::channel();
         let name = bridge::resource(name);
@@ -42,7 +43,7 @@ impl Questions {
         answer.await.ok()?
     }
 
-    /// The other nodes that have a lock. None: nobody can tell now.
+    /// The peers that hold a glock. Empty if no reply arrives in time.
     pub(super) async fn holders(&self, member: &Member, name: Name) -> Vec<dlm::NodeId> {
         self.ask_holders(member, name).await.unwrap_or_default()
     }
@@ -54,7 +55,7 @@ impl Questions {
         member.clock().timeout(HOLDERS_MAX, answer).await?.ok()
     }
 
-    /// The same, by their names.
+    /// The names of the peers that hold a glock. If no reply arrives in time, those of the unresponsive nodes.
     pub(super) async fn names_of_holders(&self, member: &Member, name: Name) -> Vec<String> {
         let answer = self.ask_holders(member, name).await;
         let (standings, times) =
@@ -86,7 +87,7 @@ impl Questions {
         self.open.lock().remove(&glimpse)
     }
 
-    /// Nobody answers any more.
+    /// Fails all requests in flight, because no reply will come.
     pub(super) fn end(&self) {
         self.open.lock().clear();
     }

@@ -1,4 +1,4 @@
-//! Recovering the journals of dead nodes.
+//! Scans and replays the journals of fenced nodes, when the engine asks for that.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,11 +16,12 @@ use crate::engine::bridge;
 use crate::engine::io::Input;
 use crate::runtime::member::Member;
 
-/// Looks at the journals, before the volume is taken for damaged: one may just be added.
+/// How often to retry after corruption is found, before it is reported. A peer may just be adding a journal.
 const ATTEMPTS_MAX: u32 = 20;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Does `work` until it succeeds, or until nothing will change any more.
+/// Repeats `work` until it succeeds or fails for good. It retries corruption [`ATTEMPTS_MAX`] times, and device errors
+/// until the lease gate has closed for good.
 async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
     member: &Member,
     victim: NodeId,
@@ -39,7 +40,7 @@ async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
                         node = %victim, error = %one_line(&error), "journal recovery is blocked as long as the disk fails, and will be retried; the failed node's locks stay held. Check the device"
                     );
                 }
-                // It may work again: a path comes back, or there is room again below it.
+                // The device may recover: a path comes back, or thin storage gets free space.
                 member.clock().sleep(member.drain_time()).await;
             }
             done => return done,
@@ -47,7 +48,8 @@ async fn patiently<T, F: Future<Output = Result<T, FsError>> + Send>(
     }
 }
 
-/// What the dead node's changes belong to, and its journal itself: nobody takes that before it is replayed.
+/// Returns the locks that must stay blocked until the replay: those that cover the blocks in the victim's journal, and
+/// its journal glock, so that no node takes that journal.
 async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, FsError> {
     let journals = Journals::find(device).await?;
     let Some(dead) = journals.inspect(writer(victim)).await? else { return Ok(Subjects::Some(BTreeSet::new())) };
@@ -56,7 +58,8 @@ async fn scan(device: Arc<dyn BlockDevice>, victim: NodeId) -> Result<Subjects, 
         && !mutant!(JournalLocksNotBlocked)
     {
         subjects.insert(Subject { class: Class(Kind::Journal as u8), number: u64::from(dead.jid()) });
-        // Who mounts reads system files past their locks, and who freezes the volume has the locks of all its nodes.
+        // A mount and a freeze must wait too. A mounting node reads system files without their glocks, and a freezing
+        // node takes the per-node glock of every node.
         for name in [Name::MOUNT, Name::node(dead.jid())] {
             subjects.insert(Subject { class: Class(name.kind as u8), number: name.number });
         }
@@ -74,14 +77,15 @@ async fn replay(member: &Member, device: Arc<dyn BlockDevice>, victim: NodeId) -
     if mutant!(ReplaySkipped) {
         return Ok(None);
     }
-    // If that fails, it is done again as a whole: a header that says that nothing is left may be there, and not be durable.
+    // After a failure the whole replay is repeated, without a new scan: the header that marks the journal as clean may
+    // be readable and yet not durable.
     let replayed = patiently(member, victim, || journals.replay(&dead, member.clock().env().now())).await?;
     let (journal, blocks) = (dead.jid(), replayed.blocks);
     tracing::warn!(node = %victim, journal, blocks, "failed node recovered; its journal was replayed");
     Ok(Some(journal))
 }
 
-/// Reads the journal, and tells the member.
+/// Scans the journal, and reports the result to the member.
 pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
     match patiently(&member, victim, || scan(Arc::clone(&device), victim)).await {
         Ok(subjects) => member.tell(Input::Scanned { victim, subjects }),
@@ -89,7 +93,7 @@ pub(super) async fn answer_scan(member: Member, device: Arc<dyn BlockDevice>, vi
     }
 }
 
-/// Replays the journal, and tells the member.
+/// Replays the journal, and reports that to the member.
 pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, victim: NodeId) {
     match replay(&member, device, victim).await {
         Ok(journal) => {
@@ -102,12 +106,12 @@ pub(super) async fn answer_replay(member: Member, device: Arc<dyn BlockDevice>, 
     }
 }
 
-/// The scan result of a node that leaves the journal alone.
+/// The scan result for a journal that this node does not replay.
 pub(super) const fn nothing_scanned(victim: NodeId) -> Input {
     Input::Scanned { victim, subjects: Subjects::Some(BTreeSet::new()) }
 }
 
-/// This node has lost the volume: another one recovers what is left.
+/// Whether the lease gate has closed for good. Another node then finishes the recovery.
 fn is_over(error: &FsError) -> bool {
     matches!(error, FsError::Device(cause) if matches!(**cause, DeviceError::Closed { .. }))
 }

@@ -1,4 +1,5 @@
-//! The events of this node: their way into the event log, their counters, and the notices for the host.
+//! Writes this node's events to the event log, counts those of services, and passes on the notices for the machine's
+//! event program.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -103,7 +104,7 @@ impl Neighbourhood {
     }
 
     /// Writes the events of which no other node has a copy. If it cannot, it returns them for
-    /// [`Neighbourhood::inherit_events`].
+    /// [`ClusterHandle::inherit_events`].
     pub async fn close_events(&self) -> Option<String> {
         let is_pending = || self.member.look(|node| node.membership().has_unwritten_reports());
         if is_pending() {

@@ -51,18 +51,19 @@ struct Path {
     unflushed: Mutex<Unflushed>,
     /// The failed attempts, except reads of bad sectors.
     failures: AtomicU64,
-    /// [`Path::faults`] when the last successful restore began.
+    /// The value of [`RetryState::faults`] when the last successful restore began.
     restored: AtomicU64,
-    /// Shared by each attempt that changes the device, exclusive for a restore. Has the time of its last failed write.
+    /// Held shared by each attempt that changes the device, and exclusively by a restore. It contains the time at which
+    /// a write of a restore last failed.
     changes: RwLock<Option<Tick>>,
-    /// Serializes flushes, because a device may report a lost write to only one of them. Has the number of the last
-    /// successful one.
+    /// Serializes flushes, because a device may report a lost write to only one of them. It contains the number of the
+    /// last successful one.
     flushing: tokio::sync::Mutex<u64>,
     flushes_begun: AtomicU64,
     is_flushing_ahead: AtomicBool,
 }
 
-/// What a successful write leaves to restore.
+/// The kind of a write. Only a cached one is kept for a restore.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Cached,
@@ -114,8 +115,8 @@ impl Path {
         self.failures.load(SeqCst) + self.gate.heartbeat_failures()
     }
 
-    /// Repeats `attempt` until it succeeds or fails for good. It gets the [`Path::faults`] that a restore has covered,
-    /// and returns `None` if a later fault has voided its result.
+    /// Repeats `attempt` until it succeeds or fails for good. `attempt` gets the value of [`RetryState::faults`] that a
+    /// restore has covered, and returns `None` if a later fault has voided its result.
     async fn retry<T, F>(self: &Arc<Self>, attempt: impl Fn(u64) -> F + Send) -> Result<T, DeviceError>
     where
         T: Send,
@@ -199,7 +200,8 @@ impl Path {
         Ok(())
     }
 
-    /// Its errors are those of a flush, so that they are not taken for a bad sector of the caller's.
+    /// Checks that the device still holds `part`. Errors are reported as those of a flush, so that the caller does not
+    /// mistake them for a bad sector in its own range.
     async fn compare(&self, part: &Piece) -> Result<(), DeviceError> {
         if part.is_torn {
             return Ok(());
@@ -428,7 +430,7 @@ mod tests {
         device.flush().await.unwrap();
         write(&device, 2, 2).await.unwrap();
         device.write_expendable(3 * 4096, IoBuf::zeroed(4096)).await.unwrap();
-        // A peer has got the glocks of these.
+        // A peer has acquired the glocks of these blocks, and overwrites them.
         write(&*disk, 1, 9).await.unwrap();
         write(&*disk, 3, 9).await.unwrap();
         faulty.reset_counts();

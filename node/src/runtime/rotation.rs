@@ -66,7 +66,7 @@ impl Neighbourhood {
         }
     }
 
-    /// Omits a member whose version has not been read yet.
+    /// The names of the members that run 0.1.0. It omits a member whose version has not been read yet.
     pub(super) fn known_older_members(&self) -> Vec<String> {
         let (mut older, present) =
             self.member.look(|node| (node.membership().older_members(), node.membership().present()));

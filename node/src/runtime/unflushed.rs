@@ -1,4 +1,4 @@
-//! The writes that the device has acknowledged but no flush has covered yet.
+//! Keeps the writes that the device has acknowledged but no flush has covered yet, so that `retry` can restore them.
 //!
 //! Invariant: the pieces do not overlap, and each has the newest content of its range.
 
@@ -19,7 +19,7 @@ pub(super) struct Unflushed {
     flushed: u64,
 }
 
-/// What later writes have left of one write.
+/// A part of one write that no later write has overwritten.
 #[derive(Debug, Clone)]
 pub(super) struct Piece {
     pub(super) range: Range<u64>,
@@ -86,12 +86,12 @@ impl Unflushed {
         }
     }
 
-    /// Names the writes so far, for [`Unflushed::retire`].
+    /// A position after all writes so far, for [`UnflushedWrites::retire`].
     pub(super) const fn mark(&self) -> u64 {
         self.written
     }
 
-    /// A flush that began after `mark` has succeeded.
+    /// Drops the writes before `mark`, because a flush that began after it has succeeded.
     pub(super) fn retire(&mut self, mark: u64) {
         self.flushed = self.flushed.max(mark);
         self.pieces.retain(|_, piece| piece.mark > mark);

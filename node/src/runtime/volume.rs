@@ -1,4 +1,5 @@
-//! The filesystem of a node: mount, demotion, withdrawal and unmount.
+//! Mounts and unmounts the filesystem of a node, starts its handling of demote requests, and stops the node if it
+//! withdraws.
 
 use std::sync::Arc;
 
@@ -68,14 +69,14 @@ impl Sharing {
     }
 }
 
-/// Writes everything back, closes the journal and releases the glocks. [`Sharing::leave`] must follow, with `clean` set
-/// if this has succeeded.
+/// Writes everything back, closes the journal and demotes all glocks. [`ClusterNode::leave`] must follow, with `clean`
+/// set if this has succeeded.
 ///
 /// # Errors
 /// The cause of a withdrawal, or as [`Fs::unmount`].
 pub async fn unmount(fs: &Fs, node: Option<&Sharing>) -> Result<(), FsError> {
     if let Some(node) = node {
-        // After a forced unmount, processes may still use the host's caches.
+        // After a forced unmount, processes may still use the frontend's caches.
         node.core.host.drain().await;
     }
     let unmounted = fs.unmount().await;

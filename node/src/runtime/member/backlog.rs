@@ -1,4 +1,4 @@
-//! Messages that the stream to a member has no room for at present. They wait here, in order, up to a bound.
+//! Queues messages for a peer whose stream is full. They wait here in order, up to a limit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,19 +12,19 @@ use super::Member;
 use super::streams::transport_node;
 use crate::runtime::platform::Mesh;
 
-/// So much waits for one member beside what its stream holds. Who has much to send that nobody waits for stops long before that ([`LONG_BYTES`]), so
-/// only who does not read at all, or is about to be evicted, comes to it.
+/// The most bytes that wait for one peer, in addition to those in its stream. Senders of bulk traffic that is not
+/// urgent pause at [`LONG_BYTES`], so only a peer that reads nothing, or is about to be evicted, reaches this limit.
 pub(super) const BYTES_MAX: usize = 256 << 20;
-/// So many of the largest bursts may wait in addition. After a change of membership the lock manager reports all its
-/// locks in one step, before the peer can read any. Its backup records follow, and the next epoch can repeat both.
-/// A burst is smaller than the lock table that it describes, so that bounds the memory.
+/// This many of the largest bursts may wait in addition. After a change of membership the lock manager reports all its
+/// locks in one step, before the peer can read any. Its backup records follow, and the next epoch can repeat both. A
+/// burst is smaller than the lock table that it describes, so that bounds the memory.
 pub(super) const BURSTS_MAX: usize = 4;
-/// More than this is no moment to add what can wait.
+/// Above this length of a backlog, traffic that is not urgent should pause.
 const LONG_BYTES: usize = 1 << 20;
-/// What a message costs beside its bytes.
+/// The memory that a message takes in addition to its bytes.
 const OVERHEAD_BYTES: usize = 64;
 
-/// More than [`BYTES_MAX`] and [`BURSTS_MAX`] allow would wait for a member.
+/// A peer's backlog would exceed what [`BYTES_MAX`] and [`BURSTS_MAX`] allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Overflow;
 
@@ -32,7 +32,7 @@ pub(super) struct Overflow;
 struct Waiting {
     messages: VecDeque<Bytes>,
     bytes: usize,
-    /// The bytes that the node's current step has added, and the most that one step has.
+    /// The bytes that the node's current step has added, and the most that any one step has added.
     burst_bytes: usize,
     burst_bytes_max: usize,
 }
@@ -58,7 +58,7 @@ impl Waiting {
     }
 }
 
-/// Messages by receiver. Each list has a task that waits for room.
+/// The waiting messages, by receiver. Each queue has a task that waits for space in the stream.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     waiting: BTreeMap<NodeId, Waiting>,
@@ -66,7 +66,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Whether more than a little waits for somebody.
+    /// Follows whether the backlog of any peer exceeds [`LONG_BYTES`].
     pub(super) fn is_long(&self) -> watch::Receiver<bool> {
         self.is_long.subscribe()
     }
@@ -76,7 +76,7 @@ impl Backlog {
         self.is_long.send_if_modified(|was_long| std::mem::replace(was_long, is_long) != is_long);
     }
 
-    /// Sends a message, or keeps it until there is room.
+    /// Sends a message, or queues it until the stream has space.
     pub(super) fn send(
         &mut self,
         member: &Member,
@@ -97,7 +97,7 @@ impl Backlog {
                 self.waiting.insert(to, waiting);
                 member.clock().spawn(send_rest(member.clone(), Arc::clone(mesh), to));
             }
-            // The next epoch will be without it.
+            // The peer is gone, and the next epoch will omit it.
             Err(error) => tracing::debug!(node = %to, %error, "dropped message to peer"),
         }
         Ok(())
@@ -108,20 +108,20 @@ impl Backlog {
         self.waiting.values_mut().for_each(|waiting| waiting.burst_bytes = 0);
     }
 
-    /// What waits for this member is lost.
+    /// Discards the messages for one peer.
     pub(super) fn forget(&mut self, to: NodeId) {
         self.waiting.remove(&to);
         self.measure();
     }
 
-    /// Nobody will get them.
+    /// Discards all messages.
     pub(super) fn clear(&mut self) {
         self.waiting.clear();
         self.measure();
     }
 }
 
-/// Sends what waits for `to`, as room comes.
+/// Sends the backlog of `to` as its stream gets space.
 async fn send_rest(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
     loop {
         let first = member
@@ -139,7 +139,7 @@ async fn send_rest(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
         }
         let mut state = member.0.state.lock();
         if !state.streams.is_current(mesh.node()) {
-            // Another life has its own.
+            // The backlog now belongs to a later incarnation of this node.
             return;
         }
         let Some(waiting) = state.streams.backlog.waiting.get_mut(&to) else { return };
@@ -155,7 +155,7 @@ async fn send_rest(member: Member, mesh: Arc<dyn Mesh>, to: NodeId) {
         }
         state.streams.backlog.measure();
     }
-    // Nobody is there any more. What was for an earlier life went with it.
+    // The stream has ended. If this incarnation has ended too, its backlog was discarded then.
     let mut state = member.0.state.lock();
     if state.streams.is_current(mesh.node()) {
         state.streams.backlog.forget(to);

@@ -1,4 +1,5 @@
-//! Hints of the membership, on their way out and in.
+//! Sends and receives the member's UDP datagrams. It handles membership datagrams and clock requests, and passes the
+//! other types to `stall`, `keys` and `marks`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -10,28 +11,29 @@ use super::{Member, State, published};
 use crate::engine::hint::{HINT_BYTES, Heard, Hint};
 use crate::engine::io::Input;
 
-/// What was sent, and what was heard.
+/// The sequence numbers of sent and received membership datagrams, and their source addresses.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     last: u64,
     heard: Heard,
-    /// Members of whom it was said that they cannot be reached by streams.
+    /// The members that were already logged as unreachable by TCP.
     unreachable: BTreeSet<dlm::NodeId>,
-    /// Where the last hints came from, the newest last. A member seldom reads what those who want to come in say about themselves.
+    /// The source addresses of the latest senders, newest last. A member seldom reads the join requests on the disk, so
+    /// it may know no other address of a joining node.
     origins: VecDeque<(Nonce, SocketAddr)>,
 }
 
-/// Origins that are remembered.
+/// The most source addresses that are remembered.
 const ORIGINS_MAX: usize = 64;
 
 impl Hints {
-    /// The next datagram to `to`.
+    /// Encodes the next datagram to `to`.
     pub(super) fn next(&mut self, key: &[u8; 32], from: Nonce, to: Nonce, message: Message) -> Vec<u8> {
         self.last = self.last.wrapping_add(1);
         Hint { from, to, number: self.last, message }.encode(key)
     }
 
-    /// A hint that counts came from this address.
+    /// Records the source address of an accepted datagram.
     fn came_from(&mut self, node: Nonce, address: SocketAddr) {
         self.origins.retain(|(known, _)| *known != node);
         self.origins.push_back((node, address));
@@ -40,7 +42,7 @@ impl Hints {
         }
     }
 
-    /// Where a node can be answered that has not said its addresses yet.
+    /// The source address of a node's last datagram. It allows a reply before the node's published addresses are read.
     pub(super) fn origin(&self, node: Nonce) -> Option<SocketAddrV6> {
         let (_, address) = self.origins.iter().find(|(known, _)| *known == node)?;
         Some(published(address.ip(), address.port()))
@@ -48,17 +50,18 @@ impl Hints {
 }
 
 impl State {
-    /// Where datagrams for a node go.
+    /// The addresses to which datagrams for a node are sent.
     pub(super) fn addresses_of(&self, node: Nonce) -> Vec<SocketAddrV6> {
         let mut addresses =
             self.node.membership().person(node).map_or_else(Vec::new, |person| person.addresses.clone());
-        // It may have another address since it has published these.
+        // The node's address may have changed since it published these.
         addresses.extend(self.hints.origin(node).filter(|origin| !addresses.contains(origin)));
         addresses
     }
 
-    /// A member whose datagrams arrive, and that has had no stream for long, as behind a firewall that lets only some of them through. Locks
-    /// cannot be spoken of with it, so it counts as not heard, and one of the two has to go.
+    /// Whether a member has had no stream for long although its datagrams arrive, as behind a firewall that passes only
+    /// UDP. No lock messages can reach it, so the caller ignores its datagrams. It then counts as unreachable, and one
+    /// of the two nodes has to leave.
     fn is_out_of_reach(&mut self, node: Nonce, now: Tick) -> bool {
         let epoch = self.node.membership().epoch();
         let Some(member) = epoch.member_called(node).map(crate::engine::lock_node) else { return false };
@@ -85,17 +88,17 @@ impl Member {
     }
 }
 
-/// Takes datagrams, until it is aborted.
+/// Receives and handles datagrams, until the task is aborted.
 pub(super) async fn receive(member: Member) {
-    // One byte more than a hint has, so that what is longer is seen to be.
+    // One extra byte, so that an oversized datagram is detected.
     let mut datagram = [0; HINT_BYTES + 1];
     loop {
-        // Errors are those of earlier datagrams that met nobody.
+        // An error concerns an earlier datagram that found no receiver.
         let Ok((len, address)) = member.0.network.receive(&mut datagram).await else { continue };
         let (bytes, mut keys) = (datagram.get(..len).unwrap_or_default(), member.0.state.lock().keys.accepted());
         let is_known = keys.any(|key| handle(&member, &key, bytes, address)) || member.send_mark(bytes, address);
         if !is_known && len == HINT_BYTES {
-            // This node may have missed a rotation.
+            // This node may have missed a key rotation.
             member.0.keys_outdated.notify_one();
         }
     }
@@ -125,7 +128,8 @@ fn handle(member: &Member, key: &[u8; 32], bytes: &[u8], address: SocketAddr) ->
     true
 }
 
-/// The reply of the node that `own` returns, if `datagram` is a clock request to it.
+/// The reply to `datagram`, if that is a clock request to the node whose nonce `own` returns. A clock request asks for
+/// the wall-clock time.
 pub(crate) fn answer(key: &[u8; 32], datagram: &[u8], unix_ms: u64, own: impl FnOnce() -> Nonce) -> Option<Vec<u8>> {
     let key = clock_key(key);
     let request = Hint::decode(&key, datagram).filter(|hint| hint.message == Message::Ping && hint.to == own())?;
@@ -141,7 +145,7 @@ pub(crate) fn clock_key(key: &[u8; 32]) -> [u8; 32] {
 mod tests {
     use super::*;
 
-    /// Who wants to come in waits for answers of all members, and only one of them reads its claim soon.
+    /// A joining node needs replies from all members, and only one of them reads its join request promptly.
     #[test]
     fn who_is_not_known_yet_is_answered_where_it_came_from() {
         let (mut hints, newcomer) = (Hints::default(), Nonce(7));

@@ -1,5 +1,6 @@
-//! The [keys](cluster::area::keys) that a member uses, and the datagrams by which it tells its step of a rotation. Those
-//! have the format of a hint. They need no replay protection, because steps only rise and keys come only from the disk.
+//! Keeps the [cluster keys](cluster::area::keys) that a member uses, and exchanges the datagrams that report its step
+//! of a key rotation. Those have the format of a membership datagram. They need no replay protection, because steps
+//! only rise and keys come only from the disk.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -91,7 +92,7 @@ impl Member {
         self.0.network.send(&hint::seal(&state.keys.current, numbers, kind), &state.addresses_of(to));
     }
 
-    /// Returns whether `bytes` tell a step.
+    /// Handles a datagram that reports a rotation step. Returns whether `bytes` are one.
     pub(super) fn receive_step(&self, key: &[u8; 32], bytes: &[u8]) -> bool {
         let Some(([from, to, step], kind @ (STEP_REQUEST | STEP_REPLY))) = hint::open(key, bytes) else { return false };
         let (mut state, from) = (self.0.state.lock(), Nonce(from));

@@ -1,5 +1,6 @@
-//! The datagrams by which a host that is about to mount asks a writable mount for its [`Mark`]. They have the format of
-//! a `Hint`, and use the key in the header, because a snapshot lacks the later rotations.
+//! The datagrams by which a host that is about to mount asks a writable mount for its [`Mark`], a heartbeat that the
+//! disk must hold unless it is a snapshot. They have the format of a membership datagram, and use the key in the
+//! header, because a snapshot lacks the later rotations.
 
 use std::net::SocketAddr;
 
@@ -31,7 +32,7 @@ impl Challenge {
 }
 
 impl Member {
-    /// Returns whether `bytes` ask for the mark.
+    /// Replies to a request for the mark, if this mount is writable. Returns whether `bytes` are such a request.
     pub(super) fn send_mark(&self, bytes: &[u8], from: SocketAddr) -> bool {
         let seal = &self.0.area.header().seal;
         let Some(([challenge, ..], REQUEST)) = hint::open(&seal.key, bytes) else { return false };

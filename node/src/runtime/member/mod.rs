@@ -1,16 +1,17 @@
-//! This machine as a node of its cluster: [`Node`] with a disk, a clock, a network and fencing methods around it.
+//! Drives the state machine [`Node`]: carries out its outputs with a disk, a clock, a network and fencing methods, and
+//! delivers its events to a [`Client`].
 //!
 //! ```text
-//!   beats, claims, registers ──▶ cluster area of the disk        (tasks of the runtime)
-//!   hints ─────────────────────▶ UDP ┐ one port
-//!   messages of members ───────▶ TCP ┘ (`transport`)
-//!   fencing, watchdog ─────────▶ Fencer
-//!   answers, news ─────────────▶ Client, in order
+//!   heartbeats, join requests, registers ──▶ cluster area of the disk        (tasks of the runtime)
+//!   membership datagrams ──────────────────▶ UDP ┐ one port
+//!   messages to peers ─────────────────────▶ TCP ┘ (`transport`)
+//!   fencing, watchdog ─────────────────────▶ Fencer
+//!   lock replies, other events ────────────▶ Client, in order
 //! ```
 //!
-//! Laws
-//! * What the node asks for is done in the order in which it asks. Nothing waits while the node is locked.
-//! * A request to the disk is answered when it is over, however long that takes, and never given up.
+//! Invariants
+//! * The node's outputs are carried out in order. Nothing waits while the node's mutex is held.
+//! * The node gets the result of a disk request when the request has ended, however long that takes. None is abandoned.
 
 mod backlog;
 pub(crate) mod hints;
@@ -50,25 +51,26 @@ use neighbours::Neighbours;
 use news::Queue;
 use streams::Streams;
 
-/// What a member is told once.
+/// The fixed configuration of a member.
 #[derive(Debug)]
 pub struct Settings {
-    /// Where the nodes of the volume meet.
+    /// The volume's cluster area.
     pub area: Area,
-    /// This node's name, for people.
+    /// This node's name, as users see it.
     pub name: String,
     /// The port to listen on, for TCP and UDP; 0: the first free one of the default ports.
     pub port: u16,
-    /// Under which others reach this machine.
+    /// The addresses at which peers reach this machine.
     pub addresses: Vec<IpAddr>,
-    /// It wants the volume for itself.
+    /// The node joins in single-node mode.
     pub is_sole: bool,
 }
 
-/// Who uses a member.
+/// The user of a member, which handles its events.
 pub trait Client: Send + Sync + 'static {
-    /// Something has happened that is not the member's own affair: answers about locks, changes of the membership, journals to be
-    /// recovered. In order, one at a time; may call the member, and must not block.
+    /// Handles an event that the member does not handle itself: an event of the lock manager, a change of the
+    /// membership, or a journal to recover. Calls come in order, one at a time. It may call the member, and must not
+    /// block.
     fn hear(&self, member: &Member, news: Output);
 
     /// A read or a write of the cluster area has failed. May call the member, and must not block.
@@ -81,17 +83,18 @@ pub trait Client: Send + Sync + 'static {
         None
     }
 
-    /// The services that must be gone before this node reports `Drained` or `Leave`, which release its locks at once.
+    /// The services that must be gone before this node reports `Drained` or `Leave`, after which peers get its locks at
+    /// once.
     fn services(&self) -> Option<&service::Interlock> {
         None
     }
 }
 
-/// A node of a cluster; a handle that can be cloned. It stays a member until it has left, also without a handle.
+/// A cloneable handle to a running node. The node stays a member until it has left, even if all handles are dropped.
 #[derive(Clone)]
 pub struct Member(Arc<Shared>);
 
-/// A handle for the parts of a member's client, which the member owns.
+/// A handle for the parts of a member's client. The member owns the client, so a strong handle would form a cycle.
 pub struct WeakMember(Weak<Shared>);
 
 impl WeakMember {
@@ -108,13 +111,13 @@ struct Shared {
     network: Arc<dyn Network>,
     fencer: Arc<dyn Fencer>,
     client: Arc<dyn Client>,
-    /// The next deadline may be another one.
+    /// The next deadline may have changed.
     deadline: Notify,
     /// The membership has notices.
     notices: Notify,
     /// The disk may have newer keys.
     keys_outdated: Notify,
-    /// More than a little waits to be sent.
+    /// The backlog of unsent messages for some peer is long.
     is_behind: watch::Receiver<bool>,
     service_deadline: watch::Sender<Tick>,
     state: Mutex<State>,
@@ -127,24 +130,24 @@ struct State {
     hints: Hints,
     keys: Keyring,
     queue: Queue,
-    /// The last lock that was asked for.
+    /// The last lock ID that was assigned.
     lock_last: u64,
-    /// When [`keep_time`] looks again.
+    /// When [`run_timer`] wakes up next.
     alarm: Option<Tick>,
-    /// The last end of a lease that was said.
+    /// The time in the last `LeaseUntil` that was queued for the client.
     gate_until: Tick,
-    /// The client's gate is closed, and nothing of it is on its way.
+    /// The client's lease gate is closed, and none of its writes is in flight.
     is_quiet: bool,
-    /// It will not be opened again.
+    /// The client has input `Leave`, so its gate will not open again.
     is_leaving: bool,
-    /// Writes of registers that are on their way, or may land late.
+    /// The Paxos register writes that are in flight, or have failed and may still reach the disk.
     register_writes: u32,
-    /// The membership is over.
+    /// The node has left the cluster.
     is_over: bool,
 }
 
 impl State {
-    /// Without a lease, and with nothing on its way, there is nothing that the watchdog has to guard.
+    /// Disarms the watchdog if the node has no lease and no write in flight, because there is then nothing to guard.
     fn rest(&mut self) {
         if self.is_quiet && self.register_writes == 0 && !self.node.membership().has_lease() {
             self.is_quiet = false;
@@ -153,7 +156,7 @@ impl State {
     }
 }
 
-/// An address in the form in which it is stored on the disk: always IPv6.
+/// Converts an address to the form in which it is stored on the disk: always IPv6.
 pub(crate) fn published(address: IpAddr, port: u16) -> SocketAddrV6 {
     let ip = match address {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -162,7 +165,7 @@ pub(crate) fn published(address: IpAddr, port: u16) -> SocketAddrV6 {
     SocketAddrV6::new(ip, port, 0, 0)
 }
 
-/// An address that a node has published, as one to connect to.
+/// Converts a published address to one that a socket can connect to.
 pub(crate) fn address(published: &SocketAddrV6) -> SocketAddr {
     SocketAddr::new(published.ip().to_canonical(), published.port())
 }
@@ -180,7 +183,7 @@ impl Member {
                 name: settings.name,
                 addresses: settings.addresses.iter().map(|address| published(*address, network.port())).collect(),
                 host: fencer.host(),
-                // What there is is looked at when the node registers.
+                // The fencer determines the available methods when the node registers.
                 fences: Fences::default(),
                 watchdog: Span(0),
                 is_sole: settings.is_sole,
@@ -278,13 +281,13 @@ impl Member {
         })
     }
 
-    /// Ready when no more than a little waits to be sent to others.
+    /// Ready when no peer has a long backlog of unsent messages.
     pub async fn room(&self) {
-        // An error would say that there is nobody any more who sends.
+        // An error means that the backlog was dropped, so there is nothing to wait for.
         self.0.is_behind.clone().wait_for(|is_behind| !is_behind).await.ok();
     }
 
-    /// What somebody here wants of a lock that there is; see [`Node::lock`]. The client may hear of it before this returns.
+    /// Passes a local request for an existing lock to [`Node::lock`]. The client may get the reply before this returns.
     ///
     /// # Errors
     /// [`Misuse`].
@@ -300,8 +303,8 @@ impl Member {
         self.0.state.lock().node.take_payload(lock)
     }
 
-    /// Asks for a new lock, with an identifier that is higher than all before. `ask` notes it and makes the request; it must not call
-    /// the member. The client may hear of it before this returns.
+    /// Requests a new lock, with an ID that is higher than all earlier ones. `build` records the ID and returns the
+    /// request; it must not call the member. The client may get the reply before this returns.
     ///
     /// # Errors
     /// [`Misuse`].
@@ -313,7 +316,7 @@ impl Member {
         })
     }
 
-    /// Asks for the value of a resource, as [`Member::new_lock`] for a lock.
+    /// Requests a glimpse of a resource, as [`Member::new_lock`] requests a lock.
     ///
     /// # Errors
     /// [`Misuse`].
@@ -321,7 +324,7 @@ impl Member {
         self.new_lock(|LockId(number)| ask(GlimpseId(number)))
     }
 
-    /// What a client or an administrator has to say; see [`Input`].
+    /// Passes an [`Input`] to the node. `Leave` and `Drained` are deferred until the client's services have stopped.
     pub fn tell(&self, input: Input) {
         if matches!(input, Input::Membership(membership::Input::Leave { .. } | membership::Input::Drained))
             && let Some(services) = self.0.client.services().filter(|services| !services.close()).cloned()
@@ -334,7 +337,7 @@ impl Member {
             return;
         }
         self.with(|state| {
-            // Both are said when nothing of the client is on its way.
+            // The client inputs these two only when none of its writes is in flight.
             state.is_leaving |= matches!(input, Input::Membership(membership::Input::Leave { .. }));
             state.is_quiet |= state.is_leaving || matches!(input, Input::Membership(membership::Input::Drained));
             state.node.handle(input, self.now());
@@ -342,20 +345,21 @@ impl Member {
         });
     }
 
-    /// To be said after `Frozen`, when every write of the client was answered, and [`drain`](cluster::times::Times::drain) has passed
-    /// since one was answered with an error: then a hardware watchdog is disarmed. Whoever never says it has the machine reset if the
-    /// lease is not renewed soon. `until`: of the last `LeaseUntil` that the client had heard; a newer one makes this void.
+    /// Reports that a suspended client has no write in flight, which disarms a hardware watchdog. Call it after the
+    /// event `Frozen`, when every write has completed and [`drain`](cluster::times::Times::drain) has passed since the
+    /// last failed one. Without this call, the watchdog resets the machine unless the lease is renewed soon. `until` is
+    /// from the last `LeaseUntil` that the client has handled; a newer one voids the call.
     pub fn rest(&self, until: Tick) {
         self.with(|state| state.is_quiet |= state.gate_until == until);
     }
 
-    /// What was found out about each method of fencing, for status.
+    /// The availability of each fencing method, for `lunfs status`.
     #[must_use]
     pub fn fencing(&self) -> Vec<Finding> {
         self.0.fencer.findings()
     }
 
-    /// This machine has just started, and others may be about to: for how long they are to be waited for.
+    /// If this machine has just booted: how much longer to wait for peers that may be booting too.
     #[must_use]
     pub fn others_come_within(&self) -> Option<Duration> {
         self.0.fencer.boot_grace()
@@ -409,12 +413,13 @@ impl Member {
         self.0.network.port()
     }
 
-    /// Looks at the node.
+    /// Calls a function with read access to the node, under its mutex.
     pub fn look<T>(&self, look: impl FnOnce(&Node) -> T) -> T {
         look(&self.0.state.lock().node)
     }
 
-    /// Does something with the node, then what it asks for, then tells the client.
+    /// Runs `act` under the mutex, carries out the node's outputs, and then delivers the queued events without the
+    /// mutex.
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         let result = {
             let mut state = self.0.state.lock();
@@ -430,7 +435,7 @@ impl Member {
         result
     }
 
-    /// Does all that the node asks for.
+    /// Carries out all pending outputs of the node.
     fn obey(&self, state: &mut State) {
         while let Some(output) = state.node.poll_output() {
             match output {
@@ -457,8 +462,8 @@ impl Member {
     }
 }
 
-/// Tells the node when its deadlines have passed, until its membership is over. A member that nobody speaks to any more goes on
-/// beating: the others would take its silence for its death.
+/// Tells the node when its deadlines have passed, until it has left. The task holds a handle of its own, so heartbeats
+/// continue after all others are dropped; otherwise peers would evict the node.
 async fn keep_time(member: Member, receiver: AbortHandle) {
     loop {
         let deadline = {

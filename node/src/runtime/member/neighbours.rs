@@ -1,4 +1,5 @@
-//! Other nodes of this machine. Their processes are watched from the time they are members: the kernel tells at once when one exits.
+//! Watches the daemons of same-host peers from the time they become members. The kernel reports the exit of one at
+//! once, long before its heartbeats are missed.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,12 @@ use futures_util::future::AbortHandle;
 use super::Member;
 use crate::engine::io::Input;
 
-/// Members and victims on this machine, each with the task that waits for its end.
+/// The members and victims on this machine, each with the task that waits for its exit.
 #[derive(Debug, Default)]
 pub(super) struct Neighbours(BTreeMap<NodeId, AbortHandle>);
 
 impl Neighbours {
-    /// Watches whoever is new in the epoch, and nobody who is not in it any more.
+    /// Begins to watch the epoch's new same-host members, and stops watching nodes that the epoch omits.
     pub(super) fn watch(&mut self, member: &Member, membership: &Engine) {
         let epoch = membership.epoch();
         self.0.retain(|node, task| {
@@ -35,20 +36,20 @@ impl Neighbours {
         }
     }
 
-    /// The next life watches anew.
+    /// Stops all watching. The next incarnation starts its own.
     pub(super) fn clear(&mut self) {
         std::mem::take(&mut self.0).into_values().for_each(|task| task.abort());
     }
 }
 
-/// Waits until the process of a node has exited, and says so.
+/// Waits until the daemon of a peer has exited, and reports that to the membership.
 async fn tell_exit(member: Member, node: NodeId, host: Host) {
     match member.fencer().wait_for_exit(host).await {
         Ok(in_doubt) => {
             tracing::info!(%node, writes_in_flight = in_doubt, "daemon of same-host peer exited");
             member.tell(Input::Membership(membership::Input::Exited { node, in_doubt }));
         }
-        // It is found out by its silence.
+        // Its missing heartbeats will reveal a failure instead.
         Err(error) => tracing::debug!(%node, %error, "cannot monitor the daemon of a same-host peer"),
     }
 }

@@ -1,4 +1,5 @@
-//! What the client is told, in order, and what has to be done before it hears more.
+//! Delivers the member's events to its client, in order and one at a time. The queue also holds duties of the fencer,
+//! such as petting the watchdog, each of which must complete before the next event is delivered.
 
 use std::collections::VecDeque;
 
@@ -9,26 +10,26 @@ use super::Member;
 use crate::engine::io::Output;
 use crate::runtime::platform::Duty;
 
-/// So much one thread tells the client in a row, which may have other things to do.
+/// The most events that one thread delivers in a row, since it may have other work. A new task delivers the rest.
 const NEWS_IN_A_ROW: usize = 64;
-/// Whoever takes longer to hear one thing keeps all others waiting; the log says so.
+/// A handler that takes longer than this for one event is logged, because it delays all later events.
 const PATIENCE: Span = Span::ms(1000);
 
-/// Next in the queue.
-#[allow(clippy::large_enum_variant)] // Almost all are the large one.
+/// An entry of the queue.
+#[allow(clippy::large_enum_variant)] // Almost all entries are of the large variant.
 #[derive(Debug)]
 enum News {
     Tell(Output),
     Do(Duty),
 }
 
-/// The queue, and who empties it.
+/// The undelivered events and duties, and the state of their delivery.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     news: VecDeque<News>,
-    /// Somebody is telling the client.
+    /// A thread or task is working through the queue.
     is_telling: bool,
-    /// Since when the client has been hearing one thing, and after which time the log says so next.
+    /// When the handler began with its current event, and the elapsed time at which the next warning is due.
     hearing: Option<(Tick, Span)>,
 }
 
@@ -41,14 +42,15 @@ impl Queue {
         self.news.push_back(News::Do(duty));
     }
 
-    /// For how long the client has kept everybody waiting, if that is to be said now: seldom, the longer it takes.
+    /// How long the handler has been running, if a warning is due. The next one is due after twice that time.
     fn complaint(&mut self, now: Tick) -> Option<Span> {
         let (since, after) = self.hearing.as_mut()?;
         let waited = now.since(*since);
-        (waited >= *after).then(|| {
-            *after = waited.part(2, 1);
-            waited
-        })
+        if waited < *after {
+            return None;
+        }
+        *after = waited.part(2, 1);
+        Some(waited)
     }
 
     fn heard(&mut self, now: Tick) {
@@ -68,7 +70,8 @@ impl Member {
         }
     }
 
-    /// One thread at a time tells the client, so that news stay in order; the others leave theirs to it.
+    /// Delivers the queued events, unless another thread is doing so. That thread then delivers the new ones too, which
+    /// keeps them in order.
     pub(super) fn tell_client(&self) {
         let was_telling = std::mem::replace(&mut self.0.state.lock().queue.is_telling, true);
         if !was_telling {
@@ -108,7 +111,8 @@ impl Member {
         }
     }
 
-    /// The others count on the watchdog whenever the gate is open.
+    /// Whether to drop an event that would open the lease gate while the watchdog is disarmed. Peers count on the
+    /// watchdog whenever the gate is open.
     fn is_withheld(&self, news: &Output) -> bool {
         matches!(news, Output::Membership(membership::Output::LeaseUntil { .. }))
             && self.0.fencer.is_watchdog_disarmed()

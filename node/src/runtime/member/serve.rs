@@ -1,4 +1,4 @@
-//! What the membership wants of disk, network and fencing.
+//! Carries out the membership engine's requests for the disk, the network and fencing.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::{Member, State};
 use crate::engine::io::{Input, Output};
 use crate::runtime::platform::Duty;
 
-/// How long until a process that has not exited yet is looked at again.
+/// The interval between checks of a process that has not exited yet.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 impl Member {
-    /// Does what the membership asks for; what it says is the client's.
+    /// Carries out one request of the membership, or queues one of its events for the client.
     pub(super) fn serve(&self, state: &mut State, output: membership::Output) {
         match output {
             membership::Output::Register { nonce } => self.later(async move |member| {
@@ -24,7 +24,8 @@ impl Member {
                 Some(membership::Input::Registered)
             }),
             membership::Output::Write { token, place, bytes } => {
-                // What is longer than a beat or a claim is a register. Beats may land late.
+                // Heartbeats and join requests take one sector, so a longer write is a Paxos register. Only those are
+                // counted, because the protocol tolerates a late heartbeat.
                 let is_register = u64::try_from(bytes.len()).is_ok_and(|len| len > SECTOR_BYTES);
                 state.register_writes += u32::from(is_register);
                 self.later(async move |member| {
@@ -55,7 +56,7 @@ impl Member {
                 Some(membership::Input::Fenced { victim, rung, proven })
             }),
             membership::Output::AskGone { node, person } => self.later(async move |member| {
-                // It may be exiting just now, or after its last write has landed.
+                // The process may be exiting just now, or may exit once its last write has reached the disk.
                 while !member.is_over() {
                     if member.fencer().has_exited(person.host).await? {
                         return Some(membership::Input::Gone { node });
@@ -78,7 +79,7 @@ impl Member {
                     }
                     Err(error) => {
                         tracing::error!(%error, "cannot listen for peer connections; leaving the cluster");
-                        // The client has not heard of it, so there is nothing to be recovered.
+                        // The client has not received `Joined`, so there is nothing to recover.
                         return self.later(async |_| Some(membership::Input::Leave { clean: false }));
                     }
                 }
@@ -109,7 +110,7 @@ impl Member {
         }
     }
 
-    /// Reads the ranges concurrently, and answers when all reads have ended.
+    /// Reads the ranges concurrently, and replies when all reads have ended.
     pub(super) fn read_steadily(&self, SteadyRead { token, ranges }: SteadyRead) {
         self.later(async move |member| {
             member.0.fencer.resumed().await;
@@ -126,7 +127,7 @@ impl Member {
         membership::IoFailed
     }
 
-    /// Does something that takes time, and tells the node what came of it.
+    /// Runs `work` in a task, and passes the input that it returns to the node.
     pub(super) fn later<F>(&self, work: impl FnOnce(Self) -> F + Send + 'static)
     where
         F: Future<Output = Option<membership::Input>> + Send + 'static,
@@ -140,7 +141,7 @@ impl Member {
         });
     }
 
-    /// A write of a register was answered. One that has failed may land all the same, for a while.
+    /// Stops counting a completed register write. A failed one counts until it can no longer reach the disk.
     async fn register_written(self, is_done: bool) {
         if !is_done {
             self.clock().sleep(self.drain_time()).await;

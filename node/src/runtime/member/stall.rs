@@ -1,4 +1,5 @@
-//! The driver's part of [stall tolerance](cluster::engine::stall): probes and the service deadline.
+//! The driver's part of [stall tolerance](cluster::engine::stall): it sends and receives probes, and publishes the
+//! service deadline.
 
 use cluster::engine::stall::StallInput;
 use cluster::id::Tick;
@@ -8,7 +9,7 @@ use super::{Member, State};
 use crate::engine::probe::Datagram;
 
 impl Member {
-    /// See [`StallInput`].
+    /// Passes a [`StallInput`] to the node.
     pub fn tell_stall(&self, input: StallInput) {
         self.with(|state| {
             // Like `Drained`, it is given when no write is in flight.
@@ -24,7 +25,8 @@ impl Member {
         self.0.service_deadline.subscribe()
     }
 
-    /// Call after each input to the membership. Lock traffic changes nothing here.
+    /// Publishes the service deadline and sends pending probes. Call it after each input to the membership; lock
+    /// traffic changes neither.
     pub(super) fn follow_stall(&self, state: &mut State) {
         let deadline = state.node.membership().service_deadline();
         self.0.service_deadline.send_if_modified(|old| std::mem::replace(old, deadline) != deadline);
@@ -38,7 +40,7 @@ impl Member {
         }
     }
 
-    /// Returns whether `bytes` are a probe.
+    /// Handles a probe. Returns whether `bytes` are one.
     pub(super) fn receive_probe(&self, key: &[u8; 32], bytes: &[u8]) -> bool {
         let Some(Datagram { from, to, probe }) = Datagram::decode(key, bytes) else {
             return false;

@@ -1,4 +1,4 @@
-//! Streams to the other members, and what comes over them.
+//! Maintains the streams to the other members, and passes the messages that arrive on them to the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,20 +24,20 @@ const KEEPALIVE: Duration = Duration::from_millis(400);
 /// A connection is unstable if it has broken twice within this time, or has been down for half of it.
 const UNSTABLE: Span = Span::ms(8000);
 
-/// The network of one life.
+/// The streams of one incarnation.
 #[derive(Default)]
 pub(super) struct Streams {
     mesh: Option<Arc<dyn Mesh>>,
     pub(super) backlog: Backlog,
-    /// To whom streams are needed.
+    /// The peers that need a stream, with their addresses.
     peers: Vec<(dlm::NodeId, Vec<SocketAddrV6>)>,
-    /// Who has one: a new member may connect before this node hears that it is one.
+    /// The nodes with a connection. A new member may connect before this node learns of its admission.
     up: BTreeSet<dlm::NodeId>,
     /// Peers without a connection, and since when.
     down: BTreeMap<dlm::NodeId, Tick>,
     /// The times of the last two broken connections to each peer.
     breaks: BTreeMap<dlm::NodeId, [Option<Tick>; 2]>,
-    /// Who is to blame for the end of its stream, and why.
+    /// The peers that have caused the end of their own stream, each with the reason.
     blamed: BTreeMap<dlm::NodeId, String>,
 }
 
@@ -52,7 +52,7 @@ impl Streams {
         }
     }
 
-    /// This life is over.
+    /// Closes all streams, because this incarnation has ended.
     pub(super) fn end(&mut self) {
         if let Some(mesh) = self.mesh.take() {
             mesh.stop();
@@ -63,7 +63,7 @@ impl Streams {
         self.blamed.clear();
     }
 
-    /// From now on, whatever this peer sends is answered with the reason why its stream is over.
+    /// Records that `peer` has caused the end of its stream. Each further message from it is rejected with `why`.
     pub(super) fn blame(&mut self, peer: dlm::NodeId, why: String) {
         self.blamed.insert(peer, why);
     }
@@ -72,7 +72,7 @@ impl Streams {
         self.blamed.contains_key(&peer)
     }
 
-    /// It has had no connection for so long.
+    /// Whether `peer` has had no connection for at least `time`.
     pub(super) fn is_down_for(&self, peer: dlm::NodeId, time: Span, now: Tick) -> bool {
         self.down.get(&peer).is_some_and(|since| now.since(*since) >= time)
     }
@@ -93,8 +93,8 @@ impl Streams {
         self.mesh.as_ref().is_some_and(|current| current.node() == node)
     }
 
-    /// Sends a message, in order. Whoever does not take what is sent loses its stream, and so has to leave: the others would wait for it
-    /// for ever, or run out of memory.
+    /// Sends a message, in order. A peer whose backlog overflows loses its stream, and so has to leave. Otherwise the
+    /// other nodes would wait for it indefinitely, or run out of memory.
     pub(super) fn send(&mut self, member: &Member, to: dlm::NodeId, message: Bytes) {
         let Some(mesh) = self.mesh.as_ref().filter(|_| !self.is_blamed(to)) else { return };
         if self.backlog.send(member, mesh, to, message).is_err() {
@@ -108,7 +108,7 @@ impl Streams {
         tracing::error!(node = %to, reason = %why, "disconnecting peer; it will leave the cluster");
         self.blame(to, why);
         self.backlog.forget(to);
-        // The next connection begins a new stream, by which it sees that it has lost something.
+        // The next connection begins a new stream, which shows the peer that it has lost messages.
         mesh.remove_peer(to.slot);
         if let Some((_, addresses)) = self.peers.iter().find(|(node, _)| *node == to) {
             introduce(mesh, to, addresses);
@@ -123,9 +123,10 @@ impl Streams {
             self.down.entry(*peer).or_insert(now);
         }
         let Some(mesh) = self.mesh.as_deref() else { return };
-        // Who was never named may have heard earlier than this node that it is a member.
+        // Only former peers are removed. Any other connected node may have learned of its admission before this node
+        // has.
         for (gone, _) in before.iter().filter(|(node, _)| !self.peers.iter().any(|(peer, _)| peer.slot == node.slot)) {
-            // The next life in its slot may have connected already, before this node hears that it is a member.
+            // The next incarnation in the slot may have connected already, before this node learns of its admission.
             if !is_replaced(mesh, transport_node(*gone)) {
                 mesh.remove_peer(gone.slot);
             }
@@ -136,7 +137,8 @@ impl Streams {
     }
 }
 
-/// A later life has connected from its slot: this one is over, whether or not this node has heard of it.
+/// Whether a later incarnation has connected from the slot of `peer`. `peer` has then ended, even if no epoch here says
+/// so yet.
 fn is_replaced(mesh: &dyn Mesh, peer: transport::identity::NodeId) -> bool {
     mesh.peers().iter().any(|(now, _)| now.slot == peer.slot && now.generation > peer.generation)
 }
@@ -149,8 +151,8 @@ fn introduce(mesh: &dyn Mesh, node: dlm::NodeId, addresses: &[SocketAddrV6]) {
 }
 
 impl State {
-    /// Between two members that live nothing may be lost. If it was, the locks of one of them are worth nothing: of the one that is to
-    /// blame, else of this one.
+    /// Handles the end of a stream. No message may be lost between two live members, so the locks of one of them are
+    /// now void: those of the peer if it is to blame, otherwise those of this node.
     fn stream_ended(&mut self, own: transport::identity::NodeId, peer: transport::identity::NodeId) {
         if self.streams.mesh.as_deref().is_none_or(|mesh| mesh.node() != own || is_replaced(mesh, peer)) {
             return;
@@ -173,7 +175,7 @@ impl Member {
         keeps_breaking || streams.is_down_for(peer, UNSTABLE.part(1, 2), now)
     }
 
-    /// The network of a new life.
+    /// Begins to accept streams for a new incarnation.
     pub(super) fn connect(&self, node: NodeId, key: [u8; 32]) -> io::Result<Arc<dyn Mesh>> {
         let seal = &self.0.area.header().seal;
         let name = crate::engine::lock_node(node);
@@ -216,7 +218,7 @@ impl StreamHandler for Inbox {
         };
         let from = dlm::NodeId { slot: from.slot, generation };
         member.with(|state| {
-            // Not a message to an earlier life, nor one that follows others that were lost.
+            // Ignores a message to an earlier incarnation, and one that follows lost messages.
             if state.streams.is_current(self.node) && !state.streams.is_blamed(from) {
                 state.node.handle(Input::Frame { from, bytes: message.to_vec() }, member.now());
             }

@@ -1,3 +1,5 @@
+//! Tests of a member's streams, with real sockets on the loopback interface.
+
 use std::net::{Ipv4Addr, SocketAddr};
 
 use block::mem::MemDevice;
@@ -19,12 +21,12 @@ struct Ears(UnboundedSender<Output>);
 
 impl Client for Ears {
     fn hear(&self, _: &Member, news: Output) {
-        // The test may be over.
+        // The test may have ended.
         let _: Result<(), _> = self.0.send(news);
     }
 }
 
-/// A node that reads nothing more after its first message, until it is told to.
+/// A peer that stops reading after its first message, until the test wakes it.
 struct Deaf {
     wake: Mutex<std::sync::mpsc::Receiver<()>>,
     events: UnboundedSender<Event>,
@@ -32,7 +34,7 @@ struct Deaf {
 
 impl Handler for Deaf {
     fn message(&self, _: &Mesh, _: transport::identity::NodeId, _: &Bytes) -> Result<(), Nonsense> {
-        // An error: it has been woken for good.
+        // An error means that the test has dropped the sender, which wakes the peer for good.
         let _: Result<(), _> = self.wake.lock().recv();
         Ok(())
     }
@@ -73,7 +75,7 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
     member.with(|state| state.streams.set_peers(vec![(deaf, Vec::new())], now()));
     while !matches!(heard.recv().await.unwrap(), Event::Up { .. }) {}
 
-    // All are one piece of memory.
+    // All clones share one buffer.
     let message = Bytes::from(vec![0; 60_000]);
     let fits = backlog::BYTES_MAX / (message.len() + 64);
     let send = |count| member.with(|state| (0..count).for_each(|_| state.streams.send(&member, deaf, message.clone())));
@@ -86,7 +88,7 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
     assert!(member.0.state.lock().streams.is_blamed(deaf));
     member.room().await;
 
-    // Now it reads again, and finds that something is missing.
+    // The peer reads again, and finds that messages are missing.
     drop(wake);
     while !matches!(heard.recv().await.unwrap(), Event::Ended { .. }) {}
     mesh.stop();
@@ -100,7 +102,7 @@ async fn who_does_not_read_loses_its_stream_and_the_other_one_goes_on() {
     }
 }
 
-/// Datagrams may pass where streams do not.
+/// A firewall may pass datagrams and block streams.
 #[test]
 fn who_has_had_no_connection_for_long_is_known() {
     let (peer, other) = (dlm::NodeId { slot: 1, generation: 3 }, dlm::NodeId { slot: 2, generation: 1 });
@@ -121,7 +123,8 @@ fn who_has_had_no_connection_for_long_is_known() {
     assert!(!streams.is_down_for(peer, long, now().after(long)), "nobody needs it any more");
 }
 
-/// Who comes back into its slot may connect before a member that is behind hears that its last life has ended.
+/// A node that rejoins in the same slot may connect before a lagging member learns that its previous incarnation has
+/// ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one() {
     let area = Area::create(Arc::new(MemDevice::new(256 << 20)), SEAL, Lease::MIN, &[]).await.unwrap();
@@ -155,13 +158,13 @@ async fn the_next_life_of_a_node_takes_nothing_from_who_still_knows_the_last_one
     while !member.0.state.lock().streams.up.contains(&life(2)) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // It hears of the two epochs one after the other.
+    // The member learns of the two epochs one after the other.
     member.with(|state| state.streams.set_peers(Vec::new(), now()));
     member.with(|state| state.streams.set_peers(vec![(life(2), Vec::new())], now()));
     let peers = member.0.state.lock().streams.mesh.as_ref().unwrap().peers();
     assert_eq!(peers, [(transport_node(life(2)), true)]);
-    while let Ok(news) = news.try_recv() {
-        assert!(!matches!(news, Output::StreamLost { .. }), "{news:?}");
+    while let Ok(output) = news.try_recv() {
+        assert!(!matches!(output, Output::StreamLost { .. }), "{output:?}");
     }
     second.stop();
 }
