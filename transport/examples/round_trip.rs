@@ -1,9 +1,9 @@
-//! How long one byte takes to another node and back, compared with bare TCP: same runtime, same machine, same run.
+//! Measures the round-trip time of one byte over the transport, compared with bare TCP on the same runtime and machine.
 //!
 //! `cargo run --release -p transport --example round_trip [ROUNDS]`
 //!
-//! Each side has a thread of its own with a runtime of one thread. Short rounds of both kinds alternate. The median round tells what
-//! it is like on this machine now, the fastest tenth what it is like when nobody else uses the processors. The goal is a ratio below 2.
+//! Each side has its own thread with a single-threaded runtime. Short rounds of both kinds alternate. The median round
+//! reflects the machine's current load, the fastest tenth an otherwise idle machine. The goal is a ratio below 2.
 
 use std::error::Error;
 use std::io;
@@ -21,7 +21,7 @@ use transport::identity::{NodeId, VolumeId};
 use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
 use transport::secure::{Credentials, PreSharedKey};
 
-/// Round trips in one round: short, so that many rounds pass undisturbed on a machine that others use.
+/// Round trips per round: few, so that many rounds run undisturbed on a busy machine.
 const TRIPS: u32 = 200;
 
 fn config(slot: u16) -> Config {
@@ -37,7 +37,7 @@ fn any_port() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-/// Sends back what comes.
+/// Returns each message to its sender.
 struct Echo;
 
 impl Handler for Echo {
@@ -48,7 +48,7 @@ impl Handler for Echo {
     fn event(&self, _: &Mesh, _: Event) {}
 }
 
-/// Wakes who waits for the answer.
+/// Wakes the task that waits for the reply.
 struct Answered(Notify);
 
 impl Handler for Answered {
@@ -70,7 +70,7 @@ async fn echo_bare(listener: TcpListener) -> io::Result<()> {
     Ok(())
 }
 
-/// The other side: an echo by bare TCP, and one by a mesh.
+/// Runs the echo side: one echo over bare TCP, and one over a mesh.
 fn serve(addresses: &mpsc::Sender<(SocketAddr, SocketAddr)>) -> Result<(), Box<dyn Error>> {
     runtime()?.block_on(async {
         let listener = TcpListener::bind(any_port()).await?;
@@ -101,7 +101,7 @@ async fn round_mesh(mesh: &Mesh, answered: &Answered) -> Result<Duration, Box<dy
     Ok(started.elapsed() / TRIPS)
 }
 
-/// Prints the round that is slower than one in `part`, of both kinds.
+/// Prints the `1 / part` quantile of both sorted lists of round times.
 fn print(what: &str, part: usize, bare: &[Duration], mesh: &[Duration]) -> Option<()> {
     let microseconds = |times: &[Duration]| times.get(times.len() / part).map(|time| time.as_secs_f64() * 1e6);
     let (bare, mesh) = (microseconds(bare)?, microseconds(mesh)?);

@@ -1,19 +1,19 @@
-//! Who talks: a volume, and a node on it.
+//! Identifiers of volumes and nodes.
 
 use std::fmt;
 
-/// Identity of a volume: the uuid of its superblock. Nodes of different volumes never talk.
+/// The UUID of a volume's superblock. Nodes of different volumes never exchange messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VolumeId(pub [u8; 16]);
 
-/// A node for as long as it is a member: it gets a new generation when it comes back.
+/// One incarnation of a node. A node that rejoins gets a new generation.
 ///
 /// The transport gives no meaning to the numbers, except that of two generations of a slot the higher one is the newer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct NodeId {
-    /// Which place of the cluster the node has.
+    /// The slot that the node occupies in the cluster.
     pub slot: u16,
-    /// How many nodes have had that place before; rises for ever.
+    /// Counts the incarnations that have occupied the slot; never decreases.
     pub generation: u64,
 }
 

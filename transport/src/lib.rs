@@ -1,26 +1,26 @@
-//! Messages between the nodes of a volume: each exactly once and in order, to those who have the key of the volume, and to nobody else.
+//! Delivers messages between the nodes of a volume exactly once and in order, and only to nodes that have its key.
 //!
-//! | module | holds |
+//! | module | content |
 //! | --- | --- |
-//! | [`identity`] | who talks: volume, slot, generation |
-//! | [`link`] | the stream to one peer over connections that break: numbers, acknowledgements, resuming, keepalive. No I/O |
-//! | [`secure`] | the Noise handshake, and frames sealed with its keys. No I/O |
+//! | [`identity`] | identifiers: volume, slot, generation |
+//! | [`link`] | the stream to one peer across connections: sequence numbers, acknowledgements, keepalives. No I/O |
+//! | [`secure`] | the Noise handshake, and the encryption of frames with its keys. No I/O |
 //! | [`mesh`] | one TCP connection to each peer; the only module with sockets and a clock |
 //!
-//! The simulated world uses [`link`] over its own network. Messages are bytes: what they mean is their owner's affair.
+//! The simulation uses [`link`] over its own network. Messages are opaque bytes, which the caller interprets.
 //!
-//! # What is promised
-//! * While two nodes stay in the incarnation (slot, generation, session) in which they met, what one sends reaches the
-//!   other exactly once and in order, however often their connection breaks.
-//! * When one of them comes back without its memory, the other is told that the stream ended; nothing of it arrives later.
-//! * A message to a generation of a node never reaches the next one.
-//! * A peer is down when nothing was heard of it for a second, unless it is told otherwise; an idle one says something
-//!   five times as often.
+//! # Guarantees
+//! * While two nodes keep their slot, generation and session, each message arrives exactly once and in order, however
+//!   often their connection breaks.
+//! * When a node returns without its state, its peer is notified that the stream has ended. No message of that stream
+//!   arrives later.
+//! * A message to one generation of a node never reaches the next one.
+//! * By default, a peer is down after a second without a frame from it. An idle peer sends five keepalives per second.
 //!
-//! # What is not promised
-//! * That a message which has been taken arrives: the peer may never come back. Who decides that is the owner.
-//! * Secrecy against whoever can read the disk: the key is on it.
-//! * Anything between different peers: streams know nothing of each other.
+//! # Not guaranteed
+//! * That an accepted message arrives: the peer may never return. The caller decides when to give up on it.
+//! * Secrecy from an attacker that can read the disk, which holds the key.
+//! * Any order between different peers: streams are independent.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -28,16 +28,16 @@
 //! use bytes::Bytes;
 //! use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 //! use transport::identity::{NodeId, VolumeId};
-//! use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
+//! use transport::mesh::{Config, Handler, Mesh, PeerEvent, ProtocolViolation};
 //! use transport::secure::{Credentials, PreSharedKey};
 //!
 //! struct Inbox(UnboundedSender<Bytes>);
 //!
 //! impl Handler for Inbox {
-//!     fn message(&self, _: &Mesh, _: NodeId, message: &Bytes) -> Result<(), Nonsense> {
-//!         self.0.send(message.clone()).map_err(|_| Nonsense { why: "nobody listens".to_owned() })
+//!     fn message(&self, _: &Mesh, _: NodeId, message: &Bytes) -> Result<(), ProtocolViolation> {
+//!         self.0.send(message.clone()).map_err(|_| ProtocolViolation { why: "no receiver".to_owned() })
 //!     }
-//!     fn event(&self, _: &Mesh, _: Event) {}
+//!     fn event(&self, _: &Mesh, _: PeerEvent) {}
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]

@@ -1,24 +1,27 @@
-//! The stream of messages between this node and one other, over connections that break.
+//! Keeps a reliable message stream between this node and one peer, across connections that may break.
 //!
-//! Laws
-//! * While both nodes stay what they are, each message arrives exactly once, in the order in which it was sent, however
-//!   often the connection breaks and wherever it breaks.
-//! * A message reaches the generation of the peer that it was sent to, or nobody.
-//! * When a stream ends before its time, both owners are told ([`Output::Ended`]). Nothing of it arrives later.
-//! * This module does no I/O and reads no clock. What it keeps is bounded by [`Config::queue_bytes_max`] and one frame.
+//! The *driver* is the code that owns a [`Link`]: it supplies the inputs and performs the outputs.
 //!
-//! # How
-//! A stream is named by two sessions, one of each side. Sessions of a node towards another only rise, so a pair of them
-//! never comes back. Messages have numbers in their stream, from 1. They stay in a queue until the peer has
-//! acknowledged them; every data frame acknowledges, and where none goes, the keepalive does.
+//! # Invariants
+//! * While neither node loses its state, each message arrives exactly once and in the order of sending, however often
+//!   and at whatever byte the connection breaks.
+//! * A message reaches only the generation of the peer that it was sent to.
+//! * When a stream ends prematurely, both drivers are notified ([`Output::Ended`]). No message of it arrives later.
+//! * This module does no I/O and reads no clock. Its memory is bounded by [`Config::queue_bytes_max`] and one frame.
 //!
-//! Each connection starts with a hello in both directions: protocol versions, session, the session of the other side as far as
-//! it is known, the number of the last message received from that, and how many hellos there have been. So both know what to send
-//! again, and a connection that was under way for long is known as such. A side that sees a newer
-//! session or generation than it knew ends its stream and begins the next one.
+//! # Protocol
+//! A stream is identified by two session numbers, one from each side. A node's session towards a peer only increases,
+//! so a pair never recurs. The messages of a stream are numbered from 1 and stay queued until the peer acknowledges
+//! them. Every data frame carries an acknowledgement; on an idle link the keepalive does.
 //!
-//! What is queued while the connection cannot take more goes out in one frame: [`Link::poll_frame`] makes a frame only
-//! when it is asked for one.
+//! Each connection starts with a hello in both directions. It carries the protocol versions, the sender's session, the
+//! receiver's session as far as it is known, the number of the last message received from that session, and a count of
+//! the hellos sent. Both sides thus know which messages to resend, and can recognize a delayed connection that the peer
+//! has already replaced. A side that sees a newer session or generation of its peer ends the stream and begins the next
+//! one.
+//!
+//! Messages that are queued while the connection is busy are batched: [`Link::poll_frame`] builds a frame only when it
+//! is called.
 
 mod queue;
 mod stream;
@@ -44,88 +47,89 @@ use wire::{Frame, Malformed, Messages};
 
 pub use wire::{FRAME_BYTES_MAX, HELLO_BYTES, MESSAGE_BYTES_MAX};
 
-/// How much may arrive before it is acknowledged without waiting for a frame that goes the other way, in bytes. Well below the
+/// After this many received bytes, an acknowledgement is sent without waiting for an outgoing frame. Well below the
 /// smallest queue, so that a sender never waits for a keepalive.
 const ACKNOWLEDGE_AFTER_BYTES: usize = 64 << 10;
 /// The smallest queue, in bytes; see [`Config::queue_bytes_max`].
 pub const QUEUE_BYTES_MIN: usize = 4 * ACKNOWLEDGE_AFTER_BYTES;
 
-/// What a link is told once.
+/// The fixed parameters of a link.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Protocol versions that this node speaks. Both sides use the newest one that both speak.
+    /// The protocol versions that this node supports. Both sides use the newest common one.
     pub versions: RangeInclusive<u16>,
-    /// After how much silence of our own a frame is sent that says nothing but that we are here.
+    /// A keepalive is sent after this long without an outgoing frame.
     pub keepalive: Duration,
-    /// After how much silence of the peer the connection counts as broken. Several times `keepalive`.
+    /// The connection counts as broken after this long without an incoming frame. Several times `keepalive`.
     pub silence: Duration,
-    /// How much may wait for its acknowledgement, in bytes; at least [`QUEUE_BYTES_MIN`], smaller values count as that.
+    /// Limit for unacknowledged messages, in bytes. Values below [`QUEUE_BYTES_MIN`] are raised to it.
     pub queue_bytes_max: usize,
 }
 
-/// Everything that can happen to a link, except that the owner sends something ([`Link::send`]).
+/// An event for a link. Outgoing messages go through [`Link::send`] instead.
 #[derive(Debug)]
 pub enum Input {
-    /// There is a new connection, and whoever made it has proof that `peer` is at its other end. It takes the place of the one before.
+    /// The driver has a new connection and has authenticated `peer` on it. It replaces the previous connection.
     Connected {
-        /// Who is at the other end.
+        /// The node at the other end.
         peer: NodeId,
     },
     /// A frame arrived on the connection.
     Frame(Bytes),
     /// The connection is gone.
     Disconnected,
-    /// The owner knows from elsewhere that the slot belongs to this node now.
+    /// The driver has learned, for example from the membership, that `peer` now occupies the slot.
     Expected {
-        /// Who has the slot.
+        /// The slot's occupant.
         peer: NodeId,
     },
-    /// The owner can make nothing of a message of the peer: the stream ends, and the peer is told why.
+    /// The driver has found a protocol violation in a message of the peer. The stream ends, and the peer gets the
+    /// reason.
     Nonsense {
-        /// What is wrong, in words.
+        /// A description of the violation.
         why: String,
     },
-    /// The time of [`Link::next_deadline`] came.
+    /// The time of [`Link::next_deadline`] has come.
     DeadlinePassed,
 }
 
-/// What the owner and the connection have to do.
+/// A notification or an action for the driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Output {
-    /// A message for the owner.
+    /// A message to deliver.
     Message {
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// The message, a part of the frame's memory.
+        /// The message. It shares the frame's memory.
         bytes: Bytes,
     },
     /// The stream has a connection.
     Up {
-        /// Who is at the other end.
+        /// The node at the other end.
         peer: NodeId,
         /// Protocol version for as long as this connection lasts.
         version: u16,
-        /// The stream goes on where it was; otherwise it begins.
+        /// Whether an existing stream continues. Otherwise a new one begins.
         resumed: bool,
     },
-    /// The stream has no connection any more; what is sent waits in the queue.
+    /// The stream has lost its connection. Messages sent meanwhile wait in the queue.
     Down {
-        /// Who was at the other end.
+        /// The node that was at the other end.
         peer: NodeId,
-        /// Why.
+        /// The cause.
         reason: Reason,
     },
-    /// The stream with this incarnation of the peer is over: it, or this side, has lost what belongs to it. Messages that were not
-    /// acknowledged may or may not have arrived, and will not be sent again.
+    /// The stream with this incarnation of the peer has ended, because one side has lost its state. Unacknowledged
+    /// messages may or may not have arrived, and are not resent.
     Ended {
-        /// Whose stream it was.
+        /// The peer of the stream.
         peer: NodeId,
         /// How many messages had not been acknowledged.
         unacknowledged: usize,
     },
-    /// Write what [`Link::poll_frame`] still has, and close the connection.
+    /// The driver must write the frames that [`Link::poll_frame`] still returns, and then close the connection.
     Close {
-        /// Why.
+        /// The cause.
         reason: Reason,
     },
 }
@@ -136,24 +140,24 @@ pub enum Reason {
     /// The connection broke, or the other side closed it.
     #[error("connection lost")]
     Broken,
-    /// A newer connection took its place.
+    /// A newer connection replaced it.
     #[error("replaced by a newer connection")]
     Replaced,
-    /// Nothing was heard for too long.
+    /// No frame arrived for this long.
     #[error("no data received for {} ms", .0.as_millis())]
     Silent(Duration),
-    /// The slot belongs to a newer node.
+    /// The slot belongs to a newer incarnation.
     #[error("the slot belongs to a newer incarnation")]
     Superseded,
-    /// The peer refused.
+    /// The peer rejected the connection, with this explanation.
     #[error("rejected by the peer: {0}")]
     RefusedByPeer(String),
-    /// This node refused.
+    /// This node rejected the connection, with this explanation.
     #[error("rejected: {0}")]
     Refused(String),
 }
 
-/// Why a message was not taken.
+/// Why a message was not queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SendError {
     /// Longer than [`MESSAGE_BYTES_MAX`].
@@ -165,7 +169,7 @@ pub enum SendError {
     /// The queue is full until the peer acknowledges more.
     #[error("the send queue for this node is full")]
     Full,
-    /// Nobody of that name is there: no such slot, or it belongs to another generation.
+    /// The destination is unknown: no peer has its slot, or the slot belongs to another generation.
     #[error("unknown node")]
     Gone,
 }
@@ -173,12 +177,12 @@ pub enum SendError {
 #[derive(Debug)]
 enum Connection {
     None,
-    /// The peer's hello has not come yet.
+    /// The peer's hello has not arrived yet.
     Greeting {
         peer: NodeId,
     },
     Open,
-    /// To be closed when `words` have been sent.
+    /// The connection is to be closed, after a refusal frame with `explanation` if there is one.
     Closing {
         words: Option<String>,
     },
@@ -188,26 +192,26 @@ enum Connection {
 #[derive(Debug)]
 pub struct Link {
     config: Config,
-    /// Names our side of the stream. Rises when we lose what belongs to it.
+    /// Identifies this node's side of the stream. Increases when this node loses the stream's state.
     session: u64,
-    /// The newest generation that is known.
+    /// The newest known generation of the peer.
     peer: NodeId,
     /// The newest known session of this generation of the peer; 0 until its first hello.
     session_peer: u64,
-    /// The highest count in a hello of `session_peer`.
+    /// The highest hello count received from `session_peer`.
     hello_count_peer: u64,
-    /// How many hellos we have made.
+    /// The number of hellos that this link has sent.
     hello_count: u64,
-    /// The stream has had a connection.
+    /// Whether the stream has had a connection.
     begun: bool,
     queue: Queue,
-    /// Number of the last message of the peer that was given to the owner.
+    /// The number of the peer's last message that was passed to the driver.
     received: u64,
-    /// How much arrived since `received` was last told to the peer, in bytes.
+    /// The bytes received since the last acknowledgement was sent.
     unacknowledged_bytes: usize,
     acknowledge: bool,
     connection: Connection,
-    /// Our hello has not been sent on this connection yet.
+    /// Whether this node's hello has yet to be sent on this connection.
     hello_due: bool,
     heard_at: Duration,
     sent_at: Duration,
@@ -215,7 +219,8 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link to `peer`. `session` must be higher than every session that this node used towards the same slot before, and not 0.
+    /// Creates a link to `peer`. `session` must not be 0, and must exceed every session that this node has used towards
+    /// the same slot.
     pub fn new(config: Config, session: u64, peer: NodeId) -> Self {
         let queue = Queue::new(config.queue_bytes_max.max(QUEUE_BYTES_MIN));
         Self {
@@ -238,7 +243,7 @@ impl Link {
         }
     }
 
-    /// The node that this link leads to, in its newest known generation.
+    /// The peer, in its newest known generation.
     pub const fn peer(&self) -> NodeId {
         self.peer
     }
@@ -248,20 +253,20 @@ impl Link {
         self.session
     }
 
-    /// Both hellos have come and the peer may be sent to without waiting.
+    /// Whether the peer's hello has been accepted, so that messages flow.
     pub const fn is_up(&self) -> bool {
         matches!(self.connection, Connection::Open)
     }
 
-    /// Room for a message of `bytes`.
+    /// Whether the send queue has space for a message of `bytes`.
     pub const fn has_room(&self, bytes: usize) -> bool {
         self.queue.has_room(bytes)
     }
 
-    /// Puts a message into the queue.
+    /// Queues a message.
     ///
     /// # Errors
-    /// [`SendError`]; nothing has changed then.
+    /// [`SendError`]; the link is unchanged.
     pub fn send(&mut self, to: NodeId, message: Bytes) -> Result<(), SendError> {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(SendError::TooLong { bytes: message.len() });
@@ -272,7 +277,7 @@ impl Link {
         if self.queue.push(message) { Ok(()) } else { Err(SendError::Full) }
     }
 
-    /// Never blocks. `now` is the time since any fixed moment, and never goes back.
+    /// Processes an input without blocking. `now` is monotonic time since any fixed moment.
     pub fn handle(&mut self, input: Input, now: Duration) {
         match input {
             Input::Connected { peer } => self.connected(peer, now),
@@ -288,25 +293,25 @@ impl Link {
         }
     }
 
-    /// Next thing to do. Drain it after every [`Link::handle`].
+    /// Returns the next output. Drain the outputs after every [`Link::handle`].
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When to call `handle(DeadlinePassed)`. It moves with every frame; calling too early does no harm.
+    /// When to call `handle(DeadlinePassed)`. The deadline moves with every frame; an early call is harmless.
     pub fn next_deadline(&self) -> Option<Duration> {
         let silent = self.heard_at + self.config.silence;
         match self.connection {
             Connection::None | Connection::Closing { .. } => None,
             Connection::Greeting { .. } => Some(silent),
-            // A frame is due already, and waits for the connection to take it.
+            // A keepalive is already due, and waits until the connection is writable.
             Connection::Open if self.acknowledge => Some(silent),
             Connection::Open => Some(silent.min(self.sent_at + self.config.keepalive)),
         }
     }
 
-    /// Appends the next frame for the connection to `frame`, if there is one. To be called when the connection can take more:
-    /// all that is queued until then goes into it, as far as it fits.
+    /// Appends the next outgoing frame to `frame`, and returns whether there was one. Call it when the connection is
+    /// writable: the frame holds as many of the queued messages as fit.
     pub fn poll_frame(&mut self, now: Duration, frame: &mut Vec<u8>) -> bool {
         if matches!(self.connection, Connection::None) {
             return false;
@@ -320,7 +325,13 @@ impl Link {
         }
         let sent = match &mut self.connection {
             Connection::None | Connection::Greeting { .. } => false,
-            Connection::Closing { words } => words.take().inspect(|words| wire::encode_refusal(words, frame)).is_some(),
+            Connection::Closing { words } => match words.take() {
+                Some(words) => {
+                    wire::encode_refusal(&words, frame);
+                    true
+                }
+                None => false,
+            },
             Connection::Open => self.queue.fill(self.received, frame) || self.acknowledge_alone(frame),
         };
         if sent {
@@ -354,7 +365,7 @@ impl Link {
         self.hello_due = false;
     }
 
-    /// Closes the connection after telling the peer why.
+    /// Closes the connection after sending the peer an explanation.
     fn refuse(&mut self, words: String) {
         let reason = Reason::Refused(words.clone());
         self.close(reason, Some(words));
@@ -418,7 +429,8 @@ impl Link {
     }
 
     fn data(&mut self, first: u64, messages: Messages) {
-        // Both hellos agreed on where to go on, and a connection keeps its order: there are neither gaps nor repetitions.
+        // The hellos have fixed the resume point, and a connection preserves order, so there can be no gap or
+        // duplicate.
         if Some(first) != self.received.checked_add(1) {
             return self.refuse(format!("{} sent message {first} after {}", self.peer, self.received));
         }

@@ -1,4 +1,4 @@
-//! Two links and a connection that breaks anywhere, in any order of events.
+//! Property tests of two links whose connections break at any point, under any order of events.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::wire::Hello;
 use super::*;
 
-/// Which of the two nodes.
+/// The index of one of the two nodes.
 type Side = usize;
 
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ enum Event {
         count: usize,
         bytes: usize,
     },
-    /// The connection takes a frame.
+    /// This side writes one frame.
     Write {
         side: Side,
     },
@@ -27,33 +27,33 @@ enum Event {
         side: Side,
         count: usize,
     },
-    /// One side notices that the connection is gone; what was under way to it is lost.
+    /// One side notices that the connection is gone. The frames in flight to it are lost.
     Break {
         side: Side,
     },
-    /// A new connection, made while the old one may still be there. The other side learns of it when its first frame arrives.
+    /// A new connection is made, possibly beside the old one. The other side learns of it from its first frame.
     Connect {
         dialer: Side,
     },
     Wait {
         milliseconds: u64,
     },
-    /// This side can make nothing of what came.
+    /// This side reports a protocol violation by its peer.
     Nonsense {
         side: Side,
     },
-    /// Frames of the oldest connection that is under way arrive after those of the others.
+    /// The frames in flight on the oldest connection arrive after those on the other connections.
     Late {
         side: Side,
     },
-    /// This side loses its memory, and perhaps comes back as another generation.
+    /// This side loses its state, and returns as a new generation if `generation` is set.
     Restart {
         side: Side,
         generation: bool,
     },
 }
 
-/// What happens while both nodes stay what they are.
+/// Events in which neither node loses its state.
 fn event() -> impl Strategy<Value = Event> {
     let side = 0..2usize;
     prop_oneof![
@@ -68,7 +68,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// The same, and what ends a stream.
+/// As `event`, plus the events that end a stream.
 fn event_of_lives() -> impl Strategy<Value = Event> {
     let side = 0..2usize;
     prop_oneof![
@@ -78,7 +78,7 @@ fn event_of_lives() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// What a message says about itself: in which stream of its sender it was sent, and its place in it.
+/// The content of a test message: the sender's stream, and the message's position in it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Label {
     stream: u64,
@@ -88,18 +88,18 @@ struct Label {
 struct End {
     link: Link,
     me: NodeId,
-    /// Frames under way to this side, with number and maker of their connection.
+    /// The frames in flight to this side, each with the number of its connection and its sender.
     pipe: VecDeque<(u64, NodeId, Vec<u8>)>,
     /// Number of the connection that this side uses; 0 for none.
     connection: u64,
     /// Numbers of the connections that this side has used.
     connections: BTreeSet<u64>,
-    /// Rises whenever this side's stream ends.
+    /// Increases whenever this side's stream ends.
     stream: u64,
     sent: u64,
-    /// The last message of the peer, until this side is told that the stream ended.
+    /// The peer's last message, until this side is notified that the stream has ended.
     received: Option<Label>,
-    /// Streams of the peer up to this one may not come any more.
+    /// No message of the peer's streams up to this one may arrive any more.
     stream_over: u64,
 }
 
@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Puts up to `count` frames on their way.
+    /// Sends up to `count` frames.
     fn write(&mut self, side: Side, count: usize) {
         for _ in 0..count {
             let mut frame = Vec::new();
@@ -194,7 +194,7 @@ impl World {
         self.handle(side, Input::Connected { peer });
     }
 
-    /// A new connection, whose first frame tells the other side of it.
+    /// Makes a new connection. The other side learns of it from its first frame.
     fn connect(&mut self, dialer: Side) {
         self.connections += 1;
         self.attach(dialer, self.connections, self.ends[1 - dialer].me);
@@ -223,7 +223,7 @@ impl World {
 
     fn restart(&mut self, side: Side, generation: bool) {
         self.session += 1_000;
-        // All connections to the one that is gone.
+        // The restarted node never attaches to a connection of its predecessor.
         self.ends[side].connections.extend(1..=self.connections);
         let end = &mut self.ends[side];
         end.pipe.clear();
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    /// No more faults: all that was sent arrives.
+    /// Runs without faults, and checks that every message of the current streams arrives.
     fn heal(&mut self) {
         for _ in 0..4 {
             self.connect(0);
@@ -285,7 +285,7 @@ impl World {
     }
 }
 
-/// 256 cases, or as many as `PROPTEST_CASES` says.
+/// 256 cases, or `PROPTEST_CASES`.
 fn cases() -> ProptestConfig {
     ProptestConfig { failure_persistence: None, ..ProptestConfig::default() }
 }

@@ -1,3 +1,4 @@
+//! Tests of the link protocol, with frames passed directly between two links.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use super::wire::Hello;
@@ -42,7 +43,7 @@ fn deliver(link: &mut Link, frames: Vec<Vec<u8>>, now: Duration) -> Vec<Output> 
     outputs(link)
 }
 
-/// A connection from `a` to `b` on which both hellos have gone; what both sides said about it.
+/// Connects `a` to `b` and exchanges the hellos. Returns the outputs of both sides.
 fn connect(a: &mut Link, b: &mut Link, now: Duration) -> (Vec<Output>, Vec<Output>) {
     a.handle(Input::Connected { peer: b_of(a, b).1 }, now);
     b.handle(Input::Connected { peer: b_of(a, b).0 }, now);
@@ -53,7 +54,7 @@ fn connect(a: &mut Link, b: &mut Link, now: Duration) -> (Vec<Output>, Vec<Outpu
     (said_a, said_b)
 }
 
-/// Who `a` and `b` are, as the other one knows it.
+/// The IDs of `a` and `b`, each as the other link knows it.
 const fn b_of(a: &Link, b: &Link) -> (NodeId, NodeId) {
     (b.peer(), a.peer())
 }
@@ -349,7 +350,7 @@ fn a_keepalive_that_cannot_be_sent_is_not_due_again() {
     assert!(a.next_deadline().unwrap() > now);
 }
 
-/// Each entry: what the peer sends after its hello, and what it is told.
+/// Each entry has a frame that the peer sends after its hello, and the explanation of the refusal.
 #[test]
 fn frames_that_break_a_rule_are_refused_by_its_name() {
     let data = |received: u64, first: u64, rest: &[u8]| {

@@ -1,15 +1,16 @@
-//! One connection to each other node, over TCP.
+//! Maintains one TCP connection to each peer.
 //!
-//! Laws
-//! * One connection per pair. Both sides may dial; where both do at once, the one that the lower slot dialed stays. The lower slot
-//!   dials at once, the higher one a moment later.
-//! * One task per peer owns its connection and gives its messages to the [`Handler`], in order, never two at a time.
-//! * What waits for a peer is bounded by [`link::Config::queue_bytes_max`], the number of peers by [`Config::peers_max`], and
-//!   those who have not proved that they have the key by [`Config::strangers_max`] and [`Config::handshake_limit`].
-//! * The handler is never called with a lock held: it may send.
-//! * What a peer breaks is answered by closing its connection in words, which both sides log.
+//! # Invariants
+//! * Each pair of nodes keeps one connection. Both sides may dial: the lower slot at once, the higher one a moment
+//!   later. If both succeed, the connection that the lower slot dialed stays.
+//! * One task per peer owns its connection and passes its messages to the [`Handler`], in order and one at a time.
+//! * The messages queued for a peer are bounded by [`link::Config::queue_bytes_max`], the number of peers by
+//!   [`Config::peers_max`], and unauthenticated connections by [`Config::strangers_max`] and
+//!   [`Config::handshake_limit`].
+//! * The handler is never called with a lock held, so it may send.
+//! * A protocol violation closes the connection with an explanation, which both sides log.
 //!
-//! Needs nothing but a tokio runtime with I/O and time; one thread is enough.
+//! The mesh needs only a tokio runtime with I/O and timers; one thread is enough.
 
 mod connection;
 mod dial;
@@ -37,37 +38,38 @@ use crate::secure::Credentials;
 use keys::Keys;
 use peer::Peer;
 
-/// Fits through every link that carries IPv6. Where hosts and switches differ in what they take, larger ones vanish without a word, and each new
-/// connection would meet that again.
+/// The TCP segment size, which fits every link that carries IPv6. Where hosts and switches differ in their MTU, larger
+/// segments are silently dropped, and reconnecting would not help.
 const SEGMENT_BYTES_MAX: u32 = 1200;
 
-/// To be called before a connection is made, or for all that a listener will take.
+/// Sets the segment size. Call it before connecting, or on a listener for all connections that it accepts.
 fn limit_segments<'a>(socket: impl Into<socket2::SockRef<'a>>) -> io::Result<()> {
     socket.into().set_tcp_mss(SEGMENT_BYTES_MAX)
 }
 
-/// What a mesh is told once.
+/// The fixed parameters of a mesh.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Who this node is, and the key.
+    /// This node's identity and key.
     pub credentials: Credentials,
     /// Versions, keepalive and bounds of each link.
     pub link: link::Config,
-    /// Higher than every session that this slot and generation has used before. Nanoseconds since boot will do.
+    /// The first session number. It must exceed every session that this slot and generation has used; nanoseconds since
+    /// boot will do.
     pub session_first: u64,
-    /// How many other nodes there may be.
+    /// The maximum number of peers.
     pub peers_max: usize,
-    /// How many connections may be there whose other end has not proved that it has the key.
-    /// Of more, the oldest one of the address with the most is closed.
+    /// The maximum number of unauthenticated incoming connections. Beyond it, the oldest connection from the address
+    /// with the most is closed.
     pub strangers_max: usize,
-    /// How long a proof may take, on both sides.
+    /// The timeout of the handshake, on both sides.
     pub handshake_limit: Duration,
-    /// How long to wait before dialing again: from the first to the second, doubling.
+    /// The minimum and maximum delay before dialing again. The delay doubles after each failure.
     pub backoff: (Duration, Duration),
 }
 
 impl Config {
-    /// What suits nodes in one room. `session_first` as in the field.
+    /// Defaults for a local network. See the field for `session_first`.
     pub const fn new(credentials: Credentials, session_first: u64) -> Self {
         Self {
             credentials,
@@ -86,62 +88,63 @@ impl Config {
     }
 }
 
-/// What happens to a peer.
+/// A change in the connection or stream to a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// There is a connection.
     Up {
-        /// Who is at the other end.
+        /// The node at the other end.
         peer: NodeId,
         /// Protocol version until the next `Down`.
         version: u16,
-        /// The stream goes on; otherwise it begins.
+        /// Whether an existing stream continues. Otherwise a new one begins.
         resumed: bool,
     },
-    /// There is no connection any more. What is sent waits, as far as there is room.
+    /// The connection is lost. Messages sent meanwhile wait in the queue, as far as it has space.
     Down {
-        /// Who was at the other end.
+        /// The node that was at the other end.
         peer: NodeId,
-        /// Why.
+        /// The cause.
         reason: Reason,
     },
-    /// The stream is over: see [`link::Output::Ended`].
+    /// The stream has ended: see [`link::Output::Ended`].
     Ended {
-        /// Whose stream it was.
+        /// The peer of the stream.
         peer: NodeId,
         /// How many messages had not been acknowledged.
         unacknowledged: usize,
     },
-    /// There is no way to talk to this peer at present. Said once for each new reason.
+    /// Connecting to the peer has failed. Reported once for each new reason.
     Unreachable {
-        /// Who is wanted.
+        /// The peer.
         peer: NodeId,
-        /// Why, in words.
+        /// A description of the failure.
         why: String,
     },
 }
 
-/// What a message was not: its sender is told, and its stream ends.
+/// A handler's rejection of a message. The sender gets the explanation, and its stream ends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nonsense {
-    /// What is wrong, in words.
+    /// A description of the violation.
     pub why: String,
 }
 
-/// Who gets what arrives. Called inline by the task of the peer: what takes time here is back pressure on the peer, and what blocks the
-/// thread for longer than [`link::Config::silence`] makes the other side believe that this node is down. May send.
+/// Receives messages and events, and may send. The peer's task calls it inline, so a slow handler applies back pressure
+/// to the peer. One that blocks the thread for longer than [`link::Config::silence`] makes the peer consider this node
+/// down.
 pub trait Handler: Send + Sync + 'static {
-    /// A message, exactly once and in order within its stream.
+    /// Handles a message. Each arrives exactly once, and in order within its stream.
     ///
     /// # Errors
-    /// [`Nonsense`]: the peer breaks the protocol of the messages.
+    /// [`ProtocolViolation`]: the message violates the protocol that runs over the stream.
     fn message(&self, mesh: &Mesh, from: NodeId, message: &Bytes) -> Result<(), Nonsense>;
 
-    /// Something happened to a peer. In order with its messages.
+    /// Handles an event. Events are delivered in order with the messages of their peer.
     fn event(&self, mesh: &Mesh, event: Event);
 }
 
-/// What can be wrong with a list of peers.
+/// Why a peer cannot be added.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PeerError {
     /// See [`Config::peers_max`].
@@ -155,7 +158,7 @@ pub enum PeerError {
     Older(NodeId),
 }
 
-/// All connections of this node; a handle that can be cloned. They last until [`Mesh::stop`] or the end of the runtime.
+/// A cloneable handle to all connections of this node. They last until [`Mesh::stop`] or the end of the runtime.
 #[derive(Clone)]
 pub struct Mesh(Arc<Shared>);
 
@@ -163,7 +166,7 @@ struct Shared {
     keys: watch::Sender<Keys>,
     config: Config,
     handler: Arc<dyn Handler>,
-    /// Time of links counts from here.
+    /// The zero of the time that is passed to the links.
     origin: Instant,
     address: SocketAddr,
     strangers_refused: AtomicU64,
@@ -179,7 +182,7 @@ struct Peers {
 }
 
 impl Mesh {
-    /// Starts to listen at `listen`. No peer is known yet, but whoever has the key may come.
+    /// Starts listening at `listen`. No peer is known yet, but any node that has the key may connect.
     ///
     /// # Errors
     /// The address cannot be used.
@@ -187,7 +190,7 @@ impl Mesh {
         Self::on(config, TcpListener::bind(listen).await?, handler)
     }
 
-    /// The same on a socket that listens already: a node that comes back under a new name keeps its address.
+    /// As [`Mesh::start`], on an existing listener, so that a node keeps its address across incarnations.
     ///
     /// # Errors
     /// The socket does not listen.
@@ -213,21 +216,21 @@ impl Mesh {
         self.0.address
     }
 
-    /// Who this node is.
+    /// This node's ID.
     pub fn node(&self) -> NodeId {
         self.0.config.credentials.node
     }
 
-    /// Connections whose other end never proved that it has the key.
+    /// The number of incoming connections that were closed without having authenticated.
     pub fn strangers_refused(&self) -> u64 {
         self.0.strangers_refused.load(Ordering::Relaxed)
     }
 
-    /// There is such a node, and it can be reached at one of these addresses. Without an address it is waited for. A newer
-    /// generation than the known one ends the stream with that.
+    /// Adds or updates the peer `node`, which is dialed at `addresses`. Without an address, this node waits for the
+    /// peer to dial. A newer generation ends the stream with the previous one.
     ///
     /// # Errors
-    /// [`PeerError`]; nothing has changed then.
+    /// [`PeerError`]; the mesh is unchanged.
     pub fn set_peer(&self, node: NodeId, addresses: Vec<SocketAddr>) -> Result<(), PeerError> {
         let peer = self.peer(node)?;
         let known = peer.expect(node, self.now());
@@ -238,8 +241,8 @@ impl Mesh {
         Ok(())
     }
 
-    /// Forgets a peer with all that waits for it; no event comes of it. Until its node leaves as well, it may connect again. A call of
-    /// the handler that has begun on another thread may still be going on.
+    /// Removes a peer and drops its queued messages, without an event. The peer may connect again until it stops too. A
+    /// handler call that has begun on another thread may still be running.
     pub fn remove_peer(&self, slot: u16) {
         let mut peers = self.0.peers.lock();
         if let Some((peer, task)) = peers.by_slot.remove(&slot) {
@@ -249,15 +252,15 @@ impl Mesh {
         }
     }
 
-    /// Sends a message, now or when there is a connection. Never waits.
+    /// Queues a message, which is sent as soon as there is a connection. Never blocks.
     ///
     /// # Errors
-    /// [`SendError`]; nothing was sent then.
+    /// [`SendError`]; the message was not queued.
     pub fn send(&self, to: NodeId, message: Bytes) -> Result<(), SendError> {
         self.known(to.slot).ok_or(SendError::Gone)?.send(to, message)
     }
 
-    /// Waits until a message of `bytes` would be taken.
+    /// Waits until the send queue for `to` has space for a message of `bytes`.
     ///
     /// # Errors
     /// [`SendError::Gone`] or [`SendError::TooLong`].
@@ -274,7 +277,8 @@ impl Mesh {
         peers.by_slot.values().map(|(peer, _)| peer.status()).collect()
     }
 
-    /// Ends all connections and listens no more. A call of the handler that has begun on another thread may still be going on.
+    /// Closes all connections and stops listening. A handler call that has begun on another thread may still be
+    /// running.
     pub fn stop(&self) {
         let mut peers = self.0.peers.lock();
         peers.stopped = true;
@@ -292,7 +296,7 @@ impl Mesh {
         self.0.peers.lock().by_slot.get(&slot).map(|(peer, _)| Arc::clone(peer))
     }
 
-    /// The peer in the slot of `node`; a new one if there is none.
+    /// Returns the peer in the slot of `node`. If there is none, creates it and starts its task.
     fn peer(&self, node: NodeId) -> Result<Arc<Peer>, PeerError> {
         let config = &self.0.config;
         if node.slot == config.credentials.node.slot {
@@ -314,12 +318,12 @@ impl Mesh {
         Ok(peer)
     }
 
-    /// The time of links.
+    /// The monotonic time that is passed to the links.
     fn now(&self) -> Duration {
         self.0.origin.elapsed()
     }
 
-    /// For every slot that this node dials first.
+    /// Whether this node, having the lower slot, dials before the peer in `slot`.
     fn dials_first(&self, slot: u16) -> bool {
         self.node().slot < slot
     }

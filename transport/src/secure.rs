@@ -1,23 +1,23 @@
-//! Who is at the other end, and that nobody else can read or change what is said: Noise `NNpsk0` with the key of the volume.
+//! Authenticates peers and encrypts their frames, using Noise `NNpsk0` with the volume's key.
 //!
-//! Laws
-//! * Nothing that a peer says is used before it has proved that it has the key. Until then every message has a fixed
-//!   length, so nothing is allocated by what it claims, and a request without the key costs a few hashes and no curve arithmetic.
-//! * A proof is one of this moment: both sides add an ephemeral key. The request of somebody else, sent again, gets an answer but opens
-//!   no channel, because only who made the request can seal the next record. So the side that accepts believes the
-//!   request when that record has come.
-//! * Identities (volume, slot, generation) go encrypted, and both sides compare them before anything else.
-//! * No I/O in here; time limits are the caller's.
+//! # Invariants
+//! * No data from a peer is used before it has authenticated. Until then every message has a fixed length, so the peer
+//!   controls no allocation, and a request without the key costs a few hashes and no curve arithmetic.
+//! * Both sides add an ephemeral key, which defeats replays. A replayed request gets a response but opens no channel,
+//!   because only the original initiator can encrypt the next record. The responder therefore trusts a request only
+//!   once that record has arrived.
+//! * Identities (volume, slot, generation) are encrypted, and both sides check them first.
+//! * This module does no I/O; timeouts are up to the caller.
 //!
-//! The layout of the handshake never changes. What may change is in the hello of [`crate::link`].
+//! The layout of the handshake never changes. Versions are negotiated in the hello of [`crate::link`].
 //!
 //! | message | bytes |
 //! | --- | --- |
-//! | request | ephemeral key (32), sealed: volume (16), slot (u16) and generation (u64) of the sender, slot of whom it wants (u16) |
-//! | answer | ephemeral key (32), sealed: verdict (u8), volume (16), slot (u16) and generation (u64) of the sender |
-//! | record | length of what follows (u16), sealed: a frame |
+//! | request | ephemeral key (32), encrypted: volume (16), slot (u16) and generation (u64) of the sender, slot of the intended receiver (u16) |
+//! | response | ephemeral key (32), encrypted: verdict (u8), volume (16), slot (u16) and generation (u64) of the sender |
+//! | record | length of the rest (u16), encrypted: a frame |
 //!
-//! Numbers are little endian; what is sealed is 16 bytes longer.
+//! Numbers are little endian. Encryption adds a tag of 16 bytes.
 
 use std::fmt;
 
@@ -36,15 +36,15 @@ const TAG_BYTES: usize = 16;
 const KEY_BYTES: usize = 32;
 const REQUEST_PAYLOAD_BYTES: usize = 28;
 const ANSWER_PAYLOAD_BYTES: usize = 27;
-/// Length of a request, in bytes.
+/// Length of a handshake request, in bytes.
 pub const REQUEST_BYTES: usize = KEY_BYTES + REQUEST_PAYLOAD_BYTES + TAG_BYTES;
-/// Length of an answer, in bytes.
+/// Length of a handshake response, in bytes.
 pub const ANSWER_BYTES: usize = KEY_BYTES + ANSWER_PAYLOAD_BYTES + TAG_BYTES;
 /// How much longer a record is than its frame, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = LENGTH_BYTES + TAG_BYTES;
 /// Longest record, in bytes.
 pub const RECORD_BYTES_MAX: usize = LENGTH_BYTES + u16::MAX as usize;
-/// Length of the length of a record, in bytes.
+/// Size of a record's length prefix, in bytes.
 pub const LENGTH_BYTES: usize = 2;
 
 const _: () = assert!(FRAME_BYTES_MAX + TAG_BYTES == u16::MAX as usize);
@@ -53,7 +53,7 @@ const WELCOME: u8 = 0;
 const OTHER_VOLUME: u8 = 1;
 const OTHER_NODE: u8 = 2;
 
-/// The key of a volume. Who has it may join.
+/// The key of a volume. Any node that has it may connect.
 #[derive(Clone)]
 pub struct PreSharedKey(pub [u8; 32]);
 
@@ -63,7 +63,7 @@ impl fmt::Debug for PreSharedKey {
     }
 }
 
-/// What this node proves and demands.
+/// This node's identity, and the key and volume that a peer must share.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     /// Key of the volume.
@@ -74,19 +74,19 @@ pub struct Credentials {
     pub node: NodeId,
 }
 
-/// Why there is no channel.
+/// Why a handshake or a channel failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SecureError {
-    /// What came was not made with the key, or was changed on its way.
+    /// The data was not encrypted with the key, or was altered in transit.
     #[error("authentication failed: the peer does not have this volume's key")]
     Key,
-    /// The key is right, the volume is another one.
+    /// The peer has the right key but another volume.
     #[error("the peer has a different volume mounted that uses the same key")]
     OtherVolume,
     /// The node at this address has another slot, or is this node itself.
     #[error("the address now belongs to {0}")]
     OtherNode(NodeId),
-    /// The peer broke the layout of the handshake.
+    /// The peer violated the layout of the handshake.
     #[error("the peer authenticated but violated the protocol")]
     Protocol,
     /// The system has no randomness, or a frame is too long.
@@ -116,7 +116,7 @@ pub struct Initiator<'a> {
 }
 
 impl<'a> Initiator<'a> {
-    /// The request for a channel to the node in `slot_wanted`.
+    /// Starts a handshake with the node in `slot_wanted`, and returns the request to send.
     ///
     /// # Errors
     /// [`SecureError::Cipher`].
@@ -134,10 +134,10 @@ impl<'a> Initiator<'a> {
         Ok((Self { state, credentials, slot_wanted }, request))
     }
 
-    /// The channel, and who is at its other end.
+    /// Completes the handshake with the peer's response. Returns the channel and the peer's ID.
     ///
     /// # Errors
-    /// [`SecureError`]: no key, or not the node that was wanted.
+    /// [`SecureError`]: the peer lacks the key, or is not the intended node.
     pub fn finish(mut self, answer: &[u8; ANSWER_BYTES]) -> Result<(Channel, NodeId), SecureError> {
         let mut payload = [0; ANSWER_PAYLOAD_BYTES];
         self.state.read_message(answer, &mut payload)?;
@@ -154,18 +154,18 @@ impl<'a> Initiator<'a> {
     }
 }
 
-/// What the side that accepts makes of a request.
+/// The responder's result for a handshake request.
 pub struct Answer {
-    /// To be sent in any case: it tells who has the key why it is not welcome.
+    /// The response. Send it even if `outcome` is an error: it tells a peer that has the key why it is rejected.
     pub bytes: [u8; ANSWER_BYTES],
-    /// The channel, and who asked for it, to be believed as soon as the channel has opened a record.
+    /// The channel and the initiator's ID. Trust them only once the channel has decrypted a record.
     pub outcome: Result<(Channel, NodeId), SecureError>,
 }
 
-/// Answers a request.
+/// Responds to a handshake request.
 ///
 /// # Errors
-/// [`SecureError::Key`]: to be closed without a word.
+/// [`SecureError::Key`]: the caller must close the connection without sending anything.
 pub fn answer(credentials: &Credentials, request: &[u8; REQUEST_BYTES]) -> Result<Answer, SecureError> {
     let mut state = builder(credentials)?.build_responder()?;
     let mut payload = [0; REQUEST_PAYLOAD_BYTES];
@@ -191,7 +191,7 @@ pub fn answer(credentials: &Credentials, request: &[u8; REQUEST_BYTES]) -> Resul
     Ok(Answer { bytes, outcome })
 }
 
-/// Volume, node, and what follows them.
+/// Parses a volume and a node ID, and returns them with the remaining bytes.
 fn identity_in(bytes: &[u8]) -> Option<(VolumeId, NodeId, &[u8])> {
     let (volume, bytes) = bytes.split_first_chunk::<16>()?;
     let (slot, bytes) = bytes.split_first_chunk::<2>()?;
@@ -200,13 +200,14 @@ fn identity_in(bytes: &[u8]) -> Option<(VolumeId, NodeId, &[u8])> {
     Some((VolumeId(*volume), node, bytes))
 }
 
-/// Both directions between two nodes that have proved themselves. Records count: one that is left out, doubled or moved does not open.
+/// Encrypts both directions between two authenticated nodes. Records are implicitly numbered, so decryption fails if
+/// one is omitted, duplicated or reordered.
 pub struct Channel {
     state: TransportState,
 }
 
 impl Channel {
-    /// Appends the record with `frame` to `records`.
+    /// Encrypts `frame` and appends the record to `records`.
     ///
     /// # Errors
     /// [`SecureError::Cipher`]: the frame is longer than [`FRAME_BYTES_MAX`].
@@ -219,12 +220,12 @@ impl Channel {
         Ok(())
     }
 
-    /// The frame of a record, which comes without its length.
+    /// Decrypts a record, given without its length prefix, and returns its frame.
     ///
     /// # Errors
-    /// [`SecureError::Key`]: it was not made by the other end, or not now. The channel is of no more use.
+    /// [`SecureError::Key`]: the record is forged, replayed or out of order. The caller must discard the channel.
     pub fn open(&mut self, sealed: &[u8]) -> Result<Vec<u8>, SecureError> {
-        // With room for the tag, the cipher decrypts in place.
+        // With space for the tag, the cipher decrypts in place.
         let mut frame = vec![0; sealed.len()];
         let length = self.state.read_message(sealed, &mut frame)?;
         frame.truncate(length);

@@ -1,3 +1,4 @@
+//! Tests of the handshake and of record encryption.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use super::*;

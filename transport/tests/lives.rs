@@ -1,4 +1,4 @@
-//! Nodes that come, go, come back, and do not understand each other.
+//! Tests meshes whose peers join, leave, restart, change keys or are incompatible.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use bytes::Bytes;
@@ -33,7 +33,7 @@ async fn an_address_that_leads_nowhere_is_followed_by_the_next() {
     };
     let ((a, _), (b, seen_b)) = (start(config(1, 1)).await, start(config(2, 1)).await);
     let (c, seen_c) = start(config(3, 1)).await;
-    // The address of another node is one that leads nowhere, too.
+    // The address of another node is skipped too.
     a.set_peer(b.node(), vec![nowhere, c.local_address(), b.local_address()]).unwrap();
     seen_b.event(is_up).await;
     assert!(seen_c.events.lock().is_empty());

@@ -1,4 +1,4 @@
-//! Real connections through a relay that breaks them at random bytes.
+//! Tests real connections through a relay that breaks them at random bytes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use transport::mesh::{Config, Event, Handler, Mesh, Nonsense};
 
 use crate::nodes::{any_port, config, start};
 
-/// Passes bytes on to one address, and breaks its connections while it is told to.
+/// Forwards connections to one address, and breaks them while `faults` is set.
 struct Relay {
     address: SocketAddr,
     random: Mutex<Rng>,
@@ -27,12 +27,12 @@ struct Relay {
     alive: AtomicUsize,
 }
 
-/// What becomes of a connection after some bytes.
+/// How a connection fails after a random number of bytes.
 #[derive(Clone, Copy)]
 enum Fate {
     /// Both sides are closed.
     Closed,
-    /// Both sides stay open, and nothing passes any more.
+    /// Both sides stay open, and no more data is forwarded.
     Hanging,
 }
 
@@ -82,7 +82,7 @@ impl Relay {
             if faulty && left == 0 {
                 self.breaks.fetch_add(1, Relaxed);
                 if matches!(fate, Fate::Hanging) {
-                    // Until both have given up.
+                    // Discard data until both nodes have closed their ends.
                     tokio::join!(swallow(&mut client_in), swallow(&mut server_in));
                 }
                 break;
@@ -97,11 +97,11 @@ async fn swallow(from: &mut (impl AsyncReadExt + Unpin)) {
     while from.read(&mut bytes).await.is_ok_and(|n| n > 0) {}
 }
 
-/// Checks numbers as they come.
+/// A handler that checks that the messages are numbered consecutively.
 struct Counting {
     next: AtomicU64,
     changed: Notify,
-    /// What must not happen and did.
+    /// The latest violation of the delivery guarantee.
     wrong: Mutex<Option<String>>,
 }
 

@@ -1,4 +1,4 @@
-//! Whoever does not have the key gets nothing, and keeps nobody else out.
+//! Tests that a client without the key gets no data and cannot keep nodes from connecting.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // a test
 
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::nodes::{any_port, config, credentials, is_up, start};
 const NEVER: Duration = Duration::from_secs(3600);
 const HELLO_RECORD_BYTES: usize = HELLO_BYTES + RECORD_OVERHEAD_BYTES;
 
-/// What comes back until the other side closes.
+/// Reads until the other side closes.
 async fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut all = Vec::new();
     // A reset is a close, too.
@@ -27,7 +27,7 @@ async fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
     all
 }
 
-/// Sends bytes to a node, and nothing more; what comes back.
+/// Sends `bytes` to a node, shuts down the write side, and returns the reply.
 async fn say(to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(to).await.unwrap();
     let _closed = stream.write_all(bytes).await;
@@ -71,14 +71,14 @@ async fn those_who_say_nothing_keep_no_node_out() {
     let mut silent = Vec::new();
     for part in 0..40 {
         let mut stream = TcpStream::connect(mesh.local_address()).await.unwrap();
-        // Some of them begin something that could be a request.
+        // Some clients send a few bytes that could be the start of a request.
         stream.write_all(&vec![1; part % 5]).await.unwrap();
         silent.push(stream);
     }
     let (other, _) = start(config(2, 1)).await;
     other.set_peer(mesh.node(), vec![mesh.local_address()]).unwrap();
     assert!(matches!(seen.event(is_up).await, Event::Up { peer: NodeId { slot: 2, .. }, .. }));
-    // At most so many are left; the others were closed.
+    // At most 8 connections remain; the older ones were closed.
     refused(&mesh, 40 - 8).await;
     let mut closed = 0;
     for stream in &mut silent[..40 - 8] {
@@ -105,7 +105,8 @@ async fn a_slow_handshake_ends_in_time() {
     refused(&mesh, 1).await;
 }
 
-/// What the node of `credentials` sends to make a connection: the request, and the record with its hello.
+/// Starts a handshake as the node of `own`. Returns the stream, the request that was sent, and the record with the
+/// hello, which is not sent yet.
 async fn handshake(to: SocketAddr, mine: &Credentials) -> (TcpStream, Vec<u8>, Vec<u8>) {
     let (initiator, request) = Initiator::start(mine, 1).unwrap();
     let mut stream = TcpStream::connect(to).await.unwrap();

@@ -1,4 +1,4 @@
-//! Messages that the peer has not acknowledged, oldest first.
+//! The send queue of a link: messages that the peer has not acknowledged, oldest first.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::wire;
 
-/// What a message costs beside its bytes: its place in the queue and the owner of its memory.
+/// The memory charged for a message beside its bytes: its queue entry and the header of its allocation.
 pub(super) const OVERHEAD_BYTES: usize = 64;
 
 /// Messages `acknowledged + 1 ..= acknowledged + messages.len()` of a stream.
@@ -17,9 +17,9 @@ pub(super) struct Queue {
     bytes_max: usize,
     bytes: usize,
     messages: VecDeque<Bytes>,
-    /// Number of the last message that the peer has.
+    /// The number of the last message that the peer has acknowledged.
     acknowledged: u64,
-    /// Number of the last message that was sent on this connection, or that the peer had when it began.
+    /// The number of the last message sent on this connection; at its start, the last one that the peer had received.
     sent: u64,
     /// Number of the last message that was sent on any connection.
     sent_max: u64,
@@ -42,7 +42,7 @@ impl Queue {
         self.bytes + OVERHEAD_BYTES + bytes <= self.bytes_max
     }
 
-    /// False if there is no room.
+    /// Appends a message. Returns false if the queue has no space for it.
     pub(super) fn push(&mut self, message: Bytes) -> bool {
         let room = self.has_room(message.len());
         if room {
@@ -52,9 +52,9 @@ impl Queue {
         room
     }
 
-    /// Appends a data frame with what has not been sent yet, as far as it fits; false if there is nothing.
+    /// Appends a data frame with as many unsent messages as fit. Returns false if there are none.
     pub(super) fn fill(&mut self, received: u64, frame: &mut Vec<u8>) -> bool {
-        // Not above the length of the queue, which is in memory.
+        // At most the length of the queue, so it fits a `usize`.
         let skip = usize::try_from(self.sent - self.acknowledged).unwrap_or(usize::MAX);
         if skip >= self.messages.len() {
             return false;
@@ -71,7 +71,8 @@ impl Queue {
         true
     }
 
-    /// The peer has everything up to `received`. False if that cannot be; nothing has changed then.
+    /// Drops the messages up to number `received`. Returns false, and changes nothing, if that number is below an
+    /// earlier acknowledgement or was never sent.
     pub(super) fn acknowledge(&mut self, received: u64) -> bool {
         if !(self.acknowledged..=self.sent).contains(&received) {
             return false;
@@ -84,7 +85,8 @@ impl Queue {
         true
     }
 
-    /// A connection begins, and the peer has everything up to `received`: what follows is sent again. False if that cannot be.
+    /// Starts a new connection, whose peer has received the messages up to `received`. The later ones are resent.
+    /// Returns false if that number is impossible.
     pub(super) fn resume(&mut self, received: u64) -> bool {
         self.sent = self.sent_max;
         let possible = self.acknowledge(received);

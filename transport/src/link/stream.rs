@@ -1,4 +1,4 @@
-//! Which stream a connection carries, and when a stream ends.
+//! Decides from the hellos which stream a connection carries, and ends streams.
 
 use super::wire::Hello;
 use super::{Connection, Link, Output, Reason};
@@ -16,7 +16,7 @@ impl Link {
         }
     }
 
-    /// The peer's hello: which stream goes on, and from where.
+    /// Handles the peer's hello: resumes the stream, begins a new one, or rejects the connection.
     pub(super) fn greeted(&mut self, peer: NodeId, hello: &Hello) {
         let versions = &self.config.versions;
         let version = hello.version_max.min(*versions.end());
@@ -34,7 +34,8 @@ impl Link {
             return self.refuse(over(peer, self.peer));
         }
         if hello.session_known > self.session {
-            // We have forgotten a stream of ours that the peer remembers. A session above it makes both begin anew.
+            // The peer remembers a later session of this node, which has lost it. A still higher session makes both
+            // sides start a new stream.
             self.lose_stream();
             self.session = hello.session_known.saturating_add(1);
             return self.refuse(format!("{peer} has seen a newer session of this node"));
@@ -44,7 +45,7 @@ impl Link {
             return self.refuse(format!("this node has seen a newer session of {peer}"));
         }
         if (peer.generation, hello.session) == known && hello.count <= self.hello_count_peer {
-            // It was under way for long; the peer has used a newer one since, and what it says here is no longer true.
+            // This connection was delayed. The peer has used a newer one since, so this hello is stale.
             return self.close(Reason::Replaced, None);
         }
         let resumed = self.begun && (peer.generation, hello.session) == known;
@@ -53,7 +54,8 @@ impl Link {
         }
         self.session_peer = hello.session;
         self.hello_count_peer = hello.count;
-        // A peer that did not get our hello yet has nothing of this stream, and then nothing of it has come back either.
+        // A peer that has not yet seen this node's session has received no message of this stream, and cannot have sent
+        // one either.
         let knows_us = hello.session_known == self.session;
         let received = if knows_us { hello.received } else { 0 };
         if !(knows_us || self.received == 0) || !self.queue.resume(received) {
@@ -65,7 +67,7 @@ impl Link {
         self.outputs.push_back(Output::Up { peer, version, resumed });
     }
 
-    /// What belongs to the stream is lost; the next one is with `peer`.
+    /// Discards the state of the stream. The next stream is with `peer`.
     pub(super) fn end_stream(&mut self, peer: NodeId) {
         if self.begun || !self.queue.is_empty() {
             self.outputs.push_back(Output::Ended { peer: self.peer, unacknowledged: self.queue.len() });
@@ -81,14 +83,14 @@ impl Link {
         self.acknowledge = false;
     }
 
-    /// This side loses what belongs to the stream. Its next session tells the peer.
+    /// Discards the stream on this node's initiative. The peer learns of it from the higher session in the next hello.
     pub(super) fn lose_stream(&mut self) {
         self.end_stream(self.peer);
         self.session = self.session.saturating_add(1);
     }
 }
 
-/// Why somebody of an older generation is refused.
+/// The explanation with which a node of an older generation is rejected.
 pub(super) fn over(old: NodeId, new: NodeId) -> String {
     format!("{old} was replaced by {new}")
 }

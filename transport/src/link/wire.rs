@@ -1,25 +1,25 @@
-//! Frames of a link as bytes. All numbers are little endian.
+//! Encodes and decodes the frames of a link. All numbers are little endian.
 //!
 //! | frame | bytes |
 //! | --- | --- |
-//! | hello | kind 1, three zeros, `b"lunp"`, oldest and newest protocol version (u16 each), session (u64), session of the receiver that the sender knows (u64, 0 for none), number of the last message received in that stream (u64), how many hellos the sender has made with this one (u64) |
-//! | data | kind 2, number of the last message received (u64), number of the first message in here (u64), then each message: length (u16), bytes |
+//! | hello | kind 1, three zeros, `b"lunp"`, oldest and newest protocol version (u16 each), session (u64), the receiver's session as the sender knows it (u64, 0 for none), number of the last message received in that stream (u64), count of the sender's hellos including this one (u64) |
+//! | data | kind 2, number of the last message received (u64), number of the frame's first message (u64), then each message: length (u16), bytes |
 //! | acknowledgement | kind 3, number of the last message received (u64) |
-//! | refusal | kind 4, why in words (UTF-8, to the end of the frame) |
+//! | refusal | kind 4, explanation (UTF-8, to the end of the frame) |
 //!
-//! The hello never changes its layout: nodes of all releases must be able to tell each other why they cannot talk.
+//! The layout of the hello never changes, so that nodes of any two releases can report why they are incompatible.
 
 use bytes::{Buf, Bytes};
 
-/// Longest frame, in bytes: what fits into one Noise message (65535) beside its authentication tag (16).
+/// Longest frame, in bytes: one Noise message (65535) less its authentication tag (16).
 pub const FRAME_BYTES_MAX: usize = 65_519;
 /// Longest message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_000;
-/// Every hello has this length, in bytes, so that it can be read from a peer that nothing else is believed of yet.
+/// The length of every hello, in bytes. It is fixed so that a hello can be read from a peer that is not yet trusted.
 pub const HELLO_BYTES: usize = 44;
-/// What a message takes in a data frame beside its own bytes, in bytes.
+/// The bytes that precede each message in a data frame.
 pub(super) const MESSAGE_HEADER_BYTES: usize = 2;
-/// Longest explanation of a refusal that is sent or believed, in bytes.
+/// Longest explanation of a refusal that is sent or accepted, in bytes.
 const WORDS_BYTES_MAX: usize = 500;
 
 const DATA_HEADER_BYTES: usize = 17;
@@ -32,7 +32,7 @@ const KIND_REFUSAL: u8 = 4;
 const _: () = assert!(DATA_HEADER_BYTES + MESSAGE_HEADER_BYTES + MESSAGE_BYTES_MAX <= FRAME_BYTES_MAX);
 const _: () = assert!(MESSAGE_BYTES_MAX <= u16::MAX as usize);
 
-/// How a connection starts, in both directions.
+/// The first frame of a connection, in each direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Hello {
     pub(super) version_min: u16,
@@ -43,8 +43,8 @@ pub(super) struct Hello {
     pub(super) session_known: u64,
     /// Number of the last message that the sender received in the stream with `session_known`.
     pub(super) received: u64,
-    /// How many hellos the sender has made in this session, this one included. The connection with the highest one is the one
-    /// that the sender uses.
+    /// The number of hellos that the sender has sent in this session, including this one. The sender uses the
+    /// connection with the highest count.
     pub(super) count: u64,
 }
 
@@ -56,7 +56,7 @@ pub(super) enum Frame {
     Refusal { words: String },
 }
 
-/// Messages of a data frame that have not been taken out yet.
+/// Iterates over the remaining messages of a data frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Messages(Bytes);
 
@@ -78,7 +78,7 @@ impl Iterator for Messages {
     }
 }
 
-/// Which rule of the layout a frame breaks.
+/// Describes how a frame violates the layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Malformed(pub(super) &'static str);
 
@@ -129,7 +129,7 @@ fn decode_hello(mut bytes: Bytes) -> Result<Hello, Malformed> {
     Ok(Hello { version_min, version_max, session, session_known, received, count })
 }
 
-/// Words of somebody else as they may stand in a log: bounded, and nothing that steers a terminal.
+/// Makes a peer's text safe to log: truncates it and replaces control characters.
 fn readable(bytes: &[u8]) -> String {
     let bytes = bytes.get(..WORDS_BYTES_MAX).unwrap_or(bytes);
     String::from_utf8_lossy(bytes).chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

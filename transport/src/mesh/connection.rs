@@ -1,11 +1,11 @@
-//! A connection whose other end has proved itself, and records cut out of its bytes.
+//! An authenticated connection, and the buffer that splits its incoming bytes into records.
 
 use tokio::net::TcpStream;
 
 use crate::identity::NodeId;
 use crate::secure::{Channel, LENGTH_BYTES, PreSharedKey, RECORD_BYTES_MAX};
 
-/// Room for one longest record and as much again, so that small records are read many at a time.
+/// Twice the longest record, so that many small records are read at once.
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES_MAX;
 
 pub(super) struct Connection {
@@ -14,16 +14,16 @@ pub(super) struct Connection {
     pub(super) peer: NodeId,
     /// The key of its handshake.
     pub(super) key: PreSharedKey,
-    /// This side dialed.
+    /// Whether this node dialed.
     pub(super) outgoing: bool,
-    /// The peer's hello, where it was read to prove that the request was made now.
+    /// For an accepted connection, the peer's hello, which was already read to rule out a replayed request.
     pub(super) hello: Option<Vec<u8>>,
 }
 
-/// Bytes that have arrived and have not been opened yet. Made only for a peer that has proved itself.
+/// Received bytes that have not been decrypted yet. It is allocated only for an authenticated peer.
 pub(super) struct Arrived {
     buffer: Box<[u8]>,
-    /// What is not cut yet is between these two.
+    /// The unconsumed bytes are `start..end`.
     start: usize,
     end: usize,
 }
@@ -33,7 +33,7 @@ impl Arrived {
         Self { buffer: vec![0; BUFFER_BYTES].into_boxed_slice(), start: 0, end: 0 }
     }
 
-    /// Where to read to. Never empty once every whole record has been cut off.
+    /// The free space for the next read. Never empty once every complete record has been consumed.
     pub(super) fn space(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -44,12 +44,12 @@ impl Arrived {
         self.buffer.get_mut(self.end..).unwrap_or_default()
     }
 
-    /// This many bytes were read.
+    /// Records that `bytes` were read into the free space.
     pub(super) fn add(&mut self, bytes: usize) {
         self.end = self.end.saturating_add(bytes).min(self.buffer.len());
     }
 
-    /// Cuts off the next whole record, without its length.
+    /// Consumes the next complete record, and returns it without its length prefix.
     pub(super) fn next(&mut self) -> Option<&[u8]> {
         let waiting = self.buffer.get(self.start..self.end)?;
         let (length, rest) = waiting.split_first_chunk::<LENGTH_BYTES>()?;

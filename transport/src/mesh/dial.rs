@@ -1,4 +1,4 @@
-//! Connections that this side makes.
+//! Makes outgoing connections and performs their handshake.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,10 +27,10 @@ pub(super) enum DialError {
     Refused { address: SocketAddr, source: SecureError },
 }
 
-/// The lead of each address over the next, which keeps a dead one from delaying the others for long.
+/// The delay between the attempts at successive addresses, so that a dead address does not hold up the next for long.
 const STAGGER: Duration = Duration::from_millis(100);
 
-/// Tries each address for `limit`, and returns the first connection.
+/// Tries each address for up to `limit`, and returns the first connection. Without addresses it never returns.
 pub(super) async fn dial(
     credentials: &Credentials,
     slot: u16,

@@ -1,7 +1,8 @@
-//! Connections that others make, until they have proved that they have the key.
+//! Accepts incoming connections and authenticates them.
 //!
-//! Who is not known yet gets a fixed number of bytes of memory and a bounded time. Where too many wait, the oldest one of the address
-//! that has the most is closed: nodes take a few milliseconds, so whoever sits here for long is none.
+//! An unauthenticated connection gets a fixed amount of memory and a bounded time. If too many are pending, the oldest
+//! one from the address with the most is closed. A real node authenticates within milliseconds, so an old connection is
+//! unlikely to be one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,19 +23,19 @@ use super::connection::Connection;
 use crate::link::HELLO_BYTES;
 use crate::secure::{LENGTH_BYTES, RECORD_OVERHEAD_BYTES, REQUEST_BYTES};
 
-/// How long to wait where the system has no descriptor or memory for a connection.
+/// The delay after a failed accept, as when the system is out of descriptors or memory.
 const PAUSE: Duration = Duration::from_millis(100);
 
 const HELLO_RECORD_BYTES: usize = HELLO_BYTES + RECORD_OVERHEAD_BYTES;
 
-/// Those who have not proved anything yet, in the order in which they came.
+/// The unauthenticated connections, numbered in order of arrival.
 #[derive(Default)]
 struct Waiting {
     next: u64,
     strangers: BTreeMap<u64, (IpAddr, AbortHandle)>,
 }
 
-/// A place among those who wait; given back at its end, whatever that is.
+/// Removes a connection from `PendingHandshakes` when its handshake ends in any way.
 struct Ticket {
     number: u64,
     waiting: Arc<Mutex<Waiting>>,
@@ -48,7 +49,7 @@ impl Drop for Ticket {
 
 pub(super) async fn run(mesh: Mesh, listener: TcpListener) {
     let waiting = Arc::new(Mutex::new(Waiting::default()));
-    // Without it those who wait would stay when this task is aborted.
+    // Otherwise the handshake tasks would outlive an abort of this task.
     let _all_leave = AllLeave(Arc::clone(&waiting));
     loop {
         match listener.accept().await {
@@ -84,7 +85,8 @@ fn admit(mesh: &Mesh, waiting: &Arc<Mutex<Waiting>>, stream: TcpStream, from: So
     places.strangers.insert(number, (from.ip(), task));
 }
 
-/// The oldest one of the address with the most; of several such addresses, the oldest of all.
+/// Chooses the connection to close: the oldest from the address with the most. Among tied addresses, the oldest
+/// overall.
 fn unwelcome(strangers: &BTreeMap<u64, (IpAddr, AbortHandle)>) -> Option<u64> {
     let mut by_address = BTreeMap::new();
     for (number, (address, _)) in strangers {
@@ -102,7 +104,7 @@ async fn greet(mesh: Mesh, stream: TcpStream, from: SocketAddr, ticket: Ticket) 
         Err(_) => "handshake timed out".to_owned(),
     };
     mesh.0.strangers_refused.fetch_add(1, Ordering::Relaxed);
-    // Not louder: anybody can cause it, as often as they like.
+    // Only at debug level, because any host can cause this at will.
     debug!(address = %from, reason = %why, "closed unauthenticated connection");
 }
 
@@ -113,7 +115,7 @@ fn offer(mesh: &Mesh, connection: Connection, from: SocketAddr) {
     }
 }
 
-/// The handshake, from the first byte to the first record, which proves that the request was made now.
+/// Performs the handshake, and reads the first record, which shows that the request is not a replay.
 async fn prove(mesh: &Mesh, mut stream: TcpStream) -> Result<Connection, String> {
     let words = |error: std::io::Error| error.to_string();
     stream.set_nodelay(true).map_err(words)?;

@@ -1,4 +1,4 @@
-//! The keys of a mesh, which can change while it runs.
+//! Holds the keys of a mesh, which can be rotated while it runs.
 
 use super::Mesh;
 use crate::secure::{self, Answer, Credentials, PreSharedKey, REQUEST_BYTES, SecureError};
@@ -28,7 +28,7 @@ impl Mesh {
         Credentials { key: self.0.keys.borrow().current.clone(), ..self.0.config.credentials }
     }
 
-    /// Answers a request, and returns the key that it was made with.
+    /// Responds to a handshake request, and returns the key that the request was made with.
     pub(super) fn answer(&self, request: &[u8; REQUEST_BYTES]) -> Result<(Answer, PreSharedKey), SecureError> {
         let Keys { current, other } = self.0.keys.borrow().clone();
         let with = |key| {

@@ -1,4 +1,4 @@
-//! The task of one peer: gets a connection, and carries frames until it breaks.
+//! Runs the task of one peer, which obtains a connection, carries frames until it breaks, and reconnects.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -20,27 +20,28 @@ use crate::identity::NodeId;
 use crate::link::{Input, Link, Output, Reason, SendError};
 use crate::secure::Channel;
 
-/// Connections that may wait for the task of the peer; more are closed.
+/// The number of accepted connections that may wait for the peer's task. Further ones are closed.
 const OFFERS_MAX: usize = 4;
-/// How much is sealed before it is given to the socket, in bytes: several full frames, so that bulk needs few system calls.
+/// The bytes that are encrypted before a socket write: several full frames, so that bulk transfers need few system
+/// calls.
 const WRITE_BYTES: usize = 256 << 10;
-/// How long the last words on a connection may take.
+/// The timeout for writing the last frames before a connection is closed.
 const FAREWELL_LIMIT: Duration = Duration::from_millis(100);
 
-/// What others know of the task of a peer.
+/// The state that a peer's task shares with the mesh.
 pub(super) struct Peer {
     link: Mutex<Link>,
     addresses: Mutex<Vec<SocketAddr>>,
-    /// There is something in the link to be done.
+    /// Wakes the task: the link, the addresses or the keys have changed.
     work: Notify,
-    /// Messages were acknowledged.
+    /// Wakes the senders that wait for queue space.
     acknowledged: Notify,
     offers: mpsc::Sender<Connection>,
-    /// Nobody wants it any more.
+    /// Whether the mesh has removed this peer.
     forgotten: AtomicBool,
 }
 
-/// The other end of [`Peer::offer`].
+/// Receives the connections from [`PeerHandle::offer`].
 pub(super) type Offers = mpsc::Receiver<Connection>;
 
 impl Peer {
@@ -66,7 +67,7 @@ impl Peer {
         (link.peer(), link.is_up())
     }
 
-    /// The slot belongs to `node`, unless a newer one is known; says which it is.
+    /// Records that `node` occupies the slot, unless a newer generation is known. Returns the slot's occupant.
     pub(super) fn expect(&self, node: NodeId, now: Duration) -> NodeId {
         let mut link = self.link.lock();
         link.handle(Input::Expected { peer: node }, now);
@@ -75,7 +76,7 @@ impl Peer {
         link.peer()
     }
 
-    /// Whoever waits for room waits in vain.
+    /// Marks the peer as removed. Senders that wait for queue space get `SendError::Gone`.
     pub(super) fn forget(&self) {
         self.forgotten.store(true, Ordering::Relaxed);
         self.acknowledged.notify_waiters();
@@ -114,17 +115,17 @@ impl Peer {
     }
 
     pub(super) fn offer(&self, connection: Connection) {
-        // A peer that makes more connections than it can use loses the newest.
+        // If the channel is full, the newest connection is dropped.
         drop(self.offers.try_send(connection));
     }
 }
 
 /// How a connection ended.
 enum End {
-    /// Another one takes its place.
+    /// Another connection replaces it.
     Replaced(Box<Connection>),
     Broken,
-    /// One side closed it for a reason that will not be gone in a moment.
+    /// One side rejected it, for a reason that is likely to persist.
     Refused,
 }
 
@@ -132,14 +133,14 @@ struct Task {
     mesh: Mesh,
     peer: Arc<Peer>,
     offers: Offers,
-    /// When to dial next, where there is an address.
+    /// When to dial next, if the peer has an address.
     dial_at: Instant,
     backoff: Duration,
-    /// Why there is no connection; said last.
+    /// The last reported reason for having no connection.
     complaint: String,
-    /// The connection has been up.
+    /// Whether the latest connection got past the hellos.
     was_up: bool,
-    /// Why the link wants the connection closed.
+    /// Set when the link asks for the connection to be closed.
     close: Option<Reason>,
 }
 
@@ -172,7 +173,7 @@ pub(super) async fn run(mesh: Mesh, peer: Arc<Peer>, offers: Offers) {
 }
 
 impl Task {
-    /// How much later the side dials that is not to dial first.
+    /// The extra delay before dialing if this node has the higher slot.
     fn courtesy(&self) -> Duration {
         let slot = self.peer.link.lock().peer().slot;
         if self.mesh.dials_first(slot) { Duration::ZERO } else { self.mesh.0.config.backoff.0 * 4 }
@@ -189,7 +190,7 @@ impl Task {
         self.backoff = (self.backoff * 2).min(max);
     }
 
-    /// Dials and waits for connections of the other side. `None` when nobody can offer one any more.
+    /// Dials, and meanwhile waits for an incoming connection. `None`: the channel of offers is closed.
     async fn connection(&mut self) -> Option<Connection> {
         let mesh = self.mesh.clone();
         loop {
@@ -237,7 +238,7 @@ impl Task {
         self.peer.link.lock().handle(input, self.mesh.now());
     }
 
-    /// Gives the owner what is for it.
+    /// Drains the link's outputs, and passes the messages and events to the handler.
     fn outputs(&mut self) {
         while !self.peer.forgotten.load(Ordering::Relaxed) {
             let Some(output) = self.peer.link.lock().poll_output() else { break };
@@ -324,7 +325,7 @@ impl Task {
                     let now = self.mesh.now();
                     let mut link = self.peer.link.lock();
                     link.handle(Input::DeadlinePassed, now);
-                    // Deadlines come closer only when the hello arrives, and then by less than this.
+                    // Only the peer's hello moves a deadline earlier, and a check every `keepalive` covers that.
                     let next = link.next_deadline().map_or(keepalive, |at| at.saturating_sub(now).min(keepalive));
                     timer.as_mut().reset(Instant::now() + next);
                 }
@@ -332,7 +333,7 @@ impl Task {
         }
     }
 
-    /// Every whole record that has arrived. False if one does not open.
+    /// Decrypts and handles every complete record in the buffer. Returns false if one fails to decrypt.
     fn open_all(&mut self, arrived: &mut Arrived, channel: &mut Channel) -> bool {
         while let Some(record) = arrived.next() {
             match channel.open(record) {
@@ -347,8 +348,9 @@ impl Task {
         true
     }
 
-    /// Where there are two connections, both sides keep the one that the lower slot made; a newer one of the same direction means that
-    /// its maker has lost the older one.
+    /// Whether `offer` should replace the current connection. A newer generation always wins. Otherwise both sides keep
+    /// the connection that the lower slot dialed; a second one in the same direction means that the dialer has lost the
+    /// first.
     fn prefers(&self, offer: &Connection, current: NodeId, outgoing: bool) -> bool {
         let first = self.mesh.dials_first(current.slot);
         offer.peer.generation > current.generation || offer.outgoing == first || outgoing != first
@@ -366,7 +368,7 @@ impl Task {
     }
 }
 
-/// Records on their way into the socket.
+/// Encrypted records that wait to be written to the socket.
 #[derive(Default)]
 struct Leaving {
     records: Vec<u8>,
@@ -379,7 +381,7 @@ impl Leaving {
         self.records.get(self.written..).unwrap_or_default()
     }
 
-    /// Seals what waits in the link, if everything before has been written. False if it cannot be sealed.
+    /// Encrypts the link's next frames, once all earlier records have been written. Returns false if encryption fails.
     fn fill(&mut self, peer: &Peer, channel: &mut Channel, now: Duration) -> bool {
         if self.written < self.records.len() {
             return true;

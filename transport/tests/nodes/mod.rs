@@ -1,4 +1,4 @@
-//! Meshes whose handlers write down what they get.
+//! Starts test meshes whose handlers record their messages and events.
 #![allow(dead_code)] // each test file uses a part
 
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use transport::secure::{Credentials, PreSharedKey};
 
 pub(crate) const KEY: [u8; 32] = [42; 32];
 pub(crate) const VOLUME: VolumeId = VolumeId([7; 16]);
-/// A message that every handler here calls nonsense.
+/// A message that `Recorder` rejects as a protocol violation.
 pub(crate) const NONSENSE: &[u8] = b"nonsense";
 
 pub(crate) fn credentials(slot: u16, generation: u64) -> Credentials {
@@ -28,7 +28,7 @@ pub(crate) fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-/// What one node got so far.
+/// The messages and events that one node has received.
 #[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) messages: Mutex<Vec<(NodeId, Bytes)>>,
