@@ -1,7 +1,8 @@
-//! Volumes of GFS2 that all nodes can mount, and the way back.
+//! Adopts a GFS2 volume, so that several lunfs nodes can mount it, and converts it back.
 //!
-//! A volume that lunfs has not made has no gap in which nodes could meet. They meet in a file of it: whoever does not know lunfs has an ordinary
-//! file there, which nobody can change. Where its blocks are stands before the superblock (`cluster::area::pointer`).
+//! A volume that lunfs has not made has no gap for the cluster area. The area goes into a file instead, which other
+//! GFS2 implementations see as an ordinary immutable file. A pointer before the superblock records the file's location
+//! (`cluster::area::pointer`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,17 +24,17 @@ use super::{not_mounted, runtime};
 use crate::error::MountError;
 use crate::linux::{self, place};
 
-/// Why a volume is not adopted.
+/// The error if another file has the name of the cluster area's file.
 const FOREIGN_FILE: &str = "the root directory contains a .lunfs-nodes that lunfs did not create; mount with -o single, rename that file, unmount, and run lunfs adopt again";
 const ROOT: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
-/// The lock protocol of a volume that is being handed over: neither other nodes nor the kernel's GFS2 mount it.
+/// The lock protocol while a volume is being converted back. Neither lunfs nor the kernel's GFS2 mounts it then.
 const UNDER_WAY: &str = "lock_changing";
 
-/// Makes the volume on `path` one that several nodes can mount. False: it was so already.
+/// Makes the volume on `path` mountable by several nodes. Returns false if it already was.
 ///
 /// # Errors
-/// Somebody has it mounted; it is too small, or too full.
+/// The volume is mounted, too small, or too full.
 pub fn adopt(path: &Path) -> Result<bool, MountError> {
     let (superblock, found) = {
         let (_claim, device) = claim(path, Access::Change)?;
@@ -52,12 +53,12 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
     if is_ours && found == Found::Place {
         return Ok(false);
     }
-    // Nobody has it, and what a crash has left is done.
+    // Opening verifies that no node has the volume mounted, and recovers it after a crash.
     let volume = Offline::open(path, Access::Change, quota::Mode::Account)?;
     let place = if found == Found::Nothing {
         let layout = Layout::of_volume(volume.size_bytes()).ok_or(MountError::Area(AreaError::TooSmall))?;
         let make = async |fs: &Fs| {
-            // What an interrupted attempt has left.
+            // An interrupted attempt may have left the file behind.
             if !remove_file(fs).await? {
                 return Err(FsError::NotMountable(FOREIGN_FILE.to_owned()));
             }
@@ -78,7 +79,8 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
     let (_claim, device) = claim(path, Access::Change)?;
     runtime()?.block_on(async {
         if !is_ours {
-            // Before nodes can meet: from here on the kernel's GFS2 does not mount it beside them.
+            // This precedes the creation of the area, so that the kernel's GFS2 cannot mount the volume beside lunfs
+            // nodes.
             let set = label::set_protocol_on_device(&*device, LOCK_PROTOCOL, None).await;
             set.map_err(|error| not_mounted(path, error))?;
         }
@@ -95,10 +97,11 @@ pub fn adopt(path: &Path) -> Result<bool, MountError> {
     })
 }
 
-/// Makes the volume on `path` one that the kernel's GFS2 mounts, with the lock protocol `protocol`; `table`: the lock table, if it changes.
+/// Makes the volume on `path` mountable by the kernel's GFS2 with the lock protocol `protocol`. `table`, if given,
+/// replaces the lock table name.
 ///
 /// # Errors
-/// Somebody has it mounted, on whatever machine.
+/// The volume is mounted on some machine.
 pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), MountError> {
     let open = || Offline::open(path, Access::Change, quota::Mode::Account);
     open()?.close()?;
@@ -107,7 +110,8 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
         set.map_err(|error| not_mounted(path, error))
     };
     {
-        // Who has found the place just now comes too late: nodes read the protocol when they have met.
+        // A node that has just found the cluster area still fails to mount, because it reads the lock protocol after
+        // joining.
         let (_kept, device) = open_raw(path, Access::Change)?;
         set(&*device, UNDER_WAY, None)?;
         runtime()?.block_on(async {
@@ -118,7 +122,7 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
             }
         })?;
     }
-    // Only now: as long as nodes could meet there, its blocks were not to be given to others.
+    // The file goes last: its blocks must not be reused while nodes could still write to the area in it.
     let volume = open()?;
     volume.run(remove_file).map_err(|error| not_mounted(path, error))?;
     volume.close()?;
@@ -127,16 +131,16 @@ pub fn release(path: &Path, protocol: &str, table: Option<&str>) -> Result<(), M
     set(&*device, protocol, table)
 }
 
-/// Where nodes can meet.
+/// Whether a volume has a cluster area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Found {
     Place,
-    /// Only the record was missing that says where it is.
+    /// The area exists, but its pointer was missing and has been rewritten.
     Lost,
     Nothing,
 }
 
-/// There is no area; every other error may hide one in which nodes are alive.
+/// Whether `error` means that there is no cluster area. Any other error may hide an area with live nodes.
 const fn is_none(error: &AreaError) -> bool {
     matches!(error, AreaError::TooSmall | AreaError::Header(Flaw::Empty | Flaw::Foreign | Flaw::Cluster))
 }
@@ -148,7 +152,8 @@ async fn find(path: &Path, device: &Arc<dyn BlockDevice>, superblock: &Superbloc
         Err(error) => return Err(MountError::Area(error)),
     }
     let file = match place::file(Arc::clone(device)).await {
-        // A journal may have to be replayed first; then the file is made anew. But where it was there before, nodes may be alive.
+        // If the volume is not adopted yet, it may only need a journal replay, and the file is created afterwards. On
+        // an adopted volume the error stands, because nodes may be using the file.
         Err(FsError::Corrupt { .. }) if superblock.lock_proto != LOCK_PROTOCOL => None,
         found => found.map_err(|error| not_mounted(path, error))?,
     };
@@ -161,7 +166,7 @@ async fn find(path: &Path, device: &Arc<dyn BlockDevice>, superblock: &Superbloc
     }
 }
 
-/// Removes the nodes' file. False: what has its name is somebody else's, and stays.
+/// Removes the cluster area's file, if any. Returns false if another file has its name; that file stays.
 async fn remove_file(fs: &Fs) -> Result<bool, FsError> {
     let found = match fs.lookup(fs.root(), FILE_NAME).await {
         Ok(found) => found,
@@ -169,7 +174,7 @@ async fn remove_file(fs: &Fs) -> Result<bool, FsError> {
         Err(error) => return Err(error),
     };
     let ino = found.ino;
-    // It is so from the moment that it is there.
+    // lunfs creates the file with the immutable flag already set.
     let is_ours =
         found.kind == FileKind::Regular && fs.flags(ino).await.is_ok_and(|flags| flags.contains(InodeFlags::IMMUTABLE));
     fs.forget(ino, 1);

@@ -18,10 +18,12 @@ use crate::error::MountError;
 use crate::linux::{Identity, refuse_if_used};
 use crate::runtime::{Host, Sharing};
 
-/// Where errors place a superblock that does not say how large its blocks are: by the usual size of 4096 bytes.
+/// The block address that errors give for a superblock without a valid block size. It assumes 4096-byte blocks.
 const SUPERBLOCK: BlockAddr = BlockAddr(OFFSET_BYTES / 4096);
 
-/// Keeps the other nodes out. `how` to mount changes where some may be alive, and this node only looks.
+/// Excludes other nodes from the volume by joining in single-node mode. Returns `None` if this node has not joined, as
+/// on a read-only device or a volume without a cluster area. If a failed node cannot be fenced, a read-only mount
+/// proceeds, and `options` is changed to skip journal replay.
 pub async fn keep_out(
     device: &Arc<dyn BlockDevice>,
     identity: &Identity,
@@ -29,7 +31,7 @@ pub async fn keep_out(
     host: Option<Arc<dyn Host>>,
 ) -> Result<Option<Sharing>, MountError> {
     let device = Arc::clone(device);
-    // Who only looks may look at anything.
+    // A mount that replays no journal writes nothing, so it needs no exclusion.
     if how.replay == Replay::Never {
         return Ok(None);
     }
@@ -37,7 +39,7 @@ pub async fn keep_out(
         return refuse_if_used(device).await.map(|()| None);
     }
     match Sharing::alone_as(device, identity, host).await {
-        // Mostly a copy of a volume that is mounted. Its journals are not touched: whose they are may come back.
+        // Usually a copy of a mounted volume. Its journals stay untouched, because their owners may return.
         Err(error @ MountError::NodesMayLive { .. }) if how.read_only => {
             tracing::warn!("mounting read-only without journal replay: {}", one_line(&error));
             how.replay = Replay::Never;
@@ -52,7 +54,8 @@ pub fn not_mounted(device: &Path, source: FsError) -> MountError {
     foreign(device, &source).unwrap_or_else(|| MountError::Volume { device: device.to_owned(), source })
 }
 
-/// Says what is on the device, if `error`, met while its superblock was read, means that it is nothing of ours.
+/// Returns an error that describes the device's content, if `error` from reading the superblock means that it is not a
+/// GFS2 volume.
 #[must_use]
 pub fn foreign(device: &Path, error: &FsError) -> Option<MountError> {
     let is_foreign =

@@ -1,6 +1,6 @@
-//! A volume that nobody has mounted, as long as a command works on it.
+//! Opens an unmounted volume for the duration of a command.
 //!
-//! It is claimed on this machine, and other nodes are kept from it as by a mount with `-o single`.
+//! The device is claimed on this machine, and other nodes are excluded as by a mount with `-o single`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use crate::linux::Identity;
 use crate::linux::clock::Clock;
 use crate::runtime as share;
 
-/// What is to be done.
+/// Whether a command changes the volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Nothing changes, but that journals are replayed.
+    /// Read-only, except that journals are replayed.
     Look,
-    /// Something changes.
+    /// Read-write.
     Change,
 }
 
@@ -35,7 +35,7 @@ pub struct Offline {
     fs: Arc<Fs>,
     device: PathBuf,
     size_bytes: u64,
-    /// It is to be unmounted.
+    /// Whether the filesystem has yet to be unmounted.
     is_open: bool,
     others: Option<share::Sharing>,
     _claim: Claim,
@@ -45,7 +45,7 @@ impl Offline {
     /// Mounts the volume on `path`.
     ///
     /// # Errors
-    /// Somebody has it mounted, or may have, on whatever machine; it cannot be mounted.
+    /// The volume is or may be mounted on some machine, or cannot be mounted.
     pub fn open(path: &Path, access: Access, quota: quota::Mode) -> Result<Self, MountError> {
         let (claim, device) = claim(path, access)?;
         let size_bytes = device.geometry().size_bytes;
@@ -82,10 +82,10 @@ impl Offline {
         self.runtime.block_on(operation(&self.fs))
     }
 
-    /// Everything is on disk on return, and others can mount it.
+    /// Unmounts the volume. On return all changes are on disk, and other nodes can mount it.
     ///
     /// # Errors
-    /// It could not be written.
+    /// The changes could not be written.
     pub fn close(mut self) -> Result<(), MountError> {
         self.end().map_err(|error| MountError::NotClean { device: self.device.clone(), problem: one_line(&error) })
     }
@@ -102,7 +102,7 @@ impl Offline {
 
 impl Drop for Offline {
     fn drop(&mut self) {
-        // Who has not closed it has an error already, and tells that.
+        // A caller that has not called `close` is already reporting another error.
         let _ = self.end();
     }
 }
@@ -113,7 +113,7 @@ fn leave(runtime: &Runtime, others: Option<share::Sharing>, clean: bool) {
     }
 }
 
-/// Keeps everybody from a device, until it is dropped.
+/// Excludes other processes and nodes from a device until it is dropped.
 pub struct Kept {
     runtime: Runtime,
     others: Option<share::Sharing>,
@@ -139,10 +139,10 @@ impl Drop for Kept {
     }
 }
 
-/// Claims and opens a device, to read or change what is on it without mounting it. One that cannot be written to is good enough to look at.
+/// Claims and opens a device for raw access, without mounting it. A read-only device suffices for `Access::Look`.
 ///
 /// # Errors
-/// Somebody has the volume mounted, on whatever machine; the device cannot be opened.
+/// The volume is mounted on some machine, or the device cannot be opened.
 pub fn open_raw(path: &Path, access: Access) -> Result<(Kept, Arc<dyn BlockDevice>), MountError> {
     let (claim, device) = claim(path, access)?;
     let runtime = runtime()?;
@@ -188,7 +188,8 @@ pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn Block
     let open = |read_only| block::open(path, OpenOptions { read_only, io_uring: false });
     match Claim::take(path, Sharing::Exclusive) {
         Ok(claim) => match open(access == Access::Look && block::vhdx::is_vhdx(path)) {
-            // Most of them can be opened for writing all the same.
+            // The exclusive claim can succeed on a read-only device, because most of them can still be opened for
+            // writing.
             Err(refused) if access == Access::Look && refused.is_read_only_medium() => Ok((claim, open(true)?)),
             opened => Ok((claim, opened?)),
         },
@@ -197,7 +198,7 @@ pub(crate) fn claim(path: &Path, access: Access) -> Result<(Claim, Arc<dyn Block
             Err(refused) if access == Access::Look && refused.is_read_only_medium() => {
                 Ok((Claim::take(path, Sharing::Shared)?, open(true)?))
             }
-            // Opening knows better words for what is wrong with the name.
+            // The error from opening describes a bad path better than that of the claim.
             Err(better) => Err(better.into()),
             Ok(_) => Err(error.into()),
         },

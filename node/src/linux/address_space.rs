@@ -54,8 +54,8 @@ fn lock(path: &Path, own: &Host) -> io::Result<()> {
     ofd::try_lock(&file, Lock::Exclusive, byte_of(own))
 }
 
-/// Whether the byte of `daemon` is locked. A live daemon without it is of an older release or has another `/run`, and
-/// takes the exit of this process alone for a fence.
+/// Whether the byte of `daemon` is locked. A live daemon without the lock is of an older release or has another `/run`.
+/// It treats the mere exit of this process as a fencing confirmation.
 pub(super) fn is_registered(daemon: &Host) -> bool {
     is_locked(daemon).unwrap_or(false)
 }

@@ -13,18 +13,19 @@ use crate::runtime::member::Member;
 /// The interval while a peer is unreachable.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Otherwise the host is inspected once in this many intervals. It is also how long a choice of addresses stands.
+/// While all peers are reachable, the host is inspected once in this many intervals. While one is not, the choice of
+/// addresses rotates at this rate.
 const POLLS_PER_TURN: usize = 4;
 
 /// The network interfaces of this host, with one entry for each address.
 #[derive(Default)]
 pub(super) struct Interfaces {
     all: Vec<Interface>,
-    /// Those that a peer on another host could use.
+    /// The entries that a peer on another host could use.
     usable: Vec<Interface>,
-    /// The names of the interfaces through which such a peer has been reached,
+    /// The names of the interfaces through which such a peer has been reached.
     links: BTreeSet<String>,
-    /// and the source addresses.
+    /// The source addresses with which such a peer has been reached.
     proven: BTreeSet<IpAddr>,
 }
 
@@ -61,7 +62,7 @@ impl Interfaces {
     }
 }
 
-/// If not all addresses fit, the proven ones stay and the others take turns.
+/// Chooses the addresses to publish. If not all fit, the `proven` ones stay and the rest rotate with `turn`.
 fn choose(all: Vec<IpAddr>, proven: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAddr> {
     if all.len() <= ADDRESS_COUNT_MAX {
         return all;
@@ -72,14 +73,15 @@ fn choose(all: Vec<IpAddr>, proven: &BTreeSet<IpAddr>, turn: usize) -> Vec<IpAdd
     kept.iter().chain(others.cycle().skip(first).take(room)).copied().collect()
 }
 
-/// Asks the routing table; sends nothing.
+/// Looks up the source address for `peer` in the routing table. Sends nothing.
 fn source_towards(peer: &SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(peer).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
 }
 
-/// Runs until the node has left. `publishes`: the operator has not named the addresses.
+/// Passes changes of the link state, and if `publishes` also of the addresses, to `member` until it has left.
+/// `publishes` is false if the operator has named the addresses.
 pub(super) async fn follow(member: Member, publishes: bool) {
     let (mut interfaces, mut searches, mut heard) = (Interfaces::default(), 0, 0);
     for poll in (0..POLLS_PER_TURN).cycle().take_while(|_| !member.is_over()) {

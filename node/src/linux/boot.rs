@@ -1,4 +1,4 @@
-//! After a power cut machines start again, one sooner than the other.
+//! Detects a recent boot, after which a mount waits for peers and disks that are slower to start, as after a power cut.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -10,12 +10,12 @@ use support::proc;
 
 use crate::linux::progress;
 
-/// A machine that has been running for less than that may not be the only one that has just started.
+/// Below this uptime, other machines may still be booting too.
 const RECENT: Duration = Duration::from_secs(300);
 /// How long a mount on such a machine waits for peers and networks. The manual's fstab line allows 900 s.
 pub(crate) const MOUNT_WAIT: Duration = Duration::from_secs(870);
 
-/// How long it leaves its peers to boot before it runs a fence agent.
+/// How long such a mount lets its peers boot before it runs a fence agent.
 pub(crate) const OTHERS_COME_WITHIN: Duration = Duration::from_secs(60);
 
 /// Whether this machine has just started.
@@ -26,8 +26,8 @@ pub fn is_recent() -> bool {
     seconds.is_some_and(|seconds| Duration::from_secs(seconds) < RECENT)
 }
 
-/// For a mount that `began` soon after the boot and has failed: waits while the disk fails reads and the mount
-/// `is_wanted`. Returns whether the disk had failed and has returned, so that another attempt is worthwhile.
+/// Waits for the disk after a failed mount that `began` soon after the boot, while reads fail and `is_wanted` holds.
+/// Returns whether the disk had failed and has returned, so that another attempt is worthwhile.
 pub fn wait_for_disk(device: &Path, began: Instant, is_wanted: impl Fn() -> bool) -> bool {
     let fails = || {
         let file = File::options().read(true).custom_flags(libc::O_DIRECT).open(device);

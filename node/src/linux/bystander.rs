@@ -1,4 +1,4 @@
-//! What the beats on the disk tell somebody who is no member, and whom nobody sees.
+//! Reads the disk heartbeats for a node that is not a member, and that other nodes therefore cannot see.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +15,24 @@ use super::joining::unknown;
 use crate::error::MountError;
 use crate::runtime::{Alone, Gate, member};
 
-/// For a node that wants the volume on `device` for itself, and cannot write there: refused as long as others beat.
+/// Fails if the heartbeat of any node on `device` advances. It serves a node that needs the volume exclusively but does
+/// not write to the cluster area, as on a read-only device.
 ///
 /// # Errors
 /// `InUseElsewhere`, or the device cannot be read.
 pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountError> {
-    // Without an area no other node can have it, but one that has it for itself.
+    // Without a cluster area no node can share the volume, and a single-node mount cannot be detected.
     let area = match area_of(&device).await {
         Ok(area) => area,
         Err(error) => return unknown(error).map_or_else(|_| Ok(()), Err),
     };
     let beats = async || area.beats().await.map_err(|error| MountError::Area(error.into()));
     let before = beats().await?;
-    // Whoever mounts may have chosen another lease than the volume was made with.
+    // A mount may have chosen a longer lease than the volume was made with.
     let lease = before.iter().map(|beat| beat.lease).fold(area.header().lease, Lease::max);
     let times = lease.times();
     let ends = tokio::time::Instant::now() + Duration::from_micros(times.disk_silent().0);
-    // Who has left in good order is not among them: mostly there is nobody to wait for.
+    // Nodes that have left cleanly are not listed, so usually there is no wait.
     while !before.is_empty() && tokio::time::Instant::now() < ends {
         tokio::time::sleep(Duration::from_micros(times.beat().0)).await;
         let now = beats().await?;
@@ -43,18 +44,19 @@ pub async fn refuse_if_used(device: Arc<dyn BlockDevice>) -> Result<(), MountErr
     Ok(())
 }
 
-/// For a node that others cannot see, and that keeps nobody out: alone until somebody else has the volume, which is when the other result becomes
-/// true.
+/// Watches for other nodes on behalf of a node that cannot join, and so cannot exclude them. Returns a lock service for
+/// single-node mode, and a flag. Once another node writes a heartbeat, the service's lease gate closes for good and the
+/// flag becomes true.
 pub async fn others_come(device: Arc<dyn BlockDevice>) -> (Alone, watch::Receiver<bool>) {
     let (come, are_there) = watch::channel(false);
     let gate = Arc::new(Gate::new(super::clock::current()));
     gate.open_until(Tick(u64::MAX));
     let result = (Alone::outside(Arc::clone(&gate)), are_there);
-    // Without an area nobody could be seen.
+    // Without a cluster area there are no heartbeats to watch.
     let Ok(area) = area_of(&device).await else { return result };
     let Ok(before) = area.beats().await else { return result };
     tokio::spawn(async move {
-        // So soon after a newcomer's first beat nothing has changed yet.
+        // At a quarter of the heartbeat interval, a joining node is noticed before it changes the filesystem.
         let pause = Duration::from_micros(area.header().lease.times().beat().part(1, 4).0);
         while area.beats().await.map_or(true, |now| moved(&before, &now).next().is_none()) {
             tokio::time::sleep(pause).await;
@@ -65,7 +67,7 @@ pub async fn others_come(device: Arc<dyn BlockDevice>) -> (Alone, watch::Receive
     result
 }
 
-/// The beats of those who live.
+/// The heartbeats in `now` that are not in `before`: those of live nodes.
 fn moved<'a>(before: &'a [Beat], now: &'a [Beat]) -> impl Iterator<Item = &'a Beat> {
     now.iter().filter(|beat| before.iter().all(|old| (old.nonce, old.sequence) != (beat.nonce, beat.sequence)))
 }

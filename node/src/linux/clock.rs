@@ -1,5 +1,5 @@
 //! The clock of leases, and wall-clock time.
-#![allow(unsafe_code)] // `clock_gettime`: the standard library has no clock that goes on while the machine sleeps.
+#![allow(unsafe_code)] // `clock_gettime`: the standard library has no clock that runs during suspend.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use crate::runtime::platform;
 
-/// Microseconds since the machine was started, its sleep included (`CLOCK_BOOTTIME`).
+/// Microseconds since boot, including time in suspend (`CLOCK_BOOTTIME`).
 pub fn now() -> Tick {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a valid timespec that the call fills. It fails for unknown clocks only.
@@ -22,7 +22,7 @@ pub fn now() -> Tick {
     Tick(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1000))
 }
 
-/// What the clock on the wall showed when the machine was started, in microseconds since 1970.
+/// The wall-clock time of the boot, in microseconds since 1970.
 fn unix_at_zero() -> Tick {
     let wall = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(0));
     Tick(wall.saturating_sub(now().0))

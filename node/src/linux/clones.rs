@@ -36,15 +36,16 @@ fn unrecovered(survey: &Survey) -> Vec<&Person> {
     slots.filter_map(|slot| Some(&slot.beat.record.as_ref().ok()?.person)).collect()
 }
 
-/// Two running machines cannot have the same addresses. A node without any proves nothing.
+/// Whether `descriptor` publishes exactly the addresses `own`. That identifies this machine, because two running
+/// machines cannot have the same addresses. Loopback addresses alone prove nothing.
 fn has_addresses(person: &Person, own: &[IpAddr]) -> bool {
     let own: BTreeSet<IpAddr> = own.iter().take(ADDRESS_COUNT_MAX).map(IpAddr::to_canonical).collect();
     let published: BTreeSet<IpAddr> = person.addresses.iter().map(|at| at.ip().to_canonical()).collect();
     own == published && own.iter().any(|address| !address.is_loopback())
 }
 
-/// Nodes of earlier releases publish the plain identity. This node does so too if all such nodes certainly ran on this
-/// machine, so that it can confirm their death: they have its boot ID, or `is_own` holds.
+/// Chooses the identity to publish. Nodes of earlier releases publish the plain one. This node does so too if all such
+/// nodes certainly ran on this machine, so that it can confirm their fencing: they have its boot ID, or `is_own` holds.
 fn choose(id: MachineId, boot: [u8; 16], nodes: &[&Person], is_own: impl Fn(&Person) -> bool) -> [u8; 16] {
     let mut plain = nodes.iter().filter(|node| node.host.machine == id.plain).peekable();
     let continues = plain.peek().is_some()
@@ -53,8 +54,8 @@ fn choose(id: MachineId, boot: [u8; 16], nodes: &[&Person], is_own: impl Fn(&Per
     if continues { id.plain } else { id.mixed }
 }
 
-/// Refuses to join beside a running twin. It must precede every write, because peers take even a join request for the
-/// next boot of the twin's machine.
+/// Refuses to join beside a running twin: another machine with the same identity. It must precede every write, because
+/// peers would mistake even a join request for the next boot of the twin's machine.
 pub(super) async fn refuse_twins(watch: &TwinWatch, is_sole: bool) -> Result<(), MountError> {
     let reason = "to see whether the disk heartbeats of this machine's previous boot have stopped";
     let _reporting = progress::report(|| Some(reason.to_owned()));
@@ -73,8 +74,8 @@ fn refusal(twins: &str) -> MountError {
     ))
 }
 
-/// Checks the members on other machines for this node's identity and name. Twins that join at the same time pass
-/// [`refuse_twins`].
+/// Checks whether a member on another machine has this node's identity or name. This catches twins that join at the
+/// same time, and so pass [`refuse_twins`].
 ///
 /// # Errors
 /// A member is a twin. If `is_successor`, that causes only a warning.

@@ -1,18 +1,19 @@
-//! A disk that is gone does not come back under its old number: whoever waits for it waits for ever.
+//! Detects the removal of a block device. A removed disk does not return under its old number, so waiting for it is
+//! futile.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often it is looked at.
+/// The interval at which sysfs is checked.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// A block device, as the kernel lists it while it is there.
+/// The sysfs entry of a block device, which exists until the device is removed.
 #[derive(Debug, Clone)]
 pub struct Listed(PathBuf);
 
 impl Listed {
-    /// `None`: it is no block device, or they are not listed here.
+    /// `None` if `device` is not a block device, or sysfs does not list it.
     pub fn of(device: &Path) -> Option<Self> {
         let metadata = std::fs::metadata(device).ok().filter(|metadata| metadata.file_type().is_block_device())?;
         let number = metadata.rdev();
@@ -20,12 +21,12 @@ impl Listed {
         Some(Self(entry.into())).filter(|device| !device.is_gone())
     }
 
-    /// Whether the kernel no longer lists it.
+    /// Whether the device has been removed.
     pub fn is_gone(&self) -> bool {
         !self.0.exists()
     }
 
-    /// Returns when it is gone.
+    /// Waits until the device has been removed.
     pub async fn gone(self) {
         while !self.is_gone() {
             tokio::time::sleep(LOOK_AGAIN).await;

@@ -1,4 +1,4 @@
-//! What a node sees of a file that another one is changing, and of who has the lock that it waits for.
+//! Tests glimpses of a file that a peer is changing, and the report of which node holds an awaited lock.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ async fn volume() -> Arc<dyn BlockDevice> {
     device
 }
 
-/// Time stands still: whatever was changed has been changed just now.
+/// A clock that does not advance, so that every change counts as recent.
 struct Now;
 
 impl Env for Now {
@@ -74,7 +74,7 @@ async fn who_only_looks_leaves_the_lock_where_it_is() {
         let written = writer.fs.write(log, size_bytes - 1, vec![7], WriteFlags::default(), me).await;
         assert_eq!(written.unwrap(), 1);
     };
-    // What nobody there has in his hands is locked.
+    // Without a reference to the inode, the watcher cannot glimpse it and takes the glock.
     assert!(!watcher.fs.lookup(root, b"log").await.unwrap().is_passing);
     for size_bytes in 1..=20 {
         grow(size_bytes).await;
@@ -98,11 +98,12 @@ async fn who_only_looks_leaves_the_lock_where_it_is() {
         };
         assert_eq!((seen.size_bytes, seen.is_passing), (size_bytes, true));
     }
-    // What does not change is worth a lock.
+    // The file has not changed since the last glimpse, so the watcher takes the glock.
     let seen = watcher.fs.getattr(log).await.unwrap();
     assert_eq!((seen.size_bytes, seen.is_passing), (20, false));
 
-    // It lives as long as somebody has it in his hands, who has not locked it since it was changed.
+    // The unlinked inode survives while the watcher references it, although the watcher has not held its glock since
+    // the last change.
     grow(21).await;
     writer.fs.unlink(root, b"log").await.unwrap();
     writer.fs.forget(log, 1);

@@ -1,4 +1,4 @@
-//! How a node comes to have a volume.
+//! Joins the cluster of a volume from a Linux host, as a sharing member or in single-node mode.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,25 +22,25 @@ use crate::error::{MountError, REPAIR_NODE_PREFIX};
 use crate::runtime::member::Settings;
 use crate::runtime::{Host, JoinError, Sharing, Terms};
 
-/// How others know this node, and what it wants of them. What is not given is found out.
+/// The name, addresses and options with which this node joins. Unset values get defaults.
 #[derive(Debug, Clone, Default)]
 pub struct Identity {
-    /// Its name, for people.
+    /// The name shown to operators. The default is the host name.
     pub name: Option<String>,
-    /// Where it can be reached.
+    /// The addresses to publish. The default is those of the host's interfaces.
     pub addresses: Vec<IpAddr>,
     /// For TCP and UDP; 0: the first free default port.
     pub port: u16,
-    /// The lease that all nodes are to have from now on.
+    /// A new lease length for all nodes.
     pub lease: Option<Lease>,
-    /// How dead nodes are kept off the disk.
+    /// The fencing options.
     pub fencing: Fencing,
-    /// Becomes true when whoever joins is to end.
+    /// Becomes true to cancel the join.
     pub ended: Option<watch::Receiver<bool>>,
 }
 
 impl Identity {
-    /// The usual one of a node that has opened the volume by `device`.
+    /// The default identity of a node that has opened the volume from `device`.
     #[must_use]
     pub fn at(device: &Path) -> Self {
         Self::default().with_device(device)
@@ -55,7 +55,7 @@ impl Identity {
         std::future::pending().await
     }
 
-    /// The same where a user has said something of it.
+    /// Sets the device from which the volume was opened, and keeps the other values.
     #[must_use]
     pub fn with_device(mut self, device: &Path) -> Self {
         self.fencing.device = Some(device.to_owned());
@@ -64,10 +64,10 @@ impl Identity {
 }
 
 impl Sharing {
-    /// Joins the nodes that have the volume on `device` mounted. To be called within a runtime.
+    /// Joins the nodes that have the volume on `device` mounted. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// The volume cannot be shared, no socket can be had, or nodes that may be alive cannot be reached.
+    /// The volume cannot be shared, no socket is available, or nodes that may be alive cannot be reached.
     pub async fn join(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Self, MountError> {
         Self::join_as(device, identity, None).await
     }
@@ -79,16 +79,16 @@ impl Sharing {
         Self::take_part(device, area, identity, false, Terms { host, ..Terms::default() }).await
     }
 
-    /// Keeps everybody else out, once nobody has the volume and the journals of the dead are replayed. `None`: it has no place where
-    /// others could see that, so no other node can share it either.
+    /// Joins in single-node mode, which excludes all other nodes. It returns once the journals of failed nodes are
+    /// replayed. `None`: the volume has no cluster area, so no other node can share it either.
     ///
     /// # Errors
-    /// Others have it, or may have it.
+    /// Other nodes have the volume mounted, or may have.
     pub async fn alone(device: Arc<dyn BlockDevice>, identity: &Identity) -> Result<Option<Self>, MountError> {
         Self::alone_as(device, identity, None).await
     }
 
-    /// As [`Sharing::alone`]. Only a mount uses the host's fencing file.
+    /// As [`Sharing::join_single`]. Only a mount uses the host's fencing file.
     pub(crate) async fn alone_as(
         device: Device,
         identity: &Identity,
@@ -102,11 +102,11 @@ impl Sharing {
         Self::take_part(device, area, identity, true, Terms { host, ..Terms::default() }).await.map(Some)
     }
 
-    /// Recovers the journals of all dead nodes of a volume that nobody has mounted. `dead`: the names of those that are dead on somebody's
-    /// word.
+    /// Recovers the journals of all failed nodes of an unmounted volume. `dead` names the nodes that the operator
+    /// confirms to be powered off.
     ///
     /// # Errors
-    /// Others have it, or may have it.
+    /// Other nodes have the volume mounted, or may have.
     pub async fn recover(device: Arc<dyn BlockDevice>, identity: &Identity, dead: &[String]) -> Result<(), MountError> {
         let (device, lane) = lanes(device)?;
         let area = area_of(&lane).await.map_err(MountError::Area)?;
@@ -115,8 +115,9 @@ impl Sharing {
         Ok(())
     }
 
-    /// Joins as the only member for a repair. Failed nodes are fenced, or confirmed dead by their names in `dead`. Their
-    /// journals are left to the caller, because they may be corrupt; the next mount replays any that remain dirty.
+    /// Joins as the only member for a repair. Failed nodes are fenced, or confirmed dead by their names in `dead`.
+    /// Their journals are left to the caller, because they may be corrupt; the next mount replays any that remain
+    /// dirty.
     pub(crate) async fn for_repair(
         device: Arc<dyn BlockDevice>,
         path: &Path,
@@ -146,7 +147,7 @@ impl Sharing {
             tokio::task::spawn_blocking(move || warn_of_private_layers(&device)).await.ok();
         }
         let addresses = match &identity.addresses {
-            // Nobody will come.
+            // A node in single-node mode has no peers.
             _ if is_sole => Vec::new(),
             none if none.is_empty() => Interfaces::read().choice(0),
             given => given.clone(),
@@ -188,7 +189,7 @@ impl Sharing {
         }
         match area.keys().await {
             Ok(keys) => sharing.member.use_keys(keys),
-            // Later nodes would not see this one.
+            // The area was replaced during the join, so later nodes would not see this one.
             Err(AreaError::Header(Flaw::Cluster | Flaw::Forged)) => {
                 sharing.leave(true).await;
                 let message = "cannot join the cluster: another command has replaced the cluster area; try again";
@@ -225,7 +226,8 @@ fn noted(device: Arc<dyn BlockDevice>) -> Result<Arc<dyn BlockDevice>, MountErro
     Ok(noted)
 }
 
-/// `Err`: there is no area. Else nodes may be alive there that this one cannot see.
+/// Classifies a failure to open the cluster area. `Ok` is the mount error for an area that may exist, with live nodes
+/// that this node cannot see. `Err` means that the volume has no area.
 pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
     match error {
         AreaError::Header(Flaw::Version(_)) | AreaError::Device(_) => Ok(MountError::UnknownArea(error)),
@@ -233,7 +235,7 @@ pub(super) fn unknown(error: AreaError) -> Result<MountError, AreaError> {
     }
 }
 
-/// Blocks.
+/// Warns of each layer below `device` that hosts cannot share. Blocks.
 fn warn_of_private_layers(device: &Path) {
     for layer in Stack::of(device).iter().flat_map(Stack::private_layers) {
         progress::warn(&format!("{layer} {}", layer.remedy()));
@@ -258,7 +260,7 @@ mod tests {
     use super::super::refuse_if_used;
     use super::*;
 
-    /// Beats in slot 3, as a node of another machine does.
+    /// Writes a heartbeat in slot 3, as a node on another machine would.
     async fn beat(area: &Area, sequence: u64, state: State) {
         let (seal, place) = (&area.header().seal, area.header().layout.slot(SlotNo(3)));
         let beat = Beat {
@@ -293,7 +295,7 @@ mod tests {
             () = lives => Ok(()),
         };
         assert!(matches!(refused, Err(MountError::InUseElsewhere { nodes }) if nodes == "other"));
-        // It has died.
+        // The heartbeats have stopped, as after a crash.
         refuse_if_used(Arc::clone(&device)).await.unwrap();
         beat(&area, 99, State::Clean).await;
         refuse_if_used(device).await.unwrap();

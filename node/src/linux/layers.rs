@@ -1,7 +1,7 @@
 //! Finds the layers under a volume that hosts cannot share, because each host keeps its own state for them.
 //!
-//! A layer counts as shareable only if it is listed here: it maps each block to a fixed place and caches nothing, or it
-//! coordinates the hosts itself.
+//! A layer counts as shareable only if it is listed here: it maps each block to a fixed location and caches nothing, or
+//! it coordinates the hosts itself.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +15,7 @@ const SHAREABLE_TARGETS: [&str; 4] = ["linear", "striped", "multipath", "crypt"]
 const SHAREABLE_MD_LEVELS: [&str; 2] = ["raid0", "linear"];
 /// The UUID prefixes of the maps of multipathd and kpartx, whose targets are known without dmsetup.
 const SHAREABLE_MAPS: [&str; 2] = ["mpath-", "part"];
-/// mount(8) removes `PATH`.
+/// Includes absolute paths, because mount(8) removes `PATH`.
 const DMSETUP: [&str; 3] = ["dmsetup", "/usr/sbin/dmsetup", "/sbin/dmsetup"];
 
 /// A device that is not known to be shareable.
@@ -148,7 +148,7 @@ fn judge(device: &Path, table: impl Fn(&Path) -> Option<String>) -> Option<Priva
     Some(PrivateLayer { device: name, kind: Some(kind) })
 }
 
-/// `line` is `START LENGTH TARGET ARGUMENT…`.
+/// The target of a table line, if hosts cannot share it. `line` is `START LENGTH TARGET ARGUMENT…`.
 fn private_target(line: &str) -> Option<String> {
     let mut fields = line.split_whitespace().skip(2);
     let target = fields.next()?;

@@ -1,4 +1,4 @@
-//! A member with the clock, the sockets and the fencing methods of this host.
+//! Starts a member with the clock, the sockets and the fencing methods of this host.
 
 use std::io;
 use std::sync::Arc;
@@ -14,11 +14,13 @@ use super::{address_space, clock, random};
 use crate::runtime::member::{Client, Member, Settings};
 use crate::runtime::platform::Platform;
 
-/// How long a killed process may take to exit before its fence counts as failed: longer than a write that a disk still answers.
+/// How long a killed process may take to exit before its fencing counts as failed. It exceeds the time of a write on a
+/// working disk.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The platform of the process `host`. `setup` is present for a mount. [`Ladder::maintain`] must follow the start.
+/// The platform of the process `host`. `setup` is present for a mount. [`HostFencer::maintain`] must follow the start
+/// of the member.
 pub(super) fn platform(
     host: Host,
     settings: &Settings,

@@ -1,4 +1,5 @@
-//! A node on a Linux host: clock, sockets, fencing methods, and the steps of joining that depend on the host.
+//! Runs a node on a Linux host: provides its clock, sockets and fencing methods, and the steps of joining that depend
+//! on the host.
 
 mod address_space;
 mod addresses;
@@ -34,7 +35,7 @@ pub use joining::Identity;
 pub(crate) use place::area_of;
 pub use place::find_area;
 
-/// The folders that can hold the files of daemons: of the system, or of a user without access to it.
+/// The directories that can hold the runtime files of daemons: `/run/lunfs`, then that of a user without access to it.
 #[must_use]
 pub fn folders() -> Vec<PathBuf> {
     let mut folders = vec![PathBuf::from("/run/lunfs")];

@@ -1,4 +1,5 @@
-//! Where the nodes of a volume meet: in the gap before its first resource group, or, on a volume of GFS2 that was adopted, in a file of it.
+//! Locates the cluster area of a volume: in the gap before its first resource group, or in a file if it is an adopted
+//! GFS2 volume.
 
 use std::sync::Arc;
 
@@ -14,15 +15,15 @@ use fs_core::mount::read_superblock;
 
 use crate::linux::clock::Clock;
 
-/// Where the nodes of the volume on `device` meet.
+/// Opens the cluster area of the volume on `device`, and restores the pointer to it if that was erased.
 ///
 /// # Errors
-/// There is no such place, or it is that of an earlier volume.
+/// The volume has no area, or the area belongs to an earlier volume.
 pub(crate) async fn area_of(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaError> {
     locate(device, true).await
 }
 
-/// The cluster area of the volume on `device`. Unlike a mount, this does not restore an erased pointer.
+/// Opens the cluster area of the volume on `device`. Unlike a mount, this does not restore an erased pointer.
 ///
 /// # Errors
 /// The volume has no area, or it is unusable.
@@ -32,10 +33,11 @@ pub async fn find_area(device: &Arc<dyn BlockDevice>) -> Result<Area, AreaError>
 
 async fn locate(device: &Arc<dyn BlockDevice>, restores_pointer: bool) -> Result<Area, AreaError> {
     let found = Area::open(Arc::clone(device), &[]).await;
-    // What is wrong with the superblock is for those to say who mount it.
+    // The mount reports a bad superblock later.
     let Ok(superblock) = read_superblock(&**device).await else { return found };
     match found.and_then(|area| area.of_volume(superblock.uuid)) {
-        // fsck.gfs2 -y takes away what says where the file is. Machines that had the volume then would not notice each other.
+        // `fsck.gfs2 -y` erases the pointer to the area's file. Without this search, machines that then mount the
+        // volume would not notice each other.
         Err(AreaError::Header(flaw)) if superblock.lock_proto == LOCK_PROTOCOL => {
             match file(Arc::clone(device)).await {
                 Ok(Some(extent)) if restores_pointer => {
@@ -49,16 +51,17 @@ async fn locate(device: &Arc<dyn BlockDevice>, restores_pointer: bool) -> Result
     }
 }
 
-/// Where the file lies, if there is one. Nothing is written: nodes may be alive.
+/// The extent of the cluster area's file, if there is one. Writes nothing, because nodes may be alive.
 ///
 /// # Errors
-/// `Corrupt`, also where only a journal has to be replayed first; device errors.
+/// `Corrupt`, also if the volume merely needs a journal replay; device errors.
 pub(crate) async fn file(device: Arc<dyn BlockDevice>) -> Result<Option<Extent>, FsError> {
     let options = MountOptions { read_only: true, replay: Replay::Never, ..Default::default() };
     let fs = Fs::mount(device, options, Arc::new(Clock)).await?;
     let found = match fs.lookup(fs.root(), FILE_NAME).await {
         Ok(file) => {
-            // What was copied from an adopted volume has a header, too, but lies anywhere. Copies can be changed.
+            // A file copied from an adopted volume also has an area header, but need not be contiguous. Unlike the
+            // original, it is not immutable.
             let is_ours = fs.flags(file.ino).await?.contains(InodeFlags::IMMUTABLE);
             let start = if is_ours { fs.place(file.ino, 0).await? } else { None };
             start.map(|start| {

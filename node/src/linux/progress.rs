@@ -35,7 +35,7 @@ pub fn observe(observer: impl Fn(&str) + Send + Sync + 'static) {
 
 fn print(message: &str) {
     let (stderr, limit) = (rustix::stdio::stderr(), Timespec { tv_sec: 1, tv_nsec: 0 });
-    // The log has the message too, so a stalled reader may miss it.
+    // Skip the message if the reader is stalled; the log has it too.
     if TERMINAL.get().is_some() && poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&limit)) != Ok(0) {
         // mount(8) may have been interrupted.
         std::io::stderr().write_all(format!("mount.lunfs: {message}\n").as_bytes()).ok();
@@ -48,7 +48,7 @@ pub fn warn(message: &str) {
     print(&format!("warning: {message}"));
 }
 
-/// Reports until it is dropped.
+/// Keeps [`report`] running until it is dropped.
 #[must_use]
 pub struct Reporting {
     _stop: mpsc::Sender<()>,

@@ -1,4 +1,4 @@
-//! The one port of a node: TCP for messages of members, UDP for hints.
+//! Provides the sockets of a node, on one port: TCP for message streams, UDP for membership datagrams.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, UdpSocket};
@@ -16,10 +16,10 @@ use super::ports;
 use crate::runtime::member;
 use crate::runtime::platform::{Mesh, Network, StreamHandler};
 
-/// How often another port is tried when the one that TCP has got is taken for UDP.
+/// How many ephemeral ports are tried, because one that is free for TCP may be in use for UDP.
 const TRIES: usize = 20;
 
-/// Sockets that last over all lives of the node, so that its address stays.
+/// The sockets of a node. They outlast its incarnations, so that its address stays the same.
 #[derive(Debug)]
 pub(super) struct Sockets {
     listener: TcpListener,
@@ -30,12 +30,12 @@ pub(super) struct Sockets {
 
 impl Sockets {
     /// Listens on `port`. If that is 0, takes the first free default port, or else any free port. A single-node mount
-    /// (`is_sole`) listens only on the loopback interface and leaves the default ports to other mounts.
+    /// listens only on the loopback interface and leaves the default ports to other mounts.
     ///
     /// The port of a dead node can be reused at once: connections and datagrams name the node that they are meant for.
     pub(super) fn bind(port: u16, is_sole: bool) -> io::Result<Self> {
         let mut last = io::Error::from(io::ErrorKind::AddrInUse);
-        // A machine without IPv6 has IPv4 only, and one without any network not even a loopback address.
+        // IPv4 is the fallback on a machine without IPv6. A machine without any network lacks even a loopback address.
         let all = [IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpAddr::V4(Ipv4Addr::UNSPECIFIED)];
         let inside = is_sole.then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let wants_default = port == 0 && !is_sole;
@@ -120,7 +120,7 @@ impl Mesh for TcpMesh {
     }
 
     fn set_peer(&self, node: NodeId, addresses: Vec<SocketAddr>) -> Result<(), mesh::PeerError> {
-        // It starts a task, and the caller may be any thread.
+        // `set_peer` spawns a task, and the caller may be on any thread.
         let _entered = self.runtime.enter();
         self.mesh.set_peer(node, addresses)
     }

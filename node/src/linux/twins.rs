@@ -1,4 +1,4 @@
-//! Tells this machine's previous boot from a twin: a clone that runs at the same time with the same identity.
+//! Distinguishes this machine's previous boot from a twin: a clone that runs at the same time with the same identity.
 //!
 //! The nodes of both have this machine's identity and another boot ID. Only a twin writes heartbeats.
 
@@ -20,7 +20,8 @@ use tokio::time::Instant;
 pub(super) struct TwinWatch {
     area: Area,
     host: Host,
-    /// The suspects that have been silent for a lease. They need no second watch while their heartbeats are unchanged.
+    /// The last heartbeats of suspects that wrote none for a lease. They need no second watch while these are
+    /// unchanged.
     silent: Mutex<Vec<Option<(Nonce, u64)>>>,
 }
 
@@ -80,7 +81,7 @@ fn beats(survey: &Survey) -> impl Iterator<Item = &Beat> {
     survey.slots.iter().filter_map(|slot| slot.beat.record.as_ref().ok())
 }
 
-/// Differs for each heartbeat.
+/// Identifies a heartbeat.
 const fn position(beat: &Beat) -> (Nonce, u64) {
     (beat.nonce, beat.sequence)
 }

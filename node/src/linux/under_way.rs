@@ -1,8 +1,9 @@
-//! Whether a write of this process is on its way, or has failed: noted where other processes of this machine can still read it when this
-//! one is gone.
+//! Records whether a write of this process is in flight or has failed, so that same-host peers can check that after its
+//! exit.
 //!
-//! A process does not exit before its writes were answered. But how the last ones were answered, nobody hears any more, and what was
-//! answered with an error may land late. Only of a process that had nothing on its way the exit is a proof at once.
+//! The record is a *note*: a one-byte memfd, which a peer opens through `/proc` while the process lives. A process does
+//! not exit before its writes have completed, but the status of the last ones is lost, and a failed write may still
+//! reach the disk later. An exit is therefore an immediate fencing confirmation only if the note is clear.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -17,22 +18,25 @@ use parking_lot::Mutex;
 use rustix::fs::{MemfdFlags, memfd_create};
 use support::proc;
 
-/// The name of a process's note, by which others find it among its open files: it may have notes of its neighbours open as well.
+/// The memfd name of a process's notes. It contains the PID, because the process may also have the notes of same-host
+/// peers open.
 pub fn name(pid: u32) -> String {
     format!("lunfs-under-way-{pid}")
 }
 
-/// A disk of which all processes of this machine can see whether this one writes to it. Everything that the process writes to the volume
-/// has to go through it.
+/// Wraps a device, and keeps a note set while a write to it is in flight or has failed. All writes of this process to
+/// the volume must go through it.
 pub struct NotedDevice {
     below: Arc<dyn BlockDevice>,
-    /// Writes without an answer, and those that have failed.
+    /// The number of writes that are in flight or have failed.
     count: Mutex<u64>,
-    /// One byte in memory: 0 if there are none.
+    /// A one-byte memfd: 0 if `count` is 0, otherwise 1.
     note: File,
 }
 
 impl NotedDevice {
+    /// Wraps `below` and creates its note.
+    ///
     /// # Errors
     /// There is no memory for the note.
     pub fn over(below: Arc<dyn BlockDevice>) -> io::Result<Arc<Self>> {
@@ -41,7 +45,7 @@ impl NotedDevice {
         Ok(Arc::new(Self { below, count: Mutex::new(0), note }))
     }
 
-    /// Before a write is submitted.
+    /// Counts a write before it is submitted.
     fn begin(&self) -> io::Result<()> {
         let mut count = self.count.lock();
         if *count == 0 {
@@ -51,10 +55,10 @@ impl NotedDevice {
         Ok(())
     }
 
-    /// After it has landed. One that failed never ends.
+    /// Uncounts a write that has succeeded. A failed one stays counted.
     fn end(&self) {
         let mut count = self.count.lock();
-        // If the note stays as it is, others wait without need.
+        // If the note cannot be cleared, peers only wait longer than necessary.
         if *count > 1 || self.note.write_all_at(&[0], 0).is_ok() {
             *count -= 1;
         }
@@ -103,36 +107,37 @@ impl BlockDevice for NotedDevice {
     }
 }
 
-/// How long the guardian of a process may take after its end.
+/// How long a peer waits for the guardian of a daemon that has exited.
 const GUARDIAN_MAX: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// The notes of another process. They last as long as this, also without the process.
+/// The open notes of another process. They stay readable after its exit.
 #[derive(Debug)]
 pub struct Notes(Vec<File>);
 
 impl Notes {
-    /// Finds them while the process lives.
+    /// Opens the notes of the process `pid`, which must still be alive.
     pub fn of(pid: u32) -> Self {
         let target = format!("/memfd:{} (deleted)", name(pid));
         let is_note = |path: &Path| std::fs::read_link(path).is_ok_and(|found| found == Path::new(&target));
         let files = proc::open_files(pid).into_iter().flatten();
         let notes = files.filter(|path| is_note(path)).filter_map(|path| File::open(path).ok());
-        // One may be open more than once.
+        // The process may have a note open more than once.
         let by_inode: BTreeMap<u64, File> =
             notes.filter_map(|note| Some((note.metadata().ok()?.ino(), note))).collect();
         Self(by_inode.into_values().collect())
     }
 
-    /// For the guardian of the process: others do not take it for dead before this is dropped.
+    /// Locks the notes. The daemon's guardian calls this, so that same-host peers wait until it drops them before they
+    /// count the daemon as fenced.
     ///
     /// # Errors
-    /// What the operating system reports.
+    /// flock(2) failed.
     pub fn guard(&self) -> io::Result<()> {
         self.0.iter().try_for_each(File::lock)
     }
 
-    /// Returns when the process, which has exited, has no guardian any more either. Blocks.
+    /// Waits until the guardian of the exited process has unlocked the notes, or `GUARDIAN_MAX` has passed. Blocks.
     pub(crate) fn wait_for_guardian(&self) {
         let started = Instant::now();
         let is_guarded = |note: &File| match note.try_lock_shared() {
@@ -151,7 +156,7 @@ impl Notes {
         }
     }
 
-    /// Whether nothing that the process has written may land any more, now that it has exited.
+    /// Whether no write of the exited process can reach the disk any more. False if no note was found.
     pub(crate) fn are_clear(&self) -> bool {
         let is_clear = |note: &File| {
             let mut byte = [1];

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use cluster::area::Layout;
 
 const PROBES_AT_ONCE: usize = 64;
-/// A device that takes longer is left out.
+/// The timeout of a probe. A device that takes longer is left out.
 const PROBE_MAX: Duration = Duration::from_secs(2);
 const PROBED_MAX: usize = 1024;
 
@@ -30,7 +30,8 @@ pub fn with_uuid(uuid: [u8; 16], own: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Decides without I/O. The paths of a multipath device do not count.
+/// Whether the device `number` could hold a volume, judged by sysfs and udev without reading it. The paths of a
+/// multipath device do not count.
 fn may_hold_volume(number: u64) -> bool {
     let id = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
     let read = |path: String| std::fs::read_to_string(path).unwrap_or_default();
@@ -45,13 +46,14 @@ fn may_hold_volume(number: u64) -> bool {
         && !read(format!("/run/udev/data/b{id}")).lines().any(is_other)
 }
 
-/// The process that probes `device` inherits this lock, so a device that hangs collects only one.
+/// Takes the lock that the process probing `device` inherits, so that at most one process is stuck on a hung device.
 fn lock(device: &Path) -> Option<File> {
     let path = Path::new("/run/lunfs").join(device.file_name()?).with_added_extension("probe");
     File::options().append(true).create(true).mode(0o600).open(path).ok().filter(|file| file.lock().is_ok())
 }
 
-/// Other processes read the devices, because a read that hangs would keep this one from exiting.
+/// Returns the `devices` that have `uuid`. blkid processes read them, because a hung read would keep this process from
+/// exiting.
 fn probe(devices: &[PathBuf], uuid: uuid::Uuid) -> Vec<PathBuf> {
     let (sender, found) = mpsc::channel();
     for device in devices {

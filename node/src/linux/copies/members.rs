@@ -15,7 +15,7 @@ use crate::engine::hint::HINT_BYTES;
 use crate::linux::{ports, random};
 use crate::runtime::member::marks::Challenge;
 
-/// The first mount of a volume waits for all attempts.
+/// Kept low, because the first mount of a volume gets no reply and waits for all attempts.
 const ATTEMPTS: usize = 3;
 const TIMEOUT: Duration = Duration::from_millis(150);
 const ADDRESSES_MAX: usize = 256;
@@ -51,6 +51,7 @@ pub(super) async fn ask(area: &Area) -> Result<Found, DeviceError> {
     Ok(found)
 }
 
+/// Asks the node at `host` for a mark: a heartbeat that every later state of its disk holds.
 async fn mark_of(host: IpAddr, mut ports: BTreeSet<u16>, seal: &Seal) -> Option<Mark> {
     let challenge = Challenge(random());
     let request = challenge.request(seal);

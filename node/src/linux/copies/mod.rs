@@ -26,9 +26,9 @@ pub enum Relation {
     Equal,
     /// Only the volume's device has been mounted since.
     Older,
-    /// Only the other one has.
+    /// Only the other device has been mounted since.
     Newer,
-    /// Both have.
+    /// Both have been mounted since.
     Diverged,
 }
 
@@ -37,7 +37,7 @@ async fn open(path: &Path) -> Option<(Arc<dyn BlockDevice>, Area)> {
     find_area(&device).await.ok().map(|area| (device, area))
 }
 
-/// Whether the device `path` can be read, and holds `durable`.
+/// Whether the device `path` can be read, and contains the writes that `durable` records.
 pub async fn holds(path: &Path, durable: Durable) -> bool {
     let Some((device, area)) = open(path).await else { return false };
     durable.is_on(&*device, &area).await.unwrap_or(false)
@@ -58,7 +58,8 @@ pub async fn latest(path: PathBuf) -> PathBuf {
     latest.0
 }
 
-/// `None` if one of the two cannot be read, or if fsck has reinitialized one of the areas, which erases its history.
+/// Compares the device `other` with that of `area`. `None` if one of the two cannot be read, or if fsck has
+/// reinitialized one of the areas, which erases its history.
 pub async fn compare(area: &Area, other: &Path) -> Option<Relation> {
     let (_, other) = open(other).await.filter(|(_, other)| other.header().seal.key == area.header().seal.key)?;
     let (before, theirs, after) = (History::read(area).await, History::read(&other).await, History::read(area).await);
@@ -76,7 +77,7 @@ pub async fn host_of_original(area: &Area) -> Option<IpAddr> {
     if let Ok(members::Found::OnAnotherDisk(host)) = members::ask(area).await { Some(host) } else { None }
 }
 
-/// Reading a snapshot is legitimate, but a mount by label may have chosen it by accident.
+/// Only warns: reading a snapshot is legitimate, but a mount by label may have chosen it by accident.
 async fn warn_if_outdated(area: &Area, path: &Path) {
     if host_of_original(area).await.is_some() || !path.is_file() && latest(path.to_owned()).await != path {
         let path = path.display();
@@ -84,7 +85,7 @@ async fn warn_if_outdated(area: &Area, path: &Path) {
     }
 }
 
-/// The checks of one mount.
+/// Checks that a mount does not use an outdated copy of its volume.
 #[non_exhaustive]
 pub struct Check<'a> {
     path: &'a Path,
@@ -95,7 +96,7 @@ pub struct Check<'a> {
 
 impl<'a> Check<'a> {
     /// Checks `device`, which was opened from `path`, before the first write. `durable` is that of the mount's previous
-    /// daemon. [`Check::after_joining`] must follow.
+    /// daemon. [`CopyCheck::after_joining`] must follow.
     ///
     /// # Errors
     /// The device is outdated, or cannot be read.
@@ -134,7 +135,7 @@ impl<'a> Check<'a> {
             }
             members::Found::None => {}
         }
-        // The path of an image file names no other file, and a successor has chosen the [`latest`] device.
+        // The path of an image file is unambiguous, and a replacement daemon has already chosen the [`latest`] device.
         if durable.is_none() && !path.is_file() {
             let (uuid, own) = (check.area.header().seal.cluster, path.to_owned());
             check.twins = tokio::task::spawn_blocking(move || with_uuid(uuid, &own)).await.unwrap_or_default();
@@ -143,10 +144,10 @@ impl<'a> Check<'a> {
         Ok(Some(check))
     }
 
-    /// Another host may have mounted a twin at the same time.
+    /// Compares the copies again, because another host may have mounted one of them at the same time.
     ///
     /// # Errors
-    /// It has.
+    /// A copy has changes that this device lacks.
     pub async fn after_joining(&self) -> Result<(), MountError> {
         for twin in self.older_twins().await? {
             let (twin, path) = (twin.display(), self.path.display());

@@ -12,7 +12,7 @@ impl Neighbourhood {
         FencedMember::of(&self.member).ok_or(Refusal { errno: Errno::OPNOTSUPP.raw_os_error(), message })
     }
 
-    /// `place` names the volume in remedies.
+    /// Reports the fencing state of this node. `volume` is the volume's name in suggested commands.
     pub fn fence_report(&self, place: &str) -> FenceReport {
         self.fenced().map(|member| member.fence_report(place)).unwrap_or_default()
     }

@@ -1,10 +1,10 @@
-//! Which disk a volume lies on, and by which paths this machine reaches it.
+//! Finds in sysfs the disk below a volume, and the paths by which this machine reaches it.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// So deep devices may stand on each other: more than anybody builds.
+/// The maximum depth of stacked devices; more than any real setup has.
 const DEPTH_MAX: usize = 8;
 /// A partition of up to this many sectors, 1 MiB, holds no data: an extended partition or a BIOS boot partition.
 const STUB_SECTORS_MAX: u64 = 2048;
@@ -13,27 +13,27 @@ const SLACK_SECTORS_MAX: u64 = 131_072;
 /// Windows creates this empty partition when it initializes a disk.
 const RESERVED_PARTITION: &str = "PARTNAME=Microsoft reserved partition";
 
-/// Who knows its reservations.
+/// The command set for the disk's reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Scsi,
     Nvme,
 }
 
-/// A disk.
+/// The SCSI or NVMe disk below a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Disk {
     pub(super) kind: Kind,
-    /// For each path its folder in sysfs, whose name is that of the device.
+    /// The sysfs directory of each path. It has the name of the device.
     pub(super) paths: Vec<PathBuf>,
     /// The sysfs directory of the multipath device, which outlasts its paths.
     pub(super) multipath: Option<PathBuf>,
-    /// What else may use the disk. A reservation would block those writes on other hosts.
+    /// Describes other data that the disk may hold. A reservation would block writes to it from other hosts.
     pub(super) other_use: Option<String>,
 }
 
 impl Disk {
-    /// The disk below a block device; else why there is none that could be reserved.
+    /// The disk below a block device, or the reason why there is none that could be reserved.
     pub(super) fn below(device: &Path) -> Result<Self, String> {
         Self::in_sysfs(&sysfs_directory(device)?)
     }
@@ -121,7 +121,7 @@ pub(super) fn redetect_write_cache(path: &Path) {
     }
 }
 
-/// What was found below a device.
+/// The findings of a walk from a device down to its disks.
 #[derive(Default)]
 struct Stack {
     paths: BTreeSet<PathBuf>,
@@ -204,7 +204,7 @@ pub(super) fn name(device: &Path) -> String {
         .unwrap_or_else(|| device.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
 
-/// What a disk is called by all who see it.
+/// The disk's WWID, which is the same on all paths and hosts.
 fn identity(disk: &Path) -> Option<String> {
     text(&disk.join("wwid")).or_else(|| text(&disk.join("device/wwid")))
 }

@@ -1,4 +1,4 @@
-//! `lunfs fence test`: a member simulates a hang, and its peers evict and fence it as after a real failure.
+//! Implements `lunfs fence test`: a member simulates a hang, and its peers evict and fence it as after a real failure.
 //!
 //! A healthy node that is evicted confirms that itself, which would test no method. The victim therefore holds back its
 //! cluster area I/O and its datagrams, and leaves its watchdog armed, until the request on the disk is withdrawn. Its
@@ -31,7 +31,8 @@ use crate::status::Refusal;
 const HANG_MAX: Duration = Duration::from_secs(900);
 /// Longest hang that a victim accepts, which covers the longest watchdog timeout.
 const LIMIT_MAX: Duration = Duration::from_secs(2 * 3600);
-/// With a short `dead_after`, a slow testing node must not end its test.
+/// The victim waits at least this long for a heartbeat of the tester, so that a slow tester and a short `dead_after` do
+/// not end the test.
 const ABANDONED_AFTER_MIN: Duration = Duration::from_secs(7);
 /// Interval at which both sides check for progress.
 const POLL: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! The fencing methods of this host as the [`Fencer`] of a node.
+//! Implements a node's [`Fencer`] with the fencing methods of this host.
 #![allow(unsafe_code)] // Registering a descriptor with tokio.
 
 use std::any::Any;
@@ -51,7 +51,8 @@ impl FencedMember {
         Some(Self { member: member.clone(), ladder: fencer.downcast().ok()? })
     }
 
-    /// An agent would switch off machines that are just starting: they are given the time to say so. Whether it is still needed.
+    /// Waits while the victim's machine may be booting, so that it can report its reboot before an agent powers it off.
+    /// Returns whether the victim still needs fencing.
     async fn is_due(&self, victim: NodeId) -> bool {
         let may_be_booting = !self.look(|node| node.membership().has_seen_alive(victim));
         while may_be_booting && self.others_come_within().is_some() && self.is_unproven(victim) {
@@ -69,7 +70,8 @@ impl FencedMember {
         })
     }
 
-    /// An agent has switched off the machine of a victim. It may come back when nobody wants to switch it off any more.
+    /// Powers on the machine of a victim that an agent has powered off. It first waits until an epoch records the
+    /// fencing, and then for a lease, so that no other node powers it off again.
     async fn switch_on(self, target: Target) {
         while self.is_unproven(target.node) {
             tokio::time::sleep(LOOK_AGAIN).await;
@@ -79,18 +81,18 @@ impl FencedMember {
         self.ladder.clone().switch_on(target).await;
     }
 
-    /// Blocks.
+    /// Performs a duty of the membership engine. Blocks.
     fn perform(&self, duty: Duty) {
         let ladder = &self.ladder;
         match (duty, ladder.watchdog()) {
             (Duty::PetWatchdog, Some(watchdog)) => {
-                // Right before it: this process may have been stopped since it was asked to.
+                // Checked right before petting, because this process may have been stopped since the request.
                 if !self.look(|node| node.membership().may_pet(now())) {
                     return;
                 }
                 if let Err(error) = watchdog.pet() {
                     tracing::error!(%error, "cannot arm the watchdog; leaving the cluster");
-                    // The gate has been closed since nothing was on its way.
+                    // No write is in flight: the watchdog was not armed, so the lease gate is closed.
                     self.tell(Input::Membership(membership::Input::Leave { clean: false }));
                 }
             }
@@ -199,16 +201,16 @@ impl Fencer for Ladder {
     }
 }
 
-/// Waits for what can outlive the exit of a daemon.
+/// Waits for the AIO writes and the service supervisors of a daemon, which can outlive its exit.
 async fn wait_for_remains(daemon: &Host) {
     address_space::wait_for_end(daemon).await;
     supervisors::wait_for_exit(daemon).await;
 }
 
-/// Waits for the exit; whether something of the process may still land.
+/// Waits for the exit of the daemon `host`. Returns whether one of its writes may still reach the disk.
 async fn exit(ladder: Arc<Ladder>, host: Host) -> io::Result<bool> {
     let found = tokio::task::spawn_blocking(move || {
-        // In this order: where the process is found afterwards, the notes were not those of another one with its number.
+        // In this order: if the process is found afterwards, the notes do not belong to another process with its PID.
         let notes = Notes::of(host.pid);
         let process = ladder.same_host.open(&host).map_err(io::Error::other)?;
         let veto = || (!address_space::is_registered(&host)).then(Veto::impose);
@@ -219,7 +221,8 @@ async fn exit(ladder: Arc<Ladder>, host: Host) -> io::Result<bool> {
     let process = unsafe { AsyncFd::register_with_interest(process, Interest::READABLE) }?;
     process.readable().await?.retain_ready();
     tokio::time::sleep(OLD_TIMEOUT).await;
-    // A note also stays set if no guardian has invalidated the kernel's caches. The wait for writes outlasts those.
+    // A note also stays set if no guardian has invalidated the kernel's caches. The wait for writes then outlasts their
+    // timeouts.
     let guarded = tokio::task::spawn_blocking(move || {
         notes.wait_for_guardian();
         !notes.are_clear()

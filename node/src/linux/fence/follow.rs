@@ -30,7 +30,7 @@ const PROBE_AFTER_FAILURE: Duration = Duration::from_secs(30);
 /// Interval at which a node checks whether its slot still announces a watchdog.
 const RETRACT_POLL: Duration = Duration::from_millis(100);
 
-/// Follows the policy until the membership is over.
+/// Follows the policy until this node has left the cluster.
 pub(in crate::linux) async fn follow_policy(member: FencedMember) {
     let (mut logged, mut probing) = (Vec::new(), tokio::task::JoinSet::new());
     loop {
@@ -75,7 +75,7 @@ impl FencedMember {
             tracing::warn!(%error, "cannot read the fencing policy; using the last known one");
         }
         if ladder.watchdog().is_none() {
-            // The lease gate is closed, and the first lease arms it.
+            // The lease gate is closed, and the first lease arms the watchdog.
             let armed = self.try_watchdog().await;
             *ladder.watchdog.lock() = armed;
         }
@@ -144,7 +144,7 @@ impl FencedMember {
         }
     }
 
-    /// Tells the engine the current methods.
+    /// Passes the current methods to the membership engine.
     fn announce(&self) {
         let choice = self.ladder.setup.lock().watchdog_choice.clone();
         if let Choice::Chosen(choice) = choice {
@@ -155,7 +155,7 @@ impl FencedMember {
         self.tell_stall(self.methods_with(self.ladder.watchdog().as_deref()));
     }
 
-    /// The chosen watchdog, not armed, if there is one and it works.
+    /// Tests the chosen watchdog. Returns it, not armed, if there is one and it works.
     async fn try_watchdog(&self) -> Option<Arc<Armed>> {
         let (setup, bounds) = (&self.ladder.setup, self.bounds());
         let Choice::Chosen(choice) = setup.lock().watchdog_choice.clone() else { return None };
@@ -216,7 +216,7 @@ impl FencedMember {
         [beat, register] != [Ok((node.nonce, Span(0))); 2]
     }
 
-    /// Blocks.
+    /// Probes the fence agent if the interval since the last probe has passed. Blocks.
     fn probe_agent_if_due(&self) {
         let setup = &self.ladder.setup;
         let (agent, last) = {

@@ -20,7 +20,7 @@ const DIRECTORY: &str = "/etc/lunfs/fence";
 /// Replaces [`DIRECTORY`].
 const DIRECTORY_VARIABLE: &str = "LUNFS_FENCE_DIR";
 const FILE_BYTES_MAX: usize = 64 << 10;
-/// A cluster area has no more slots.
+/// The maximum number of slots in a cluster area.
 const NODE_COUNT_MAX: usize = 128;
 const TIMEOUT_S_MAX: i64 = 3600;
 
@@ -110,7 +110,7 @@ impl HostFile {
     }
 }
 
-/// Other users must not be able to replace the file.
+/// Verifies that only root can replace the file.
 fn check_directory(path: &Path) -> Result<(), String> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let found = std::fs::metadata(directory).map_err(|error| format!("cannot inspect its directory: {error}"))?;

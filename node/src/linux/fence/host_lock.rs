@@ -19,7 +19,8 @@ pub(super) const RUN_DIRECTORY: &str = "/run/lunfs";
 /// The inode number of the initial PID namespace, the only one that shows all processes.
 const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
 
-/// Release 0.1.0 locks only the first path, which may be gone when the next node starts.
+/// The sysfs directories to lock. The multipath device comes in addition to the first path, which is all that release
+/// 0.1.0 locks, because that path may be gone when the next node starts.
 fn directories(disk: &Disk) -> impl Iterator<Item = &PathBuf> {
     disk.multipath.iter().chain(disk.paths.first())
 }
@@ -35,12 +36,12 @@ fn try_exclusive(file: &File) -> bool {
     flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()
 }
 
-/// Held by the node that registers.
+/// The lock of the one node on this host that registers with the disk.
 #[derive(Debug)]
 pub(super) struct Owner(Vec<File>);
 
 impl Owner {
-    /// `None`: another node of this host is the owner.
+    /// `None`: another node of this host holds the lock.
     pub(super) fn lock(disk: &Disk) -> io::Result<Option<Self>> {
         let sees_all = proc::namespace("self", "pid").is_ok_and(|it| it == INITIAL_PID_NAMESPACE);
         Self::lock_in(Path::new(RUN_DIRECTORY), disk, |directory| {
@@ -74,7 +75,7 @@ impl Owner {
     }
 }
 
-/// Whether another process has both `directory` and a descriptor for which `is_disk` holds open. /proc/locks cannot
+/// Whether another process has open both `directory` and a descriptor for which `is_disk` holds. /proc/locks cannot
 /// tell: it names the process that took a lock, which may have passed it on and exited.
 fn is_open_in_daemon(proc: &Path, directory: &Path, is_disk: impl Fn(&Path) -> bool) -> io::Result<bool> {
     let is_peer = |process: &PathBuf| {
@@ -96,7 +97,8 @@ fn is_open_in_daemon(proc: &Path, directory: &Path, is_disk: impl Fn(&Path) -> b
     Ok(false)
 }
 
-/// A killed daemon keeps its descriptors only in the threads that are stuck in a write.
+/// The descriptors of the first thread of `process` that has any. A killed daemon keeps them only in the threads that
+/// are stuck in a write.
 fn descriptors(process: &Path) -> io::Result<Vec<PathBuf>> {
     let mut lists = entries(&process.join("task"))?.into_iter().map(|thread| entries(&thread.join("fd")));
     lists.find(|list| !list.as_ref().is_ok_and(Vec::is_empty)).unwrap_or(Ok(Vec::new()))
@@ -123,7 +125,8 @@ fn is_open_disk(fd: &Path, disk: &Disk) -> bool {
         && Disk::below(fd).is_ok_and(|other| other.paths.iter().any(|path| disk.paths.contains(path)))
 }
 
-/// What each node of this machine holds that uses a disk.
+/// A shared lock that each node of this host holds while it uses the disk. It tells a leaving node whether it is the
+/// last.
 #[derive(Debug)]
 pub(super) struct Users(Vec<File>);
 
@@ -134,7 +137,7 @@ impl Users {
             files.extend(private_file(run, directory, "users"));
             files.push(File::open(directory.join("queue"))?);
         }
-        // One is enough, if another program has locked the directory.
+        // One lock is enough, because another program may have locked the directory.
         let locked = files.iter().filter(|file| flock(file, FlockOperation::NonBlockingLockShared).is_ok()).count();
         if locked == 0 { Err(ErrorKind::WouldBlock.into()) } else { Ok(Self(files)) }
     }

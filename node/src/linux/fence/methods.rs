@@ -1,4 +1,4 @@
-//! The words by which `lunfs fence` names the methods of a policy.
+//! Parses and prints the method names of `lunfs fence`, and words the warnings about unsafe methods.
 
 use cluster::area::person::{Fences, Person};
 use cluster::area::policy::{Policy, Reserve};

@@ -1,11 +1,15 @@
-//! The fencing ladder, as far as this machine has it: what can be done from here about dead nodes, and what others can do about this one.
+//! Implements the fencing methods of this host: those by which this node fences failed peers, and those by which peers
+//! can fence it.
+//!
+//! The fencing order is:
 //!
 //! ```text
-//! reservation of the disk ─▶ agent ─▶ process of this machine ─▶ watchdog ─▶ none
+//! persistent reservation ─▶ fence agent ─▶ same-host kill ─▶ watchdog ─▶ none
 //! ```
-//! Laws
-//! * What blocks does so on threads that may, and never with the node locked.
-//! * The methods of the mount options and of the volume's policy add up. The policy is followed while mounted.
+//!
+//! # Invariants
+//! * Blocking calls run on threads for blocking work, and never with the node locked.
+//! * The methods of the mount options and of the volume's policy add up. Changes of the policy apply while mounted.
 
 mod control;
 mod disk;
@@ -54,12 +58,12 @@ fn unusable(method: &'static str, reason: impl Into<String>) -> FenceError {
     FenceError::Unusable { method, reason: reason.into() }
 }
 
-/// An error with its cause.
+/// Formats an error with its cause.
 fn in_words(error: &FenceError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
 }
 
-/// What this node has of the ladder.
+/// The fencing methods of this node, and their state.
 pub(super) struct Ladder {
     area: Area,
     /// The mount options.
@@ -74,19 +78,19 @@ pub(super) struct Ladder {
     setup: Mutex<Setup>,
     /// Held while `setup` or `watchdog` is being changed.
     turn: tokio::sync::Mutex<()>,
-    /// The watchdog that peers may count on.
+    /// The watchdog that peers may rely on.
     watchdog: Mutex<Option<Arc<Armed>>>,
     drill: Drill,
-    /// The methods that are probed once per incarnation.
+    /// The state of the methods that are probed once per incarnation.
     findings: Mutex<Vec<Finding>>,
     /// The victims whose machines were on until the agent ran.
     powered_off: Mutex<BTreeSet<NodeId>>,
-    /// Why fencing has failed. It is tried again and again, and each reason said once.
+    /// The fencing failures logged so far. Fencing is retried indefinitely, and each reason is logged once.
     failures: Mutex<BTreeSet<String>>,
 }
 
 impl Ladder {
-    /// `setup` is that of a mount; see [`Fencing::prepare`].
+    /// `setup` is present for a mount; see [`FencingOptions::prepare`].
     pub(super) fn new(
         area: Area,
         options: Fencing,
@@ -193,7 +197,7 @@ impl Ladder {
         Ok(())
     }
 
-    /// Ends the process of a neighbour, if it has not ended by itself.
+    /// Kills the daemon of a same-host peer, unless it has already exited.
     fn kill(&self, target: &Target, own: Option<NodeId>) -> Result<(), FenceError> {
         let host = &target.person.host;
         if !self.same_host.has_exited(host)? && neighbour::uses_another_disk(host.pid, &self.area, target.node, own) {
@@ -206,7 +210,7 @@ impl Ladder {
         Ok(())
     }
 
-    /// Fences, and says whether there is a proof. `own` is this node.
+    /// Runs one fencing method against `target`, and returns whether it confirmed the fencing. `own` is this node.
     async fn apply(self: Arc<Self>, rung: Rung, target: Target, own: Option<NodeId>) -> bool {
         let (who, started) = (format!("{} ({})", target.person.name, target.node), Instant::now());
         let answer = match rung {
@@ -235,7 +239,7 @@ impl Ladder {
         answer.is_ok()
     }
 
-    /// Lets a machine come back that an agent has switched off.
+    /// Powers on a machine that an agent has powered off, if it was on before.
     pub(super) async fn switch_on(self: Arc<Self>, target: Target) {
         let Some(agent) = self.agent() else { return };
         if !self.powered_off.lock().remove(&target.node) {

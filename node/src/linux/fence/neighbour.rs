@@ -1,8 +1,8 @@
-//! Whether another process of this machine uses the same disk.
+//! Determines whether another daemon on this host uses the same disk as this node.
 //!
-//! A copy of a volume that was mounted, made for a backup, names the processes that use the original. They are not to be killed. Such a
-//! process goes on beating on its own disk, and what it has written there is not on the copy. If it is stopped,
-//! the heartbeats of this node tell: they are not on its disk.
+//! A copy of a mounted volume, such as a backup, names the daemons that use the original. They must not be killed. Such
+//! a daemon keeps writing heartbeats to its own disk, and the copy lacks them. If it is stopped, the evidence is that
+//! its disk lacks the heartbeats of this node.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
@@ -17,28 +17,29 @@ use cluster::area::layout::SECTOR_BYTES;
 use cluster::id::NodeId;
 use support::proc;
 
-/// A disk that does not answer within this time says nothing.
+/// The timeout for reading the disks. A slower disk gives no evidence.
 const READ_MAX: Duration = Duration::from_secs(1);
 
-/// The last beat of `node` that can be read through what a process has open.
+/// The highest heartbeat sequence number of `node` that can be read through the open files of the process `pid`.
 fn beat_seen_by(pid: &str, area: &Area, node: NodeId) -> Option<u64> {
     beats_seen_by(pid, area, [node])?.into_iter().filter_map(|[beat]| beat).max()
 }
 
-/// The last beats of `nodes` on each disk of a process on which all their sectors can be read.
+/// The heartbeat sequence numbers of `nodes` on each open disk of the process `pid` on which all their sectors can be
+/// read.
 fn beats_seen_by<const N: usize>(pid: &str, area: &Area, nodes: [NodeId; N]) -> Option<Vec<[Option<u64>; N]>> {
     let (seal, sectors) = (area.header().seal.clone(), nodes.map(|node| area.header().layout.slot(node.slot)));
     let places: Vec<u64> = sectors.iter().map(|sector| area.place(*sector, SECTOR_BYTES)).collect::<Option<_>>()?;
     let files = proc::open_files(pid).ok()?.into_iter();
     let (sender, seen) = mpsc::channel();
-    // What hangs is left to itself.
+    // On a separate thread, which is abandoned if a read hangs.
     std::thread::spawn(move || {
         let read = |path: PathBuf| {
             let found = std::fs::metadata(&path).ok()?;
             if !found.is_file() && !found.file_type().is_block_device() {
                 return None;
             }
-            // Past the caches: each path to a disk has one of its own.
+            // Direct I/O, because each path to a disk has its own page cache.
             let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path).ok()?;
             let beat = |((node, sector), place): ((NodeId, u64), &u64)| {
                 let place = block::vhdx::file_offset(&file, *place).unwrap_or(*place);
@@ -53,8 +54,8 @@ fn beats_seen_by<const N: usize>(pid: &str, area: &Area, nodes: [NodeId; N]) -> 
     seen.recv_timeout(READ_MAX).ok()
 }
 
-/// Whether the process of `node` is certain to use another disk than this one, on which the node `own` beats. The order
-/// of the reads matters: on one disk beats only rise.
+/// Whether the daemon of `node` certainly uses another disk than this node, which is `own`. The daemon's disk is read
+/// first: on a single disk, the later read could not show a lower sequence number.
 pub(super) fn uses_another_disk(pid: u32, area: &Area, node: NodeId, own: Option<NodeId>) -> bool {
     let (theirs, ours) = (beat_seen_by(&pid.to_string(), area, node), beat_seen_by("self", area, node));
     let (Some(theirs), Some(ours)) = (theirs, ours) else { return false };

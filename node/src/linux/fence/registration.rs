@@ -1,7 +1,8 @@
-//! This node's handles to the paths of the disk. All calls block.
+//! Keeps this node's handles to the paths of the disk. All calls block.
 //!
-//! A disk knows machines, not nodes: the registration of a second node would take the place of the first one's, and nobody could fence
-//! the first one any more. So one node of a machine registers; others write under its registration, and say that they have none.
+//! A disk registers machines, not nodes. A second node's registration would replace that of the first, which then could
+//! not be fenced. So only one node of a machine registers. The other nodes write under its registration, and announce
+//! that they have none.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -32,7 +33,7 @@ pub(super) trait Paths: Send {
     /// See [`disk::redetect_write_cache`].
     fn redetect_write_cache(&self, _path: &Path) {}
 
-    /// See [`Owner::complete`].
+    /// See [`RegistrationLock::complete`].
     fn complete_lock(&self) {}
 }
 

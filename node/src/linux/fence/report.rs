@@ -1,4 +1,4 @@
-//! Which nodes can be fenced, and the remedy for those that cannot.
+//! Reports which nodes can be fenced, and the remedy for nodes that cannot.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
@@ -56,7 +56,8 @@ impl FencedMember {
         methods
     }
 
-    /// The methods by which other machines can fence this node. Without any, the node stands in for future peers.
+    /// The methods by which other machines can fence this node. Without `remote` peers, this node stands in for future
+    /// ones.
     fn methods_against_self(&self, own: &Person, remote: &[&Person]) -> Vec<&'static str> {
         let mut methods = Vec::new();
         for fencer in if remote.is_empty() { std::slice::from_ref(&own) } else { remote } {
@@ -67,7 +68,7 @@ impl FencedMember {
         methods
     }
 
-    /// The fencing state of this node. `place` names the volume in remedies.
+    /// The fencing state of this node. `volume` is the volume's name in suggested commands.
     pub(crate) fn fence_report(&self, place: &str) -> FenceReport {
         let ladder = &self.ladder;
         let findings = ladder.findings();

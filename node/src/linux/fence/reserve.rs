@@ -1,7 +1,7 @@
-//! Fencing by persistent reservation: when a node registers and reserves, and how it fences.
+//! Fences by persistent reservation: registers this node's key, reserves the disk, and preempts the keys of victims.
 //!
-//! A node reserves a disk only if that excludes no member. It registers with a disk that is already reserved whatever
-//! its options say, because it could not write otherwise.
+//! A node's key is the nonce of its incarnation. A node reserves a disk only if that excludes no member. It registers
+//! with a disk that is already reserved whatever its options say, because it could not write otherwise.
 
 mod retry;
 mod roster;
@@ -142,7 +142,8 @@ impl Reserver {
         self.disk.as_ref().ok()?.lost_flushes(self.device.as_ref()?)
     }
 
-    /// `Ok` confirms that no write of the victim can reach the disk any more.
+    /// Preempts the victim's key. Unless the disk has aborted the victim's writes, waits for them to drain and verifies
+    /// the reservation again. `Ok` confirms that no write of the victim can reach the disk any more.
     pub(in crate::linux) async fn fence(self: &Arc<Self>, target: Target) -> Result<(), FenceError> {
         let victim = target.node.nonce.0;
         if self.at_disk(move |registration| registration.fence.preempt(victim)).await? == Preempted::Aborted {
@@ -202,7 +203,7 @@ impl Reserver {
                 answer
             });
             match answer.await {
-                // This node could not even write a join request.
+                // On a reserved disk, an unregistered node could not even write a join request.
                 Err(error @ FenceError::Io { .. }) if is_reserved && !self.is_over.load(Ordering::Relaxed) => {
                     tracing::warn!(error = %in_words(&error), "cannot register with the reserved disk; retrying");
                     tokio::time::sleep(ASK_AGAIN).await;
@@ -225,8 +226,8 @@ impl Reserver {
         Ok(if has_twin { Vec::new() } else { keys })
     }
 
-    /// Registering would replace the key of a node that shares the initiator, which could then write after it was
-    /// fenced.
+    /// Fails if a peer shares this node's initiator. Registering would replace that peer's key, and it could then write
+    /// after it was fenced.
     async fn refuse_shared_initiator(self: &Arc<Self>, roster: &Roster, dead: &[u64]) -> Result<(), FenceError> {
         let peers = roster.peers(&self.host, dead);
         match self.at_disk(move |registration| Ok(registration.fence.shared_initiator(&peers))).await? {
@@ -238,7 +239,7 @@ impl Reserver {
         }
     }
 
-    /// Does something with the disk over its current paths, on a thread that may block.
+    /// Runs `work` with the registration and the disk's current paths, on a thread that may block.
     async fn at_disk<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&mut Registration) -> Result<T, FenceError> + Send + 'static,
@@ -258,7 +259,8 @@ impl Reserver {
     }
 
     /// Whether this node reserves an unreserved disk at once. `false`: it only registers, and the periodic check
-    /// reserves when all members have registered or were evicted. `dead` are keys whose nodes cannot be locked out.
+    /// reserves when all members have registered or were evicted. `dead` are the keys of nodes that no longer run, and
+    /// so do not matter.
     ///
     /// # Errors
     /// The disk is not to be reserved.
@@ -290,7 +292,8 @@ impl Reserver {
         Ok(beats)
     }
 
-    /// This node has left. Blocks. `is_clean`: no node has to fence it any more.
+    /// Ends the use of the disk after this node has left. Removes the registration if this is the host's last node and
+    /// `is_clean`: no peer has to fence it any more. Blocks.
     pub(in crate::linux) fn leave(&self, is_clean: bool) {
         self.is_over.store(true, Ordering::Relaxed);
         let is_registered = self.key.swap(0, Ordering::Relaxed) != 0;

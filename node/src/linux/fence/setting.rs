@@ -1,4 +1,4 @@
-//! The mount options `fence=` and `watchdog=`.
+//! Parses the mount options `fence=` and `watchdog=`.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -11,19 +11,19 @@ use crate::error::MountError;
 
 /// Default limit for one action of a fence agent. Cloud agents wait up to 150 s for a machine to stop.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The option of an agent that says what it calls each node's machine, as Pacemaker has it: `web:3;db:4`.
+/// The agent option that maps node names to plugs, in Pacemaker's syntax: `web:3;db:4`.
 const PLUGS: &str = "pcmk_host_map";
-/// What an agent is told for each victim anew.
+/// The agent options that lunfs sets for each call.
 const NOT_TO_BE_SET: [&str; 2] = ["action", "plug"];
 
-/// How dead nodes are kept off the disk, this one among them. The default is what mounts have without options.
+/// The options for fencing failed nodes, including this one. The default is that of a mount without options.
 #[derive(Debug, Clone, Default)]
 pub struct Fencing {
     /// `fence=`
     pub method: Method,
     /// `watchdog=`
     pub watchdog: Option<Timer>,
-    /// The block device that the volume is opened by. Without it there are no reservations.
+    /// The block device from which the volume was opened. Without it there are no reservations.
     pub device: Option<PathBuf>,
 }
 
@@ -44,24 +44,27 @@ impl Fencing {
 /// A fencing method against nodes on other hosts, in addition to those of the volume's policy.
 #[derive(Debug, Clone, Default)]
 pub enum Method {
-    /// Reservations, where the disk has them and the volume has it for itself.
+    /// Persistent reservations, if the disk supports them and holds only this volume.
     #[default]
     Auto,
-    /// It is taken for dead when it was silent for long. Whoever was only stopped writes late.
+    /// The method `silence`: a node counts as fenced after a long time without heartbeats. It is unsafe, because a node
+    /// that was only paused can write later.
     Lease,
-    /// SCSI-3 persistent reservations, also where the volume is only a part of the disk: whoever uses the rest is shut out.
+    /// SCSI-3 persistent reservations, even if the volume is only a part of the disk. Other users of the disk are
+    /// locked out.
     ScsiPr,
     /// The same for NVMe.
     Nvme,
-    /// A program switches its machine off.
+    /// A fence agent powers off the node's machine.
     Agent(AgentFence),
 }
 
 impl FromStr for Method {
-    /// What would have been right.
+    /// A description of the expected syntax.
     type Err = &'static str;
 
-    /// Takes `auto`, `lease`, `scsi-pr`, `nvme` or `agent:PROGRAM,name=value…`, also in the quotes that keep its commas together.
+    /// Parses `auto`, `lease`, `scsi-pr`, `nvme` or `agent:PROGRAM,name=value…`, optionally in the double quotes that
+    /// protect commas in mount options.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
         Ok(match text {
@@ -101,7 +104,7 @@ fn parse_agent(text: &str) -> Result<AgentFence, &'static str> {
     Ok(agent)
 }
 
-/// A hardware watchdog: it resets this machine when the lease is not renewed, and others may count on that.
+/// A hardware watchdog. It resets this machine if the lease is not renewed, and peers may rely on that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timer {
     /// Its device.
@@ -111,10 +114,10 @@ pub struct Timer {
 }
 
 impl FromStr for Timer {
-    /// What would have been right.
+    /// A description of the expected syntax.
     type Err = &'static str;
 
-    /// Takes `/dev/watchdog0` or `trusted:/dev/watchdog0`.
+    /// Parses `/dev/watchdog0` or `trusted:/dev/watchdog0`.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let trusted = text.strip_prefix("trusted:");
         let path = PathBuf::from(trusted.unwrap_or(text));

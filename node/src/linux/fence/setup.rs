@@ -49,7 +49,7 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Blocks.
+    /// Probes the agent for at most `limit`. Blocks.
     pub(super) fn of(agent: &CheckedAgents, limit: Duration) -> Self {
         let failure = agent.probe(limit).err().map(|error| in_words(&error));
         Self { at: Instant::now(), failure }
@@ -70,7 +70,7 @@ struct AgentRefusal {
 pub(crate) struct Setup {
     pub(super) stored: Stored,
     agent_choice: Choice<AgentSet>,
-    /// The last configuration that passed its checks. A mistake in the file does not disarm a mounted node.
+    /// The last configuration that passed its checks. An error in the file does not cost a mounted node its agent.
     pub(super) agent: Option<Arc<CheckedAgents>>,
     /// When and why `agent_choice` failed its checks.
     agent_refusal: Option<AgentRefusal>,
@@ -125,7 +125,7 @@ impl Setup {
             .collect()
     }
 
-    /// A mistake in the local configuration. Arms and disarms the watchdog once. Blocks.
+    /// Returns an error in the local configuration, if there is one. Arms and disarms the watchdog once. Blocks.
     fn mistake(&self, bounds: Bounds) -> Option<String> {
         match (&self.agent_choice, &self.agent_refusal, &self.watchdog_choice) {
             (Choice::Invalid(reason), ..)

@@ -1,4 +1,5 @@
-//! The watchdog of a node: armed while the lease gate is open or a write is in flight. All calls block.
+//! Manages the watchdog of a node, which is armed while the lease gate is open or a write is in flight. All calls
+//! block.
 //!
 //! The kernel disarms it when the daemon exits, so a killed daemon resets nothing. A daemon that cannot exit because a
 //! write is stuck keeps it armed.
@@ -51,7 +52,8 @@ impl Bounds {
 }
 
 impl WatchdogChoice {
-    /// At least two leases, so that a suspended node has time to drain its writes and disarm.
+    /// The timeout in seconds. It is at least two leases, so that a suspended node has time to drain its writes and
+    /// disarm.
     pub(super) fn timeout_s(&self, bounds: Bounds) -> u32 {
         let timeout = self.timeout.unwrap_or_else(|| bounds.default_timeout());
         let timeout_ms = timeout.as_millis().max(u128::from(bounds.lease.as_ms()) * 2);
@@ -106,7 +108,7 @@ impl WatchdogChoice {
     }
 }
 
-/// A watchdog that has passed a trial and may be armed.
+/// A watchdog that has passed a trial. It may or may not be armed.
 #[derive(Debug)]
 pub(in crate::linux) struct Armed {
     choice: WatchdogChoice,
@@ -152,11 +154,11 @@ impl Armed {
         self.fires_within
     }
 
-    /// Puts the reset off, or arms it.
+    /// Restarts the countdown, or arms the watchdog if it is not armed.
     pub(in crate::linux) fn pet(&self) -> Result<(), FenceError> {
         let mut armed = self.watchdog.lock();
         match &*armed {
-            // If it was not petted, it fires sooner than the others count on.
+            // A failed pet is safe for peers: the watchdog only fires sooner than they assume.
             Some(watchdog) => watchdog.pet().unwrap_or_else(|error| tracing::warn!("{error}")),
             None => *armed = Some(self.arm()?),
         }

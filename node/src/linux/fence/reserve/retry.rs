@@ -24,12 +24,12 @@ impl ConflictRetry {
         Arc::new(RetryDevice { device, retry: self.clone(), is_area: false })
     }
 
-    /// The same for the device of the cluster area.
+    /// As `over`, for the device of the cluster area.
     pub(crate) fn over_area(&self, device: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         Arc::new(RetryDevice { device, retry: self.clone(), is_area: true })
     }
 
-    /// The devices belong to the node that `reserver` registers.
+    /// Attaches the wrapped devices to the node that `reserver` registers.
     pub(in crate::linux) fn use_reserver(&self, reserver: &Arc<Reserver>) {
         self.0.get_or_init(|| Arc::downgrade(reserver));
     }

@@ -1,4 +1,5 @@
-//! The membership as the disk records it. The engine's copy may be a heartbeat old, or older after a pause.
+//! Reads the membership from the Paxos registers on the disk. The engine's copy may be a heartbeat old, or older after
+//! a pause.
 
 use block::device::DeviceError;
 use cluster::area::Area;

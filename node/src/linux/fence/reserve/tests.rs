@@ -1,4 +1,4 @@
-//! The reserver with a mock disk, which refuses the writes of unregistered paths, and a real cluster area.
+//! Tests the reserver with a real cluster area and a mock disk, which refuses the writes of unregistered paths.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -52,7 +52,7 @@ impl Nodes {
     }
 }
 
-/// Runs until the membership is over.
+/// Checks the paths and keys periodically, until this node has left the cluster.
 pub(in crate::linux) async fn watch(member: FencedMember) {
     let reserver = member.ladder.reserver();
     let (mut audited, mut verified, mut known) = (Instant::now(), Instant::now(), Nodes::default());
@@ -121,8 +121,8 @@ impl Reserver {
         has_lost_keys
     }
 
-    /// A member whose key is `missing` may write with another node's registration, so the absence of its key must not
-    /// count as a fencing confirmation later.
+    /// Records which nodes' keys are verified, and fails if the key of a member is `missing`. That member may write
+    /// with another node's registration, so the absence of its key must not count as a fencing confirmation later.
     async fn verify_members(self: &Arc<Self>, nodes: &Nodes, mut missing: Vec<u64>) -> Result<(), FenceError> {
         if !missing.is_empty() {
             // A member may have left or been fenced a moment ago.
@@ -211,7 +211,7 @@ impl Reserver {
         }
     }
 
-    /// Logs each change.
+    /// Sets or clears the fault, and logs each change.
     pub(super) fn set_fault(&self, fault: Option<FenceError>) {
         let text = fault.as_ref().map(in_words);
         let mut current = self.fault.lock();
