@@ -1,39 +1,40 @@
-//! Epochs: what the members agree on, one after the other.
+//! Epochs: the numbered lists of members and victims that the nodes agree on, one after another.
 
 use crate::id::{Generation, NodeId, Nonce, SLOT_COUNT_MAX, SlotNo, SlotSet};
 use crate::times::Lease;
 
-/// Most members of an epoch. There may be a victim for each slot: places for them never run out.
+/// The maximum number of members in an epoch. Victims have no such limit: an epoch can list one for each slot.
 pub const MEMBER_COUNT_MAX: usize = 64;
 
-/// Why it is certain that a victim writes nothing any more.
+/// The evidence that a victim cannot write to the disk any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Proof {
-    /// The disk refuses its writes, and has dropped those on their way.
+    /// Its persistent reservation key was preempted: the disk rejects its writes, and those in flight were aborted or
+    /// have drained.
     Reservation = 1,
-    /// A fence agent said that it is off.
+    /// A fence agent reported that its machine is powered off.
     Agent = 2,
-    /// Its process on this host was killed, and has exited.
+    /// Its process has exited, as observed by a node on the same host, which may have killed it.
     Exited = 3,
     /// Its hardware watchdog has fired.
     Watchdog = 4,
-    /// It was silent for so long that the user takes it for dead (`fence=lease`).
+    /// Its heartbeats have been missing for a long timeout, which the operator accepts as evidence (`fence=lease`).
     Silence = 5,
-    /// An administrator said so (`lunfs evict --confirm-dead`).
+    /// An operator confirmed that it is dead (`lunfs evict --confirm-dead`).
     Confirmed = 6,
-    /// It wrote so itself: gate closed, nothing on its way.
+    /// It has reported that its lease gate is closed and that no write is in flight.
     Drained = 7,
-    /// Its machine has booted again.
+    /// Its machine has rebooted.
     NewBoot = 8,
-    /// It was admitted, and never began.
+    /// It was admitted but never signed its Paxos register, so it never had a lease.
     NeverStarted = 9,
-    /// It wrote so itself, but a write of its register failed and may land late: its slot stays unused.
+    /// As `Drained`, but a write of its register failed and may still reach the disk, so its slot stays unused.
     DrainedInDoubt = 10,
 }
 
 impl Proof {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 10] = [
         Self::Reservation,
         Self::Agent,
@@ -64,37 +65,38 @@ impl std::fmt::Display for Proof {
     }
 }
 
-/// A generation that was evicted and whose journal is not recovered yet.
+/// An evicted incarnation whose journal is not recovered yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Victim {
-    /// Who.
+    /// The incarnation.
     pub node: NodeId,
-    /// Proof that it writes nothing any more, and the member that recovers its journal: its slot in this epoch, or in an
-    /// earlier one while that member waits to be fenced itself.
+    /// Once it is fenced: the confirmation, and the slot of the member that recovers its journal. That member may have
+    /// been evicted since; it stays the recoverer until it is fenced itself.
     pub fenced: Option<(Proof, SlotNo)>,
 }
 
-/// What the members agreed on.
+/// One agreed state of the membership.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Epoch {
-    /// Rises by one. 0: before the first one.
+    /// Increases by one with each epoch. It is 0 before the first.
     pub number: u64,
-    /// The lease that members are to use.
+    /// The lease that members must use.
     pub lease: Lease,
-    /// By rising slot.
+    /// The members, in slot order.
     pub members: Vec<NodeId>,
-    /// Those of them who are about to leave, until they have left: they hand over what only they know, and get nothing new.
+    /// The members that are leaving cleanly. They transfer their lock state to their peers and receive no new state.
     pub leaving: SlotSet,
-    /// By rising slot.
+    /// The evicted nodes whose journals are not recovered yet, in slot order.
     pub victims: Vec<Victim>,
-    /// The last generation that each slot was given to, by slot.
+    /// The last generation assigned to each slot, indexed by slot.
     pub generations: [Generation; SLOT_COUNT_MAX],
-    /// Slots whose last generation was fenced and recovered: nobody writes there, whatever its beat says.
+    /// The slots whose last owner was fenced and recovered. No node writes there, whatever the heartbeat in the slot
+    /// says.
     pub vacant: SlotSet,
 }
 
 impl Epoch {
-    /// Before the first one: nobody.
+    /// The state before the first epoch, without members.
     #[must_use]
     pub const fn none(lease: Lease) -> Self {
         Self {
@@ -108,19 +110,19 @@ impl Epoch {
         }
     }
 
-    /// The member of a slot.
+    /// The member that occupies `slot`.
     #[must_use]
     pub fn member(&self, slot: SlotNo) -> Option<NodeId> {
         self.members.iter().copied().find(|node| node.slot == slot)
     }
 
-    /// The member that calls itself so.
+    /// The member with this nonce.
     #[must_use]
     pub fn member_called(&self, nonce: Nonce) -> Option<NodeId> {
         self.members.iter().copied().find(|node| node.nonce == nonce)
     }
 
-    /// Whether exactly this generation is a member.
+    /// Whether exactly this incarnation is a member.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
         self.members.contains(&node)
@@ -131,7 +133,7 @@ impl Epoch {
         self.member_called(nonce).is_some() || self.victims.iter().any(|victim| victim.node.nonce == nonce)
     }
 
-    /// The victim of a slot.
+    /// The victim that occupies `slot`.
     #[must_use]
     pub fn victim(&self, slot: SlotNo) -> Option<&Victim> {
         self.victims.iter().find(|victim| victim.node.slot == slot)
@@ -149,7 +151,7 @@ impl Epoch {
         self.generations.get(slot.index()).copied().unwrap_or(Generation(0))
     }
 
-    /// Notes a generation of a slot.
+    /// Raises the last generation of `slot` to at least `generation`.
     pub(crate) fn note_generation(&mut self, slot: SlotNo, generation: Generation) {
         if let Some(last) = self.generations.get_mut(slot.index()) {
             *last = generation.max(*last);
@@ -164,13 +166,13 @@ impl Epoch {
         self.members.sort_unstable();
     }
 
-    /// A member is one no more, and has left everything in its place.
+    /// Removes a member without making it a victim, as for a clean leave.
     pub(crate) fn let_go(&mut self, node: NodeId) {
         self.members.retain(|member| *member != node);
         self.leaving = self.leaving.and(self.slots());
     }
 
-    /// Makes a node a victim, a member or not.
+    /// Makes `node` a victim, whether or not it is a member.
     pub(crate) fn evict(&mut self, node: NodeId) {
         self.let_go(node);
         self.note_generation(node.slot, node.generation);
@@ -179,7 +181,7 @@ impl Epoch {
         self.victims.sort_unstable_by_key(|victim| victim.node);
     }
 
-    /// Whether it may be written: within the limits, each slot once.
+    /// Whether the epoch may be written: it is within the limits, is sorted and lists each slot once.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.members.len() <= MEMBER_COUNT_MAX

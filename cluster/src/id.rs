@@ -1,39 +1,39 @@
-//! Names of nodes, and time.
+//! Identifiers of nodes and slots, and the types for time.
 
 use std::fmt;
 
-/// Number of a slot of the cluster area, and with that of a node.
+/// The number of a slot in the cluster area. It also numbers the node that occupies the slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotNo(pub u8);
 
-/// Most slots an area has.
+/// The maximum number of slots in a cluster area.
 pub const SLOT_COUNT_MAX: usize = 128;
 
 impl SlotNo {
-    /// As an index into a list of slots.
+    /// The number as an index into a list of slots.
     #[must_use]
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
 }
 
-/// How often a slot was given to somebody. Rises with each new owner; 0: never.
+/// Numbers the owners of a slot. It increases with each new owner; 0 means that the slot was never assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u32);
 
-/// One mount of one node: a random number, never 0, chosen anew for each attempt to join. It is the key under which the
-/// node registers with the disk, its name on the network, and what tells two claimants of a slot apart.
+/// The random, non-zero identifier of an incarnation, which a node chooses for each attempt to join. It is the node's
+/// reservation key on the disk and its identity on the network, and distinguishes two nodes that compete for a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nonce(pub u64);
 
-/// A member: the slot, which of its owners, and that owner's nonce.
+/// An incarnation of a node: one membership, from its admission until it leaves or is evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId {
-    /// The slot.
+    /// The slot that it occupies.
     pub slot: SlotNo,
-    /// Which of its owners.
+    /// Its number among the owners of that slot.
     pub generation: Generation,
-    /// The same owner, by the name it chose before it had a slot.
+    /// The identifier that it chose before it had a slot.
     pub nonce: Nonce,
 }
 
@@ -43,19 +43,19 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// A point in time, in microseconds of a clock of this machine that never goes back and runs on while the machine sleeps
-/// (`CLOCK_BOOTTIME`). Means nothing to another machine.
+/// A point in time, in microseconds of a monotonic clock that keeps running while the machine is suspended
+/// (`CLOCK_BOOTTIME`). Ticks of different machines are not comparable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Tick(pub u64);
 
 impl Tick {
-    /// So much later.
+    /// The time `span` later.
     #[must_use]
     pub const fn after(self, span: Span) -> Self {
         Self(self.0.saturating_add(span.0))
     }
 
-    /// How long ago `earlier` was; nothing if it is still to come.
+    /// The time elapsed since `earlier`; zero if that is in the future.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
@@ -67,7 +67,7 @@ impl Tick {
 pub struct Span(pub u64);
 
 impl Span {
-    /// So many milliseconds.
+    /// A span of `ms` milliseconds.
     #[must_use]
     pub const fn ms(ms: u64) -> Self {
         Self(ms.saturating_mul(1000))
@@ -79,7 +79,7 @@ impl Span {
         self.0 / 1000
     }
 
-    /// `numerator / denominator` of it.
+    /// The span multiplied by `numerator / denominator`.
     #[must_use]
     pub const fn part(self, numerator: u64, denominator: u64) -> Self {
         match self.0.saturating_mul(numerator).checked_div(denominator) {
@@ -100,7 +100,7 @@ impl Span {
 pub struct SlotSet(pub u128);
 
 impl SlotSet {
-    /// Whether `slot` is in it.
+    /// Whether the set contains `slot`.
     #[must_use]
     pub const fn contains(self, slot: SlotNo) -> bool {
         self.0 & Self::bit(slot) != 0
@@ -111,36 +111,36 @@ impl SlotSet {
         self.0 |= Self::bit(slot);
     }
 
-    /// Takes `slot` out.
+    /// Removes `slot`.
     pub const fn remove(&mut self, slot: SlotNo) {
         self.0 &= !Self::bit(slot);
     }
 
-    /// What is in both.
+    /// The intersection.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// What is here and not in `other`.
+    /// The slots that are not in `other`.
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// How many.
+    /// The number of slots.
     #[must_use]
     pub const fn len(self) -> u32 {
         self.0.count_ones()
     }
 
-    /// Nobody.
+    /// Whether the set has no slot.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// The slots, rising.
+    /// The slots in ascending order.
     pub fn iter(self) -> impl Iterator<Item = SlotNo> {
         (0..128_u8).map(SlotNo).filter(move |slot| self.contains(*slot))
     }

@@ -1,15 +1,17 @@
-//! Who is a member of the cluster, and who must be fenced.
+//! Cluster membership: decides which nodes are members and which must be fenced.
 //!
-//! Nodes meet on the disk that they share: each writes its own sectors of the [cluster area](area) and reads everybody's.
-//! The [engine] decides what to write, whom to believe and whom to evict; it does no I/O and reads no clock. A driver
-//! carries its [inputs and outputs](engine::io).
+//! Nodes coordinate through the shared disk: each writes its own sectors of the [cluster area](area) and reads those of
+//! its peers. The [engine] decides what to write, which nodes to admit and which to evict; it does no I/O and reads no
+//! clock. A driver supplies its [inputs and performs its outputs](engine::io).
 //!
-//! Laws
-//! * A sector has one writer. What concerns another node is written in the sender's sectors.
-//! * Time is measured from before one's own action, and from after another's: both errors are on the safe side.
-//! * An eviction is decided once (Disk Paxos), then made physical (a [proof](epoch::Proof)), and only then recovered.
-//! * An identity is slot and generation. Nothing that was said to one generation counts for the next.
-//! * A write that failed, or was not answered, may still land.
+//! Invariants:
+//! * A sector has one writer. A node writes a statement about a peer into its own sectors.
+//! * A node measures time from before its own action, and from after a peer's. Both errors are on the safe side.
+//! * An eviction is first decided (Disk Paxos), then enforced (a [fencing confirmation](epoch::FencingConfirmation)).
+//!   Only then is the journal recovered.
+//! * Slot and generation identify an *incarnation* of a node. Nothing that applies to one incarnation applies to the
+//!   next.
+//! * A write that has failed or has not completed may still reach the disk.
 
 #[macro_use(mutant)]
 extern crate mutant;

@@ -1,22 +1,23 @@
-//! Who survives when not everybody hears everybody: the largest group in which everybody does.
+//! Chooses the nodes that survive a network partition: the largest fully connected group.
 //!
-//! Every node reads the same matrix from the disk, and computes the same answer. Where it does not, because the matrix was
-//! changing, agreement on the next epoch decides; so safety never depends on this file.
+//! Every node reads the same connectivity matrix from the disk heartbeats and computes the same group. If results
+//! differ because the matrix was changing, the agreement on the next epoch decides, so safety never depends on this
+//! module.
 
 use crate::id::{SlotNo, SlotSet};
 
-/// Looks at so many groups at most. Enough to be exact for any graph of 24 nodes, and for real ones of 64, which are a few
-/// groups with a few links missing.
+/// The search examines at most this many groups. That makes it exact for any graph of 24 nodes, and for realistic
+/// graphs of 64, which consist of a few groups with a few links missing.
 const STEPS_MAX: u32 = 20_000;
 
-/// Those of `alive` who are to stay: the largest set of nodes that all hear each other; among equals the one with the lowest
-/// slot. `hears(a)` is whom `a` hears; a link counts only both ways.
+/// The nodes of `alive` that stay: the largest fully connected group. In a tie, the group with the lowest slot wins.
+/// `receives_from(a)` gives the nodes whose datagrams reach `a`; a link counts only if it works in both directions.
 #[must_use]
 pub fn survivors(alive: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
     survivors_preferring(alive, alive, hears)
 }
 
-/// As [`survivors`], but of equally large groups that with more `fit` members stays.
+/// As [`survivors`], but among groups of equal size the one with more `preferred` members wins.
 pub(crate) fn survivors_preferring(alive: SlotSet, fit: SlotSet, hears: impl Fn(SlotNo) -> SlotSet) -> SlotSet {
     let slots: Vec<SlotNo> = alive.iter().collect();
     let heard: Vec<SlotSet> = slots.iter().map(|slot| hears(*slot).and(alive)).collect();
@@ -75,6 +76,7 @@ impl Search {
     }
 }
 
+/// Orders groups by size, then by preferred members, then by lowest slot. The greatest wins.
 const fn rank(group: SlotSet, fit: SlotSet) -> (u32, u32, u128) {
     (group.len(), group.and(fit).len(), group.0.reverse_bits())
 }

@@ -3,89 +3,90 @@
 mutant::declare! {
     /// Faults of agreement, leases and fencing.
     MEMBERSHIP {
-        /// Raising the ballot forgets what was accepted.
+        /// Raising the ballot discards the accepted value.
         AcceptedValueForgotten,
-        /// A proposer does not look for higher ballots after it has written its value.
+        /// A proposer does not check for higher ballots after it has written its value.
         HigherBallotIgnored,
-        /// A proposer writes its own value whatever others have accepted.
+        /// A proposer writes its own value, whatever other processes have accepted.
         OwnValuePreferred,
-        /// A register that an earlier owner has left is not read before it is written.
+        /// A node does not read the register of the slot's previous owner before it writes it.
         RegisterNotRead,
-        /// A register is always written in the same place.
+        /// Every write of a register goes to the same copy.
         OneCopyOfTheRegister,
-        /// A write of the register that failed is followed by another one.
+        /// A node writes its register again after a failed write.
         FailedRegisterWrittenAgain,
-        /// The lease counts from the end of the beat.
+        /// The lease counts from the end of the heartbeat.
         LeaseFromTheEnd,
-        /// A beat that took too long renews the lease and pets the watchdog.
+        /// A heartbeat that took too long renews the lease and pets the watchdog.
         SlowBeatRenews,
-        /// Waiting for a watchdog does not count what is in the fabric.
+        /// The wait for a watchdog omits the drain time of writes in the fabric.
         WatchdogWithoutDrain,
         /// A victim is recovered as soon as it is evicted.
         RecoveredBeforeFenced,
-        /// A fencing method that failed is taken for one that succeeded.
+        /// A failed fencing method counts as successful.
         FailedFenceBelieved,
-        /// A journal that was recovered is recovered again, because a beat still stands in the slot.
+        /// A recovered node is evicted again, because its heartbeat is still in the slot.
         RecoveredTwice,
-        /// A claim is not withdrawn, and old ones are granted.
+        /// A member does not withdraw its join request, and old requests are granted.
         OldClaimLetIn,
-        /// A node whose beat the disk refuses does not read that it was evicted.
+        /// A node whose heartbeat write fails skips the read that would show its eviction.
         RefusedNodeDoesNotRead,
-        /// A member has a lease before its register says who it is.
+        /// A member gets a lease without signing its register.
         NotSigned,
-        /// A node that is not in the epoch goes on.
+        /// A node continues as a member although the epoch omits it.
         EvictionIgnored,
-        /// Nobody tells the others that processes of his host are gone.
+        /// A node does not ask whether the processes of same-host peers have exited, so it cannot report that.
         NeighboursNotVouchedFor,
-        /// The word of an administrator counts although its subject has moved since.
+        /// An operator confirmation counts although the node has written a heartbeat since.
         OldConfirmationCounts,
-        /// Another machine with the same identity is taken for the next boot of a victim's.
+        /// Another machine with the same identity counts as a new boot of the victim's machine.
         TwinTakenForBoot,
-        /// What a victim had sent before it was switched off is not waited for.
+        /// Fencing does not wait for the writes that a victim sent before it was powered off.
         FencedWithoutDrain,
-        /// Whom the disk refuses may answer from what it has read, as long as its lease lasts.
+        /// A reservation confirms fencing while the victim still has a lease and may serve cached data.
         FencedWithLease,
-        /// A register write that fails after the eviction is not told of.
+        /// A register write that fails after the eviction is not reported.
         DoubtForgotten,
-        /// A slot is given away though a write of its register may land.
+        /// A slot is reused although a write of its register may still reach the disk.
         SlotGivenAwayInDoubt,
-        /// Who is only suspected is fenced.
+        /// A suspected node is fenced before its eviction is decided.
         FencedBeforeDecided,
-        /// A victim is taken out of the epoch as soon as somebody has begun to recover it.
+        /// A victim is removed from the epoch as soon as its recovery has begun.
         ForgottenOnceFenced,
         /// A journal is given to another recoverer while the first one may still write.
         RecovererReplacedBeforeFenced,
         /// The next owner of a slot has the generation of the last one.
         GenerationKept,
-        /// A beat that was slow for the lease that it promised is quick enough for the next epoch's.
+        /// A heartbeat is checked against the slack of the next epoch's lease instead of the lease that it states.
         BeatJudgedByNewLease,
-        /// A node whose lease had lapsed looks for its eviction only where it looks always.
+        /// A suspended node looks for its eviction only in the slots of members and victims.
         ThawedAfterMembersOnly,
-        /// A node says that it is gone while a write of its register is on its way.
+        /// A node writes its final heartbeat while a write of its register is in flight.
         LastWordTooEarly,
-        /// A silent node is taken for dead.
+        /// Missing heartbeats alone confirm fencing.
         SilenceIsProof,
-        /// Who leaves in a hurry is let go as if everything were in its place.
+        /// An unclean leave is treated as clean.
         DirtyLeaveTakenForClean,
-        /// Who leaves does not wait until the others know what only it knew.
+        /// A leaving node does not wait until it has transferred its lock state.
         NothingHandedOver,
-        /// Claimants get the last free slots while nobody is recovered.
+        /// Joining nodes get the last free slots while recovery is pending.
         NoSlotKept,
-        /// Who is heard is taken to hear.
+        /// A link that works in one direction counts as connected.
         OneWayLinkCounts,
-        /// The same with those who want to come in.
+        /// The same for a joining node.
         OneWayClaimLetIn,
-        /// A copy of the disk is taken for the disk.
+        /// A copy of the disk is accepted as the original.
         CopyAccepted,
-        /// A founder does not look whether somebody else has taken its slot at the same time.
+        /// A bootstrapping node does not check whether a rival has taken its slot at the same time.
         SlotNotWatched,
-        /// Two claimants in one place, each of which sees its own claim only.
+        /// A joining node always writes before it reads, so two nodes that share a sector each see only their own
+        /// request.
         ClaimNeverLookedAt,
-        /// A slot is given away by what was seen there before this node was suspended.
+        /// A proposer assigns a slot on the basis of a read from before its machine was suspended.
         OldLookCounts,
-        /// Who has lost a slot to a failed write takes the next one at once.
+        /// A node that has lost a slot to a failed write takes the next one at once.
         SlotsWasted,
-        /// The watchdog is petted after a stop.
+        /// The watchdog is petted late, after the process was paused.
         LatePet,
     }
 

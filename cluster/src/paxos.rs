@@ -1,43 +1,44 @@
-//! Disk Paxos: how one value is chosen for each instance, by processes that share nothing but a disk.
+//! Disk Paxos: processes that share only a disk choose one value for each instance.
 //!
-//! Each process has a register that only it writes and everybody reads. A proposer raises the ballot of its register, reads
-//! all registers, takes over the value accepted at the highest ballot if there is one, writes that with its ballot, and reads
-//! all registers again: if nobody has raised a higher ballot meanwhile, the value is chosen.
+//! Each process has a register that only it writes and all processes read. A proposer raises the ballot in its register
+//! and reads all registers. It adopts the value accepted at the highest ballot, if there is one, writes the value with
+//! its own ballot, and reads all registers again. If no process has begun a higher ballot meanwhile, the value is
+//! chosen.
 //!
-//! Laws, each of which a model needs fewer than twenty steps to break
-//! * After a restart the register is read from the disk before it is written.
-//! * A register is not written while an older write of it may still land.
-//! * Raising the ballot keeps what was accepted.
+//! Invariants; without any one of them, the model checker finds a disagreement in fewer than twenty steps:
+//! * After a restart, the register is read from the disk before it is written.
+//! * A register is not written while an earlier write to it may still reach the disk.
+//! * Raising the ballot keeps the accepted value.
 
-/// A process's part in an instance.
+/// The persistent state of one process.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Register<V> {
-    /// The instance it takes part in.
+    /// The instance in which the process takes part.
     pub instance: u64,
-    /// The highest ballot it began.
+    /// The highest ballot that the process has begun.
     pub promised: u64,
-    /// Ballot and value of the last one that it accepted.
+    /// The ballot and value that the process accepted last.
     pub accepted: Option<(u64, V)>,
 }
 
 impl<V> Register<V> {
-    /// Has not taken part yet.
+    /// The register of a process that has not taken part in `instance` yet.
     #[must_use]
     pub const fn empty(instance: u64) -> Self {
         Self { instance, promised: 0, accepted: None }
     }
 }
 
-/// What a proposer wants next.
+/// The next step that the caller performs for a proposer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step<V> {
-    /// Write this into its register; then call [`Proposer::written`].
+    /// Write this to the process's own register, then call [`Proposer::written`].
     Write(Register<V>),
-    /// Read all registers, beginning after the write was complete; then call [`Proposer::read`].
+    /// Read all registers, then call [`Proposer::read`]. The read must begin after the write has completed.
     Read,
-    /// Somebody has begun a higher ballot. Try again with a new proposer, after a random while.
+    /// Another process has begun a higher ballot. Retry with a new proposer after a random delay.
     Contended,
-    /// Somebody is at a later instance already: the value of this one is known.
+    /// Another process is at a later instance, so the value of this one is already chosen.
     Behind,
     /// The value is chosen.
     Chosen(V),
@@ -61,19 +62,19 @@ pub struct Proposer<V> {
     state: State,
 }
 
-/// Ballots that proposers share out among each other: each has one in so many.
+/// Ballot numbers are divided among the processes: process `p` uses those that equal `p` modulo this.
 const STRIDE: u64 = 128;
 
-/// The lowest ballot of a process above `ballot`; `None` after all of them.
+/// The ballot of `process` in the stride after that of `ballot`; `None` on overflow.
 fn ballot_above(ballot: u64, process: u8) -> Option<u64> {
     (ballot / STRIDE).checked_add(1)?.checked_mul(STRIDE)?.checked_add(u64::from(process))
 }
 
 impl<V: Clone + Eq> Proposer<V> {
-    /// Begins a ballot of `process` (below 128) for `value`. `register` is its own, as it stands on the disk; `above` the
-    /// highest ballot that it has seen of others.
+    /// Begins a ballot of `process` (below 128) for `value`. `register` is the process's own, as stored on the disk.
+    /// `above` is the highest ballot seen in other registers.
     ///
-    /// `None` when the register is at a later instance, or no ballot is left.
+    /// Returns `None` if the register is at a later instance, or no ballot is left.
     #[must_use]
     pub fn begin(process: u8, instance: u64, register: Register<V>, above: u64, value: V) -> Option<(Self, Step<V>)> {
         let mut register = match register.instance {
@@ -90,7 +91,7 @@ impl<V: Clone + Eq> Proposer<V> {
         Some((Self { register, ballot, value, state: State::Preparing }, step))
     }
 
-    /// The write that was asked for is complete.
+    /// Reports that the requested write has completed.
     pub fn written(&mut self) -> Step<V> {
         self.state = match self.state {
             State::Preparing => State::Gathering,
@@ -100,7 +101,7 @@ impl<V: Clone + Eq> Proposer<V> {
         Step::Read
     }
 
-    /// All registers were read; `others` are those of the other processes.
+    /// Reports that all registers were read. `others` are those of the other processes.
     pub fn read<'a>(&mut self, others: impl Iterator<Item = &'a Register<V>> + Clone) -> Step<V>
     where
         V: 'a,
@@ -137,7 +138,7 @@ impl<V: Clone + Eq> Proposer<V> {
                 self.state = State::Done;
                 Step::Chosen(self.value.clone())
             }
-            // Called out of turn: the ballot is lost, nothing else.
+            // A call out of order only loses the ballot.
             State::Preparing | State::Accepting | State::Done => {
                 self.state = State::Done;
                 Step::Contended
@@ -145,19 +146,19 @@ impl<V: Clone + Eq> Proposer<V> {
         }
     }
 
-    /// What it wants to be chosen, as long as nothing is accepted.
+    /// The proposed value, between the first write and the read that may replace it by an accepted value.
     #[must_use]
     pub fn wanted(&self) -> Option<&V> {
         (self.state == State::Gathering).then_some(&self.value)
     }
 
-    /// The instance it is about.
+    /// The instance of this ballot.
     #[must_use]
     pub const fn instance(&self) -> u64 {
         self.register.instance
     }
 
-    /// Whether the last write that was asked for has this value accepted: it may be chosen from now on.
+    /// Whether the write requested last accepts the value, which may be chosen from then on.
     #[must_use]
     pub fn is_accepting(&self) -> bool {
         self.state == State::Accepting

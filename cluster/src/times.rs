@@ -1,12 +1,12 @@
-//! All times of membership, from the two values `lease` and `dead_after`.
+//! Derives all membership intervals and timeouts from the two settings `lease` and `dead_after`.
 //!
-//! The formulas are the table of `docs/internals/membership.md`, which a test compares with this file.
+//! `docs/internals/membership.md` has a table of the formulas, which a test compares with this file.
 
 use crate::id::Span;
 
-/// How long a node may act on what it last proved to the others.
+/// How long a node may access the filesystem after the start of its last successful disk heartbeat.
 ///
-/// At least 1 s: below it a hiccup of the disk freezes nodes. At most 60 s: above it nobody wants to wait for a takeover.
+/// It is at least 1 s, or a brief disk delay would suspend nodes, and at most 60 s, or recovery would start too late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lease(u32);
 
@@ -18,7 +18,7 @@ impl Lease {
     /// The longest.
     pub const MAX: Self = Self(60_000);
 
-    /// A lease of `ms` milliseconds; `None` where that is too short or too long.
+    /// A lease of `ms` milliseconds; `None` if that is out of range.
     #[must_use]
     pub fn from_ms(ms: u32) -> Option<Self> {
         let lease = Self(ms);
@@ -31,7 +31,7 @@ impl Lease {
         self.0
     }
 
-    /// What follows from it.
+    /// The times that derive from this lease.
     #[must_use]
     pub const fn times(self) -> Times {
         #[allow(clippy::cast_lossless)] // `from` is not const
@@ -42,7 +42,7 @@ impl Lease {
 /// How long a reachable node may be without its disk. Longer than the 60 s of an ESXi path failover.
 pub const DISK_STALL: Span = Span::ms(75_000);
 
-/// Total silence, on the disk and on the network, after which a node is evicted.
+/// How long a node may send neither disk heartbeats nor datagrams before it is evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeadAfter(u32);
 
@@ -84,7 +84,8 @@ impl DeadAfter {
         self.span().part(1, 7).clamp(Span::ms(300), Span::ms(1000))
     }
 
-    /// The part of `span`, which a peer measures, in which services may run.
+    /// The part of `span` in which services may run, if a peer takes over after `span`. It excludes 1 % of clock skew
+    /// and the time to stop them.
     pub(crate) fn usable(self, span: Span) -> Span {
         Span(span.part(99, 100).0.saturating_sub(self.stop_time().0))
     }
@@ -96,7 +97,7 @@ impl From<Lease> for DeadAfter {
     }
 }
 
-/// The times that follow from a lease.
+/// The times that derive from a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Times {
     /// The lease itself.
@@ -104,77 +105,82 @@ pub struct Times {
 }
 
 impl Times {
-    /// Between two beats on the disk: five to a lease, so that four may be missed.
+    /// The interval of disk heartbeats: five per lease, so that four may be missed.
     #[must_use]
     pub const fn beat(&self) -> Span {
         self.lease.part(1, 5)
     }
 
-    /// Between two messages to each peer.
+    /// The interval of datagrams to each peer.
     #[must_use]
     pub const fn keepalive(&self) -> Span {
         self.lease.part(2, 25)
     }
 
-    /// A peer that was not heard for so long is silent: five keepalives.
+    /// A peer that has sent no datagram for this long is unreachable: five keepalive intervals.
     #[must_use]
     pub const fn net_silent(&self) -> Span {
         self.lease.part(2, 5)
     }
 
-    /// A beat whose writing and reading took longer does not extend the lease, nor pet the watchdog. Observers count on it.
+    /// A heartbeat whose write and read together take longer neither renews the lease nor pets the watchdog. Peers rely
+    /// on this bound.
     #[must_use]
     pub const fn ack_slack(&self) -> Span {
         self.lease.part(2, 5)
     }
 
-    /// The gate closes so long before the lease ends.
+    /// The lease gate closes this long before the lease expires.
     #[must_use]
     pub const fn gate_guard(&self) -> Span {
         self.lease.part(1, 25)
     }
 
-    /// Whose slot did not change for so long has no lease any more, whatever its clock does.
+    /// The lease of a node whose heartbeat has not changed for this long has expired, even with clock skew.
     #[must_use]
     pub const fn lease_over(&self) -> Span {
         with_skew(self.lease)
     }
 
-    /// A slot that did not change for so long is suspect, if its node is silent on the network as well.
+    /// A node whose heartbeat has not changed for this long is suspected, if it is also unreachable on the network.
     #[must_use]
     pub const fn disk_silent(&self) -> Span {
         self.lease
     }
 
-    /// The same, where only one of disk and network is silent: long enough for a path to fail over.
+    /// The timeout for a node that has failed on only the disk or only the network. It is long enough for a path
+    /// failover.
     #[must_use]
     pub const fn single_evidence(&self) -> Span {
         self.lease.part(4, 1)
     }
 
-    /// How long a write that was submitted by a machine that was reset may still take to land.
+    /// How long a write may still reach the disk after it has failed, or after its machine was reset.
     #[must_use]
     pub const fn drain(&self) -> Span {
         self.lease.part(4, 5)
     }
 
-    /// How long one who finds nobody alive watches before it starts the cluster.
+    /// How long a joining node observes unchanged heartbeats before it bootstraps the cluster.
     #[must_use]
     pub const fn cold_wait(&self) -> Span {
         with_skew(self.lease).plus(self.beat().part(2, 1))
     }
 
-    /// How long a founder watches the slot that it has taken, where it had found it free `since` before its beat landed. Two that
-    /// have found it free at the same time: whoever was quick is seen by the other one within the first of these times. Whoever was not
-    /// waits until the other one has written its next beats.
+    /// How long a bootstrapping node waits before it rereads the slot that it has taken, to detect a rival that found
+    /// the slot free too. `since` is the time from the read that found it free to the completion of the heartbeat
+    /// write.
+    ///
+    /// A rival that writes within one keepalive interval becomes visible during the short wait. A node that was slower
+    /// than that itself waits until the rival has written further heartbeats.
     #[must_use]
     pub const fn contest(&self, since: Span) -> Span {
         let quick = self.keepalive();
         if since.0 <= quick.0 { with_skew(quick) } else { self.cold_wait() }
     }
 
-    /// Since when a slot must not have changed before its node is taken for dead by its hardware watchdog, which fires
-    /// `watchdog` after it was petted last.
+    /// How long the heartbeat of a node must be unchanged to confirm that its hardware watchdog has reset it and its
+    /// writes have drained. The watchdog fires `watchdog` after it was last petted.
     #[must_use]
     pub const fn watchdog_dead(&self, watchdog: Span) -> Span {
         let petted = self.ack_slack().plus(watchdog);
@@ -182,33 +188,35 @@ impl Times {
         with_skew(longest.plus(self.drain()))
     }
 
-    /// The same where the user said that a silent lease is enough (`fence=lease`).
+    /// How long the heartbeat of a node must be unchanged if the operator accepts that alone as fencing
+    /// (`fence=lease`).
     #[must_use]
     pub const fn lease_dead(&self) -> Span {
         let eight = self.lease.part(8, 1);
         if eight.0 > Span::ms(60_000).0 { eight } else { Span::ms(60_000) }
     }
 
-    /// Who is about to leave has so long to hand over what only it knows: time enough to evict somebody who dies meanwhile.
+    /// How long a leaving node has to transfer its lock state. It suffices to evict a peer that fails meanwhile.
     #[must_use]
     pub const fn hand_over(&self) -> Span {
         self.lease.part(2, 1)
     }
 
-    /// A node that may not join is told so after that long; one that wants to leave is let go.
+    /// How long a leave may take before the engine stops regardless. An attempt to resume may take twice as long.
     #[must_use]
     pub const fn answer(&self) -> Span {
         self.lease.part(4, 1)
     }
 
-    /// A longer silence of one's own means: what one believes about others is out of date.
+    /// Two heartbeat intervals. After a longer gap between its own heartbeats, a node's view of its peers is out of
+    /// date.
     #[must_use]
     pub const fn gap(&self) -> Span {
         self.beat().part(2, 1)
     }
 }
 
-/// 1 % more: clocks of two machines may differ by so much in their rates.
+/// Adds 1 %, by which the clock rates of two machines may differ.
 const fn with_skew(span: Span) -> Span {
     span.plus(span.part(1, 100))
 }

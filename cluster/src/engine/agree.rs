@@ -1,4 +1,7 @@
-//! The register lane: this node's part in choosing the next epoch.
+//! Runs Disk Paxos on the next epoch through the register in this node's slot.
+//!
+//! A new member also *signs* its register: it writes its nonce and descriptor there before it gets a lease. Peers can
+//! therefore fence every node that has signed, and know that an unsigned one never started.
 
 use super::io::{ExpelReason, IoFailed, Piece, Token};
 use super::{Engine, Phase};
@@ -10,7 +13,7 @@ use crate::paxos::{Proposer, Register, Step};
 #[derive(Debug)]
 enum Doing {
     Nothing,
-    /// Reads its own register, which an earlier owner has left.
+    /// Reads this node's own register, whose Paxos state a previous owner of the slot may have left.
     Loading {
         token: Token,
     },
@@ -23,25 +26,26 @@ enum Doing {
     },
 }
 
-/// One request at a time. A write that fails ends the generation: it may still land, so nothing may be written after it.
+/// The state of this node's register, with at most one request in flight. A failed write ends the incarnation: it may
+/// still reach the disk, so no other write may follow it.
 #[derive(Debug)]
 pub(super) struct Lane {
     doing: Doing,
     slot: Option<SlotNo>,
-    /// The register as it stands on the disk; `None`: not read yet.
+    /// The register as stored on the disk; `None` until it has been read.
     mine: Option<Record>,
     proposer: Option<Proposer<Epoch>>,
-    /// Chosen, and being written as decided.
+    /// The chosen epoch, while it is being written to the register as decided.
     publishing: Option<Epoch>,
-    /// The beat of this generation stands in the slot: others can see who it is.
+    /// This incarnation has read its own heartbeat back, so peers can read its descriptor.
     is_seen: bool,
-    /// When the register was first written by this generation.
+    /// When this incarnation first wrote the register.
     signed_at: Option<Tick>,
     broken: bool,
     wait_until: Tick,
-    /// Highest ballot seen of others.
+    /// The highest ballot seen in other registers.
     above: u64,
-    /// Until then this node may write its register although it is no member.
+    /// Until then a bootstrapping node may write its register, although it is no member.
     found_until: Option<Tick>,
 }
 
@@ -77,28 +81,28 @@ impl Lane {
         }
     }
 
-    /// A write of this generation failed.
+    /// Whether a register write of this incarnation has failed, or the register is corrupt.
     pub(super) const fn is_broken(&self) -> bool {
         self.broken
     }
 
-    /// Nothing was ever written to the register, nor is anything on its way.
+    /// Whether this incarnation has never written the register and has no request in flight.
     pub(super) fn is_untouched(&self) -> bool {
         self.is_idle() && self.signed_at.is_none() && !self.broken
     }
 
-    /// The register says who owns it, since before `tick`.
+    /// Whether this incarnation had signed the register by `tick`.
     pub(super) fn is_signed_before(&self, tick: Tick) -> bool {
         self.signed_at.is_some_and(|at| at <= tick)
     }
 
-    /// Stops proposing. What is on its way is still answered.
+    /// Stops proposing. A request in flight still completes.
     pub(super) fn abandon(&mut self) {
         self.proposer = None;
         self.found_until = None;
     }
 
-    /// Who signs has to be known: without its beat nobody could fence it.
+    /// Allows signing once the heartbeat is on the disk. Without the heartbeat, no peer could fence this node.
     pub(super) const fn may_sign(&mut self) {
         self.is_seen = true;
     }
@@ -119,7 +123,7 @@ impl Lane {
 }
 
 impl Engine {
-    /// Whether a write of the register that is submitted now comes from somebody who may.
+    /// Whether this node may submit a write of its register now. Before its first lease, a member has to sign.
     fn may_vote(&self, now: Tick) -> bool {
         match self.phase {
             Phase::Member { .. } if self.is_joined => !self.frozen && now < self.lease_until,
@@ -129,6 +133,7 @@ impl Engine {
         }
     }
 
+    /// Starts the next register request: reads the register, signs it, or begins a ballot, in that order.
     pub(super) fn propose_if_due(&mut self, now: Tick) {
         if !self.agree.is_idle() || self.agree.broken || now < self.agree.wait_until || !self.may_vote(now) {
             self.agree.wait_until = if now < self.agree.wait_until { self.agree.wait_until } else { Tick(0) };
@@ -255,7 +260,7 @@ impl Engine {
                 self.agree.mine = Some(record);
                 self.adopt(&decided, now);
             }
-            // What an earlier owner has accepted cannot be read: nobody may vote with this register again.
+            // The value that a previous owner accepted is unreadable, so no node may vote with this register again.
             Err(_) => {
                 self.agree.broken = true;
                 self.expel(ExpelReason::RegisterFailed);
@@ -263,7 +268,7 @@ impl Engine {
         }
     }
 
-    /// All registers were read.
+    /// Passes the registers of all slots, which were just read, to the proposer.
     fn judge(&mut self, bytes: &[Vec<u8>], now: Tick) {
         if self.gives_away_what_is_taken(bytes, now) {
             return self.back_off(now);
@@ -275,7 +280,7 @@ impl Engine {
             }
             match self.view.register_in(&self.config, slot, bytes) {
                 Ok(record) => others.push(record),
-                // Both copies cannot be read at the moment: somebody is writing, or the disk is damaged.
+                // Neither copy is readable at the moment: its owner is writing, or the disk is corrupt.
                 Err(_) => return self.back_off(now),
             }
         }
@@ -294,8 +299,9 @@ impl Engine {
         self.follow(step, now);
     }
 
-    /// Whether somebody has written to a slot that the proposal gives to a newcomer, since this node has looked there last. That may be long
-    /// ago: a machine that was suspended believes that no time has passed, and others found the cluster anew meanwhile.
+    /// Whether a slot that the proposal assigns to a joining node has a new heartbeat since this node last read it. If
+    /// so, cancels that admission. The last read may be old: a machine that was paused with its clock sees no time
+    /// pass, while other nodes may have bootstrapped the cluster again.
     fn gives_away_what_is_taken(&mut self, bytes: &[Vec<u8>], now: Tick) -> bool {
         let Some(wanted) = self.agree.proposer.as_ref().and_then(Proposer::wanted) else { return false };
         let newcomers = wanted.members.iter().filter(|node| node.nonce != self.nonce && !self.epoch.has(**node));
@@ -310,7 +316,7 @@ impl Engine {
         !taken.is_empty() && !mutant!(OldLookCounts)
     }
 
-    /// How long others wait for their turn, per rank.
+    /// How long a member delays a proposal for each member that ranks before it.
     pub(super) fn turn(&self) -> Span {
         self.times().beat().part(2, 1)
     }

@@ -1,5 +1,7 @@
-//! The beat: write what this node is, then read what everybody is. First the write, then the read: of two nodes that do so,
-//! one at least sees the other.
+//! The disk heartbeat: writes this node's heartbeat or join request, reads those of its peers, and renews the lease.
+//!
+//! The write always precedes the read. Of two nodes that do so concurrently, at least one therefore sees the other's
+//! write.
 
 use super::io::{ExpelReason, IoFailed, Message, Output, Piece, Token};
 use super::steady::{Finding, Sectors};
@@ -10,11 +12,12 @@ use crate::area::release::Version;
 use crate::id::{NodeId, Span, Tick};
 use crate::times::Lease;
 
-/// A member reads all slots at one of so many beats, else only those of members and victims.
+/// A member reads all slots once in this many heartbeats, and otherwise only those of members and victims.
 pub(super) const BEATS_PER_FULL_READ: u64 = 8;
-/// At one of so many beats a claimant looks whether its claim still stands, instead of writing it again.
+/// Once in this many heartbeats, a joining node checks that its request is still there instead of rewriting it.
 const BEATS_PER_LOOK: u64 = 4;
-/// After so many writes in a row that failed, a node that is no member registers anew: the disk may have forgotten it.
+/// After this many consecutive failed writes, a non-member registers a new key, because the disk may have lost the old
+/// one.
 const REFUSED_COUNT_MAX: u32 = 3;
 
 #[derive(Debug)]
@@ -26,33 +29,33 @@ enum Doing {
     ReadingSteadily { token: Token, parts: Vec<Sectors>, began: Tick },
 }
 
-/// The reads that precede the write of a heartbeat, for [continuity](super::continuity).
+/// The reads that precede the write of a heartbeat, to detect a disk that was rolled back (see `continuity`).
 #[derive(Debug, Clone, Copy)]
 enum Check {
     Slot,
-    /// That read has failed. This one tells an outage from a bad sector, which the write repairs.
+    /// The read of the slot has failed. This one tells an outage from a bad sector, which the write repairs.
     OtherSector,
     SlotAgain,
 }
 
-/// The lane of beats: one request at a time, which is never given up.
+/// The state of the heartbeat cycle. At most one request is in flight, and it never times out.
 #[derive(Debug)]
 pub(super) struct Lane {
     doing: Doing,
-    /// When the beat in progress was begun, before anything was asked for.
+    /// When the current heartbeat began, before its write was requested.
     began: Tick,
-    /// The lease that it promises.
+    /// The lease that the current heartbeat states.
     lease: Lease,
     next: Tick,
     sequence: u64,
     latency: Span,
-    /// The beat was written: what is read after it may renew the lease.
+    /// The last write succeeded, so the read after it may renew the lease.
     is_written: bool,
-    /// The claim that is being written is withdrawn.
+    /// The write in flight withdraws the join request.
     is_farewell: bool,
-    /// So many writes in a row have failed.
+    /// The number of consecutive failed writes.
     refused: u32,
-    /// So many in a row have not, those of the register among them.
+    /// The number of consecutive successful writes. A failed register write also resets it.
     taken: u32,
 }
 
@@ -72,7 +75,7 @@ impl Lane {
         }
     }
 
-    /// Does the next beat as soon as possible.
+    /// Makes the next heartbeat due no later than `at`.
     pub(super) fn hurry(&mut self, now: Tick) {
         self.next = self.next.min(now);
     }
@@ -95,36 +98,37 @@ impl Lane {
         self.is_idle().then_some(self.next)
     }
 
-    /// The beat was written before what was read last.
+    /// Whether the write that preceded the last read succeeded.
     pub(super) const fn is_written(&self) -> bool {
         self.is_written
     }
 
-    /// When the beat in progress, or the last one, was begun.
+    /// When the current or last heartbeat began.
     pub(super) const fn began(&self) -> Tick {
         self.began
     }
 
-    /// A write of the register has failed.
+    /// Notes that a write of the register has failed.
     pub(super) const fn doubt_disk(&mut self) {
         self.taken = 0;
     }
 
-    /// Whether the disk has taken so many writes in a row that one more life may be risked. Each life that ends with a failed write may cost
-    /// a slot for good, so each needs twice as many as the one before: then nobody waits longer than the disk has failed already.
+    /// Whether enough consecutive writes have succeeded to risk another slot. Each incarnation that ends with a failed
+    /// register write may make its slot unusable, so each doubles the required number. A node thus never waits longer
+    /// than the disk has already been failing.
     pub(super) fn may_risk(&self, lives_in_doubt: usize) -> bool {
         let needed = u32::try_from(lives_in_doubt).ok().and_then(|lives| 1_u32.checked_shl(lives)).unwrap_or(u32::MAX);
         self.taken >= needed || mutant!(SlotsWasted)
     }
 
-    /// Does the next beat no sooner.
+    /// Moves the next heartbeat to `until`.
     pub(super) const fn postpone(&mut self, until: Tick) {
         self.next = until;
     }
 }
 
 impl Engine {
-    /// Whether this phase has beats at all.
+    /// Whether the heartbeat cycle runs in the current phase.
     pub(super) fn beats(&self) -> bool {
         !matches!(self.phase, Phase::Registering | Phase::Expelled { .. } | Phase::Gone)
     }
@@ -135,7 +139,7 @@ impl Engine {
         }
         self.beat.next = now.after(self.times().beat());
         match self.phase {
-            // Another beat would hide what somebody else has written there.
+            // Another write would hide a rival's heartbeat in this slot.
             Phase::Founding { hold: Hold::Settling { .. }, .. } => self.read_all(now),
             Phase::Member { node } | Phase::Finishing { node, .. } if self.continuity.is_enabled => {
                 self.start_check(node, Check::Slot, now);
@@ -162,7 +166,9 @@ impl Engine {
                 self.beat_written(Err(IoFailed), now);
             }
             (Check::Slot | Check::SlotAgain, bytes) => {
-                bytes.inspect(|bytes| self.check_own_slot(node, bytes));
+                if let Some(bytes) = &bytes {
+                    self.check_own_slot(node, bytes);
+                }
                 self.begin_beat(now);
             }
         }
@@ -170,7 +176,7 @@ impl Engine {
 
     fn begin_beat(&mut self, now: Tick) {
         self.beat.began = now;
-        // Whoever waits for the journal of a neighbour does not wait for the next beat as well.
+        // Recovery of a same-host peer can begin when its writes have drained, without waiting for a regular heartbeat.
         if let Some(at) = self.past.next_proof(self.times().drain(), now) {
             self.beat.hurry(at);
         }
@@ -178,7 +184,7 @@ impl Engine {
         self.beat.sequence = self.beat.sequence.saturating_add(1);
         self.beat.is_farewell = false;
         match self.phase {
-            // Somebody else may write there as well. Who always writes before it reads never finds out.
+            // Another node may use the same sector. A node that always wrote before reading would never notice.
             Phase::Claiming { sector: Some(_) }
                 if self.beat.sequence.is_multiple_of(BEATS_PER_LOOK)
                     && self.leaving.is_none()
@@ -189,7 +195,8 @@ impl Engine {
             Phase::Claiming { sector: Some(sector) } => self.write_claim(sector, self.leaving.is_some(), now),
             Phase::Founding { node, .. } => self.write_beat(node, State::Founding, now),
             Phase::Member { node } => {
-                // Who is in must not be let in again later, by somebody who reads an old claim.
+                // A member withdraws its join request first, or a peer that reads the old request could admit it again
+                // later.
                 if let Some(sector) = self.claimed.filter(|_| !mutant!(OldClaimLetIn)) {
                     return self.write_claim(sector, true, now);
                 }
@@ -197,7 +204,7 @@ impl Engine {
                 self.write_beat(node, state, now);
             }
             Phase::Finishing { node, clean } => {
-                // What is on its way to the register would come after this beat, which says that nothing is.
+                // This heartbeat states that no write is in flight, so it must wait for the register.
                 if !self.agree.is_idle() && !mutant!(LastWordTooEarly) {
                     self.beat.next = now.after(self.times().beat());
                     return;
@@ -210,13 +217,13 @@ impl Engine {
                     self.write_beat(node, self.last_word(State::Clean), now);
                 }
             }
-            // Looks before it claims.
+            // Reads the sectors to choose a free one.
             Phase::Claiming { sector: None } => self.read_all(now),
             Phase::Registering | Phase::Expelled { .. } | Phase::Gone => {}
         }
     }
 
-    /// What its last beat says of the slot: nobody may have it while a write of its register may land.
+    /// The state for the final heartbeat. The slot must not be reused while a failed register write may reach the disk.
     fn last_word(&self, state: State) -> State {
         if self.agree.is_broken() { State::DrainedInDoubt } else { state }
     }
@@ -263,7 +270,8 @@ impl Engine {
         self.beat.doing = Doing::Writing { token };
     }
 
-    /// Others count on the lease that stands in a beat as soon as they may read it. Where it is shorter than the one before, that one ends sooner.
+    /// Shortens the running lease if the next heartbeat states a shorter one. Peers rely on the lease in a heartbeat as
+    /// soon as they can read it.
     fn keep_to_promised_lease(&mut self) {
         let times = self.beat.lease.times();
         let until = self.beat.began.after(times.lease);
@@ -291,8 +299,8 @@ impl Engine {
             self.beat.doing = Doing::ReadingSteadily { token, parts, began: now };
             return;
         }
-        // Who has had no lease for a while must look everywhere: the epoch that evicts it may have been decided by
-        // somebody who was not there before.
+        // A suspended node must read all slots: the epoch that evicts it may have been decided by a node that it does
+        // not know.
         let everywhere = self.frozen && !mutant!(ThawedAfterMembersOnly);
         if everywhere || self.beat.sequence.is_multiple_of(BEATS_PER_FULL_READ) || self.steady.is_full_read_due(now) {
             return self.read_all(now);
@@ -335,7 +343,7 @@ impl Engine {
                 self.claimed = None;
                 self.beat.hurry(now);
             }
-            // Perhaps the disk refuses it because it was fenced; then it has to read so.
+            // The disk may reject the write because this node was fenced. Only a read shows it the eviction.
             (Err(IoFailed), Phase::Member { .. }) if !mutant!(RefusedNodeDoesNotRead) => self.read_all(now),
             (Err(IoFailed), Phase::Founding { .. }) => self.read_all(now),
             (Err(IoFailed), Phase::Claiming { .. } | Phase::Retreating { .. })
@@ -403,7 +411,8 @@ impl Engine {
         }
     }
 
-    /// The read of a heartbeat is complete.
+    /// Acts on the completed read of a heartbeat: adopts a new epoch, advances the join or renews the lease, and checks
+    /// the peers.
     fn act_on_view(&mut self, now: Tick) {
         let took = now.since(self.beat.began);
         self.beat.latency = took;
@@ -429,22 +438,23 @@ impl Engine {
         }
     }
 
-    /// The beat was written, everything read, and this node is still a member: the lease counts from before the write.
+    /// Renews the lease if the heartbeat was written and read back in time. The read has shown that this node is still
+    /// a member, and the lease counts from before the write.
     fn renew(&mut self, node: NodeId, took: Span, now: Tick) {
         match self.view.slot(node.slot).map(|view| &view.beat) {
-            // The beat of a founder: whoever reads it concludes that its author has had no lease.
+            // Peers conclude from a bootstrap heartbeat that its node has never had a lease.
             Some(Ok(beat)) if beat.nonce == self.nonce && beat.state == State::Founding => return,
             Some(Ok(beat)) if beat.nonce == self.nonce => self.agree.may_sign(),
-            // A late write of an earlier owner; the next beat goes over it.
+            // A late write of a previous owner, which the next heartbeat overwrites.
             Some(Ok(beat)) if beat.generation < node.generation => return,
             Some(Ok(_)) => return self.expel(ExpelReason::SlotTaken),
             _ => return,
         }
-        // By the lease that stands in the beat, not by one that has come since: that is what others count on.
+        // Peers rely on the lease that the heartbeat states, even if an epoch has changed the lease since.
         let lease = self.beat.lease.times();
         let judge = if mutant!(BeatJudgedByNewLease) { self.times() } else { lease };
         let slow = took > judge.ack_slack() && !mutant!(SlowBeatRenews);
-        // The first lease has to wait for the signature, and for a beat that was begun after it.
+        // The first lease requires a heartbeat that began after the register was signed.
         if !self.beat.is_written || slow || !(self.agree.is_signed_before(self.beat.began) || mutant!(NotSigned)) {
             return;
         }
@@ -457,7 +467,7 @@ impl Engine {
         self.advance_mark(node);
         self.tolerance_renewed(self.beat.began);
         self.pet_until = if mutant!(SlowBeatRenews) { until } else { self.beat.began.after(judge.ack_slack()) };
-        // Before the gate may open: the others count on a watchdog that is armed whenever it is.
+        // This precedes the opening of the lease gate: peers rely on an armed watchdog whenever the gate is open.
         if self.config.person.watchdog > Span(0) {
             self.out.push_back(Output::PetWatchdog);
         }
@@ -465,7 +475,7 @@ impl Engine {
         if self.frozen && self.leaving.is_none_or(|(clean, _)| clean) {
             self.frozen = false;
             if self.is_joined {
-                // The disk was slow for others as well, who may be a moment behind.
+                // The disk may have stalled for the peers too, and their heartbeats may resume slightly later.
                 self.view.observe_anew(now);
                 self.record_own("node_resumed", "resumed: its lease was renewed");
                 self.out.push_back(Output::Thawed);

@@ -1,8 +1,8 @@
-//! Notices a disk that was rolled back, or replaced by a snapshot, from the [marks](crate::area::lineage) that it
-//! lacks.
+//! Detects a disk that was rolled back or replaced by a snapshot. Such a disk lacks a [mark](crate::area::lineage): a
+//! heartbeat that it has already acknowledged.
 //!
 //! A heartbeat overwrites the evidence, so a member reads its slot first. If the rollback falls between that read and
-//! the write, the marks of the peers still show it: a node that has noticed a rollback writes nothing more.
+//! the write, the marks of the peers still show it: a node that has detected a rollback writes nothing more.
 
 use std::collections::VecDeque;
 
@@ -15,11 +15,11 @@ use crate::id::{NodeId, SlotNo, Tick};
 pub(super) struct Continuity {
     pub(super) is_enabled: bool,
     is_writer: bool,
-    /// That of the last incarnation that had a lease, which may belong to an earlier process.
+    /// The mark of this node's last incarnation that had a lease, which may belong to an earlier process.
     mark: Option<Mark>,
-    /// Those that the peers had stated when the current heartbeat began.
+    /// The marks that the peers had stated when the current heartbeat began.
     peers: Vec<Mark>,
-    /// What an incarnation found in its slot.
+    /// The lineage that an incarnation found in its slot before its first heartbeat.
     found: Option<(NodeId, Lineage)>,
     /// The sequence number of the heartbeat that is being written.
     writing: Option<u64>,
@@ -32,8 +32,8 @@ pub(super) struct Continuity {
 
 #[doc(hidden)]
 impl Engine {
-    /// Makes the node leave without another write if the disk lacks one of its marks, or `inherited`. `is_writer`: it
-    /// is a writable mount.
+    /// Enables the check: the node leaves without another write if the disk lacks one of its marks, or `inherited`.
+    /// `is_writer`: the mount is writable.
     pub fn verify_continuity(&mut self, inherited: Option<Mark>, is_writer: bool) {
         self.continuity = Continuity { is_enabled: true, is_writer, mark: inherited, ..Continuity::default() };
     }
@@ -52,7 +52,7 @@ impl Engine {
 }
 
 impl Engine {
-    /// The node's slot was read as `bytes`, and is about to be overwritten.
+    /// Checks the node's slot, which was read as `bytes` and is about to be overwritten.
     pub(super) fn check_own_slot(&mut self, node: NodeId, bytes: &[u8]) {
         let lineage = self.view.lineage_in(&self.config, node.slot, bytes);
         if self.continuity.mark.is_some_and(|mark| mark.node.slot == node.slot && !lineage.holds(mark)) {
@@ -64,7 +64,8 @@ impl Engine {
         self.continuity.peers = peers.filter_map(|peer| self.view.slot(peer.slot)?.lineage.stated).collect();
     }
 
-    /// `pieces` have just been taken into the view.
+    /// Checks this node's mark and those of its peers against the slots in `pieces`, which were just read into the
+    /// view.
     pub(super) fn check_marks(&mut self, pieces: &[Piece]) {
         let read = |slot: SlotNo| self.view.slot(slot).filter(|_| pieces.contains(&Piece::Slot(slot)));
         let mut marks = self.continuity.mark.iter().chain(&self.continuity.peers);
@@ -81,7 +82,7 @@ impl Engine {
         self.end(false);
     }
 
-    /// The heartbeat `sequence` is about to be written.
+    /// The lineage to put into the heartbeat `sequence`, which is about to be written.
     pub(super) fn stamp(&mut self, node: NodeId, sequence: u64, now: Tick) -> Option<Stamp> {
         let state = Some(&mut self.continuity).filter(|state| state.is_enabled)?;
         state.writing = Some(sequence);
@@ -106,7 +107,7 @@ impl Engine {
         }
     }
 
-    /// The last heartbeat of `node` renews its lease.
+    /// Advances the mark, because the last heartbeat of `node` has renewed its lease.
     pub(super) fn advance_mark(&mut self, node: NodeId) {
         self.continuity.mark = self.continuity.is_enabled.then_some(Mark { node, sequence: self.continuity.settled });
     }

@@ -1,4 +1,8 @@
-//! What the next epoch should be, from what this node has read and what it was told.
+//! Computes the epoch that this node proposes next: evictions, admissions, fencing confirmations, recoverers and its
+//! own leave.
+//!
+//! All members find the same evictions and admissions, so they take turns by rank. A change that only this node knows
+//! of is proposed at once.
 
 use super::{Engine, Phase};
 use crate::area::beat::State;
@@ -7,18 +11,18 @@ use crate::epoch::{Epoch, MEMBER_COUNT_MAX, Proof, Victim};
 use crate::id::{NodeId, SlotNo, SlotSet, Span, Tick};
 use crate::times::DeadAfter;
 
-/// Since when things are as they are.
+/// The changes that the last read calls for, and since when.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
-    /// Since when this node wants a change that any member could propose.
+    /// Since when a change that any member could propose has been pending.
     wanted_since: Option<Tick>,
-    /// Since when this node could found the cluster.
+    /// Since when this node has been ready to bootstrap the cluster.
     pub(super) ready_since: Option<Tick>,
-    /// Whom the last look found to be evicted.
+    /// The nodes to evict.
     suspects: Vec<NodeId>,
-    /// Whom it found to be let in.
+    /// The joining nodes to admit, with their slots.
     claimants: Vec<NodeId>,
-    /// Slots that it found to be free, though no epoch says so.
+    /// The slots to mark as vacant, because their last owners are known to have stopped writing.
     abandoned: Vec<SlotNo>,
 }
 
@@ -28,14 +32,14 @@ impl Clock {
         self.wanted_since.is_some()
     }
 
-    /// This slot is not free: whoever was to have it gets another one with the next look.
+    /// Cancels the admission to a slot that is not free. The next read assigns the joining node another one.
     pub(super) fn forget_claimants_of(&mut self, slot: SlotNo) {
         self.claimants.retain(|claimant| claimant.slot != slot);
     }
 }
 
 impl Engine {
-    /// Members that are known to be able to propose, this one among them.
+    /// The members that are able to propose: this node, and each running peer with a lease and a recent heartbeat.
     fn able(&self) -> SlotSet {
         let silent = |node: &NodeId| match self.view.beat_of(*node) {
             _ if self.past.has_exited(*node) => true,
@@ -50,13 +54,14 @@ impl Engine {
             .collect()
     }
 
-    /// This node's place among those who could propose.
+    /// This node's position among the members that are able to propose, in slot order.
     pub(super) fn rank(&self) -> Option<u64> {
         let Phase::Member { node } = self.phase else { return None };
         u64::try_from(self.able().iter().position(|slot| slot == node.slot)?).ok()
     }
 
-    /// For how long it leaves the next proposal to others. Who has exited is known on its host only, so only those there take turns.
+    /// How long this node leaves the next proposal to members of lower rank. The exit of a process is known only on its
+    /// host, so in that case only the members there take turns.
     fn patience(&self) -> Span {
         let Phase::Member { node: me } = self.phase else { return Span(u64::MAX) };
         let host = self.config.person.host;
@@ -77,7 +82,7 @@ impl Engine {
         self.turn().part(place.unwrap_or(u64::MAX), 1)
     }
 
-    /// Everything was read: looks anew at who is to go, and who may come.
+    /// Recomputes the evictions, admissions and abandoned slots after a read.
     pub(super) fn desire_anew(&mut self, now: Tick) {
         let Phase::Member { node } = self.phase else { return };
         if self.frozen {
@@ -91,7 +96,8 @@ impl Engine {
         self.desire.claimants = self.claimants(now);
         self.desire.abandoned = self.abandoned(now);
         if self.steady.has_old_view() && !self.desire.abandoned.is_empty() {
-            // An owner may have written since its slot was read. The full read that this brings about decides.
+            // An owner may have written since its slot was read. Ending the steady reads causes a full read, which
+            // decides.
             self.desire.abandoned.clear();
             self.disturb(now);
         }
@@ -106,11 +112,13 @@ impl Engine {
         }
     }
 
-    /// Whom the last look found to be evicted.
+    /// The nodes that the last read found should be evicted.
     pub(super) fn suspects_now(&self) -> Vec<NodeId> {
         self.desire.suspects.clone()
     }
 
+    /// The nodes to evict. A peer is suspected if it is known to have stopped, has been without a lease for the disk
+    /// stall limit, has been silent on both disk and network for `dead_after`, or has stayed cut off by a partition.
     fn suspects(&mut self, me: NodeId, now: Tick) -> Vec<NodeId> {
         let times = self.times();
         let heard = self.hears(now);
@@ -142,7 +150,7 @@ impl Engine {
                 }
                 suspects.push(node);
             } else if silent {
-                // Not suspect yet while somebody hears it.
+                // A node is not suspected yet while this node or a live peer receives its datagrams.
                 let by_others = members.iter().filter(|other| **other != node && **other != me).any(|other| {
                     self.view.stale(other.slot) < times.disk_silent()
                         && self.view.beat_of(*other).is_some_and(|beat| beat.hears.contains(node.slot))
@@ -159,12 +167,12 @@ impl Engine {
         suspects
     }
 
-    /// Founders that never became members, and have gone.
+    /// The bootstrapping nodes that never became members and whose heartbeats have stopped.
     fn squatters(&self) -> Vec<NodeId> {
         let squatter = |(slot, view): (SlotNo, &super::view::SlotView)| {
             let beat = view.beat.as_ref().ok()?;
             let known = self.epoch.member(slot).is_some() || self.epoch.victim(slot).is_some();
-            // What an epoch has known is settled: its journal must not be recovered a second time.
+            // A generation that an epoch has recorded is dealt with; its journal must not be recovered a second time.
             let settled = beat.generation <= self.epoch.generation(slot) && !mutant!(RecoveredTwice);
             let open = matches!(beat.state, State::Founding | State::Member | State::Frozen);
             let gone = self.view.stale(slot) >= beat.lease.times().single_evidence();
@@ -177,7 +185,8 @@ impl Engine {
         self.view.slots().filter_map(squatter).collect()
     }
 
-    /// Slots whose last owner went without a word, and is known by now to write nothing any more.
+    /// The slots that are not vacant and lack a final heartbeat that frees them, but whose last owner is by now known
+    /// to have stopped writing.
     fn abandoned(&mut self, now: Tick) -> Vec<SlotNo> {
         let owner = |(slot, view): (SlotNo, &super::view::SlotView)| {
             let beat = view.beat.as_ref().ok()?;
@@ -191,16 +200,16 @@ impl Engine {
         owners.into_iter().filter(|node| self.is_over_for_good(*node, now)).map(|node| node.slot).collect()
     }
 
-    /// Whether this node wanted to found the cluster, and never was in any epoch. It has had no lease, so there is no journal
-    /// to recover: its generation is over as soon as an epoch says so.
+    /// Whether `node` tried to bootstrap the cluster and was never in an epoch. It never had a lease, so it has no
+    /// journal to recover: an epoch only has to record its generation.
     fn is_founder(&self, node: NodeId) -> bool {
         !self.epoch.has(node) && self.view.beat_of(node).is_some_and(|beat| beat.state == State::Founding)
     }
 
-    /// Claims that may be granted, with the slots they are to have.
+    /// The joining nodes that may be admitted, with the slots to assign to them.
     fn claimants(&self, now: Tick) -> Vec<NodeId> {
         let times = self.times();
-        // Whoever comes has to hear everybody who stays, else there would be a split at once.
+        // A joining node must reach every member that stays, or its admission would cause a partition at once.
         let staying: SlotSet = self
             .epoch
             .members
@@ -239,8 +248,9 @@ impl Engine {
         claimants
     }
 
-    /// Slots that may be given to those who claim. As long as somebody is to be recovered, some are kept for founders: if everybody dies
-    /// before that is done, each life has cost a slot, and without a free one nobody could begin again.
+    /// The slots that may be assigned to joining nodes. While a recovery is pending, a quarter of all slots is kept for
+    /// bootstrap: if all nodes fail before it completes, each incarnation keeps its slot, and a restart needs a free
+    /// one.
     pub(super) fn slots_for_claimants(&self, now: Tick) -> Vec<SlotNo> {
         let mut free: Vec<SlotNo> =
             self.config.layout.all_slots().filter(|slot| self.is_reusable(*slot, now)).collect();
@@ -254,12 +264,12 @@ impl Engine {
         free
     }
 
-    /// Journals whose recoverer is no member any more, and is known to write nothing.
+    /// Whether a victim's journal needs a new recoverer, because the previous one has left or is fenced.
     fn has_orphans(&self) -> bool {
         self.epoch.victims.iter().any(|victim| victim.fenced.is_some_and(|(_, by)| is_orphan(&self.epoch, by)))
     }
 
-    /// The epoch that this node would propose now; `None`: nothing is to change, or it is not its turn.
+    /// The epoch that this node would propose now; `None` if nothing has to change or it is not this node's turn.
     pub(super) fn desired_now(&self, now: Tick) -> Option<Epoch> {
         let Phase::Member { node: me } = self.phase else { return None };
         let mut epoch = self.epoch.clone();
@@ -294,7 +304,7 @@ impl Engine {
         let recovers = epoch.victims.iter().any(|victim| victim.fenced.is_some_and(|(_, by)| by == me.slot));
         if self.leaving.is_some_and(|(clean, _)| clean) && !recovers {
             let is_named = self.epoch.leaving.contains(me.slot);
-            // Who is alone has nobody to hand anything over to.
+            // The only member has no peer to transfer its lock state to.
             if is_named && self.has_handed_over || self.epoch.members.len() == 1 || mutant!(NothingHandedOver) {
                 epoch.let_go(me);
                 changed = true;
@@ -306,7 +316,8 @@ impl Engine {
         (changed && epoch.is_sound()).then_some(epoch)
     }
 
-    /// Evictions, admissions, orphans: what every member wants alike.
+    /// Adds the changes that any member may propose: evictions, vacant slots, admissions and new recoverers. Returns
+    /// whether there are any.
     fn add_common(&self, epoch: &mut Epoch, me: NodeId) -> bool {
         let mut changed = false;
         for node in &self.desire.suspects {
@@ -314,7 +325,7 @@ impl Engine {
                 epoch.victim(node.slot).is_some() || epoch.member(node.slot).is_some_and(|other| other != *node);
             if !known && self.is_founder(*node) {
                 epoch.note_generation(node.slot, node.generation);
-                // It may have been signing: a write of its register may land long after it has died.
+                // It may have been signing, and a write of its register may reach the disk long after its failure.
                 epoch.vacant.remove(node.slot);
                 changed = true;
             } else if !known {
@@ -356,7 +367,7 @@ impl Engine {
         changed
     }
 
-    /// Takes a recovered victim out. Its slot may be given away, unless a write of its register may still land.
+    /// Removes a recovered victim. Its slot becomes vacant, unless a write of its register may still reach the disk.
     fn retire(&self, epoch: &mut Epoch, node: NodeId) -> bool {
         let Some(victim) = epoch.victims.iter().find(|victim| victim.node == node).copied() else { return false };
         let in_doubt = match victim.fenced.map(|(proof, _)| proof) {
@@ -372,8 +383,8 @@ impl Engine {
         true
     }
 
-    /// The member with the fewest journals to recover; this one rather than another, and nobody who is about to leave if there is
-    /// somebody else.
+    /// Chooses the member that recovers a journal. It prefers members that are not leaving, then those with the fewest
+    /// journals to recover, then this node.
     fn recoverer(&self, epoch: &Epoch, me: NodeId) -> SlotNo {
         let able = self.able();
         let load = |slot: SlotNo| {
@@ -385,7 +396,7 @@ impl Engine {
     }
 }
 
-/// Whether the member that was to recover a journal has left, or is known to write nothing any more.
+/// Whether the member that was to recover a journal has left or is fenced.
 fn is_orphan(epoch: &Epoch, recoverer: SlotNo) -> bool {
     let is_gone = |victim: &Victim| victim.fenced.is_some() || mutant!(RecovererReplacedBeforeFenced);
     epoch.member(recoverer).is_none() && epoch.victim(recoverer).is_none_or(is_gone)

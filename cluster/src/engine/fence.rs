@@ -1,4 +1,5 @@
-//! Proofs that take an action: which method comes next for each victim, and what came of it.
+//! Fences victims: chooses the next fencing method for each, requests it from the driver, and decides when its result
+//! counts as a fencing confirmation.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +11,20 @@ use crate::id::{NodeId, Span, Tick};
 
 #[derive(Debug, Default)]
 struct Attempt {
-    /// How many rungs were tried in this round.
+    /// How many methods have failed in this round.
     tried: usize,
     in_flight: Option<Rung>,
     not_before: Tick,
-    /// When this node first had its turn.
+    /// When it first became this node's turn to fence the victim.
     since: Option<Tick>,
-    /// Each rung has failed once.
+    /// Every method has failed at least once.
     has_failed: bool,
-    /// It has succeeded, and counts from then on: what the victim had sent before may still land.
+    /// A method has succeeded. Its confirmation counts from the given time, because earlier writes of the victim may
+    /// still reach the disk.
     proven: Option<(Proof, Tick)>,
 }
 
-/// What is known about victims, and what is being done.
+/// The confirmations that this node has for victims, and its attempts to fence them.
 #[derive(Debug, Default)]
 pub(super) struct Fences {
     proofs: BTreeMap<NodeId, Proof>,
@@ -34,12 +36,12 @@ impl Fences {
         self.proofs.get(&node).copied()
     }
 
-    /// Whether all that could be done about somebody has failed. It is tried again.
+    /// Whether every method has failed for `node`. The methods are still retried.
     pub(super) fn have_failed(&self, node: NodeId) -> bool {
         self.attempts.get(&node).is_some_and(|attempt| attempt.has_failed)
     }
 
-    /// Forgets all but these.
+    /// Drops the state of nodes that are not victims any more.
     pub(super) fn retain(&mut self, is_victim: impl Fn(&NodeId) -> bool) {
         self.proofs.retain(|node, _| is_victim(node));
         self.attempts.retain(|node, _| is_victim(node));
@@ -47,30 +49,34 @@ impl Fences {
 }
 
 impl Engine {
-    /// Everything was read: are there proofs to be seen?
+    /// Collects the confirmations that have taken effect after a read, and reports the victims that cannot be fenced.
     pub(super) fn look_for_proofs(&mut self, now: Tick) {
-        // What was read has to have been read after the eviction was known to be decided: only then has a victim that
-        // wrote later read it, too.
+        // The read must have begun after the eviction was known to be decided. Only then does a victim that writes
+        // after this read find the eviction in its own next read.
         if self.view.read_began < self.epoch_since {
             return;
         }
         let victims: Vec<NodeId> = self.unproven().collect();
         for node in victims {
-            let fenced = self.fences.attempts.get(&node).and_then(|attempt| attempt.proven);
-            fenced.iter().filter(|(_, from)| now < *from).for_each(|(_, from)| self.beat.hurry(*from));
-            let fenced = fenced.filter(|(proof, from)| match proof {
+            let success = self.fences.attempts.get(&node).and_then(|attempt| attempt.proven);
+            if let Some((_, from)) = success
+                && now < from
+            {
+                self.beat.hurry(from);
+            }
+            let success = success.filter(|(proof, from)| match proof {
                 Proof::Reservation => {
                     self.view.read_began >= *from && self.has_no_lease(node) || mutant!(FencedWithLease)
                 }
                 _ => now >= *from,
             });
-            let fenced = fenced.map(|(proof, _)| proof);
+            let by_method = success.map(|(proof, _)| proof);
             // These keep the victim off the disk, but its machine may still run its services.
             let is_effective = |proof: &Proof| {
                 !matches!(proof, Proof::Reservation | Proof::Watchdog | Proof::Silence)
                     || self.has_stopped_services(node, now)
             };
-            if let Some(proof) = fenced.into_iter().chain(self.visible_proof(node, now)).find(is_effective) {
+            if let Some(proof) = by_method.into_iter().chain(self.visible_proof(node, now)).find(is_effective) {
                 self.fences.proofs.insert(node, proof);
             }
         }
@@ -90,14 +96,16 @@ impl Engine {
             && unfenced.any(|victim| is_local(victim.node) && self.is_provable(victim.node, now))
     }
 
+    /// The victims for which neither the epoch nor this node has a confirmation, except a predecessor that this node
+    /// is resuming.
     pub(super) fn unproven(&self) -> impl Iterator<Item = NodeId> {
         let waiting = self.epoch.victims.iter().filter(|victim| victim.fenced.is_none()).map(|victim| victim.node);
         waiting.filter(|node| !self.fences.proofs.contains_key(node) && !self.is_reserved(*node))
     }
 
-    /// What can be done about somebody, the best first. Between nodes of one host only the last one: they share
-    /// what the disk and an agent know them by. An agent does harm beyond this disk, so it is no way to deal with those who may use
-    /// another one, nor with machines that have started again.
+    /// The methods that can fence `node`, the best first. A same-host peer can only be killed, because the disk and an
+    /// agent cannot tell it from this node. An agent affects more than this disk, so it is not used against a node that
+    /// may be on another disk, or against a machine that has rebooted.
     pub(super) fn rungs(&self, node: NodeId, its: &Person) -> Vec<Rung> {
         let mine = &self.config.person;
         // An earlier incarnation of this process.
@@ -120,7 +128,7 @@ impl Engine {
     }
 
     /// Whether the victim's machine may have reported that its writes have stopped, or is likely to do so soon: the
-    /// victim has only just ended its heartbeats, or a successor runs there.
+    /// victim has only just ended its heartbeats, or a successor runs there. A fence agent is not run meanwhile.
     fn may_confirm_itself(&self, victim: NodeId, its: &Person, waited: Span) -> bool {
         let dead_after = self.dead_after_of(victim).unwrap_or(self.epoch.lease.into()).span();
         // A successor that has just been admitted has withdrawn its join request, and has no heartbeats yet.
@@ -141,7 +149,7 @@ impl Engine {
         if !matches!(self.phase, Phase::Member { .. }) || self.frozen {
             return;
         }
-        // Those who are not first wait in case the first one fails to.
+        // Each member waits one lease per rank, so that it acts only if those before it have not succeeded.
         let patience = self.times().lease.part(self.rank().unwrap_or(u64::MAX), 1);
         if now.since(self.epoch_since) < patience {
             return;
@@ -178,7 +186,8 @@ impl Engine {
         let is_repeated = attempt.has_failed && !proven;
         let (kind, outcome) = if proven { ("fence_succeeded", "fenced") } else { ("fence_failed", "failed to fence") };
         let predicate = format!("{outcome} {} (method: {rung})", self.label(victim));
-        // The methods are tried again after each lease, which is no news for the event program.
+        // The methods are retried after each lease. A repeated failure is logged, but is no notice for the event
+        // program.
         if is_repeated {
             self.record(&format!("node {} {predicate}", self.own_label()));
         } else {
@@ -186,9 +195,10 @@ impl Engine {
         }
         let Some(attempt) = self.fences.attempts.get_mut(&victim) else { return };
         if proven || mutant!(FailedFenceBelieved) {
-            // A disk that refuses a node drops its commands as well, but lets it read, and answer, as long as it has its lease: so it counts
-            // when that is seen to be over. A machine that is off has left them to the fabric, and a process does not wait for those that were
-            // answered with an error.
+            // After a preempt no write of the victim is in flight, but the victim may still read and reply until its
+            // lease expires, so `collect_confirmations` waits for that. The other methods need the drain time: a
+            // machine that is powered off leaves writes in the fabric, and an exiting process does not wait for writes
+            // that have failed.
             let (proof, from) = match rung {
                 Rung::Reservation => (Proof::Reservation, now),
                 Rung::Agent => (Proof::Agent, drained),
@@ -208,6 +218,7 @@ impl Engine {
         }
     }
 
+    /// Reports the nodes that cannot be fenced, if the list has changed.
     pub(super) fn say_blocked(&mut self, nodes: &[NodeId]) {
         let named: Vec<(NodeId, String)> = nodes
             .iter()

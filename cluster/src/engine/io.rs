@@ -1,4 +1,5 @@
-//! Everything that can happen to the engine, and everything that it can ask for.
+//! The interface of the engine: its configuration, the inputs that the driver supplies, and the outputs that the driver
+//! must perform.
 
 use crate::area::layout::{RING_BYTES, SECTOR_BYTES, SLOT_BYTES};
 use crate::area::person::{Fences, Person};
@@ -7,40 +8,40 @@ use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, Span, Tick};
 use crate::times::Lease;
 
-/// What the engine is told once.
+/// The configuration of an engine.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Key and UUID from the header.
+    /// The key and UUID from the header of the cluster area.
     pub seal: Seal,
-    /// Shape of the area.
+    /// The layout of the cluster area.
     pub layout: Layout,
     /// The lease from the header, for the first epoch.
     pub lease: Lease,
-    /// What this node says about itself: how it can be reached, and fenced.
+    /// The descriptor that this node publishes: how peers can reach it and fence it.
     pub person: Person,
-    /// Source of the nonces and of random waits: 64 random bits, other ones for each process.
+    /// The seed for nonces and random delays: 64 random bits that differ for each process.
     pub seed: u64,
-    /// This node can switch others off through fence agents.
+    /// This node can power peers off through fence agents.
     pub has_agent: bool,
-    /// The user takes a node for dead that was silent for long (`fence=lease`).
+    /// The operator accepts a long absence of heartbeats as a fencing confirmation (`fence=lease`).
     pub trusts_silence: bool,
-    /// What clocks on the wall show at tick 0, in microseconds since 1970. Only people rely on it, who read the flight recorder.
+    /// The wall-clock time at tick 0, in microseconds since 1970. Only the timestamps of events use it.
     pub unix_at_zero: Tick,
 }
 
-/// Part of the area that is read at once.
+/// A contiguous part of the cluster area to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Piece {
-    /// All claim sectors.
+    /// All join request sectors.
     Claims,
-    /// Beat sector and register of a slot.
+    /// The heartbeat sector and the Paxos register of a slot.
     Slot(SlotNo),
-    /// The flight recorder's ring of a slot.
+    /// The event log ring of a slot.
     Ring(SlotNo),
 }
 
 impl Piece {
-    /// Where it starts, in bytes from the start of the area, and how long it is, in bytes.
+    /// The offset in the cluster area and the length, in bytes.
     #[must_use]
     pub fn range(&self, layout: &Layout) -> (u64, u64) {
         match self {
@@ -51,27 +52,27 @@ impl Piece {
     }
 }
 
-/// Names a request to the disk; its answer carries it again.
+/// Identifies a disk request. The completion carries the same token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Token(pub u64);
 
-/// The request failed. A write may have been done in part, and may still be done.
+/// A disk request failed. A failed write may have reached the disk in part, and may still reach it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IoFailed;
 
-/// What nodes tell each other over the network. Only hints: nothing is unsafe when they are lost, late or doubled.
+/// A membership datagram. Datagrams are only hints: loss, delay and duplication do not affect safety.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// I am here; answer.
+    /// The sender is alive and requests a `Pong`.
     Ping,
-    /// I heard you.
+    /// The reply to a `Ping`.
     Pong,
-    /// Something has changed on the disk.
+    /// The cluster area has changed; the receiver should read it soon.
     Look,
 }
 
 impl Message {
-    /// The byte that stands for it in a frame.
+    /// The byte that encodes the message in a datagram.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         match self {
@@ -81,7 +82,7 @@ impl Message {
         }
     }
 
-    /// The message that a byte stands for.
+    /// Decodes the byte of a message.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
@@ -93,14 +94,15 @@ impl Message {
     }
 }
 
-/// A method of fencing that does something.
+/// A fencing method that the driver performs against a victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rung {
-    /// The disk is told to refuse the victim's writes and to drop those on their way.
+    /// Preempts the victim's persistent reservation key, so that the disk rejects its writes. Those in flight must be
+    /// aborted or have drained before the method succeeds.
     Reservation,
-    /// A fence agent switches it off.
+    /// A fence agent powers the victim's machine off.
     Agent,
-    /// Its process on this host is killed.
+    /// Kills the victim's process, which runs on this host.
     SameHost,
 }
 
@@ -114,14 +116,15 @@ impl std::fmt::Display for Rung {
     }
 }
 
-/// Why a node is no member any more.
+/// Why this node has lost its membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpelReason {
-    /// The others have evicted it.
+    /// Its peers have evicted it.
     Evicted,
-    /// Somebody else writes its slot.
+    /// Another node writes to its slot.
     SlotTaken,
-    /// A write of its register failed: whether it landed, or will, is not known, so this generation may not vote again.
+    /// A write of its Paxos register failed, or the register is corrupt. A failed write may have reached the disk or
+    /// may still do so, so this incarnation must not vote again.
     RegisterFailed,
 }
 
@@ -135,12 +138,12 @@ impl std::fmt::Display for ExpelReason {
     }
 }
 
-/// No slot is free for a node that wants to join.
+/// No slot is free for a joining node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full {
-    /// So many nodes keep theirs until they are recovered.
+    /// The number of failed incarnations that keep their slots until they are recovered.
     pub unrecovered: usize,
-    /// Somebody lives who recovers them.
+    /// A node is running that can recover them.
     pub is_served: bool,
 }
 
@@ -159,78 +162,82 @@ impl std::fmt::Display for Full {
     }
 }
 
-/// Everything that can happen.
+/// An event that the driver reports to the engine.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// The time of [`next_deadline`](super::Engine::next_deadline) has come.
     DeadlinePassed,
-    /// After [`Output::Register`] and before [`Input::Registered`]: what was found out about fencing here. Without it, all is as
-    /// before.
+    /// Updates this node's fencing capabilities. It is optional, and counts only between [`Output::Register`] and
+    /// [`Input::Registered`].
     Equipped {
         /// How this node can be fenced.
         fences: Fences,
-        /// Within this time its watchdog resets the machine; zero: it has none.
+        /// The timeout after which this node's watchdog resets the machine; zero if it has none.
         watchdog: Span,
-        /// It can switch others off.
+        /// This node can power peers off through fence agents.
         has_agent: bool,
     },
-    /// The nonce of [`Output::Register`] is registered with the disk, or the disk knows no such thing.
+    /// The nonce of [`Output::Register`] is registered with the disk, or the disk has no persistent reservations.
     Registered,
-    /// A write is complete.
+    /// A write has completed.
     Written {
-        /// Which.
+        /// The token of the request.
         token: Token,
-        /// How it ended.
+        /// The result.
         result: Result<(), IoFailed>,
     },
-    /// A read is complete: the pieces that were asked for, in order.
+    /// A read has completed.
     Read {
-        /// Which.
+        /// The token of the request.
         token: Token,
-        /// The bytes.
+        /// One buffer for each requested piece, in order.
         result: Result<Vec<Vec<u8>>, IoFailed>,
     },
-    /// An authenticated peer sent something.
+    /// A datagram has arrived from an authenticated peer.
     Received {
-        /// Who.
+        /// The sender.
         from: Nonce,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Somebody here wants to leave. Nothing of this node is on its way to the disk, but what the engine itself has asked for;
-    /// failed writes count as for [`Input::Drained`].
+    /// This node is to leave the cluster. It must have no write in flight except those of the engine. Failed writes
+    /// count as for [`Input::Drained`].
     Leave {
-        /// Everything is in its place, the journal is clean, and all locks are given back; else others will have to recover it.
+        /// All changes are written back, the journal is clean and all locks are unlocked. Otherwise a peer has to
+        /// recover this node.
         clean: bool,
     },
-    /// An epoch names this node as [leaving](Epoch::leaving), and the others know by now what only it knew: it may go. Without
-    /// this word it goes like one that was evicted, after [`hand_over`](crate::times::Times::hand_over).
+    /// An epoch lists this node as [leaving](Epoch::leaving), and it has transferred its lock state to its peers, so it
+    /// may leave. Without this input it leaves like an evicted node after
+    /// [`transfer_limit`](crate::times::Times::transfer_limit).
     HandedOver {
-        /// The epoch. If there is another one by now, everything has to be said again.
+        /// The epoch of the transfer. If a later one has been decided, the transfer must be repeated.
         epoch: u64,
     },
-    /// After [`Output::Expelled`]: the gate is closed for good, and every write that had passed it was answered. Where one was
-    /// answered with an error, [`drain`](crate::times::Times::drain) has passed since: it may have landed late.
+    /// The reply to [`Output::Expelled`]: the lease gate is closed permanently, and every write that passed it has
+    /// completed. If one failed, it may reach the disk late, so [`drain`](crate::times::Times::drain) must have passed
+    /// since.
     Drained,
-    /// A fencing method is through.
+    /// The fencing method that [`Output::Fence`] requested has finished.
     Fenced {
         /// The victim.
         victim: NodeId,
-        /// The method.
+        /// The fencing method.
         rung: Rung,
-        /// Whether it is certain that the victim writes nothing any more.
+        /// Whether it succeeded, so that the victim certainly submits no more writes.
         proven: bool,
     },
-    /// After [`Output::AskGone`]: that process has exited. The engine waits for what may land late.
+    /// The reply to [`Output::AskGone`]: the process has exited. The engine waits the drain time for its late writes.
     Gone {
-        /// Who it was.
+        /// The incarnation that the process ran.
         node: NodeId,
     },
-    /// The process of this node has exited, on this host. May be said of every member and victim, unasked.
+    /// The process of a same-host peer has exited. The driver may report this for any member or victim without being
+    /// asked.
     Exited {
-        /// Who it was.
+        /// The incarnation that the process ran.
         node: NodeId,
-        /// A write of it may have been answered with an error, and land late. The engine waits for that.
+        /// One of its writes may have failed and may reach the disk late. The engine then waits the drain time.
         in_doubt: bool,
     },
     /// The victim's journal is recovered.
@@ -238,50 +245,50 @@ pub enum Input {
         /// The victim.
         victim: NodeId,
     },
-    /// An administrator says that this node is dead.
+    /// An operator confirms that an incarnation is dead.
     ConfirmDead {
         /// Its slot.
         slot: SlotNo,
-        /// Which owner.
+        /// Its generation.
         generation: Generation,
     },
-    /// An administrator wants another lease.
+    /// An operator requests a different lease.
     SetLease(Lease),
 }
 
-/// Everything that the engine asks for.
+/// A request or a notification from the engine to the driver.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Register this nonce with the disk, then say [`Input::Registered`]. An older registration of this process is given up
-    /// only now.
+    /// Register this nonce as the reservation key with the disk, then report [`Input::Registered`]. Keep an earlier
+    /// registration of this process until this output.
     Register {
         /// The key.
         nonce: Nonce,
     },
-    /// Write to the area, durably.
+    /// Write durably to the cluster area, then report [`Input::Written`].
     Write {
-        /// To be answered with.
+        /// The token for the completion.
         token: Token,
-        /// In bytes from the start of the area.
+        /// The offset in the cluster area, in bytes.
         place: u64,
-        /// What.
+        /// The data.
         bytes: Vec<u8>,
     },
-    /// Read from the area, not from a cache.
+    /// Read from the cluster area, bypassing caches, then report [`Input::Read`].
     Read {
-        /// To be answered with.
+        /// The token for the completion.
         token: Token,
-        /// What.
+        /// The parts to read.
         pieces: Vec<Piece>,
     },
-    /// Send to a peer, if it can be reached.
+    /// Send a datagram to a peer, if it is reachable.
     Send {
-        /// Whom.
+        /// The receiver.
         to: Nonce,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// This node is a member, with a lease.
+    /// This node has become a member and has its first lease.
     Joined {
         /// Its identity.
         node: NodeId,
@@ -293,70 +300,74 @@ pub enum Output {
         /// The epoch.
         epoch: Epoch,
     },
-    /// The gate may be open up to `until`, and no longer.
+    /// The lease gate may be open until `until`, and no longer.
     LeaseUntil {
-        /// Nothing may be submitted from then on: the lease's end less a guard.
+        /// No I/O may be submitted from this time on: the end of the lease minus a guard time.
         until: Tick,
     },
-    /// Pet the hardware watchdog, now, before the gate opens, and if [`may_pet`](super::Engine::may_pet) says so. Never at
-    /// another time.
+    /// Pet the hardware watchdog now, before the lease gate opens, if [`may_pet`](super::Engine::may_pet) allows it.
+    /// Never pet it at another time.
     PetWatchdog,
-    /// The lease has ended: the gate is closed, the kernel's caches are to be invalidated. It may open again.
+    /// This node is suspended: its lease has ended and the lease gate is closed. Invalidate the kernel's caches. The
+    /// gate may open again.
     Frozen,
-    /// The lease is valid again, and nobody has taken over.
+    /// The suspension has ended: the lease is valid again, and no peer has taken over.
     Thawed,
-    /// This generation is over. Close the gate for good, abort the mount's connection, wait for what is on its way; then
-    /// say [`Input::Drained`]. The engine joins again by itself. May come before [`Output::Joined`], to a node that wanted to
-    /// found the cluster.
+    /// This incarnation has lost its membership. Close the lease gate permanently, abort the mount's connection, wait
+    /// for the writes in flight, then report [`Input::Drained`]. The engine then joins again automatically. A
+    /// bootstrapping node may get this before [`Output::Joined`].
     Expelled {
-        /// What it was.
+        /// The incarnation that has ended.
         node: NodeId,
-        /// Why.
+        /// The reason.
         reason: ExpelReason,
     },
-    /// Fence this node; then say [`Input::Fenced`].
+    /// Fence a victim, then report [`Input::Fenced`].
     Fence {
         /// The victim.
         victim: NodeId,
-        /// How.
+        /// The fencing method.
         rung: Rung,
-        /// What the victim said about itself.
+        /// The victim's node descriptor.
         person: Person,
     },
-    /// This node was a process of this boot of this host: say [`Input::Gone`] if it is certain that it has exited, and nothing
-    /// if it is not. It is not to be killed: nothing is decided about it.
+    /// Check whether the process of a same-host peer has exited. Report [`Input::Gone`] if that is certain, and nothing
+    /// otherwise. Do not kill the process: no eviction has been decided.
     AskGone {
-        /// Who.
+        /// The peer, which ran in the current boot of this host.
         node: NodeId,
-        /// What it said about itself.
+        /// Its node descriptor.
         person: Person,
     },
-    /// Recover this node's journal; then say [`Input::Recovered`]. It is certain that the victim writes nothing any more,
-    /// and that nobody else recovers it.
+    /// Recover a victim's journal, then report [`Input::Recovered`]. The victim is fenced, and no other node recovers
+    /// it.
     Recover {
         /// The victim.
         victim: NodeId,
     },
-    /// These nodes may hold locks, and there is no way to be certain that they are gone. Empty: there are none any more.
+    /// These nodes have failed, may hold locks and cannot be fenced. An empty list ends the condition.
     Blocked {
-        /// Who, and by what name.
+        /// The nodes, with their names.
         nodes: Vec<(NodeId, String)>,
     },
-    /// These nodes have the volume, and they or this one want it alone. This one goes on trying. Said once in a generation.
+    /// Other nodes have the volume mounted, and they or this node are in single-node mode. This node keeps trying to
+    /// join. Reported once per incarnation.
     Occupied {
         /// Their names.
         by: Vec<String>,
     },
-    /// These nodes have the volume, and have no protocol in common with this one, which goes on trying. Said once in a generation.
+    /// Other nodes have the volume mounted and share no protocol version with this node, which keeps trying to join.
+    /// Reported once per incarnation.
     OtherVersion {
         /// Their names.
         of: Vec<String>,
     },
-    /// There is no slot for this node, which goes on trying; `None`: there is one again.
+    /// No slot is free for this node, which keeps trying to join. `None`: a slot is free again.
     Full(Option<Full>),
-    /// This node is no member any more, and the engine is done. The watchdog stays armed until every write was answered.
+    /// This node has left the cluster, and the engine has stopped. The watchdog must stay armed until every write has
+    /// completed.
     Left {
-        /// Nobody has to recover anything.
+        /// No peer has to recover this node.
         clean: bool,
     },
 }

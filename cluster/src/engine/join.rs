@@ -1,4 +1,5 @@
-//! Joining: a claim, and where nobody is alive to answer it, the founding of a new epoch.
+//! Joins the cluster with a join request, or bootstraps it if no member is alive to admit this node. Also decides when
+//! a slot may be reused.
 
 use super::io::{ExpelReason, Full, Output};
 use super::view::SlotView;
@@ -12,7 +13,7 @@ use crate::id::{Generation, NodeId, SlotNo, Tick};
 use rand_xoshiro::rand_core::Rng;
 
 impl Engine {
-    /// Everything was read, and this node is still waiting to be let in.
+    /// Continues the join after a full read that has not shown this node's admission.
     pub(super) fn go_on_claiming(&mut self, now: Tick) {
         let Phase::Claiming { sector } = self.phase else { return };
         let Some(sector) = sector else {
@@ -23,7 +24,7 @@ impl Engine {
         };
         let mine = self.view.claims().any(|(index, view)| index == sector && view.is_of(self.nonce));
         if !mine {
-            // Somebody else chose the same.
+            // Another node has chosen the same sector.
             self.phase = Phase::Claiming { sector: None };
             let wait = self.random_span(crate::id::Span(0), self.times().beat());
             self.beat.postpone(now.after(wait));
@@ -32,6 +33,8 @@ impl Engine {
         self.found_if_due(sector, now);
     }
 
+    /// Chooses a free join request sector at random. A sector that still reports the reboot of an unfenced node is
+    /// the last choice.
     fn choose_sector(&mut self, now: Tick) {
         let within = self.times().disk_silent();
         let (needed, free): (Vec<_>, Vec<_>) =
@@ -48,8 +51,8 @@ impl Engine {
         }
     }
 
-    /// Whether somebody may be alive in a slot. Who lives says so there before it has a lease: a slot whose last owner has said good-bye,
-    /// or that never had one, needs no watching.
+    /// Whether the owner of a slot may be alive. A node writes a heartbeat there before it has a lease, so a slot that
+    /// holds a final heartbeat, or never had an owner, needs no observation.
     pub(super) fn may_live(&self, slot: SlotNo, now: Tick) -> bool {
         let Some(view) = self.view.slot(slot) else { return false };
         let lease = match &view.beat {
@@ -62,20 +65,20 @@ impl Engine {
                 if self.is_tolerated(owner, now) && !mutant!(BootstrapEvictsStalledNode) {
                     return true;
                 }
-                // Its path to the disk may just fail over, as members allow each other.
+                // Its path to the disk may be failing over, which members tolerate too.
                 if self.answers(beat.nonce, now) {
                     return self.view.stale(slot) < beat.lease.times().single_evidence();
                 }
                 beat.lease
             }
-            // It is just being written.
+            // The heartbeat is being written.
             Err(Flaw::Torn) => self.epoch.lease,
             Err(_) => return false,
         };
         self.view.stale(slot) < lease.times().cold_wait()
     }
 
-    /// Those who say in their slots that they live.
+    /// The nodes whose last heartbeat is not a final one.
     fn owners_of_open_slots(&self) -> Vec<NodeId> {
         let owner = |(slot, view): (SlotNo, &SlotView)| {
             let beat = view.beat.as_ref().ok().filter(|beat| is_open(beat.state))?;
@@ -84,6 +87,8 @@ impl Engine {
         self.view.slots().filter_map(owner).collect()
     }
 
+    /// Takes a slot to bootstrap the cluster if no node is alive, every possible writer can be fenced, and it is this
+    /// node's turn.
     fn found_if_due(&mut self, sector: u16, now: Tick) {
         self.ask_for_neighbours(&self.owners_of_open_slots());
         let somebody = self.config.layout.all_slots().any(|slot| self.may_live(slot, now));
@@ -106,7 +111,7 @@ impl Engine {
         }
         let free: Vec<SlotNo> = self.config.layout.all_slots().filter(|slot| self.is_reusable(*slot, now)).collect();
         self.say_full(free.is_empty(), false);
-        // One at a time, those with a link first and then by nonce: the others are let in by the first.
+        // Nodes bootstrap one at a time, those with a network link first and then by nonce. The first admits the rest.
         let within = self.times().disk_silent();
         let nonce = self.nonce;
         let before = self.view.claims().filter(|(_, view)| {
@@ -119,7 +124,7 @@ impl Engine {
         if now.since(ready_since) < self.times().lease.part(rank.saturating_mul(2), 1) {
             return;
         }
-        // Claimants in different sectors choose different slots, as far as there are enough.
+        // Nodes with different join request sectors choose different slots, if enough are free.
         let choice = usize::from(sector).checked_rem(free.len()).and_then(|choice| free.get(choice));
         if let Some(slot) = choice
             && let Some(generation) = self.next_generation(*slot)
@@ -132,7 +137,7 @@ impl Engine {
         }
     }
 
-    /// Says who is seen to live and does not share, or is not shared with, or is not understood.
+    /// Reports live members that this node cannot join, because of single-node mode or the lack of a common protocol.
     fn say_occupied(&mut self) {
         if self.is_occupied {
             return;
@@ -161,7 +166,7 @@ impl Engine {
         self.out.push_back(said);
     }
 
-    /// Says that there is no slot for this node, or that there is one again.
+    /// Reports that no slot is free for this node, or that one is free again.
     fn say_full(&mut self, is_full: bool, is_served: bool) {
         let unrecovered = self.epoch.victims.len() + if is_served { 0 } else { self.epoch.members.len() };
         let full = is_full.then_some(Full { unrecovered, is_served });
@@ -171,7 +176,8 @@ impl Engine {
         }
     }
 
-    /// Those that were processes of this host may have exited, which nobody elsewhere can know: this node's claim will tell.
+    /// Asks the driver whether the same-host peers among `nodes` have exited. Only this host can know that, so this
+    /// node's join request reports it.
     pub(super) fn ask_for_neighbours(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             let Some(person) = self.view.person_of(*node).cloned() else { continue };
@@ -184,15 +190,16 @@ impl Engine {
         }
     }
 
-    /// What this node has written last in a slot stood there when it was read last.
+    /// Whether the slot of `node` held this node's heartbeat at the last read.
     pub(super) fn has_slot(&self, node: NodeId) -> bool {
         matches!(self.view.slot(node.slot).map(|view| &view.beat), Some(Ok(beat)) if beat.nonce == self.nonce)
     }
 
-    /// Its beat was written to the slot, and everything was read after it.
+    /// Continues the bootstrap after a full read. Aborts it if this node has lost its slot, has a live rival or is to
+    /// leave.
     pub(super) fn go_on_founding(&mut self, node: NodeId, hold: Hold, now: Tick) {
         if !self.has_slot(node) {
-            // The slot is another's now: not even a last word is written there.
+            // The slot belongs to a rival, so this node must not write even a final heartbeat there.
             self.agree.abandon();
             if self.agree.is_untouched() {
                 return self.claim_again(now);
@@ -224,7 +231,7 @@ impl Engine {
         }
     }
 
-    /// The epoch in which this node is alone, and all others are victims.
+    /// The epoch in which this node is the only member and all previous members are victims.
     pub(super) fn founding_epoch(&self, node: NodeId) -> Option<Epoch> {
         let mut epoch = self.epoch.clone();
         epoch.number = epoch.number.checked_add(1)?;
@@ -235,7 +242,7 @@ impl Engine {
         epoch.is_sound().then_some(epoch)
     }
 
-    /// Whether a slot may be given to somebody: its last owner has left, or is known to write nothing any more.
+    /// Whether a slot may be assigned: its last owner has left, or is known to have stopped writing.
     pub(super) fn is_reusable(&self, slot: SlotNo, now: Tick) -> bool {
         if self.epoch.member(slot).is_some() || self.epoch.victim(slot).is_some() {
             return false;
@@ -243,7 +250,7 @@ impl Engine {
         let Some(view) = self.view.slot(slot) else { return false };
         let (last, is_vacant) = (self.epoch.generation(slot), self.epoch.vacant.contains(slot));
         match &view.beat {
-            // Of an owner before the last one, it is a beat that has landed late.
+            // A final heartbeat of an earlier generation does not count: it is a write that reached the disk late.
             Ok(beat) if beat.generation >= last && matches!(beat.state, State::Clean | State::Drained) => true,
             Ok(beat) if beat.generation <= last && is_vacant => true,
             Ok(beat) if beat.generation == last => {
@@ -255,7 +262,7 @@ impl Engine {
         }
     }
 
-    /// The generation of the slot's next owner; `None` after the last one.
+    /// The generation of the slot's next owner; `None` on overflow.
     pub(super) fn next_generation(&self, slot: SlotNo) -> Option<Generation> {
         let seen = match self.view.slot(slot).map(|view| &view.beat) {
             Some(Ok(beat)) => beat.generation,
@@ -266,7 +273,7 @@ impl Engine {
     }
 }
 
-/// Whether the owner of a slot in this state may have a lease, or get one.
+/// Whether a node whose heartbeat has this state may have a lease, or get one.
 pub(super) const fn is_open(state: State) -> bool {
     matches!(state, State::Founding | State::Member | State::Frozen)
 }

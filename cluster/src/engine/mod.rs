@@ -1,19 +1,40 @@
-//! The membership of one node, as a state machine without I/O.
+//! The membership engine of one node: a state machine that joins the cluster, renews the lease, and evicts and fences
+//! failed peers.
+//!
+//! It does no I/O. A driver passes it the inputs of [`io`] and performs its outputs. This file has the [`Engine`], its
+//! phases, and the handling of a new epoch and of a leave. The other files add methods to `Engine`.
 //!
 //! ```text
-//!  Registering ──▶ Claiming ──▶ Member ──▶ Finishing ──▶ Gone
-//!       ▲           │    ▲        │  ▲
-//!       │           ▼    │        │  │ thaw
-//!       │          Founding ──────┘  └── (frozen)
-//!       └──────────────────────── Expelled
+//!  Registering ──▶ Joining ──▶ Member ──▶ Finishing ──▶ Left
+//!       ▲           │    ▲      ▲  │
+//!       │           ▼    │      │  │ membership lost
+//!       │        Bootstrapping ─┘  ▼
+//!       └────────────────────── Draining
 //! ```
-//! [`io`] lists everything that goes in and out. Two lanes go to the disk, each with one request at a time, which is never
-//! given up: `beat` (write own beat or claim, then read everybody's) and `agree` (own register). `view` is what was
-//! read; `desire` computes from it what the next epoch should be; `proof` sees that victims are gone, `fence` makes sure
-//! of it; `past` is what this node knows to be over. `network` is about who hears whom, [`stall`] about
-//! how long a silent node is tolerated. `recorder` keeps a record of it for
-//! people, and [`standing`] tells them how things are. [`steady`] shortens the reads while nothing happens.
-//! `continuity` notices a disk that was rolled back, and `partition` decides which members survive a network failure.
+//! A member without a lease is *suspended*. Each pass through `Registering` begins a new *incarnation*.
+//!
+//! | Folder | File | Subject |
+//! | --- | --- | --- |
+//! | `heartbeat` | `write` | The disk heartbeat: write, read, renew the lease. Start here. |
+//! | | `view` | The cluster area as last read, and how long each record has been unchanged |
+//! | | `steady` | Shorter reads while the cluster is unchanged |
+//! | | `continuity` | Detection of a disk that was rolled back |
+//! | | `network` | Datagrams, and which peers are reachable |
+//! | `membership` | `join` | Join requests, bootstrap and slot reuse |
+//! | | `proposal` | The content of the next epoch: evictions, admissions, recoverers |
+//! | | `paxos` | The vote on that epoch through this node's register |
+//! | | `partition` | The members that survive a network failure |
+//! | | `stall` | How long a stalled node is tolerated, and the deadline for its services |
+//! | | `resume` | An evicted but unfenced node continues as a new incarnation |
+//! | `fencing` | `actions` | Fencing methods that the driver performs |
+//! | | `confirmations` | Fencing confirmations that follow from observation alone |
+//! | | `incarnations` | Incarnations on this host that are known to have ended |
+//! | `reports` | `recorder` | The event log on the disk |
+//! | | `notice` | Events for the driver |
+//! | | `status` | The state of each node, for status output |
+//!
+//! The heartbeat, the register and the event log each have at most one disk request in flight. The heartbeat and the
+//! register never time theirs out.
 
 mod agree;
 mod beat;
@@ -49,39 +70,41 @@ use crate::epoch::Epoch;
 use crate::id::{NodeId, Nonce, Span, Tick};
 use crate::times::{Lease, Times};
 
-/// What the node is.
+/// The phase of this node's current incarnation.
 #[derive(Debug, Clone, PartialEq)]
 enum Phase {
     /// Waits until its nonce is registered with the disk.
     Registering,
-    /// Wants to join. `sector`: where its claim stands.
+    /// Waits to be admitted. `sector`: the index of its join request sector, once chosen.
     Claiming { sector: Option<u16> },
-    /// Found nobody alive, and proposes itself.
+    /// Has found no live node, has taken a slot and proposes an epoch with itself as the only member.
     Founding { node: NodeId, hold: Hold },
-    /// Was founding when somebody else turned up; gives its slot back.
+    /// Has met a rival while bootstrapping, or is to leave, and frees its slot.
     Retreating { node: NodeId },
-    /// A member.
+    /// Is a member, with or without a lease.
     Member { node: NodeId },
-    /// Writes its last beat. `clean`: nobody has to recover anything.
+    /// Writes its final heartbeat. `clean`: no peer has to recover it.
     Finishing { node: NodeId, clean: bool },
-    /// Not a member any more; waits until nothing is on its way. `is_drained`: nothing of the filesystem is.
+    /// Has lost its membership and waits for its I/O in flight. `is_drained`: the filesystem has none left.
     Expelled { node: NodeId, is_drained: bool },
-    /// Done.
+    /// Has left; the engine has stopped.
     Gone,
 }
 
-/// How far a founder is with its slot. Another one may have found the same slot free; two that write one register would both be chosen.
+/// The progress of a bootstrapping node in acquiring its slot. A rival may have found the same slot free, and two nodes
+/// that share a register could both have their epoch chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Hold {
-    /// It was free when everything was read, from this tick on. The beat that takes it is on its way.
+    /// The slot was free in the full read that began at `read_began`. The heartbeat that takes it is not written yet.
     Taking { read_began: Tick },
-    /// The beat has landed. Whoever had found the slot free before has written there by then, or knows that it comes late.
+    /// The heartbeat is on the disk. By `until`, a rival that found the slot free has overwritten it, or knows that its
+    /// own write was slow.
     Settling { until: Tick },
-    /// The beat still stood there: nobody else will write there.
+    /// The heartbeat was still there afterwards, so the slot belongs to this node.
     Held,
 }
 
-/// The engine. One for each mount.
+/// The membership engine. Each mount has one.
 #[derive(Debug)]
 pub struct Engine {
     config: Config,
@@ -91,42 +114,42 @@ pub struct Engine {
     view: View,
     /// The last epoch known to be decided.
     epoch: Epoch,
-    /// Since when.
+    /// When this node learned of it.
     epoch_since: Tick,
-    /// Since when each member is one, as far as this node saw.
+    /// When this node first saw each member in an epoch.
     member_since: BTreeMap<NodeId, Tick>,
     beat: beat::Lane,
     agree: agree::Lane,
     fences: fence::Fences,
-    /// Whom it heard, and when last.
+    /// When the last datagram of each node arrived.
     heard: BTreeMap<Nonce, Tick>,
-    /// Who has answered it, and when last: they hear it, too.
+    /// When the last `Pong` of each node arrived, which shows that the link works in both directions.
     answered: BTreeMap<Nonce, Tick>,
     keepalive_at: Tick,
-    /// The gate may be open up to here, less a guard.
+    /// The end of the lease. The lease gate closes a guard time earlier.
     lease_until: Tick,
-    /// The watchdog may be petted up to here.
+    /// The watchdog may be petted until then.
     pet_until: Tick,
-    /// No lease now: not yet, or not any more.
+    /// This node has no lease: not yet, or not any more.
     frozen: bool,
-    /// [`Output::Joined`] was said.
+    /// [`Output::Joined`] was reported for this incarnation.
     is_joined: bool,
-    /// Wants to leave, cleanly or not, and since when.
+    /// Set once this node is to leave: whether cleanly, and since when.
     leaving: Option<(bool, Tick)>,
-    /// In this epoch nothing is lost with it.
+    /// This leaving node has transferred its lock state in the current epoch.
     has_handed_over: bool,
     past: past::Past,
     evidence: proof::Evidence,
-    /// Where its claim stands that is still to be withdrawn.
+    /// The sector of this node's join request, while that still has to be withdrawn.
     claimed: Option<u16>,
-    /// Journals that this node is to recover.
+    /// The victims for which this node has issued [`Output::Recover`].
     recovering: BTreeSet<NodeId>,
-    /// And those it has.
+    /// Those of them whose recovery is complete.
     recovered: BTreeSet<NodeId>,
     lease_wanted: Option<Lease>,
     blocked: Vec<(NodeId, String)>,
     full: Option<io::Full>,
-    /// [`Output::Occupied`] or [`Output::OtherVersion`] was said.
+    /// [`Output::Occupied`] or [`Output::OtherVersion`] was reported for this incarnation.
     is_occupied: bool,
     desire: desire::Clock,
     partition: partition::Partition,
@@ -141,7 +164,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// A node that wants to join.
+    /// Creates the engine of a node that is about to join.
     #[must_use]
     pub fn new(config: Config, now: Tick) -> Self {
         let mut engine = Self {
@@ -190,20 +213,20 @@ impl Engine {
         engine
     }
 
-    /// Something has happened. Never blocks, never reads a clock: `now` is the caller's, and does not go back.
+    /// Handles an input. It never blocks or reads a clock: `now` comes from the caller and must not decrease.
     pub fn handle(&mut self, input: Input, now: Tick) {
         if self.is_disk_outdated() {
             return;
         }
         self.recorder.now = now;
-        // First of all: what follows may renew the lease, and nobody may take it for one that never ended.
+        // This comes first: the input may renew the lease, and the driver must learn that it had expired.
         if now >= self.lease_until {
             self.close_gate();
         }
         match input {
             Input::DeadlinePassed => {}
             Input::Equipped { fences, watchdog, has_agent } => {
-                // Later it would not be what others have read.
+                // A later change would differ from the descriptor that peers have read.
                 if self.phase == Phase::Registering {
                     (self.config.person.fences, self.config.person.watchdog) = (fences, watchdog);
                     self.config.has_agent = has_agent;
@@ -244,12 +267,12 @@ impl Engine {
         self.go_on(now);
     }
 
-    /// The next thing to do. To be called until there is none after every [`Engine::handle`].
+    /// The next output. After each [`Engine::handle`], call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
-    /// When to say [`Input::DeadlinePassed`]; changes only by [`Engine::handle`].
+    /// When to report [`Input::DeadlinePassed`]. Only [`Engine::handle`] changes it.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Tick> {
         if matches!(self.phase, Phase::Gone) {
@@ -264,7 +287,7 @@ impl Engine {
         Some(deadline)
     }
 
-    /// The member that this node is, if it is one.
+    /// This node's incarnation, if it is a member.
     #[must_use]
     pub fn member(&self) -> Option<NodeId> {
         match self.phase {
@@ -273,38 +296,38 @@ impl Engine {
         }
     }
 
-    /// Whether it has a lease.
+    /// Whether this node has a lease.
     #[must_use]
     pub const fn has_lease(&self) -> bool {
         !self.frozen
     }
 
-    /// Whether [`Output::PetWatchdog`] may still be obeyed. A driver asks right before it does so: if it was stopped in between,
-    /// the others do not count on a pet that comes so late.
+    /// Whether [`Output::PetWatchdog`] may still be performed. The driver asks immediately before it pets, because it
+    /// may have been paused since that output, and peers do not allow for so late a pet.
     #[must_use]
     pub fn may_pet(&self, now: Tick) -> bool {
         !self.frozen && (now <= self.pet_until || mutant!(LatePet))
     }
 
-    /// The last epoch that it knows.
+    /// The last epoch that this node knows to be decided.
     #[must_use]
     pub const fn epoch(&self) -> &Epoch {
         &self.epoch
     }
 
-    /// The name under which it is known on the network and to the disk at present.
+    /// The nonce of the current incarnation, which identifies this node on the network and to the disk.
     #[must_use]
     pub const fn nonce(&self) -> Nonce {
         self.nonce
     }
 
-    /// What another node, member or not, was last read to say about itself.
+    /// The descriptor that a member or joining node has published, as last read.
     #[must_use]
     pub fn person(&self, nonce: Nonce) -> Option<&Person> {
         self.view.person(nonce)
     }
 
-    /// In a word, for status and timelines.
+    /// The phase in one word, for status output and timelines.
     #[must_use]
     pub fn state(&self) -> &'static str {
         match self.phase {
@@ -324,7 +347,7 @@ impl Engine {
         self.epoch.lease.times()
     }
 
-    /// What time, or the last input, has made due.
+    /// Does the work that the time or the last input has made due.
     fn go_on(&mut self, now: Tick) {
         if self.is_disk_outdated() {
             return;
@@ -339,7 +362,7 @@ impl Engine {
         self.record_if_due(now);
     }
 
-    /// Forgets what belongs to one generation, and takes a new nonce.
+    /// Discards the state of the current incarnation and begins a new one with a new nonce.
     fn begin_generation(&mut self) {
         self.nonce = Nonce(self.random.next_u64().max(1));
         self.agree.reset();
@@ -364,7 +387,7 @@ impl Engine {
         self.out.push_back(Output::Expelled { node, reason });
     }
 
-    /// Nothing of this generation is on its way any more, as far as the filesystem is concerned.
+    /// Notes that the filesystem of the ended incarnation has no I/O in flight any more.
     fn drained(&mut self) {
         self.end_resume();
         if let Phase::Expelled { is_drained, .. } = &mut self.phase {
@@ -372,7 +395,7 @@ impl Engine {
         }
     }
 
-    /// The generation is over as soon as the engine's own requests are answered, too.
+    /// Begins a new incarnation once the filesystem has drained and the engine's own requests have completed too.
     fn bury(&mut self) {
         let Phase::Expelled { node, is_drained: true } = self.phase else { return };
         if self.beat.is_idle() && self.agree.is_idle() {
@@ -383,7 +406,7 @@ impl Engine {
                 return self.begin_generation();
             }
             self.past.bury(node);
-            // Only now: a write of the register may have failed after everything else was answered.
+            // This is checked only here, because a register write may fail after the filesystem has drained.
             if self.agree.is_broken() && !mutant!(DoubtForgotten) {
                 self.past.doubt(node);
             }
@@ -397,8 +420,8 @@ impl Engine {
         let late = now.since(since) >= self.times().answer();
         match self.phase {
             Phase::Member { node } => {
-                // Somebody does not take what this node has to hand over. So the others take it for dead, which costs them a
-                // look at its journal. Not while it writes to another one.
+                // A peer does not accept this node's lock state in time. This node then leaves uncleanly, and its peers
+                // evict it and scan its journal. It must not do so while it writes to a victim's journal.
                 let gives_up =
                     now.since(since) >= self.times().hand_over() && self.is_joined && self.recovering.is_empty();
                 if !clean || gives_up {
@@ -440,7 +463,7 @@ impl Engine {
         }
     }
 
-    /// Takes notice of a decided epoch.
+    /// Switches to a decided epoch, if it is newer than the current one, and changes the phase accordingly.
     fn adopt(&mut self, epoch: &Epoch, now: Tick) {
         if epoch.number <= self.epoch.number {
             return;
@@ -482,7 +505,7 @@ impl Engine {
                 self.out.push_back(Output::EpochChanged { epoch: epoch.clone() });
             }
             Phase::Founding { node, .. } if epoch.has(node) => self.take_office(node, now),
-            // Somebody else has its slot, and it has done nothing there.
+            // A rival has taken the slot, and this node has not written the register there.
             Phase::Founding { node, .. } if !self.has_slot(node) && self.agree.is_untouched() => {
                 let may_be_fenced = epoch.generation(node.slot) >= node.generation;
                 if may_be_fenced && epoch.member_called(self.nonce).is_none() {
@@ -491,7 +514,7 @@ impl Engine {
                     self.claim_again(now);
                 }
             }
-            // Taken for dead, and perhaps fenced: its slot is not its own any more.
+            // The epoch has ended this generation of the slot, so this node may be fenced and has lost the slot.
             Phase::Founding { node, .. } if epoch.generation(node.slot) >= node.generation => {
                 self.expel(ExpelReason::Evicted);
             }
@@ -502,7 +525,7 @@ impl Engine {
             Phase::Claiming { .. } => self.take_office_if_let_in(now),
             _ => {}
         }
-        // What is known of them is a proof from the next look on.
+        // A fencing confirmation requires a read that began after this epoch was known.
         if self.unproven().next().is_some() {
             self.beat.hurry(now);
         }
@@ -514,14 +537,14 @@ impl Engine {
         }
     }
 
-    /// This node has nothing to do with the slot any more in which it wanted to found the cluster.
+    /// Returns to joining after a bootstrap whose slot this node has lost or freed.
     fn claim_again(&mut self, now: Tick) {
         if self.agree.is_untouched() {
             self.agree.reset();
             self.phase = Phase::Claiming { sector: None };
             self.take_office_if_let_in(now);
         } else {
-            // A name that stands in a register is never let in again.
+            // A nonce that appears in a register is never admitted again.
             self.begin_generation();
         }
     }

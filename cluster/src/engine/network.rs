@@ -1,4 +1,5 @@
-//! Who hears whom. Messages only tell that a link carries, and that there is something to read; what they say is on the disk.
+//! Exchanges membership datagrams and tracks which peers are reachable. A datagram only shows that a link works, or
+//! prompts a read; the membership state itself is on the disk.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ impl Engine {
         self.heard.insert(from, now);
         self.note_contact(from, now);
         match message {
-            // Members get its probes anyway; a joining node learns from this one that the member is stalled.
+            // No `Pong`. Members get this node's probes anyway; a joining node learns from this probe that it is
+            // stalled.
             Message::Ping if self.is_without_disk(now) => {
                 if self.epoch.member_called(from).is_none() {
                     self.probe(from, now);
@@ -36,8 +38,8 @@ impl Engine {
         }
     }
 
-    /// It had a lease, and cannot get one. Whoever answers a newcomer although it does not beat counts as somebody who uses another disk, so
-    /// it stops before that is asked.
+    /// Whether this member has been without a lease for two leases. It then stops replying to pings: peers assume that
+    /// a node that replies without disk heartbeats uses another disk, and would not run a fence agent against it.
     fn is_without_disk(&self, now: Tick) -> bool {
         self.is_joined && self.frozen && now.since(self.lease_until) >= self.times().lease.part(2, 1)
     }
@@ -61,7 +63,7 @@ impl Engine {
                     self.probe(node.nonce, now);
                 }
             }
-            // They learn where this node can be reached, if it has another address than it has published.
+            // Joining nodes learn from the ping how to reach this node, if its address differs from the published one.
             self.tell_claimants(Message::Ping);
         }
     }
@@ -83,17 +85,17 @@ impl Engine {
         }
     }
 
-    /// Members that were heard in the last moments.
+    /// The members from which a datagram has arrived within `net_silent`.
     pub(super) fn hears(&self, now: Tick) -> SlotSet {
         self.members_of(&self.heard, now)
     }
 
-    /// Members that have answered in the last moments: the network carries both ways between them and this node.
+    /// The members that have replied within `net_silent`, so that the link to them works in both directions.
     pub(super) fn reaches(&self, now: Tick) -> SlotSet {
         self.members_of(if mutant!(OneWayClaimLetIn) { &self.heard } else { &self.answered }, now)
     }
 
-    /// It has answered in the last moments, member or not.
+    /// Whether `node`, which need not be a member, has replied within `net_silent`.
     pub(super) fn answers(&self, node: Nonce, now: Tick) -> bool {
         self.answered.get(&node).is_some_and(|at| now.since(*at) < self.times().net_silent())
     }
@@ -104,7 +106,7 @@ impl Engine {
         self.epoch.members.iter().filter(is_recent).map(|node| node.slot).collect()
     }
 
-    /// Tells everybody, claimants too, that there is something to read.
+    /// Tells the members and the joining nodes to read the cluster area.
     pub(super) fn tell_all_to_look(&mut self) {
         self.tell_members(Message::Look);
         self.tell_claimants(Message::Look);
@@ -124,7 +126,7 @@ impl Engine {
             .collect()
     }
 
-    /// The other members and joining nodes, and whether each of them answers.
+    /// The other members and the joining nodes, and whether each of them replies to pings.
     #[must_use]
     #[doc(hidden)]
     pub fn contacts(&self, now: Tick) -> Vec<(Nonce, bool)> {

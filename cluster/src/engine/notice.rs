@@ -1,15 +1,16 @@
-//! The events that this node passes to its host. The event log has one copy of a membership change for the cluster;
-//! here every member reports it. Membership does not depend on them.
+//! Queues events for the driver, which passes them to the operator's event program. Every member reports each
+//! membership change here, whereas the event log records it for the whole cluster. Membership does not depend on
+//! notices.
 
 use super::Engine;
 use crate::area::ring::Event;
 use crate::epoch::Epoch;
 use crate::id::NodeId;
 
-/// Older notices are dropped if the host does not take them.
+/// The oldest notices are dropped if the driver does not take them.
 const NOTICES_MAX: usize = 256;
 
-/// An event, as a node reports it to its host.
+/// An event, as a node reports it to its driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Notice {

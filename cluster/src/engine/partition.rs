@@ -1,7 +1,7 @@
-//! Network partitions. Heartbeats state which peers each member hears, so all members find the same
-//! [group](crate::matrix) that is to stay. A member outside it is *cut off*.
+//! Decides which members survive a network partition. Each disk heartbeat lists the peers from which its node receives
+//! datagrams, so all members find the same surviving [group](crate::matrix). A member outside it is *cut off*.
 //!
-//! If that lasts, the member steps aside: it writes its changes and reports that it has drained, so it needs no
+//! If that lasts, the member *steps aside*: it writes its changes and reports that it has drained, so it needs no
 //! fencing. The group evicts a member that has not done so shortly afterwards.
 
 use std::collections::BTreeMap;
@@ -11,14 +11,14 @@ use crate::area::beat::{Condition, State};
 use crate::id::{NodeId, SlotNo, SlotSet, Span, Tick};
 use crate::matrix;
 
-/// What a partition demands of this node.
+/// What this node must do because of a partition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Isolation {
     /// Nothing.
     #[default]
     Connected,
-    /// It may be evicted, so it should keep no change in memory.
+    /// It may be evicted, so it should keep no uncommitted change in memory.
     CutOff,
     /// It should leave.
     StepAside,
@@ -30,21 +30,22 @@ pub(super) struct Partition {
     outside: BTreeMap<NodeId, Tick>,
     /// The last time in this partition at which the switch seemed to be down.
     switch_down_at: Option<Tick>,
-    /// Peers read at other moments, and may miss a short recovery of the network.
+    /// This node counts as cut off until then, because peers read at other moments and may miss a short recovery of the
+    /// network.
     cautious_until: Tick,
     is_logged: bool,
     isolation: Isolation,
 }
 
 impl Engine {
-    /// As of the last renewal of the lease.
+    /// What a partition requires of this node, as of the last renewal of the lease.
     #[must_use]
     #[doc(hidden)]
     pub const fn isolation(&self) -> Isolation {
         self.partition.isolation
     }
 
-    /// Returns the members that are to be evicted. `alive`: the peers whose disk heartbeats arrive.
+    /// Updates the partition state and returns the members to evict. `alive`: the peers whose disk heartbeats arrive.
     pub(super) fn judge_partition(&mut self, me: NodeId, mut alive: SlotSet, now: Tick) -> Vec<NodeId> {
         alive.insert(me.slot);
         let since = |node: NodeId| self.partition.outside.get(&node).copied().filter(|at| *at >= self.view.anew_at);
@@ -60,6 +61,8 @@ impl Engine {
         overdue.map(|(node, _)| *node).collect()
     }
 
+    /// Notes whether the partition looks like a failure of the network switch: no node has a link, or no two nodes
+    /// reach each other although more than two have one.
     fn follow_switch(&mut self, me: NodeId, alive: SlotSet, group: SlotSet, now: Tick) {
         let linked: SlotSet = alive.iter().filter(|slot| !self.condition_of(*slot, me).lacks_link).collect();
         // A switch may forward only long after its ports have come up.
@@ -91,6 +94,7 @@ impl Engine {
         if slot == me.slot { self.condition } else { self.view.condition(slot) }
     }
 
+    /// The surviving group. In a tie, members that stay mounted and have a link are preferred.
     fn group(&self, me: NodeId, alive: SlotSet, now: Tick) -> SlotSet {
         let beat = |slot: SlotNo| self.epoch.member(slot).and_then(|node| self.view.beat_of(node));
         // The heartbeats may not mention a new member yet.
@@ -111,8 +115,9 @@ impl Engine {
         matrix::survivors_preferring(alive, if linked.is_empty() { staying } else { linked }, hears)
     }
 
-    /// For a member that has been cut off `since` then. While the switch is down, an eviction would bring no service
-    /// back, but it lets an unmount finish.
+    /// When to evict a member that has been cut off from `since` on. While the network switch is down, eviction waits
+    /// up to the disk stall limit, because it would restore no service. An unmounting node does not wait, so that it
+    /// can finish.
     fn eviction_at(&self, since: Tick, condition: Condition) -> Tick {
         let stated = if mutant!(PartitionIgnoresDeadAfter) { Span(0) } else { self.dead_after().span() };
         let limit = stated.max(self.times().single_evidence());

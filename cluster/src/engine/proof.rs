@@ -1,4 +1,5 @@
-//! Proofs that only have to be seen: what a victim, its machine, or an administrator has said, and how long it was silent.
+//! Derives the fencing confirmations that need no action: a report from the victim or its host, an operator
+//! confirmation, a reboot, an unsigned register, or a timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,25 +12,26 @@ use crate::epoch::Proof;
 use crate::id::{Generation, NodeId, SlotNo, Span, Tick};
 use crate::times::{Lease, Times};
 
-/// Where silence counts as death, nobody comes back to his slot after so long. Machines that are replaced would use up all slots else.
+/// With `fence=lease`, a slot whose heartbeat has not changed for this long may be reused. Otherwise machines that are
+/// replaced would use up all slots.
 const ABANDONED: Span = Span::ms(3_600_000);
 
-/// An administrator's word.
+/// An operator's confirmation that a node is dead.
 #[derive(Debug)]
 struct Word {
     given_at: Tick,
-    /// The last beat of its subject that was known then; `None`: none was known.
+    /// The sequence number of the node's last heartbeat at that time; `None` if none had been read.
     beat: Option<u64>,
 }
 
-/// What the proofs rest on beside the area as it was read last.
+/// The evidence for confirmations that is not in the last read of the cluster area.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    /// Whom an administrator said to be dead.
+    /// The incarnations that an operator has confirmed as dead.
     confirmed_dead: BTreeMap<(SlotNo, Generation), Word>,
-    /// Boots of machines, and since when somebody was seen to live in each.
+    /// Boot IDs, each with the time at which a live node of that boot was first seen.
     boots: BTreeMap<[u8; 16], Tick>,
-    /// Who has answered this node and not beaten here for long.
+    /// The nodes that have replied to pings although their heartbeats on this disk stopped long ago.
     elsewhere: BTreeSet<NodeId>,
 }
 
@@ -38,28 +40,29 @@ impl Evidence {
         self.boots.entry(boot).or_insert(now);
     }
 
-    /// It may use another disk: the one that this one was copied from.
+    /// Whether `node` may be using another disk, of which this one is a copy.
     pub(super) fn may_be_elsewhere(&self, node: NodeId) -> bool {
         self.elsewhere.contains(&node)
     }
 }
 
 impl Engine {
-    /// An administrator says that this generation is dead.
+    /// Records an operator's confirmation that this incarnation is dead.
     pub(super) fn confirm_dead(&mut self, slot: SlotNo, generation: Generation, now: Tick) {
         let word = Word { given_at: now, beat: self.view.sequence(slot, generation) };
         self.evidence.confirmed_dead.insert((slot, generation), word);
         self.disturb(now);
     }
 
-    /// Takes notice of those who live although they have not beaten here for longer than a path to a disk takes to fail over.
+    /// Notes which of the `silent` nodes reply to pings. Their heartbeats on this disk have been missing for longer
+    /// than a path failover takes, so they may be using another disk.
     pub(super) fn look_elsewhere(&mut self, silent: &[NodeId], now: Tick) {
         let answers = |node: &&NodeId| self.answers(node.nonce, now);
         let elsewhere: Vec<NodeId> = silent.iter().filter(answers).copied().collect();
         self.evidence.elsewhere.extend(elsewhere);
     }
 
-    /// Takes notice of who lives, after everything was read.
+    /// After a read, drops the operator confirmations that have become void and notes the boots of live nodes.
     pub(super) fn gather_evidence(&mut self, now: Tick) {
         let (view, soon) = (&self.view, self.times().disk_silent());
         self.evidence.confirmed_dead.retain(|(slot, generation), word| {
@@ -67,7 +70,7 @@ impl Engine {
             if word.beat.is_none() && now.since(word.given_at) < soon {
                 word.beat = Some(sequence);
             }
-            // Who has moved since then was not dead, and may be alive now.
+            // A node that has written a heartbeat since was not dead, and may still be alive.
             word.beat == Some(sequence) || mutant!(OldConfirmationCounts)
         });
         let boots: Vec<[u8; 16]> = self.living().map(|person| person.host.boot).collect();
@@ -76,7 +79,7 @@ impl Engine {
         }
     }
 
-    /// What those say about themselves who are seen to live, this node first.
+    /// The descriptors of the nodes that are seen to be alive, this node's first.
     pub(super) fn living(&self) -> impl Iterator<Item = &Person> {
         let within = self.times().disk_silent();
         let claims =
@@ -88,7 +91,7 @@ impl Engine {
         std::iter::once(&self.config.person).chain(claims).chain(members)
     }
 
-    /// Whether it is certain, without a fence, that this node writes nothing any more.
+    /// The confirmation that `node` has stopped writing, if one exists without a fencing action.
     pub(super) fn visible_proof(&self, node: NodeId, now: Tick) -> Option<Proof> {
         if self.is_confirmed_dead(node) {
             return Some(Proof::Confirmed);
@@ -100,7 +103,8 @@ impl Engine {
                 false => Proof::Drained,
             });
         }
-        // Whoever takes a slot signs its register before it has a lease, and looks for its eviction after that.
+        // A node signs its register before it gets a lease, and checks for its eviction in between. A victim that has
+        // not signed therefore never gets one.
         let register = self.view.slot(node.slot).and_then(|view| view.register.as_ref().ok());
         let is_unsigned = register.is_some_and(|record| record.nonce != node.nonce);
         let beat = self.view.beat_of(node);
@@ -129,36 +133,40 @@ impl Engine {
         None
     }
 
-    /// A node that has answered without heartbeats on this disk may be writing to the other half of a split mirror.
+    /// Whether missing heartbeats may confirm the death of `node`. A node that has replied to pings without heartbeats
+    /// on this disk may be writing to the other half of a split mirror.
     fn trusts_silence_of(&self, node: NodeId) -> bool {
         self.config.trusts_silence && (!self.evidence.may_be_elsewhere(node) || mutant!(HeardNodeCountsAsSilent))
     }
 
-    /// The lease that a node promised last; if its beat cannot be read, the longest that it can have known.
+    /// The lease in the last heartbeat of `node`. If that is unreadable, the longest lease that the node can have
+    /// known.
     fn lease_of(&self, node: NodeId) -> Lease {
         let record = self.view.slot(node.slot).and_then(|view| view.register.as_ref().ok());
         let known = record.map_or(self.epoch.lease, |record| record.decided.lease.max(self.epoch.lease));
         self.view.beat_of(node).map_or(known, |beat| beat.lease)
     }
 
-    /// What it may do by its last beat is over.
+    /// Whether the lease from the last heartbeat of `node` has certainly expired.
     pub(super) fn has_no_lease(&self, node: NodeId) -> bool {
         self.view.stale(node.slot) >= self.lease_of(node).times().lease_over()
     }
 
-    /// An administrator says so, and nothing speaks against it: it is silent, and has been since then.
+    /// Whether an operator has confirmed that `node` is dead, and its heartbeats are missing and have not resumed
+    /// since.
     fn is_confirmed_dead(&self, node: NodeId) -> bool {
         let is_silent = self.view.stale(node.slot) >= self.times().disk_silent();
         is_silent && self.evidence.confirmed_dead.contains_key(&(node.slot, node.generation))
     }
 
-    /// The node itself, or a process of its host, says that it is over; and whether a write of its register may still land.
+    /// `Some` if `node` itself or a same-host peer reports that it has drained. The value is whether a write of its
+    /// register may still reach the disk.
     pub(super) fn declared_over(&self, node: NodeId, now: Tick) -> Option<bool> {
         let own = self.past.known(self.times().drain(), now).find(|(over, _)| *over == node);
         own.map(|(_, in_doubt)| in_doubt).or_else(|| self.view.drained(node))
     }
 
-    /// Whether there is, or may come, a proof without anybody's help.
+    /// Whether a confirmation for `node` exists, or can be expected without an operator.
     pub(super) fn is_provable(&self, node: NodeId, now: Tick) -> bool {
         let may_come = |person: &Person| {
             person.watchdog > Span(0)
@@ -171,8 +179,10 @@ impl Engine {
             || self.view.person_of(node).is_some_and(may_come)
     }
 
-    /// Somebody who lives runs on another boot of this node's machine: since when that is a proof. What the machine had sent
-    /// may take a while to land. If the node moved or was heard while the other one lived, they are two machines with one identity.
+    /// If a live node runs in another boot of the machine of `node`: the time from which that confirms its fencing,
+    /// because its earlier writes have drained. If `node` was active on the disk or the network during that boot, these
+    /// are two machines with one identity, and the result is `None`. A reboot that a join request reports counts at
+    /// once.
     pub(super) fn booted_again(&self, node: NodeId, host: &Host) -> Option<Tick> {
         let ended = self.view.ended(node);
         if self.view.claims().any(|(_, claim)| claim.states(ended)) {
@@ -181,7 +191,7 @@ impl Engine {
         let drain = self.times().drain();
         let moved_at = self.view.slot(node.slot).and_then(SlotView::moved_at);
         let heard_at = self.last_heard(node);
-        // Its last beat may have landed late, and was seen later still.
+        // Its last heartbeat may have reached the disk late, and have been read later still.
         let has_stopped = |since: &Tick| {
             moved_at.is_none_or(|moved| moved <= since.after(drain)) && heard_at.is_none_or(|heard| heard <= *since)
         };
@@ -207,7 +217,7 @@ impl Engine {
         self.epoch.members.iter().copied().chain(unfenced.map(|victim| victim.node))
     }
 
-    /// Those of them that belong to an earlier boot of this machine.
+    /// The possible writers that belong to an earlier boot of this machine.
     pub(super) fn ended_by_reboot(&self, now: Tick) -> Vec<Ended> {
         let has_ended = |node: &NodeId| {
             self.view.person_of(*node).is_some_and(|its| its.host.rebooted(&self.config.person.host))
@@ -217,7 +227,7 @@ impl Engine {
         self.possible_writers().filter(has_ended).map(|node| self.view.ended(node)).collect()
     }
 
-    /// Whether the last owner of a slot is known to write nothing any more, though no epoch says so.
+    /// Whether `node`, the last owner of a slot, is known to have stopped all writes, although no epoch records that.
     pub(super) fn is_over_for_good(&self, node: NodeId, now: Tick) -> bool {
         self.is_confirmed_dead(node)
             || self.config.trusts_silence && self.view.stale(node.slot) >= ABANDONED
@@ -226,7 +236,7 @@ impl Engine {
     }
 }
 
-/// For how long a node must have been silent for its watchdog to be a proof. Whoever had a lease has armed it before.
+/// How long heartbeats must be missing before the watchdog confirms fencing. A node arms it before it has a lease.
 fn watchdog_dead(times: Times, watchdog: Span) -> Span {
     let needed = times.watchdog_dead(watchdog);
     if mutant!(WatchdogWithoutDrain) { Span(needed.0.saturating_sub(times.drain().0)) } else { needed }

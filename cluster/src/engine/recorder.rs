@@ -1,8 +1,9 @@
-//! The flight recorder: what has happened to this node, and what it has decided, for people who want to know afterwards. It stands
-//! in the node's ring on the disk, where those who survive it can read it ([`ring`](crate::area::ring)).
+//! Writes the event log: this node's events and decisions, for later diagnosis. The log is in the node's
+//! [`ring`](crate::area::ring) on the shared disk, where it survives the node's failure.
 //!
-//! Nothing waits for it, and nothing depends on it: one write at a time, one for each beat at most, beside the beats and the
-//! register, and only as long as there is a lease. What cannot be written now is written later, by the next life if need be.
+//! Membership neither waits for it nor depends on it. At most one write is in flight, independently of the heartbeat
+//! and the register, at most one is issued per heartbeat interval, and only with a lease. Events that cannot be written
+//! now are written later, if necessary by the next incarnation.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,29 +14,29 @@ use crate::area::ring::{Entry, Event, TEXT_BYTES_MAX, sequence_next};
 use crate::epoch::Epoch;
 use crate::id::{NodeId, SlotNo, Tick};
 
-/// Most lines that wait to be written; older ones are dropped.
+/// The maximum number of lines that wait to be written; older ones are dropped.
 const PENDING_MAX: usize = 100;
 /// A full entry drops lines of a service that has more than this many, so a flapping service does not wear out the ring.
 const SERVICE_LINES_MAX: usize = 12;
-/// Its first lines stay, because they show how the trouble began.
+/// This many first lines of such a service stay, because they show how the trouble began.
 const SERVICE_LINES_FIRST: usize = 4;
-/// A longer event of a service is cut.
+/// A longer event from the driver is truncated.
 const REPORT_CHARS_MAX: usize = 400;
 
-/// The lane of the ring.
+/// The state of the event log writer.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    /// When the last input came.
+    /// The time of the last input.
     pub(super) now: Tick,
     pending: VecDeque<String>,
     token: Option<Token>,
     next: Tick,
-    /// Number of the entry that is being filled. None before the ring was read: what earlier owners of the slot have recorded stays
-    /// there as long as there is room.
+    /// The number of the entry that is being filled. `None` until the ring has been read, so that the entries of
+    /// previous owners are kept as long as possible.
     sequence: Option<u64>,
-    /// The entry.
+    /// The text of that entry.
     text: String,
-    /// All of it stands on the disk.
+    /// All of `text` is on the disk.
     is_written: bool,
     /// The epoch that the current one replaced.
     pub(super) previous: Option<Epoch>,
@@ -53,7 +54,7 @@ impl Recorder {
         self.token == Some(answer)
     }
 
-    /// The node begins a new life, perhaps in another slot. What the last one could not write, this one does.
+    /// Prepares for a new incarnation, which may have another slot. It writes the events that the last one could not.
     pub(super) fn begin_generation(&mut self) {
         self.token = None;
         self.leave_ring();
@@ -77,7 +78,7 @@ impl Recorder {
         self.pending.push_back(line);
     }
 
-    /// Whether `line` fits into the entry, if necessary in place of lines of a flapping service.
+    /// Whether a line of `line_bytes` fits into the entry, if necessary after dropping lines of a flapping service.
     fn make_room(&mut self, line_bytes: usize) -> bool {
         while self.text.len() + line_bytes > TEXT_BYTES_MAX {
             let Some(surplus) = surplus_line(self.text.lines()) else { return false };
@@ -87,12 +88,12 @@ impl Recorder {
         true
     }
 
-    /// The write is over. If it has not landed, the next one has the same text and more.
+    /// Handles the completion of a write. If it failed, the next write includes the same text.
     pub(super) fn written(&mut self, result: Result<(), IoFailed>) {
         (self.token, self.is_written) = (None, result.is_ok());
     }
 
-    /// Moves what waits into the entry, or begins the next one if there is no room. Gives its number.
+    /// Moves pending lines into the entry, or begins the next entry if this one is full. Returns the entry's number.
     fn fill(&mut self) -> Option<u64> {
         let mut sequence = self.sequence?;
         if self.pending.front().map(String::len).is_some_and(|bytes| !self.make_room(bytes)) {
@@ -118,7 +119,7 @@ fn surplus_line<'a>(lines: impl Iterator<Item = &'a str>) -> Option<usize> {
 }
 
 impl Engine {
-    /// The ring was read. If that failed, it is read again.
+    /// Handles the read of the ring, which yields the next entry number. A failed read is repeated.
     pub(super) fn ring_read(&mut self, result: Result<Vec<Vec<u8>>, IoFailed>) {
         self.recorder.token = None;
         let (Phase::Member { .. } | Phase::Finishing { .. }, Some(slot)) = (&self.phase, self.recorder.ring) else {
@@ -129,7 +130,7 @@ impl Engine {
         self.recorder.sequence = ring.map(|ring| sequence_next(&self.config.seal, start, &ring));
     }
 
-    /// Something that people may want to know.
+    /// Adds a line to the event log.
     pub(super) fn record(&mut self, what: &str) {
         self.recorder.push(Event::line(self.wall_ms(), self.epoch.number, what));
     }
@@ -143,8 +144,8 @@ impl Engine {
         self.push_notice(notice);
     }
 
-    /// An epoch says who was evicted, who is fenced and by what, who recovers whom, who comes and goes. Its author records it, and
-    /// the first of its members as well: the author may be the one who goes.
+    /// Records the changes of the current epoch. Both its author and its first member do so, because the author may be
+    /// leaving. Every node calls this with false and the author again with true, so neither records them twice.
     pub(super) fn record_epoch(&mut self, is_author: bool) {
         let is_first = self.epoch.members.first().is_some_and(|node| node.nonce == self.nonce);
         if is_first != is_author {
@@ -307,7 +308,7 @@ impl Engine {
     /// Tells the event log which journal was replayed for `victim`. Call it before [`Input::Recovered`]. It has no
     /// effect on membership.
     ///
-    /// [`Input::Recovered`]: super::io::Input::Recovered
+    /// [`Input::Recovered`]: crate::engine::io::Input::Recovered
     pub fn note_journal(&mut self, victim: NodeId, journal: u32) {
         self.recorder.journals.retain(|victim, _| self.recovering.contains(victim));
         self.recorder.journals.insert(victim, journal);
@@ -342,9 +343,9 @@ impl Engine {
         self.recorder.token = Some(self.ask_write(place, entry.encode(&self.config.seal, place)));
     }
 
-    /// The slot whose ring `node` writes. Where there are more slots than rings, some share one: it belongs to the lowest
-    /// slot of those that are in use, and the last words of the dead are kept until they are recovered. A node without a
-    /// ring borrows an unused one once it has events of which no other node has a copy.
+    /// The slot whose ring `node` writes. If there are more slots than rings, several share one. It belongs to the
+    /// lowest of them that a member or victim occupies, so that a victim's last events are kept until it is recovered.
+    /// A node without a ring borrows an unused one once it has events of which no other node has a copy.
     fn ring_for(&self, node: NodeId) -> Option<SlotNo> {
         let (layout, victims) = (&self.config.layout, self.epoch.victims.iter().map(|victim| victim.node));
         let used = self.epoch.members.iter().copied().chain(victims).map(|node| node.slot);

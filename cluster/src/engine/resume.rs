@@ -1,9 +1,9 @@
-//! A node that was evicted but not fenced resumes as a new incarnation, with its locks and its journal.
+//! Lets a node that was evicted but not fenced resume as a new incarnation, with its locks and its journal.
 //!
 //! The *successor* joins without declaring its predecessor drained, so the predecessor's locks stay reserved while the
-//! lock manager reclaims them. It then proposes that confirmation itself, with itself as the recoverer. That epoch
-//! decides the race with any other confirmation: `Recover` for the predecessor means that the node has resumed, and a
-//! second `Expelled` that it has not.
+//! lock manager reclaims them. It then proposes the fencing confirmation `Drained` itself, with itself as the
+//! recoverer. That epoch decides the race with any other confirmation: `Output::Recover` for the predecessor means that
+//! the node has resumed, and a second `Output::Expelled` that it has not.
 
 use super::io::{ExpelReason, Output};
 use super::{Engine, Phase};
@@ -14,18 +14,18 @@ use crate::id::{NodeId, Tick};
 /// The state of an attempt to resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Resume {
-    /// There is none.
+    /// There is no attempt.
     #[default]
     None,
-    /// The driver may ask for one.
+    /// The driver may request an attempt.
     Offered,
-    /// The successor joins and reclaims, until the time limit.
+    /// The successor joins and reclaims the locks, until the time limit.
     Reclaiming { predecessor: NodeId, until: Tick },
-    /// The successor proposes the confirmation.
+    /// The successor proposes the predecessor's fencing confirmation.
     Reclaimed { predecessor: NodeId, until: Tick },
-    /// An epoch has recorded it.
+    /// An epoch has recorded that confirmation.
     Confirmed { predecessor: NodeId },
-    /// The driver was told, and has yet to report `Drained`.
+    /// The driver was told of the failure, and has yet to report `Drained`.
     Failed { predecessor: NodeId },
 }
 
@@ -48,12 +48,12 @@ impl Engine {
         }
     }
 
-    /// No attempt is undecided or has failed.
+    /// Whether no attempt is undecided or has failed.
     pub(super) const fn is_resumed(&self) -> bool {
         matches!(self.resume, Resume::None | Resume::Confirmed { .. })
     }
 
-    /// Whether `node` is the predecessor, while no confirmation may come from this node.
+    /// Whether `node` is the predecessor, and this node must not confirm its fencing yet.
     pub(super) const fn is_reserved(&self, node: NodeId) -> bool {
         match self.resume {
             Resume::Reclaiming { predecessor, .. } | Resume::Failed { predecessor } => {
@@ -63,7 +63,7 @@ impl Engine {
         }
     }
 
-    /// This member has read its eviction; `before` is the last epoch that it knew.
+    /// Handles this member's own eviction, and offers to resume if possible. `before` is the last epoch that it knew.
     pub(super) fn evicted(&mut self, node: NodeId, before: &Epoch, now: Tick) {
         let is_unfenced =
             self.epoch.victim(node.slot).is_some_and(|victim| victim.node == node && victim.fenced.is_none());
@@ -94,7 +94,7 @@ impl Engine {
         }
     }
 
-    /// Ends the attempt, if there is one, and tells the driver.
+    /// Fails the attempt, if there is one, and tells the driver.
     pub(super) fn fail_resume(&mut self) {
         let Some(predecessor) = self.predecessor() else { return };
         if matches!(self.phase, Phase::Member { .. } | Phase::Founding { .. }) {
@@ -104,14 +104,14 @@ impl Engine {
         self.out.push_back(Output::Expelled { node: predecessor, reason: ExpelReason::Evicted });
     }
 
-    /// The successor itself is expelled.
+    /// Fails the attempt, if there is one, because the successor has lost its membership too.
     pub(super) fn resume_expelled(&mut self) {
         if let Some(predecessor) = self.predecessor() {
             self.resume = Resume::Failed { predecessor };
         }
     }
 
-    /// The filesystem has ended, so the predecessor is an ordinary drained incarnation.
+    /// Ends the attempt because the filesystem has stopped. The predecessor becomes an ordinary drained incarnation.
     pub(super) fn end_resume(&mut self) {
         if let Resume::Reclaiming { predecessor, .. } | Resume::Failed { predecessor } =
             std::mem::take(&mut self.resume)

@@ -1,9 +1,11 @@
-//! Stall tolerance: eviction has its own times, and a node knows until when its services are safe.
+//! Tolerates stalled nodes: delays their eviction beyond the lease, and computes until when a node may run its
+//! services.
 //!
-//! The lease protects the filesystem and stays short. Eviction waits longer: `dead_after` for total silence, and
-//! [`DISK_STALL`](crate::times::DISK_STALL) for a node that is reachable on the network.
+//! The lease protects the filesystem and stays short. Eviction waits longer: `dead_after` for a node that is silent on
+//! both disk and network, and [`DISK_STALL`](crate::times::DISK_STALL) for one that is reachable on the network.
 //!
-//! Services keep running without a lease, so they need a deadline of their own.
+//! Services (supervised programs and floating addresses) keep running without a lease, so they need a deadline of their
+//! own.
 //! * A heartbeat that renews the lease and says `runs_services` allows them `dead_after`.
 //! * A node whose renewal is late probes its peers. A reply is the peer's guarantee not to take over for `dead_after`.
 //!   Replies from all peers extend the deadline, at most to the disk stall limit after the last renewal.
@@ -18,7 +20,7 @@ use crate::epoch::MEMBER_COUNT_MAX;
 use crate::id::{NodeId, Nonce, Span, Tick};
 use crate::times::{DeadAfter, Lease};
 
-/// Probes that wait for the driver; further ones are dropped, as the network might drop them.
+/// The maximum number of probes that wait for the driver. Further ones are dropped, as the network might drop them.
 const PROBES_MAX: usize = 4 * MEMBER_COUNT_MAX;
 
 /// A datagram between a stalled member and its peers.
@@ -52,7 +54,8 @@ pub enum StallInput {
     /// The node is about to leave.
     #[doc(hidden)]
     Unmounting,
-    /// Instead of `Drained`, under the same conditions, if [`Engine::may_resume`]: see [`resume`](super::resume).
+    /// Starts an attempt to keep the locks and the journal after an eviction. If [`Engine::may_resume`], the driver may
+    /// give this instead of `Drained`, under the same conditions.
     Resume,
     /// The lock manager has reclaimed the predecessor's locks, or has failed to.
     Reclaimed(bool),
@@ -69,9 +72,9 @@ pub enum StallInput {
     FencingChanged {
         /// This node has a fence agent, and agents of its peers may power it off.
         has_agent: bool,
-        /// See [`Config::trusts_silence`](super::io::Config::trusts_silence).
+        /// See [`Config::trusts_silence`](crate::engine::io::Config::trusts_silence).
         trusts_silence: bool,
-        /// As in [`Input::Equipped`](super::io::Input::Equipped).
+        /// As in [`Input::Equipped`](crate::engine::io::Input::Equipped).
         watchdog: Span,
     },
 }
@@ -82,9 +85,9 @@ pub(super) struct Stall {
     pub(super) is_enabled: bool,
     setting: Option<Setting>,
     runs_services: bool,
-    /// What the heartbeat in progress allows services; `None`: only the lease.
+    /// How long the current heartbeat allows services to run; `None`: only for the lease.
     stated: Option<DeadAfter>,
-    /// The least that a heartbeat which peers may still read allows them.
+    /// The shortest such time among the heartbeats that peers may still read.
     allowed: Option<DeadAfter>,
     /// A heartbeat whose write failed may reach the disk until then.
     late_until: Tick,
@@ -100,11 +103,11 @@ pub(super) struct Stall {
 #[derive(Debug, Default, Clone, Copy)]
 struct Contact {
     heard: Option<Tick>,
-    /// When its last probe request arrived.
+    /// When the peer's last probe request arrived.
     probed: Option<Tick>,
     /// When this node last replied to one.
     replied: Option<Tick>,
-    /// When this node sent the latest request that it has replied to.
+    /// When this node sent the latest request that the peer has replied to.
     confirmed: Tick,
 }
 
@@ -222,7 +225,7 @@ impl Engine {
         self.stall.late_until = now.after(self.times().drain());
     }
 
-    /// The heartbeat that began at `began` has renewed the lease.
+    /// Notes that the heartbeat that began at `began` has renewed the lease.
     pub(super) fn tolerance_renewed(&mut self, began: Tick) {
         self.stall.renewed = began;
         self.stall.joined_epoch.get_or_insert(self.epoch.number);
@@ -231,7 +234,7 @@ impl Engine {
         }
     }
 
-    /// The slots were read.
+    /// After a read, adopts the newest `dead_after` setting in any heartbeat, and drops the contacts of departed nodes.
     pub(super) fn follow_setting(&mut self) {
         if self.stall.is_enabled {
             let settings = self.view.slots().filter_map(|(_, view)| view.tolerance?.setting);
@@ -241,12 +244,12 @@ impl Engine {
         self.stall.peers.retain(|nonce, _| epoch.names(*nonce));
     }
 
-    /// The tolerance in the last heartbeat of exactly this node; `None` for a 0.1.0 node.
+    /// The tolerance in the last heartbeat of exactly this incarnation; `None` for a 0.1.0 node.
     fn tolerance_of(&self, node: NodeId) -> Option<Tolerance> {
         self.view.beat_of(node).filter(|_| self.stall.is_enabled).and(self.view.slot(node.slot)?.tolerance)
     }
 
-    /// The `dead_after` by which `node` is judged; `None`: only its lease counts.
+    /// The `dead_after` that applies to `node`; `None`: only its lease counts.
     pub(super) fn dead_after_of(&self, node: NodeId) -> Option<DeadAfter> {
         self.tolerance_of(node).map(|tolerance| tolerance.dead_after)
     }
@@ -262,13 +265,13 @@ impl Engine {
         self.stall.contact(node).heard
     }
 
-    /// When a node that stays silent from now on has been so for `span`, on the disk and on the network.
+    /// The time at which `node` will have been silent on both disk and network for `span`, if it stays silent.
     pub(super) fn silent_for(&self, node: NodeId, span: Span) -> Tick {
         let heard = self.stall.contact(node).heard.filter(|_| !mutant!(NetworkBlipEndsStall));
         self.view.unchanged_since(node.slot).max(heard.unwrap_or_default()).after(span)
     }
 
-    /// Whether members would still wait for this member. A bootstrapping node must not evict it sooner.
+    /// Whether members would still wait for the member `node`. A bootstrapping node must not evict it sooner.
     pub(super) fn is_tolerated(&self, node: NodeId, now: Tick) -> bool {
         let dead_after = self.dead_after_of(node).filter(|_| self.epoch.has(node));
         let (Some(dead_after), Some(person)) = (dead_after, self.view.person_of(node)) else { return false };
@@ -320,7 +323,7 @@ impl Engine {
         }
     }
 
-    /// Whether the service deadline of a victim has passed, with the time to stop.
+    /// Whether a victim's service deadline, and its time to stop the services, have certainly passed.
     pub(super) fn has_stopped_services(&self, victim: NodeId, now: Tick) -> bool {
         let tolerance = self.tolerance_of(victim).filter(|tolerance| tolerance.runs_services);
         let (Some(Tolerance { dead_after, .. }), Some(beat)) = (tolerance, self.view.beat_of(victim)) else {

@@ -1,4 +1,4 @@
-//! What this node knows about each of the others, for people.
+//! Describes each member and victim as this node sees it, for status output and the roster.
 
 use super::Engine;
 use crate::area::beat::State;
@@ -7,39 +7,39 @@ use crate::area::release::Version;
 use crate::area::roster::Present;
 use crate::id::{NodeId, SlotNo, Span, Tick};
 
-/// What a node is to the others.
+/// The role of a node in the current epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// A member.
     Member,
     /// A member that is about to leave.
     Leaving,
-    /// Evicted, and perhaps not dead yet. `is_blocked`: no method of fencing can change that.
+    /// Evicted, but not fenced yet.
     Evicted {
-        /// Nothing can prove its death but somebody's word.
+        /// It cannot be fenced, so recovery waits for an operator confirmation or for the node's return.
         is_blocked: bool,
     },
-    /// Evicted, and certain to write nothing any more.
+    /// Evicted and fenced.
     Recovering {
-        /// The member that recovers its journal.
+        /// The slot of the member that recovers its journal.
         by: SlotNo,
     },
 }
 
-/// A member or a victim, as this node sees it.
+/// The status of a member or victim, which may be this node itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// Who.
+    /// The incarnation.
     pub node: NodeId,
-    /// What it says about itself.
+    /// Its node descriptor.
     pub person: Person,
-    /// What it is.
+    /// Its role in the current epoch.
     pub part: Part,
-    /// It has no lease, so everything waits there.
+    /// It is suspended: it has no lease, so its filesystem I/O is blocked.
     pub is_frozen: bool,
-    /// For how long its beat on the disk was seen unchanged.
+    /// How long its disk heartbeat has been seen unchanged.
     pub silent: Span,
-    /// It is heard over the network. This node hears itself.
+    /// Its datagrams reach this node. Always true for this node itself.
     pub is_heard: bool,
 }
 
@@ -61,7 +61,7 @@ impl Engine {
         self.epoch.members.iter().copied().chain(victims).map(describe).collect()
     }
 
-    /// The names of the members that run f1ef123 or 678aa35. A member counts as one until its version has been read.
+    /// The names of the members that run 0.1.0. A member counts as one until its version has been read.
     #[must_use]
     #[doc(hidden)]
     pub fn older_members(&self) -> Vec<String> {
@@ -70,7 +70,7 @@ impl Engine {
         self.present().into_iter().filter(is_older).map(name).collect()
     }
 
-    /// All members and victims of the last epoch, by rising slot.
+    /// The status of all members and victims of the last epoch, in slot order.
     #[must_use]
     pub fn standings(&self, now: Tick) -> Vec<Standing> {
         let members = self.epoch.members.iter().map(|node| {
@@ -82,14 +82,14 @@ impl Engine {
             (victim.node, victim.fenced.map_or(Part::Evicted { is_blocked }, |(_, by)| Part::Recovering { by }))
         });
         let heard = self.hears(now);
-        // Nobody has a lease before it is a member, and says so with its next beat.
+        // A new member's heartbeats say that it is suspended until it has its first lease. That is not reported.
         let has_just_come = |node: NodeId| self.view.frozen(node.slot) < Span::ms(u64::from(self.epoch.lease.as_ms()));
         let mut standings: Vec<Standing> = members
             .chain(victims)
             .map(|(node, part)| {
                 let is_self = node.nonce == self.nonce;
                 let state = self.view.beat_of(node).map(|beat| beat.state);
-                // Who has just come says it in its claim only.
+                // A node that has just been admitted has its descriptor only in its join request.
                 let read = || self.view.person_of(node).or_else(|| self.view.person(node.nonce));
                 let person = if is_self { Some(&self.config.person) } else { read() };
                 Standing {

@@ -1,14 +1,14 @@
-//! Steady reads: while nothing happens in the cluster, a heartbeat is followed by a read of a few sectors.
+//! Reduces the read after each heartbeat to a few sectors while the cluster is healthy and unchanged.
 //!
-//! A steady read covers the members' heartbeat sectors and sometimes the join request sectors. It only
+//! Such a *steady read* covers the members' heartbeat sectors and sometimes the join request sectors. It only
 //! establishes that nothing has happened. Otherwise an ordinary read, with registers, follows in the same heartbeat,
 //! before the lease is renewed. No fencing confirmation, bootstrap or vote rests on a steady read.
 //!
 //! These sectors suffice to notice an epoch that evicts this node:
 //! * A member that decided it has first stated in its heartbeat that it misses a peer, or has written several
 //!   heartbeats that this node did not see. Its later heartbeats state the new epoch.
-//! * Any other node has changed a join request sector. Those are read every `BEATS_PER_FULL_READ` heartbeats, which is
-//!   also how long ordinary reads take to reach that node's slot.
+//! * Any other node has changed a join request sector. Those are read every `HEARTBEATS_PER_FULL_READ` heartbeats,
+//!   which is also how long ordinary reads take to reach that node's slot.
 
 use std::ops::Range;
 
@@ -26,11 +26,11 @@ const PEER_BEATS_MAX: u64 = 2;
 /// Cloud disks count a request of up to this size as one operation.
 const READ_BYTES_MAX: u64 = 256 << 10;
 
-/// A request to read from the cluster area, not from a cache. It is answered like
-/// [`Output::Read`](super::io::Output::Read), with one buffer per range.
+/// A request to read from the cluster area, bypassing caches. It completes like
+/// [`Output::Read`](crate::engine::io::Output::Read), with one buffer per range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SteadyRead {
-    /// To be answered with.
+    /// The token for the completion.
     pub token: Token,
     /// Whole sectors, in bytes from the start of the area. They should be read concurrently.
     pub ranges: Vec<Range<u64>>,
@@ -78,7 +78,7 @@ enum Mode {
     Ordinary,
     Steady,
     /// Steady reads have ended, and the slots without a member have not been read since. Heartbeats from `full_at` on
-    /// read them. The delay keeps the members' full reads out of the way of a join.
+    /// read them. The delay keeps the members' full reads from slowing down a join.
     Waking {
         full_at: Tick,
     },
@@ -89,7 +89,7 @@ enum Mode {
 pub(super) struct Steady {
     is_enabled: bool,
     mode: Mode,
-    /// The last event that calls for ordinary reads.
+    /// The time of the last event that calls for ordinary reads.
     disturbed_at: Tick,
     request: Option<SteadyRead>,
 }
@@ -106,7 +106,8 @@ impl Steady {
 }
 
 impl Engine {
-    /// Turns [steady reads](self) on. The driver must then call [`Engine::poll_steady_read`].
+    /// Turns steady reads on: while the cluster is unchanged, a heartbeat reads only a few sectors. The driver must
+    /// then call [`Engine::poll_steady_read`].
     pub const fn enable_steady_reads(&mut self) {
         self.steady.is_enabled = true;
     }
@@ -116,7 +117,7 @@ impl Engine {
         self.steady.request.take()
     }
 
-    /// Something has happened: reads are ordinary for at least a lease.
+    /// Notes an event after which reads are ordinary for at least a lease.
     pub(super) fn disturb(&mut self, now: Tick) {
         self.steady.disturbed_at = now;
         if self.steady.mode == Mode::Steady {
@@ -124,7 +125,8 @@ impl Engine {
         }
     }
 
-    /// A full read was processed. Steady reads begin only here, so they compare with a complete view.
+    /// Begins steady reads after a full read, if the cluster has been unchanged for a lease and is healthy. They begin
+    /// only here, so that they compare with a complete view.
     pub(super) fn settle(&mut self, now: Tick) {
         let last_event = self.steady.disturbed_at.max(self.view.outside_changed_at(self.epoch.slots()));
         let is_quiet = self.view.read_began.since(last_event) >= self.times().lease;
@@ -133,7 +135,7 @@ impl Engine {
         }
     }
 
-    /// A full read has arrived.
+    /// Returns to ordinary reads, because a full read has arrived.
     pub(super) const fn end_steady_reads(&mut self) {
         self.steady.mode = Mode::Ordinary;
     }
@@ -196,7 +198,7 @@ impl Engine {
         (token, parts)
     }
 
-    /// Takes in a steady read that began at `began`. Unless it has found nothing, steady reads end.
+    /// Applies a steady read that began at `began` to the view. Steady reads end if it has found a change.
     pub(super) fn take_steady_read(&mut self, parts: &[Sectors], bytes: &[Vec<u8>], began: Tick, now: Tick) -> Finding {
         let (mut is_outside, mut is_among_members) = (false, parts.len() != bytes.len());
         self.view.note_read(self.observation_gap(), began, now);

@@ -1,4 +1,5 @@
-//! What this node has read from the area, and since when it has not changed.
+//! Caches the cluster area as this node last read it, and tracks how long each heartbeat and join request has been
+//! unchanged.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -17,56 +18,57 @@ use crate::area::tolerance::Tolerance;
 use crate::epoch::Epoch;
 use crate::id::{Generation, NodeId, Nonce, SlotNo, SlotSet, Span, Tick};
 
-/// A slot, as it was read last.
+/// A slot as last read.
 #[derive(Debug, Clone)]
 pub(crate) struct SlotView {
     bytes: Vec<u8>,
-    /// The beat sector.
+    /// The decoded heartbeat sector.
     pub(crate) beat: Result<Beat, Flaw>,
-    /// The tolerance that it states.
+    /// The stall tolerance that the heartbeat states.
     pub(crate) tolerance: Option<Tolerance>,
-    /// The version that it states.
+    /// The lunfs version that the heartbeat states.
     version: Version,
-    /// The register.
+    /// The decoded Paxos register.
     pub(crate) register: Result<Record, Flaw>,
     pub(crate) lineage: Lineage,
-    /// When the beat was first seen as it is.
+    /// When the current heartbeat was first read, or the observation restarted.
     changed_at: Tick,
-    /// When the last read of it was begun.
+    /// When the last read of the slot began.
     read_began: Tick,
-    /// How often it was seen to change since the observation began.
+    /// How often the heartbeat was seen to change since the observation began.
     moves: u32,
-    /// When it was last seen to change at all.
+    /// When the heartbeat was last seen to change. A restart of the observation keeps this.
     moved_at: Option<Tick>,
-    /// Since when its state is [`State::Frozen`].
+    /// Since when the heartbeats have said that the node is suspended ([`State::Frozen`]).
     frozen_since: Option<Tick>,
 }
 
-/// A claim sector, as it was read last.
+/// A join request sector as last read.
 #[derive(Debug, Clone)]
 pub(crate) struct ClaimView {
     bytes: Vec<u8>,
-    /// The claim.
+    /// The decoded request.
     pub(crate) claim: Result<Claim, Flaw>,
     changed_at: Tick,
     moves: u32,
 }
 
-/// Everything that was read.
+/// The slots and join request sectors as last read.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     slots: BTreeMap<SlotNo, SlotView>,
     claims: Vec<ClaimView>,
-    /// When the last successful read was begun.
+    /// When the last successful read began.
     pub(crate) read_began: Tick,
-    /// When it was complete.
+    /// When it completed.
     pub(crate) read_at: Option<Tick>,
-    /// Since when it is watched without a gap.
+    /// Since when the area has been observed without a gap.
     pub(crate) anew_at: Tick,
 }
 
 impl View {
-    /// Takes in what was read. After a gap all observations begin anew: what did not change may have changed unseen.
+    /// Applies the `pieces` of a read. If the previous read is more than `gap` ago, the observation restarts, because a
+    /// record may have changed unseen.
     pub(crate) fn take(
         &mut self,
         config: &Config,
@@ -86,7 +88,7 @@ impl View {
         }
     }
 
-    /// A read that began at `began` is about to be taken in.
+    /// Notes a read that began at `began` and is about to be applied.
     pub(crate) fn note_read(&mut self, gap: Span, began: Tick, now: Tick) {
         if self.read_at.is_none_or(|last| now.since(last) > gap) {
             self.observe_anew(now);
@@ -94,7 +96,7 @@ impl View {
         (self.read_began, self.read_at) = (began, Some(now));
     }
 
-    /// Takes in the heartbeat sector of a slot that was read before. Its register stays as it was read then.
+    /// Applies the heartbeat sector of a slot that was read before. Its register stays as it was read then.
     pub(crate) fn take_beat(&mut self, config: &Config, slot: SlotNo, sector: &[u8], began: Tick, now: Tick) {
         if let Some(old) = self.slots.get(&slot) {
             let bytes = [sector, register_part(&old.bytes)].concat();
@@ -115,7 +117,7 @@ impl View {
         slots.chain(self.claims.iter().map(|view| view.changed_at)).max().unwrap_or_default()
     }
 
-    /// Nothing is known any more of how long something has not changed.
+    /// Restarts the observation: every record counts as unchanged only from `now` on.
     pub(crate) fn observe_anew(&mut self, now: Tick) {
         self.anew_at = now;
         for slot in self.slots.values_mut() {
@@ -127,12 +129,12 @@ impl View {
         }
     }
 
-    /// Somebody has written a beat to a slot since it was taken in last.
+    /// Whether the heartbeat sector in `bytes` differs from the one last read from `slot`.
     pub(crate) fn is_news(&self, slot: SlotNo, bytes: &[u8]) -> bool {
         self.slots.get(&slot).is_none_or(|view| beat_part(&view.bytes) != beat_part(bytes))
     }
 
-    /// Takes in one slot that was read beside the beat.
+    /// Applies a slot that was read outside the heartbeat cycle.
     pub(crate) fn look_at(&mut self, config: &Config, slot: SlotNo, bytes: &[u8], now: Tick) {
         self.take_slot(config, slot, bytes.to_vec(), self.read_began, now);
     }
@@ -170,11 +172,11 @@ impl View {
             self.slots.insert(slot, view);
             return;
         };
-        // Beats change all the time, registers seldom: what is the same is not checked again.
+        // Registers change far less often than heartbeats, so an unchanged one is not decoded again.
         let same_register = register_part(&old.bytes) == register_part(&bytes);
         let register = if same_register { old.register } else { Record::of_slot(&config.seal, place, &bytes) };
         let lineage = Lineage::of(slot, &bytes, &beat, &register);
-        // A beat that cannot be read is one that is being written: the last one stands, and nothing has moved.
+        // A torn heartbeat is being written. The previous one stays valid, and this counts as no change.
         let is_torn = matches!(beat, Err(Flaw::Torn));
         let (same_owner, same_beat) = match (&old.beat, &beat) {
             (Ok(a), Ok(b)) => (a.nonce == b.nonce, (a.nonce, a.sequence) == (b.nonce, b.sequence)),
@@ -205,7 +207,7 @@ impl View {
         self.slots.insert(slot, view);
     }
 
-    /// The register in `bytes` of a slot, which need not be the ones that were taken in last.
+    /// The register in the `bytes` of a slot, which may differ from those in the view.
     pub(crate) fn register_in(&self, config: &Config, slot: SlotNo, bytes: &[u8]) -> Result<Cow<'_, Record>, Flaw> {
         match self.slots.get(&slot) {
             Some(view) if register_part(&view.bytes) == register_part(bytes) => {
@@ -252,18 +254,18 @@ impl View {
         self.slots.iter().map(|(slot, view)| (*slot, view))
     }
 
-    /// All claim sectors.
+    /// All join request sectors, with their indexes.
     pub(crate) fn claims(&self) -> impl Iterator<Item = (u16, &ClaimView)> {
         (0_u16..).zip(&self.claims)
     }
 
-    /// The last beat of exactly this node.
+    /// The last heartbeat of exactly this incarnation.
     pub(crate) fn beat_of(&self, node: NodeId) -> Option<&Beat> {
         let beat = self.slot(node.slot)?.beat.as_ref().ok()?;
         (beat.nonce == node.nonce && beat.generation == node.generation).then_some(beat)
     }
 
-    /// What the node of this name says about itself: in its slot, or in its claim.
+    /// The descriptor of the node with this nonce, from its heartbeat or else its join request.
     pub(crate) fn person(&self, nonce: Nonce) -> Option<&Person> {
         let beats = self.slots.values().filter_map(|view| view.beat.as_ref().ok());
         let claims = self.claims.iter().filter_map(|view| view.claim.as_ref().ok());
@@ -271,7 +273,7 @@ impl View {
         beat.or_else(|| claims.filter(|claim| claim.nonce == nonce).map(|claim| &claim.person).next())
     }
 
-    /// The version in the last heartbeat of exactly this node, or else in its join request.
+    /// The version in the last heartbeat of exactly this incarnation, or else in its join request.
     pub(crate) fn version_of(&self, node: NodeId) -> Option<Version> {
         let beat = self.beat_of(node).and(self.slot(node.slot)).map(|view| view.version);
         beat.or_else(|| Some(Version::of_sector(&self.claims.iter().find(|view| view.is_of(node.nonce))?.bytes)))
@@ -281,7 +283,7 @@ impl View {
         self.slot(slot).map(|view| Condition::of_sector(&view.bytes)).unwrap_or_default()
     }
 
-    /// Number of the last beat of this generation.
+    /// The sequence number of the last heartbeat of this generation.
     pub(crate) fn sequence(&self, slot: SlotNo, generation: Generation) -> Option<u64> {
         let beat = self.slot(slot)?.beat.as_ref().ok()?;
         (beat.generation == generation).then_some(beat.sequence)
@@ -292,14 +294,14 @@ impl View {
         Ended::new(node.nonce, self.sequence(node.slot, node.generation).unwrap_or(0))
     }
 
-    /// What exactly this node says about itself, in its beat or else in its register.
+    /// The descriptor of exactly this incarnation, from its heartbeat or else its register.
     pub(crate) fn person_of(&self, node: NodeId) -> Option<&Person> {
         let register = self.slot(node.slot)?.register.as_ref().ok();
         let signed = register.filter(|record| record.nonce == node.nonce);
         self.beat_of(node).map(|beat| &beat.person).or(signed.map(|record| &record.person))
     }
 
-    /// For how long a slot is known not to have changed: up to the beginning of the last read.
+    /// How long the heartbeat of a slot is known to have been unchanged, up to the start of its last read.
     pub(crate) fn stale(&self, slot: SlotNo) -> Span {
         self.slot(slot).map_or(Span(0), |view| view.read_began.since(view.changed_at))
     }
@@ -309,12 +311,12 @@ impl View {
         self.slot(slot).map_or(self.read_began, |view| view.changed_at)
     }
 
-    /// For how long a slot is known to have been frozen.
+    /// How long the owner of a slot is known to have been suspended.
     pub(crate) fn frozen(&self, slot: SlotNo) -> Span {
         self.slot(slot).and_then(|view| Some(view.read_began.since(view.frozen_since?))).unwrap_or_default()
     }
 
-    /// Whether somebody of this name has had a slot.
+    /// Whether any register is signed with this nonce, which has therefore had a slot.
     pub(crate) fn has_signed(&self, nonce: Nonce) -> bool {
         self.slots.values().any(|view| matches!(&view.register, Ok(record) if record.nonce == nonce))
     }
@@ -328,7 +330,8 @@ impl View {
             .max_by_key(|epoch| epoch.number)
     }
 
-    /// A claim says that this node writes nothing any more; and whether its register is in doubt.
+    /// `Some` if a join request reports that `node` has drained. The value is whether a write of its register may still
+    /// reach the disk.
     pub(crate) fn drained(&self, node: NodeId) -> Option<bool> {
         self.claims.iter().filter_map(|view| view.claim.as_ref().ok()).find_map(|claim| {
             let index = claim.drained.iter().position(|drained| *drained == node)?;
@@ -341,37 +344,37 @@ fn is_frozen(beat: &Result<Beat, Flaw>) -> bool {
     matches!(beat, Ok(beat) if beat.state == State::Frozen)
 }
 
-/// The beat sector of a slot.
+/// The heartbeat sector of a slot.
 fn beat_part(slot: &[u8]) -> &[u8] {
     usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(..len)).unwrap_or_default()
 }
 
-/// Both copies of its register.
+/// Both register copies of a slot.
 fn register_part(slot: &[u8]) -> &[u8] {
     usize::try_from(SECTOR_BYTES).ok().and_then(|len| slot.get(len..)).unwrap_or_default()
 }
 
 impl SlotView {
-    /// Seen to move since the observation began.
+    /// Whether the heartbeat was seen to change since the observation began.
     pub(crate) const fn has_moved(&self) -> bool {
         self.moves > 0
     }
 
-    /// When it was last seen to change.
+    /// When the heartbeat was last seen to change.
     pub(crate) const fn moved_at(&self) -> Option<Tick> {
         self.moved_at
     }
 }
 
 impl ClaimView {
-    /// A claim that lives: it has moved, and not long ago.
+    /// The request, if it is not withdrawn and was seen to change less than `within` ago.
     pub(crate) fn live(&self, view: &View, within: Span) -> Option<&Claim> {
         let claim = self.claim.as_ref().ok()?;
         let moving = self.moves > 0 && view.read_began.since(self.changed_at) < within;
         (moving && !claim.withdrawn).then_some(claim)
     }
 
-    /// Nothing stands there that anybody still wants.
+    /// Whether the sector may be reused: it holds no valid request, a withdrawn one, or one unchanged for `within`.
     pub(crate) fn is_free(&self, view: &View, within: Span) -> bool {
         match &self.claim {
             Ok(claim) => claim.withdrawn || view.read_began.since(self.changed_at) >= within,
