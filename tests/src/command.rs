@@ -1,4 +1,4 @@
-//! Running other programs: with everything they said in the failure, and never without an end.
+//! Runs other programs with a timeout, and reports their output on failure.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Read;
@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use crate::watchdog;
 
-/// What a program said and how it ended.
+/// The output and the exit status of a program.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// The command line, for messages.
     pub line: String,
-    /// Exit status; 128 + signal if a signal ended it, as shells say.
+    /// Exit status; 128 + signal if a signal ended the program, as in a shell.
     pub status: i32,
     /// Standard output.
     pub stdout: String,
@@ -24,13 +24,13 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Asserts that it ended with 0.
+    /// Asserts that the exit status is 0.
     #[track_caller]
     pub fn ok(self) -> Self {
         self.status_is(&[0])
     }
 
-    /// Asserts that it ended with one of `wanted`.
+    /// Asserts that the exit status is one of `wanted`.
     #[track_caller]
     pub fn status_is(self, wanted: &[i32]) -> Self {
         assert!(
@@ -51,7 +51,7 @@ impl Outcome {
     }
 }
 
-/// The last lines of `text`: where programs say what went wrong.
+/// The last lines of `text`, where programs usually report their error.
 #[must_use]
 pub fn tail(text: &str) -> String {
     const LINES: usize = 60;
@@ -81,7 +81,7 @@ pub fn bash<A: AsRef<OsStr>>(script: &str, args: impl IntoIterator<Item = A>) ->
     finish(command)
 }
 
-/// Programs of sbin are found even where PATH leaves sbin out.
+/// Finds programs in the sbin directories even if PATH lacks them.
 fn resolve(program: &OsStr) -> OsString {
     let plain = program.to_str().filter(|name| !name.contains('/'));
     match plain.and_then(crate::need::on_path) {
@@ -105,7 +105,7 @@ pub fn finish(mut command: Command) -> Outcome {
     let stdout = reader(child.stdout.take().unwrap());
     let stderr = reader(child.stderr.take().unwrap());
     let status = wait(&mut child, started, &line);
-    // A daemon left behind may keep the pipes open: what was said until the program ended is what counts.
+    // A daemon that the program has started may keep the pipes open, so wait only briefly for their end.
     let grace = Instant::now() + Duration::from_secs(2);
     while (!stdout.is_finished() || !stderr.is_finished()) && Instant::now() < grace {
         std::thread::sleep(Duration::from_millis(2));
@@ -127,14 +127,14 @@ fn wait(child: &mut Child, started: Instant, line: &str) -> i32 {
     }
 }
 
-/// Words as a shell would take them.
+/// The command line, for messages.
 fn line_of(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let words: Vec<String> = words.map(|word| word.to_string_lossy().into_owned()).collect();
     words.join(" ")
 }
 
-/// Collects what comes out of a pipe, on a thread of its own.
+/// Collects the output of a pipe, on a thread of its own.
 pub struct Reader {
     text: std::sync::Arc<parking_lot::Mutex<Vec<u8>>>,
     thread: std::thread::JoinHandle<()>,
@@ -147,7 +147,7 @@ impl Reader {
         self.thread.is_finished()
     }
 
-    /// What has come so far.
+    /// The output so far.
     #[must_use]
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.text.lock()).into_owned()

@@ -1,5 +1,5 @@
-//! File content that says where it belongs: every byte follows from a number and its offset, so a reader can tell stale,
-//! misplaced and foreign data from the right one.
+//! Generates file content in which every byte follows from an ID and its offset, so that a reader can detect stale,
+//! misplaced and foreign data.
 
 use crate::rng::mix;
 

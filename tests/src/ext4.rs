@@ -1,24 +1,24 @@
-//! ext4 as the referee of what a call does: it is asked in the same run.
+//! ext4 as the reference implementation: a test makes the same calls on both filesystems and compares the results.
 
 use std::path::{Path, PathBuf};
 
 use crate::command::bash;
 use crate::scratch::{Guard, Leftover, Scratch};
 
-/// A mounted ext4; gone when dropped.
+/// A mounted ext4 filesystem, which is unmounted on drop.
 pub struct Ext4 {
     dir: PathBuf,
     _guard: Guard,
 }
 
 impl Ext4 {
-    /// A new one of 200 MiB, below `scratch`.
+    /// Creates and mounts one of 200 MiB, below `scratch`.
     #[must_use]
     pub fn new(scratch: &Scratch) -> Self {
         Self::of_size(scratch, "200M")
     }
 
-    /// A new one of a size that truncate(1) understands.
+    /// The same with a size in the syntax of truncate(1).
     #[must_use]
     pub fn of_size(scratch: &Scratch, size: &str) -> Self {
         let (image, dir) = (scratch.path("ext4.img"), scratch.path("ext4"));
@@ -32,14 +32,14 @@ impl Ext4 {
         Self { dir, _guard: guard }
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 }
 
-/// Asserts that two outputs are the same, and shows where they part.
+/// Asserts that two outputs are equal, and shows the first line that differs.
 #[track_caller]
 pub fn assert_same_lines(what: &str, left: &str, right: &str) {
     let (left, right): (Vec<&str>, Vec<&str>) = (left.lines().collect(), right.lines().collect());
@@ -48,7 +48,7 @@ pub fn assert_same_lines(what: &str, left: &str, right: &str) {
     panic!("{what}: line {number}, after\n{before}\nis\n{:?}\nand\n{:?}", left.get(number), right.get(number));
 }
 
-/// Runs a script in a new folder of both filesystems, and compares what it says.
+/// Runs a script in a new directory on both filesystems, asserts that the outputs are equal, and returns the output.
 #[track_caller]
 pub fn same_on_ext4(name: &str, lunfs: &Path, ext4: &Path, script: &str, args: &[&Path]) -> String {
     let said: Vec<String> = [lunfs, ext4]
@@ -57,7 +57,7 @@ pub fn same_on_ext4(name: &str, lunfs: &Path, ext4: &Path, script: &str, args: &
             let dir = base.join(name);
             std::fs::create_dir(&dir).unwrap();
             std::os::unix::fs::chown(&dir, Some(0), Some(0)).unwrap();
-            // Programs that an ordinary user can run as well.
+            // Use only programs that an unprivileged user can run too.
             let line = format!("export PATH=/usr/sbin:/usr/bin:/sbin:/bin; cd \"$1\"; shift; {script}");
             bash(&line, [dir.as_path()].into_iter().chain(args.iter().copied())).ok().text()
         })

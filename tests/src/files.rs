@@ -12,10 +12,10 @@ pub fn errno<T, E: Into<io::Error>>(result: Result<T, E>) -> i32 {
     result.err().map_or(0, |error| error.into().raw_os_error().unwrap_or(-1))
 }
 
-/// Writes `len` bytes of data number `id` to a new file in pieces of `piece` bytes.
+/// Writes `len` bytes of data number `id` to a new file in pieces of `piece` bytes, and syncs it.
 ///
 /// # Errors
-/// What writing says.
+/// Those of the system calls.
 pub fn write_data(path: &Path, id: u64, len: u64, piece: usize) -> io::Result<()> {
     let mut file = File::create(path)?;
     let mut buffer = vec![0; piece];
@@ -45,18 +45,18 @@ pub fn assert_data(file: &mut File, id: u64, offset: u64, len: u64) {
     }
 }
 
-/// Free and total bytes as `df` says them, and inodes in use.
+/// Total and free bytes, as `df` reports them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
     /// Bytes that can hold files.
     pub total: u64,
     /// Bytes free.
     pub free: u64,
-    /// Bytes free for everybody.
+    /// Bytes available to unprivileged users.
     pub available: u64,
 }
 
-/// What `df` says of the filesystem at `path`.
+/// The space of the filesystem at `path`.
 #[track_caller]
 #[must_use]
 pub fn space(path: &Path) -> Space {

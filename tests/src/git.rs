@@ -1,4 +1,4 @@
-//! git, without the settings of this machine and of whoever runs the test.
+//! Runs git without the configuration of this machine and of the current user.
 
 use std::path::Path;
 use std::process::Command;

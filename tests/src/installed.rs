@@ -1,4 +1,4 @@
-//! lunfs as it is once installed, without installing it on this machine.
+//! Lets a test install lunfs in a private mount namespace, without changing this machine.
 
 use std::process::Command;
 
@@ -6,8 +6,8 @@ use crate::command::{Outcome, finish};
 use crate::need;
 use crate::scratch::Scratch;
 
-/// Runs a script with bash in a namespace in which `/usr/sbin` and `/usr/local` may be changed. It begins in the folder
-/// `$here`, has the program under test as `$lunfs`, and sees nothing of what others mount.
+/// Runs a script with bash in a namespace in which `/usr/sbin` and `/usr/local` may be changed. The script starts in
+/// the directory `$here`, has the program under test as `$lunfs`, and does not see the later mounts of other processes.
 #[track_caller]
 #[must_use]
 pub fn in_a_copy_of_the_system(scratch: &Scratch, script: &str) -> Outcome {

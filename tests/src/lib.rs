@@ -1,7 +1,7 @@
-//! What the suites in `tests/suites` share: volumes and mounts that clean up after themselves, loads that remember what
-//! they were promised, checks of those promises, and the referees of gfs2-utils.
+//! Shared code of the suites in `tests/suites`: volumes and mounts that clean up after themselves, loads that record
+//! which changes are durable, checks of those records, and the tools of gfs2-utils as oracles.
 //!
-//! A check that fails panics, with everything needed to look into it in its message: that is the verdict of a test.
+//! A failed check panics, and its message has everything needed to investigate it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::missing_panics_doc)]
 // Lengths in tests are far below any limit, and a wrapped value fails the test that made it.
 #![allow(clippy::cast_possible_truncation, clippy::cast_possible_wrap, clippy::cast_sign_loss)]

@@ -13,7 +13,7 @@ pub struct Mapping {
 }
 
 impl Mapping {
-    /// Maps `len` bytes, which the file has to have, for reading and writing.
+    /// Maps `len` bytes, which must be within the file, for reading and writing.
     ///
     /// # Panics
     /// When the kernel refuses.
@@ -35,15 +35,15 @@ impl Mapping {
 
     #[track_caller]
     fn new(file: &File, len: usize, protection: ProtFlags) -> Self {
-        // SAFETY: a new mapping at a place of the kernel's choice touches nothing that exists.
+        // SAFETY: a new mapping at an address of the kernel's choice replaces nothing.
         let at = unsafe { mmap(std::ptr::null_mut(), len, protection, MapFlags::SHARED, file, 0) };
         Self { at: at.expect("mmap").cast(), len }
     }
 
-    /// The number at a place, read at once.
+    /// Loads the number at offset `at` in one access.
     ///
     /// # Panics
-    /// When it is not inside, or not aligned.
+    /// When it is outside the mapping, or not aligned.
     #[must_use]
     pub fn load(&self, at: usize) -> u64 {
         assert!(at.is_multiple_of(8) && at + 8 <= self.len, "outside the mapping");
@@ -51,36 +51,36 @@ impl Mapping {
         unsafe { self.at.add(at).cast::<u64>().read_volatile() }
     }
 
-    /// Sets it at once.
+    /// Stores a number at offset `at` in one access.
     ///
     /// # Panics
     /// As [`Mapping::load`].
     pub fn store(&self, at: usize, number: u64) {
         assert!(at.is_multiple_of(8) && at + 8 <= self.len, "outside the mapping");
-        // SAFETY: inside the mapping and aligned, as asserted; nobody has a reference into it.
+        // SAFETY: inside the mapping and aligned, as asserted; no reference into it exists.
         unsafe { self.at.add(at).cast::<u64>().write_volatile(number) };
     }
 
-    /// A copy of what is mapped.
+    /// A copy of the mapped bytes.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         // SAFETY: the mapping is `len` bytes long and lives as long as `self`; volatile, as the file may change.
         (0..self.len).map(|index| unsafe { self.at.add(index).read_volatile() }).collect()
     }
 
-    /// Changes bytes in memory.
+    /// Stores `bytes` at offset `at`.
     ///
     /// # Panics
-    /// When they are not all inside.
+    /// When they are not all inside the mapping.
     pub fn write(&mut self, at: usize, bytes: &[u8]) {
         assert!(at + bytes.len() <= self.len, "outside the mapping");
         for (index, byte) in bytes.iter().enumerate() {
-            // SAFETY: inside the mapping, as asserted; nobody has a reference into it.
+            // SAFETY: inside the mapping, as asserted; no reference into it exists.
             unsafe { self.at.add(at + index).write_volatile(*byte) };
         }
     }
 
-    /// Writes what was changed to the file.
+    /// Writes the dirty pages to the file with msync(2).
     ///
     /// # Panics
     /// When the kernel refuses.
@@ -92,7 +92,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range is exactly the mapping, and nobody uses it any more.
+        // SAFETY: the range is exactly the mapping, which is not used afterwards.
         let _ = unsafe { munmap(self.at.cast(), self.len) };
     }
 }

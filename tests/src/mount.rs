@@ -1,4 +1,4 @@
-//! Mounts, and the daemons behind them. Whatever happens to a test, its mounts and daemons do not outlive it.
+//! Mounts and their daemons, which never outlive the test.
 
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
@@ -27,13 +27,13 @@ pub struct Mount {
 
 struct Daemon {
     pid: u32,
-    /// Ours to wait for, if it was started in the foreground.
+    /// The process to wait for, if the daemon was started in the foreground.
     child: Option<Child>,
     said: Option<Reader>,
 }
 
 impl Mount {
-    /// Mounts as a user does: by `mount.lunfs`, with the daemon left behind.
+    /// Mounts as a user does: with `mount.lunfs`, which leaves the daemon in the background.
     #[track_caller]
     pub fn new(volume: &Volume, dir: &Path, options: &str) -> Self {
         std::fs::create_dir_all(dir).or_else(ignore_dead).unwrap();
@@ -50,21 +50,21 @@ impl Mount {
         }
     }
 
-    /// Takes charge of a mount that something else has just made.
+    /// Takes ownership of a mount that another program has just made.
     #[track_caller]
     #[must_use]
     pub fn adopt(image: &Path, dir: &Path) -> Self {
         let mounted = || mountinfo().iter().any(|line| line.dir == dir && line.fstype.starts_with("fuse"));
         assert!(mounted(), "{} was to be mounted at {}, but is not", image.display(), dir.display());
         let pid = daemon_of(image).unwrap_or_else(|| {
-            // So that a mount without a daemon does not stay.
+            // Do not leave a mount without a daemon behind.
             scratch::undo(&Leftover::Mount(dir.to_owned()));
             panic!("{} is mounted, but no process has it open", image.display())
         });
         Self::live(&Volume::existing(image.to_owned()), dir, Some(Daemon { pid, child: None, said: None }))
     }
 
-    /// Mounts with the daemon as a child of this process, whose number is known before anything can go wrong.
+    /// Mounts with the daemon as a child of this process, so that its PID is known before anything can fail.
     #[track_caller]
     pub fn foreground(volume: &Volume, dir: &Path, options: &str) -> Self {
         if volume.kind() == Kind::Ext4 {
@@ -131,37 +131,37 @@ impl Mount {
         Self { kind: volume.kind(), image: volume.image().to_owned(), dir: dir.to_owned(), daemon, live: true }
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// A path in it.
+    /// A path below the mount point.
     #[must_use]
     pub fn path(&self, relative: &str) -> PathBuf {
         self.dir.join(relative)
     }
 
-    /// The daemon's process number; none for the stand-in.
+    /// The daemon's PID; `None` on ext4.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.daemon.as_ref().map(|daemon| daemon.pid)
     }
 
-    /// What a daemon in the foreground has said.
+    /// The standard error of a daemon in the foreground.
     #[must_use]
     pub fn log(&self) -> String {
         self.daemon.as_ref().and_then(|daemon| daemon.said.as_ref()).map(Reader::text).unwrap_or_default()
     }
 
-    /// The daemon's peak of resident memory, in bytes (VmHWM); `None` for the stand-in.
+    /// The daemon's peak resident memory, in bytes (VmHWM); `None` on ext4.
     #[must_use]
     pub fn peak_memory(&self) -> Option<u64> {
         self.pid().map(|pid| memory_of(pid, "VmHWM:"))
     }
 
-    /// The daemon's resident memory now, in bytes (VmRSS); `None` for the stand-in.
+    /// The daemon's current resident memory, in bytes (VmRSS); `None` on ext4.
     #[must_use]
     pub fn memory(&self) -> Option<u64> {
         self.pid().map(|pid| memory_of(pid, "VmRSS:"))
@@ -183,7 +183,7 @@ impl Mount {
         .ok()
         .text();
         if said.contains("mounted elsewhere") {
-            // Somebody made a mount namespace meanwhile, and has a copy of the mount until that ends.
+            // Another process has created a mount namespace meanwhile, which has a copy of the mount until it ends.
             until("the copy of the mount is gone", Duration::from_secs(120), || {
                 pid.is_none_or(|pid| matches!(process_state(pid), None | Some('Z')))
             });
@@ -201,8 +201,8 @@ impl Mount {
         self.gone();
     }
 
-    /// Waits until the daemon in the foreground, which somebody has told to end, has ended, and detaches what it leaves.
-    /// Its exit status, and what it said.
+    /// Waits for the exit of a foreground daemon that the test has asked to end, and detaches its mount. Returns its
+    /// exit status and its log.
     #[track_caller]
     pub fn wait_for_end(mut self) -> (Option<i32>, String) {
         let _step = watchdog::step(&format!("waiting for the end of the daemon of {}", self.image.display()));
@@ -214,7 +214,7 @@ impl Mount {
         (status.code(), self.log())
     }
 
-    /// SIGKILL, and waits until the process is gone. The dead mount stays for the next mount to clear away.
+    /// Sends SIGKILL, and waits until the process is gone. The dead mount stays for the next mount to clear.
     #[track_caller]
     pub fn kill(mut self) {
         match self.kind {
@@ -233,7 +233,7 @@ fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), 0x8004587d, struct.pack('I', 2))"
         self.live = false;
     }
 
-    /// The stand-in's loop device lets go of the image a moment after umount.
+    /// The loop device of an ext4 mount releases the image a moment after umount.
     fn wait_for_loop_device(&self) {
         until("the loop device is detached", Duration::from_secs(30), || {
             run("losetup", ["-j".as_ref(), self.image.as_os_str()]).stdout.is_empty()
@@ -279,12 +279,12 @@ impl Drop for Mount {
     }
 }
 
-/// Detaches what a killed daemon left, where no later mount does it.
+/// Detaches the mount of a killed daemon, if no later mount does so.
 pub fn detach(dir: &Path) {
     scratch::undo(&Leftover::Mount(dir.to_owned()));
 }
 
-/// Runs `mount.lunfs`, whatever comes of it.
+/// Runs `mount.lunfs` without checking its result.
 #[track_caller]
 pub fn mount_lunfs(image: &Path, dir: &Path, options: &str) -> Outcome {
     let args: [OsString; 4] = [image.into(), dir.into(), "-o".into(), with_more(options).into()];
@@ -307,23 +307,23 @@ fn with_more(options: &str) -> String {
     Vec::from_iter(all.into_iter().filter(|part| !part.is_empty())).join(",")
 }
 
-/// The mount point of a killed daemon cannot be asked whether it is a directory.
+/// Ignores the errors of creating a directory that is the mount point of a killed daemon.
 pub(crate) fn ignore_dead(error: std::io::Error) -> std::io::Result<()> {
-    // EEXIST comes up where the directory cannot be looked at, ENOTCONN where its mount is dead.
+    // EEXIST: stat of the existing directory has failed. ENOTCONN: its mount is dead.
     match error.raw_os_error() {
         Some(17 | 107) => Ok(()),
         _ => Err(error),
     }
 }
 
-/// Whether a FUSE filesystem answers at `dir`.
+/// Whether a FUSE daemon replies at `dir`.
 fn answers(dir: &Path) -> bool {
-    // Not stat: for what it has cached, the kernel answers even when the daemon is dead.
+    // Not stat, which the kernel serves from its cache even when the daemon is dead.
     const FUSE_SUPER_MAGIC: i64 = 0x6573_5546;
     rustix::fs::statfs(dir).is_ok_and(|stat| stat.f_type == FUSE_SUPER_MAGIC)
 }
 
-/// The process that has an image open and runs our binary.
+/// The process that has `image` open and runs the binary under test.
 #[must_use]
 pub fn daemon_of(image: &Path) -> Option<u32> {
     let image = image.canonicalize().ok()?;
@@ -344,7 +344,7 @@ fn processes() -> Vec<u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// A size that the kernel tells of a process, in bytes.
+/// The size in the field `what` of `/proc/PID/status`, in bytes.
 fn memory_of(pid: u32, what: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(what)).expect("the kernel tells it");
@@ -367,17 +367,17 @@ pub fn process_state(pid: u32) -> Option<char> {
 /// One mount of /proc/self/mountinfo.
 #[derive(Debug, Clone)]
 pub struct MountLine {
-    /// Device number as the kernel counts: for FUSE, the name of the connection in fusectl.
+    /// The device number in the kernel's encoding. For FUSE, it names the connection in fusectl.
     pub connection: u64,
-    /// Where.
+    /// The mount point.
     pub dir: PathBuf,
     /// Type with its subtype.
     pub fstype: String,
-    /// What.
+    /// The mount source.
     pub source: String,
 }
 
-/// What is mounted, oldest first.
+/// All mounts, oldest first.
 #[must_use]
 pub fn mountinfo() -> Vec<MountLine> {
     let text = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -399,7 +399,8 @@ pub fn mountinfo() -> Vec<MountLine> {
         .collect()
 }
 
-/// How many mounts are below `dir`, or of something below it. Mounts elsewhere belong to others, who may come and go.
+/// The number of mounts whose mount point or source is below `dir`. Other mounts belong to other processes, and may
+/// come and go.
 #[must_use]
 pub fn mounts_below(dir: &Path) -> usize {
     mountinfo().iter().filter(|line| line.dir.starts_with(dir) || Path::new(&line.source).starts_with(dir)).count()

@@ -1,4 +1,4 @@
-//! Several mounts of one volume on this machine, each with a daemon of its own, as if they were as many machines.
+//! Several mounts of one volume on this machine, each with a daemon of its own, which stand in for a cluster.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,7 +20,7 @@ pub struct Mounts {
 }
 
 impl Mounts {
-    /// `None`: the filesystem under test has one node only.
+    /// Mounts a new volume on `count` nodes. `None` if the filesystem under test supports only one node.
     #[must_use]
     pub fn new(name: &str, count: usize) -> Option<Self> {
         Self::sized(name, count, "768M")
@@ -32,8 +32,8 @@ impl Mounts {
         Self::begin(name, count, size, |_| None)
     }
 
-    /// The same on hosts that can lose their network and their disk ([`Mounts::hosts`]). Daemons are left behind as mount(8) does it, and none
-    /// can see, or end, another's process.
+    /// The same on hosts that can lose their network and their disk ([`Mounts::hosts`]). The daemons run in the
+    /// background, as after mount(8), and none can inspect or kill another's process.
     #[must_use]
     pub fn apart(name: &str, count: usize) -> Option<Self> {
         need::tools(&["unshare"]);
@@ -54,7 +54,7 @@ impl Mounts {
         Some(nodes)
     }
 
-    /// Mounts it on a node.
+    /// Mounts the volume on a node.
     #[must_use]
     pub fn mount(&self, node: usize) -> Mount {
         self.mount_with(node, "rw")
@@ -80,25 +80,25 @@ impl Mounts {
         self.hosts.as_ref().expect("nodes that are apart")
     }
 
-    /// Where a node has it.
+    /// The mount point of a node.
     #[must_use]
     pub fn dir(&self, node: usize) -> PathBuf {
         self.scratch.path(&format!("node{node}"))
     }
 
-    /// What they share.
+    /// The shared volume.
     #[must_use]
     pub const fn volume(&self) -> &Volume {
         &self.volume
     }
 
-    /// A place beside the mounts.
+    /// A path outside the mounts.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.scratch.path(name)
     }
 
-    /// Runs `work` for each node at once, with its number and where it has the volume.
+    /// Runs `work` for all nodes concurrently, with the index and the mount point of each.
     pub fn all(&self, work: impl Fn(usize, &Path) + Sync) {
         std::thread::scope(|scope| {
             for (node, mount) in self.mounts.iter().enumerate() {
@@ -108,13 +108,13 @@ impl Mounts {
         });
     }
 
-    /// From now on a request that is not answered ends the test.
+    /// Ends the test if a request hangs while the result exists.
     #[must_use]
     pub fn watch(&self) -> Watch {
         Watch::new((0..self.mounts.len()).map(|node| self.dir(node)).collect())
     }
 
-    /// Unmounts it everywhere, and asserts that it is whole.
+    /// Unmounts all nodes, and asserts that the volume is clean.
     pub fn end(self) {
         for mount in self.mounts {
             let dir = mount.dir().to_owned();
@@ -124,7 +124,7 @@ impl Mounts {
         self.volume.assert_clean();
     }
 
-    /// The same everywhere at the same moment.
+    /// The same, with all nodes unmounting concurrently.
     pub fn end_at_once(self) {
         std::thread::scope(|scope| self.mounts.into_iter().for_each(|mount| _ = scope.spawn(|| mount.umount())));
         self.volume.assert_clean();

@@ -14,7 +14,7 @@ pub fn skip(reason: &str) -> ! {
     std::process::exit(0)
 }
 
-/// Linux `version` or later, for the sake of `feature`.
+/// Requires Linux `version` or later, for `feature`.
 #[track_caller]
 pub fn linux_at_least(version: (u32, u32), feature: &str) {
     if linux() < version {
@@ -38,13 +38,14 @@ pub fn amounts<T>(in_ci: T, in_soak: T, in_full: T) -> T {
     amount(if std::env::var_os("LUNFS_SOAK").is_some() { in_soak } else { in_ci }, in_full)
 }
 
-/// Root, and a FUSE device that it may open.
+/// Requires root, and a FUSE device that it may open.
 pub fn root_and_fuse() {
     root();
     if let Err(error) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
         skip(&format!("cannot open /dev/fuse: {error}; try `modprobe fuse`"));
     }
-    // Where tests see who waits in a mount, and free them. systemd mounts it; a bare machine has to be told.
+    // Tests use fusectl to see and abort the requests that wait in a mount. systemd mounts it, but a bare machine lacks
+    // it.
     static CONNECTIONS: std::sync::Once = std::sync::Once::new();
     CONNECTIONS.call_once(|| {
         if !crate::mount::mountinfo().iter().any(|line| line.fstype == "fusectl") {
@@ -53,21 +54,21 @@ pub fn root_and_fuse() {
     });
 }
 
-/// Root.
+/// Requires root.
 pub fn root() {
     if !rustix::process::geteuid().is_root() {
         skip("needs root");
     }
 }
 
-/// Programs that the suite runs.
+/// Requires these programs.
 pub fn tools(names: &[&str]) {
     for name in names {
         assert!(on_path(name).is_some(), "this test needs {name}; `tests/run` installs it");
     }
 }
 
-/// Where a program is.
+/// The path of a program.
 #[must_use]
 pub fn on_path(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -89,7 +90,7 @@ pub fn lunfs() -> &'static Path {
     })
 }
 
-/// Builds the binary of another package with the profile of the running test, so that it is never an old one.
+/// Builds the binary of another package with the profile of the running test, so that it is never outdated.
 fn build(package: &str, binary: &str) -> PathBuf {
     let me = std::env::current_exe().unwrap();
     let profile_dir =

@@ -1,4 +1,4 @@
-//! Every operation of a mounted filesystem once, with what it has to answer.
+//! Runs every operation once on a mounted filesystem, and checks its result.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -14,7 +14,7 @@ use crate::files::errno;
 use crate::mapping::Mapping;
 use crate::volume::{Kind, kind};
 
-/// Asserts that an operation failed with the error that it should.
+/// Asserts that an operation fails with the expected error.
 macro_rules! fails {
     ($operation:expr, $wanted:ident) => {
         assert_eq!(
@@ -27,8 +27,8 @@ macro_rules! fails {
     };
 }
 
-/// Runs all of them in `root`, which is an empty directory of the filesystem under test. What they leave there is a small
-/// tree with one of everything.
+/// Runs all operations in `root`, an empty directory of the filesystem under test. They leave a small tree with one
+/// file of each kind.
 pub fn every_operation(root: &Path) {
     files(&root.join("files"));
     sizes_and_holes(&root.join("sizes"));
@@ -96,13 +96,13 @@ fn files(dir: &Path) {
 
 fn sizes_and_holes(dir: &Path) {
     fs::create_dir(dir).unwrap();
-    // Around every boundary: content inside the inode, one block, heights of the tree.
+    // Sizes around every boundary: stuffed, one block, and the heights of the tree.
     for len in [0_usize, 1, 231, 232, 279, 280, 3863, 3864, 3865, 4095, 4096, 4097, 65_536, 1_000_001, 2_100_000] {
         let path = dir.join(format!("f{len}"));
         fs::write(&path, data::bytes(len as u64, 0, len)).unwrap();
         assert_eq!(fs::read(&path).unwrap(), data::bytes(len as u64, 0, len), "{len} bytes");
         let file = File::options().read(true).write(true).open(&path).unwrap();
-        // Longer by a hole, shorter by a cut, and longer again: what was cut off must not come back.
+        // Extend by a hole, truncate, and extend again: the truncated data must not come back.
         file.set_len(len as u64 + 10_000).unwrap();
         file.set_len(len as u64 / 2).unwrap();
         file.set_len(len as u64 + 5000).unwrap();
@@ -204,23 +204,23 @@ fn renames(dir: &Path) {
     let links = |name: &str| dir.join(name).metadata().unwrap().nlink();
     fs::rename(at("x/y"), at("empty")).unwrap();
     assert_eq!((links("x"), links("empty")), (2, 2));
-    // Into another directory: its parent has to change, too.
+    // A move into another directory must update `..`.
     fs::rename(at("empty"), at("full/moved")).unwrap();
     assert_eq!(links("full"), 3);
     let parent = at("full/moved/..").metadata().unwrap().ino();
     assert_eq!(parent, at("full").metadata().unwrap().ino());
-    // Two names of one file: nothing happens.
+    // A rename between two links of one file does nothing.
     fs::hard_link(at("c"), at("c2")).unwrap();
     fs::rename(at("c"), at("c2")).unwrap();
     assert!(at("c").exists() && at("c2").exists());
-    // A directory and a file change places.
+    // Exchange a directory and a file.
     with(RenameFlags::EXCHANGE, "full", "d").unwrap();
     assert!(at("d").is_dir() && at("full").is_file());
 }
 
 fn special_files(dir: &Path) {
     fs::create_dir(dir).unwrap();
-    // A target has to fit beside the inode in its block.
+    // A target has to fit in the block of the dinode.
     let longest = if kind() == Kind::Ext4 { 4095 } else { rustix::fs::statvfs(dir).unwrap().f_frsize as usize - 233 };
     let longest = longest.min(4095);
     if kind() == Kind::Lunfs && longest < 4000 {
@@ -257,7 +257,7 @@ fn attributes(dir: &Path) {
     }
     std::os::unix::fs::chown(&path, Some(12), Some(4_000_000_000)).unwrap();
     assert_eq!((path.metadata().unwrap().uid(), path.metadata().unwrap().gid()), (12, 4_000_000_000));
-    // Ownership by root keeps no set-uid bit.
+    // chown clears the setuid bit, even if root calls it.
     fs::set_permissions(&path, fs::Permissions::from_mode(0o4755)).unwrap();
     std::os::unix::fs::chown(&path, Some(13), None).unwrap();
     assert_eq!(path.metadata().unwrap().mode() & 0o4000, 0);
@@ -302,11 +302,11 @@ fn open_without_a_name(dir: &Path) {
     file.seek(SeekFrom::Start(0)).unwrap();
     file.read_to_end(&mut content).unwrap();
     assert!(content == data::bytes(3, 0, 90_000));
-    // The name is free again, and means another file.
+    // The name is free again, and refers to another file.
     fs::write(&path, "new").unwrap();
     assert_ne!(path.metadata().unwrap().ino(), file.metadata().unwrap().ino());
 
-    // A directory that is removed while somebody is in it.
+    // Remove a directory that is still open.
     let sub = dir.join("sub");
     fs::create_dir(&sub).unwrap();
     let handle = File::open(&sub).unwrap();
@@ -345,7 +345,7 @@ fn mappings_and_direct_io(dir: &Path) {
     assert_eq!(fs::read(dir.join("direct")).unwrap().len(), 1 << 17);
 }
 
-/// Runs a line of sh as an ordinary user; gives its exit status.
+/// Runs a line of sh as an unprivileged user, and returns its exit status.
 fn as_nobody(script: &str, dir: &Path) -> i32 {
     let args = ["--reuid=65534", "--regid=65534", "--clear-groups", "sh", "-c"];
     let args = args.iter().map(std::ffi::OsStr::new).chain([script.as_ref(), "sh".as_ref(), dir.as_os_str()]);
@@ -368,12 +368,12 @@ fn permissions(dir: &Path) {
     assert_ne!(as_nobody("rm -f \"$1/sticky/roots\" 2>/dev/null", dir), 0);
     assert_eq!(as_nobody(": > \"$1/sticky/mine\"", dir), 0);
     assert_eq!(dir.join("sticky/mine").metadata().unwrap().uid(), 65534);
-    // The kernel has the mode in its cache, and must not go on believing it.
+    // This stat caches the mode in the kernel. The write must invalidate it.
     assert_eq!(dir.join("program").metadata().unwrap().mode() & 0o6000, 0o6000);
     assert_eq!(as_nobody("echo y >> \"$1/program\"", dir), 0);
     assert_eq!(dir.join("program").metadata().unwrap().mode() & 0o6000, 0, "writing takes set-uid and set-gid away");
     running_programs(dir);
-    // A group directory hands its group on.
+    // New entries of a setgid directory inherit its group.
     fs::create_dir(dir.join("group")).unwrap();
     std::os::unix::fs::chown(dir.join("group"), None, Some(55)).unwrap();
     fs::set_permissions(dir.join("group"), fs::Permissions::from_mode(0o2775)).unwrap();
@@ -384,7 +384,7 @@ fn permissions(dir: &Path) {
     assert_eq!(dir.join("group/d").metadata().unwrap().mode() & 0o2000, 0o2000);
 }
 
-/// A program that runs is not written to, and not truncated before that is found out.
+/// A running program cannot be opened for writing, and a refused `O_TRUNC` does not truncate it.
 fn running_programs(dir: &Path) {
     let path = dir.join("running");
     fs::copy("/bin/sleep", &path).unwrap();
@@ -397,7 +397,7 @@ fn running_programs(dir: &Path) {
     child.wait().unwrap();
 }
 
-/// What this version does not have says so, in the way that lets programs fall back.
+/// Unsupported operations fail with EOPNOTSUPP, so that programs can fall back.
 fn what_is_not_there(dir: &Path) {
     fs::create_dir(dir).unwrap();
     if kind() == Kind::Ext4 {
@@ -409,7 +409,7 @@ fn what_is_not_there(dir: &Path) {
     fails!(rustix::fs::ioctl_ficlone(&file, &file), OPNOTSUPP);
 }
 
-/// A range that is allocated, copied and punched, and flags. What they do in detail has suites of its own.
+/// Allocates, copies and punches a range, and sets a flag. Other suites test the details.
 fn ranges_and_flags(dir: &Path) {
     use rustix::fs::{FallocateFlags, IFlags};
     fs::create_dir(dir).unwrap();

@@ -21,7 +21,7 @@ pub fn get(spec: &Path, whose: &str) -> Value {
     serde_json::from_str(&quota(spec, &format!("get {whose} --json")).ok().stdout).unwrap()
 }
 
-/// What a user or group has, in blocks.
+/// The usage of a user or group, in blocks.
 #[track_caller]
 #[must_use]
 pub fn used(spec: &Path, whose: &str) -> u64 {

@@ -1,4 +1,4 @@
-//! Random numbers that a seed repeats.
+//! Seeded random numbers for the tests on mounts.
 
 pub use test_kit::mix;
 

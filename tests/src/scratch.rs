@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// Something that has to be undone.
+/// A resource that has to be cleaned up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leftover {
     /// A mount point.
@@ -15,17 +15,17 @@ pub enum Leftover {
     Daemon(u32),
     /// A loop device.
     Loop(String),
-    /// A file whose permissions were changed, and what they were.
+    /// A file whose permissions were changed, and its original mode.
     Mode(PathBuf, u32),
     /// A folder.
     Folder(PathBuf),
 }
 
-/// Undoes something when it is dropped, or when the process ends before.
+/// Cleans up a resource on drop, or earlier if the process ends.
 pub struct Guard(Leftover);
 
 impl Guard {
-    /// Remembers what has to be undone. To be made before what it undoes.
+    /// Registers a resource. Call it before creating the resource.
     #[must_use]
     pub fn new(what: Leftover) -> Self {
         remember(what.clone());
@@ -41,12 +41,12 @@ impl Drop for Guard {
 
 static LEFTOVERS: Mutex<Vec<Leftover>> = Mutex::new(Vec::new());
 
-/// Remembers something that has to be undone.
+/// Registers a resource that has to be cleaned up.
 pub fn remember(what: Leftover) {
     LEFTOVERS.lock().push(what);
 }
 
-/// It has been undone.
+/// Unregisters a resource that has been cleaned up.
 pub fn forget(what: &Leftover) {
     LEFTOVERS.lock().retain(|one| one != what);
 }
@@ -58,7 +58,7 @@ pub fn daemons() -> Vec<u32> {
     LEFTOVERS.lock().iter().filter_map(pid).collect()
 }
 
-/// Undoes all of it, the youngest first; for the moment before the process ends.
+/// Cleans up all resources, the newest first. Call it just before the process ends.
 pub fn clean_up_everything() {
     let all: Vec<Leftover> = LEFTOVERS.lock().drain(..).collect();
     for one in all.iter().rev() {
@@ -66,7 +66,7 @@ pub fn clean_up_everything() {
     }
 }
 
-/// Undoes one thing; failures do not matter any more.
+/// Cleans up one resource, and ignores failures.
 pub fn undo(what: &Leftover) {
     match what {
         Leftover::Mount(dir) => {
@@ -80,7 +80,7 @@ pub fn undo(what: &Leftover) {
             let _ = std::fs::set_permissions(path, std::fs::Permissions::from_mode(*mode));
         }
         Leftover::Folder(dir) => {
-            // Never through a mount that could not be undone.
+            // Never descend into a mount that could not be detached.
             quietly(Command::new("rm").args(["-rf", "--one-file-system"]).arg(dir));
         }
     }
@@ -99,7 +99,7 @@ pub fn kill(pid: u32) {
     }
 }
 
-/// Frees everybody who waits in a FUSE mount.
+/// Aborts the FUSE connection at `dir`, which ends all requests that wait in it.
 fn abort_connection(dir: &Path) {
     let Some(line) = crate::mount::mountinfo().into_iter().find(|line| line.dir == dir) else { return };
     if line.fstype.starts_with("fuse") {
@@ -108,14 +108,14 @@ fn abort_connection(dir: &Path) {
     }
 }
 
-/// A folder of its own that goes away with it.
+/// A temporary directory that is removed on drop.
 pub struct Scratch {
     dir: PathBuf,
     keep: bool,
 }
 
 impl Scratch {
-    /// Makes one, in `LUNFS_SCRATCH` or the system's folder for temporary files.
+    /// Creates one in `LUNFS_SCRATCH`, or in the system's directory for temporary files.
     #[must_use]
     pub fn new(name: &str) -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(0);

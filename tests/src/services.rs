@@ -113,12 +113,12 @@ impl ServiceCluster {
         until("the control socket replies", PATIENCE, || self.command("list", node, &[]).status == 0);
     }
 
-    /// Hands over a node's mount, to unmount or kill it.
+    /// Takes a node's mount out of the cluster, to unmount or kill it.
     pub fn take(&mut self, node: usize) -> Mount {
         self.mounts[node].take().expect("the node is mounted")
     }
 
-    /// Takes charge of a mount that the test has made.
+    /// Takes ownership of a mount that the test has made.
     pub fn put(&mut self, node: usize, mount: Mount) {
         self.mounts[node] = Some(mount);
     }

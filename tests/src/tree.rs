@@ -1,4 +1,4 @@
-//! What a directory tree looks like, so that two can be compared.
+//! Takes snapshots of directory trees, and compares them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,7 +12,7 @@ use rustix::io::Errno;
 const PIECE_BYTES: usize = 1 << 20;
 static ZEROES: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
 
-/// Everything about one entry that has to survive.
+/// The properties of one entry that must be preserved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Type and permissions.
@@ -21,13 +21,13 @@ pub struct Entry {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Number of names.
+    /// Link count.
     pub nlink: u64,
     /// Size, in bytes.
     pub size: u64,
     /// Space in use, in units of 512 bytes.
     pub sectors: u64,
-    /// Last change of the content, in nanoseconds since 1970.
+    /// The mtime, in nanoseconds since 1970.
     pub mtime: i128,
     /// Device number of device nodes.
     pub rdev: u64,
@@ -125,7 +125,7 @@ pub fn hash_file(path: &Path) -> String {
     hasher.update(&len.to_le_bytes()).finalize().to_hex()[..32].to_owned()
 }
 
-/// What differs, one line each; empty if nothing does.
+/// A line for each difference.
 #[must_use]
 pub fn differences(left: &Tree, right: &Tree) -> Vec<String> {
     let mut lines = Vec::new();

@@ -1,4 +1,4 @@
-//! A daemon under load is never stuck: a request without an answer becomes a failure that says what it waits for, and who has that.
+//! Turns a request that hangs in a daemon into a test failure, which shows the lock that it waits for and the holder.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::command::{Outcome, run};
 use crate::{need, scratch};
 
-/// What no request may wait for, however slow the machine is.
+/// No request may wait longer, however slow the machine is.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
@@ -21,7 +21,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Watches what is mounted in `dirs`. Those without a daemon are left alone.
+    /// Watches the mounts at `dirs`, and ignores those without a daemon.
     #[must_use]
     pub fn new(dirs: Vec<PathBuf>) -> Self {
         let (end, ended) = channel::<()>();
@@ -55,7 +55,8 @@ fn locks(dir: &Path) -> Outcome {
     run("timeout", [limit.as_ref(), need::lunfs().as_os_str(), "locks".as_ref(), "--json".as_ref(), dir.as_os_str()])
 }
 
-/// Whether the daemon does not answer, or a program waits for one that is not about a lock of its own.
+/// Whether `lunfs locks` has timed out, or shows a request that has waited too long. A wait for a file lock (SETLKW)
+/// does not count.
 fn is_stuck(answer: &Outcome) -> bool {
     const TIMED_OUT: i32 = 124;
     let listed: Value = serde_json::from_str(&answer.stdout).unwrap_or_default();

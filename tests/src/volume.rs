@@ -1,4 +1,4 @@
-//! Volumes: images made by mkfs, and what the referees say about them.
+//! Creates volumes with mkfs, and checks them with fsck.
 
 use std::ffi::OsString;
 use std::os::unix::fs::symlink;
@@ -12,14 +12,14 @@ use crate::scratch::remember;
 /// Which filesystem is under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Ours.
+    /// lunfs.
     Lunfs,
-    /// The kernel's ext4 on a loop device: what the tests themselves are tried on (`LUNFS_TEST_FS=ext4`). A kill is its
+    /// The kernel's ext4 on a loop device, which validates the tests themselves (`LUNFS_TEST_FS=ext4`). A kill is its
     /// shutdown ioctl without a flush of the log.
     Ext4,
 }
 
-/// What this run tests.
+/// The filesystem that this run tests.
 #[must_use]
 pub fn kind() -> Kind {
     match std::env::var("LUNFS_TEST_FS").as_deref() {
@@ -29,13 +29,13 @@ pub fn kind() -> Kind {
     }
 }
 
-/// Whether a name at the top of a volume is none of the tests' business: the stand-in's own directory.
+/// Whether tests must ignore this name at the top of a volume: `lost+found` on ext4.
 #[must_use]
 pub fn is_foreign(name: &std::ffi::OsStr) -> bool {
     kind() == Kind::Ext4 && name == "lost+found"
 }
 
-/// A path by which `lunfs` answers as `name`: a link in a folder beside the binary.
+/// A path that runs `lunfs` under the name `name`: a link in a directory beside the binary.
 #[must_use]
 pub fn called(name: &str) -> PathBuf {
     static LINKS: OnceLock<PathBuf> = OnceLock::new();
@@ -66,12 +66,12 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Makes one of `size` (as mkfs understands it: "512M") with further arguments for mkfs.lunfs.
+    /// Creates a volume of `size`, in the syntax of mkfs ("512M"). `extra` are further arguments for mkfs.lunfs.
     #[track_caller]
     pub fn make(image: PathBuf, size: &str, extra: &[&str]) -> Self {
         let kind = kind();
         match kind {
-            // All suites can also be run on volumes of the other maker.
+            // All suites can also run on volumes of mkfs.gfs2.
             Kind::Lunfs if std::env::var_os("LUNFS_TEST_MKFS").is_some_and(|maker| maker == "gfs2") => {
                 make_by_gfs2(&image, size, extra);
             }
@@ -90,19 +90,19 @@ impl Volume {
         Self { kind, image }
     }
 
-    /// An image that exists: one of another maker, or a copy.
+    /// An existing image: one that another tool has made, or a copy.
     #[must_use]
     pub fn existing(image: PathBuf) -> Self {
         Self { kind: kind(), image }
     }
 
-    /// Which filesystem.
+    /// The type of the filesystem.
     #[must_use]
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// Where its image is.
+    /// The path of its image.
     #[must_use]
     pub fn image(&self) -> &Path {
         &self.image
@@ -116,7 +116,7 @@ impl Volume {
         Self { kind: self.kind, image }
     }
 
-    /// Asserts that the referee finds nothing: status 0, no complaint, no journal to replay.
+    /// Asserts that fsck.gfs2, or e2fsck, finds nothing: status 0, no complaint, no journal to replay.
     #[track_caller]
     pub fn assert_clean(&self) {
         match self.kind {
@@ -125,7 +125,7 @@ impl Volume {
         }
     }
 
-    /// Asserts that neither the referee nor the project's own checker finds anything.
+    /// Asserts that neither that fsck nor the checker of lunfs finds anything.
     #[track_caller]
     pub fn assert_sound(&self) {
         self.assert_clean();
@@ -134,14 +134,16 @@ impl Volume {
         }
     }
 
-    /// Lets the referee replay the journal and repair; asserts that a check is clean afterwards.
+    /// Has fsck.gfs2, or e2fsck, replay the journal and repair the volume. For lunfs, asserts that it is clean
+    /// afterwards.
     #[track_caller]
     pub fn repair(&self) -> Outcome {
         match self.kind {
             Kind::Lunfs => {
                 let again = || run("fsck.gfs2", ["-y".as_ref(), self.image.as_os_str()]).status_is(&[0, 1]);
                 let said = again();
-                // It frees orphans after it has counted: its first pass leaves a wrong sum in the statfs file.
+                // fsck.gfs2 frees orphans after it has counted, so its first pass leaves wrong totals in the statfs
+                // file.
                 again();
                 assert_fsck_clean(&self.image);
                 said
@@ -152,11 +154,11 @@ impl Volume {
     }
 }
 
-/// A volume that `mkfs.gfs2` made.
+/// Creates a volume with `mkfs.gfs2`.
 #[track_caller]
 pub fn make_by_gfs2(image: &Path, size: &str, extra: &[&str]) {
     run("truncate", ["-s".as_ref(), size.as_ref(), image.as_os_str()]).ok();
-    // It takes sizes of journals in MiB, without a letter.
+    // mkfs.gfs2 takes journal sizes in MiB, without a suffix.
     let extra = extra.iter().map(|word| word.trim_end_matches('M'));
     let args = ["-q", "-O", "-p", "lock_nolock"].into_iter().chain(extra).map(std::ffi::OsStr::new);
     run("mkfs.gfs2", args.chain([image.as_os_str()])).ok();
@@ -182,7 +184,7 @@ fn head(text: &str) -> String {
     text.lines().take(40).collect::<Vec<_>>().join("\n")
 }
 
-/// A loop device over a file; gone when dropped.
+/// A loop device over a file, which is detached on drop.
 pub struct LoopDevice {
     path: String,
 }
@@ -197,7 +199,7 @@ impl LoopDevice {
         args.push(image.into());
         let path = run("losetup", args).ok().stdout.trim().to_owned();
         remember(crate::scratch::Leftover::Loop(path.clone()));
-        // A device keeps "read-only" from an earlier user who said so.
+        // A loop device stays read-only if an earlier user has set it so.
         if !extra.contains(&"--read-only") {
             run("blockdev", ["--setrw", &path]).ok();
         }

@@ -1,4 +1,5 @@
-//! A hang becomes a failure that says where: every test holds a [`Watchdog`], and every step that may hang names itself.
+//! Turns a hang into a failure that shows its location: every test holds a [`Watchdog`], and every step that may hang
+//! registers its name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +12,10 @@ use crate::scratch;
 
 static STEPS: Mutex<BTreeMap<u64, (String, Instant)>> = Mutex::new(BTreeMap::new());
 
-/// A step under way; ends when dropped.
+/// A step in progress, which ends on drop.
 pub struct Step(u64);
 
-/// Says what the calling thread is at.
+/// Registers the step that the calling thread is running.
 #[must_use]
 pub fn step(what: &str) -> Step {
     let mut steps = STEPS.lock();
@@ -29,7 +30,8 @@ impl Drop for Step {
     }
 }
 
-/// Ends the whole test process with a report when the test takes longer than its limit; else says in the end how long it took.
+/// Ends the whole test process with a report if the test exceeds its limit. Otherwise it prints the test's duration on
+/// drop.
 pub struct Watchdog {
     test: &'static str,
     started: Instant,

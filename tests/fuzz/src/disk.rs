@@ -89,7 +89,7 @@ async fn read_cluster_area(device: Arc<dyn BlockDevice>) {
     }
 }
 
-/// The disk fails only a request beyond its end, which no corruption may cause.
+/// Panics on a device error. The disk fails only a request beyond its end, which no corruption may cause.
 #[track_caller]
 fn judge<T>(result: Result<T, FsError>) -> Option<T> {
     if let Err(error @ FsError::Device(_)) = &result {

@@ -50,7 +50,7 @@ struct State {
     uid: Option<(u32, Tick)>,
     /// Content by offset, and whether it is dirty.
     pages: BTreeMap<u64, (Vec<u8>, bool)>,
-    /// The filesystem has given out pages since the last invalidation.
+    /// The filesystem has let the kernel cache pages since the last invalidation.
     has_pages: bool,
     is_writable: bool,
     /// The read in flight is for a store.
@@ -82,7 +82,7 @@ impl Cache {
         (self.shared.process.clock.now() < until).then_some(uid)
     }
 
-    /// The same for a page.
+    /// The page that a program would see without a request to the daemon.
     pub(super) fn cached_page(&self, ino: InodeNo, offset: u64) -> Option<Vec<u8>> {
         let (data, _) = self.shared.inode(ino.get()).state.lock().pages.get(&offset)?.clone();
         (self.shared.lease_rest() > Span(0)).then_some(data)

@@ -1,4 +1,4 @@
-//! Two nodes that contend for one file or directory, without faults: how many flushes an operation takes.
+//! Measures the flushes per operation of two nodes that contend for one file or directory, without faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ const BLOCKS: u64 = 64;
 /// Direct requests of two nodes within such a range take turns.
 const STRIPE_BYTES: u64 = 1 << 20;
 
-/// What the two nodes do.
+/// The workload of the two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Workload {
     /// In turns, one overwrites a block and the other reads it.
@@ -37,7 +37,7 @@ pub enum Workload {
     AppendsInTurns,
     /// Both create small files in one directory.
     Creates,
-    /// Each moves its own file to and fro between two directories.
+    /// Each moves its own file back and forth between two directories.
     Renames,
     /// The first appends, and the second calls stat.
     Watch,
@@ -99,7 +99,7 @@ impl Node {
         self.fs.mknod(self.directories[0], name, 0o100_644, (0, 0), Caller::default()).await.unwrap().ino
     }
 
-    /// `pause` is the time between two requests of one system call. False: it was the peer's turn.
+    /// `pause` is the time between two requests of one system call. Returns false if it was the peer's turn.
     async fn step(&self, workload: Workload, peer: &Self, step: u64, (world, pause): (&World, Micros)) -> bool {
         let (machine, block) = (self.process.machine as u64, vec![step as u8; BLOCK_BYTES as usize]);
         match workload {
@@ -154,7 +154,7 @@ impl Node {
             }
             Workload::Creates => {
                 let name = format!("{machine}-{step}").into_bytes();
-                // As the kernel does it.
+                // The kernel looks a name up before it creates it.
                 assert!(self.fs.lookup(self.directories[0], &name).await.is_err());
                 world.sleep(pause).await;
                 let new = self.create(&name).await;
@@ -183,7 +183,7 @@ async fn measure(world: &Arc<World>, workload: Workload, operation_time: Micros)
         nodes[1].fs.fsync(nodes[1].file).await.unwrap();
     }
     if matches!(workload, Workload::Creates | Workload::LinksInTurns) {
-        // Taking turns first must not spoil the hold policy.
+        // An earlier phase of taking turns must not mislead the hold policy.
         for turn in 0..TURNS {
             nodes[turn % 2].create(format!("turn-{turn}").as_bytes()).await;
         }

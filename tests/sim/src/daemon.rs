@@ -1,4 +1,4 @@
-//! What the daemon of a mount does with its node, without FUSE.
+//! A simulated daemon without FUSE: it joins the cluster, mounts, serves a workload, unmounts and leaves.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ use super::process::Process;
 use super::workload::Mount;
 use super::world::World;
 
-/// The life of one daemon. An error is the reason for its exit.
+/// Runs one daemon from start to exit. An error is the reason for its exit.
 pub(super) type Daemon = Arc<dyn Fn(Arc<Process>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Starts a daemon whenever the machine is up and has none.
@@ -52,7 +52,8 @@ pub(super) fn spawn(process: Arc<Process>, life: BoxFuture<'static, Result<(), S
     });
 }
 
-/// Faults excuse only device errors and the loss of the membership.
+/// Fails the run unless a fault explains `error`, and returns its text. Faults explain only device errors and the loss
+/// of the membership.
 pub(super) fn judge(process: &Process, error: &FsError) -> String {
     let text = one_line(error);
     match error {
@@ -62,7 +63,7 @@ pub(super) fn judge(process: &Process, error: &FsError) -> String {
     text
 }
 
-/// A daemon with the simple model of a host.
+/// Runs a daemon below `Cache`, the simple model of the kernel's caches.
 pub(super) async fn run(process: Arc<Process>) -> Result<(), String> {
     let cache = Arc::new(Cache::new(Arc::clone(&process)));
     *process.cache.lock() = Arc::downgrade(&cache);

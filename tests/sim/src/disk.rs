@@ -126,7 +126,7 @@ impl Path {
 #[derive(Clone)]
 struct Flight {
     process: Arc<Process>,
-    /// A power cut of the disk replaces its content, so this request has no effect afterwards.
+    /// The content at submission. A power cut of the disk replaces it, so this request has no effect afterwards.
     content: Arc<VolatileDisk>,
     key: u64,
 }

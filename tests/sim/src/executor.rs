@@ -22,7 +22,7 @@ pub(super) const WORLD: Pid = 0;
 
 /// More polls than this at one instant are a livelock.
 const POLLS_PER_INSTANT_MAX: u32 = 200_000;
-/// One poll in this many is put off by up to `PREEMPTION_MAX`, as on a busy host.
+/// One poll in this many is delayed by up to `PREEMPTION_MAX`, as on a busy host.
 const PREEMPTED_ONE_IN: u64 = 40;
 const PREEMPTION_MAX: Micros = 2 * MS;
 

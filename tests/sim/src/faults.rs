@@ -1,4 +1,4 @@
-//! The course of a run: faults under load, then repairs, a reading of everything on each node, and the unmounts.
+//! Drives a run: it injects faults under load, waits for their end, has each node read everything, and unmounts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -101,7 +101,7 @@ pub(super) async fn direct(world: Arc<World>, daemon: daemon::Daemon) {
     world.finish();
 }
 
-/// Ends a run with a rollback of the disk beside another fault. No daemon and no successor may go on writing to it.
+/// Ends a run with a rollback of the disk during another fault. No daemon and no successor may continue to write to it.
 async fn roll_back(world: &Arc<World>, snapshot: &ForkDisk) {
     world.sleep(SNAPSHOT_AGE_MIN).await;
     world.history.check().unwrap_or_else(|violation| world.fail(violation));

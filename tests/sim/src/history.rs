@@ -1,4 +1,4 @@
-//! The operations of a run, for each object that they read or change.
+//! Records the operations of a run, for each object that they read or change.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -75,7 +75,7 @@ impl History {
         pid
     }
 
-    /// A value that no other operation writes.
+    /// A *stamp*: a value that no other operation writes.
     pub(super) fn new_stamp(&self) -> u32 {
         let mut state = self.state.lock();
         state.stamps += 1;

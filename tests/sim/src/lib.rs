@@ -39,11 +39,11 @@ pub use world::{Counts, Scenario};
 /// The outcome of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
-    /// The first broken guarantee.
+    /// The first violated guarantee.
     pub violation: Option<String>,
     /// A hash of the trace: each task switch with its time, each disk write, and each result of an operation.
     pub digest: u64,
-    /// What the run has exercised.
+    /// The events that the run has exercised.
     pub counts: Counts,
 }
 

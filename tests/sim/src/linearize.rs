@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use super::executor::{Micros, Pid};
 
-/// The names of a directory. A register is a directory with one name.
+/// The number of names in a directory. A register is a directory with one name.
 pub(super) const NAMES: usize = 4;
-/// Stamps. 0 is a hole, or a name that does not exist.
+/// A stamp for each name. 0 is a hole, or a name that does not exist.
 type Value = [u32; NAMES];
 /// A file that came from another directory, and that no lookup has identified yet.
 const UNKNOWN: u32 = u32::MAX;
@@ -151,9 +151,9 @@ impl Operation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct State {
     value: Value,
-    /// The process with unsynced changes, and the earlier values that its failure can bring back.
+    /// The process with unsynced changes, and the earlier values that its failure can restore.
     dirty: Option<(Pid, BTreeMap<Value, Loss>)>,
-    /// Those that have happened.
+    /// The losses that have happened.
     losses: BTreeSet<Loss>,
 }
 

@@ -30,7 +30,7 @@ pub(super) fn machine_at(address: IpAddr) -> usize {
     }
 }
 
-/// What arrives for a process.
+/// The incoming datagrams and connections of a process.
 #[derive(Default)]
 pub(super) struct Port {
     datagrams: Mutex<VecDeque<(Vec<u8>, SocketAddr)>>,

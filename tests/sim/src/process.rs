@@ -23,7 +23,7 @@ const START_UNIX: u64 = 1_700_000_000;
 /// The membership allows clock rates to differ by 1%.
 const DRIFT_PPM_MAX: u64 = 9000;
 
-/// What the kernel may still have of a daemon that has exited.
+/// The state of the kernel's caches after a daemon has exited.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caches {
     Empty,
@@ -52,7 +52,7 @@ pub(super) struct Process {
     pub(super) has_read_all: AtomicBool,
     /// Its last epoch has all machines as members, and no victim.
     pub(super) sees_all: AtomicBool,
-    /// For reports of hangs.
+    /// The current phase of the daemon, for reports of hangs.
     pub(super) doing: Mutex<&'static str>,
     pub(super) caches: Mutex<Caches>,
     pub(super) on_kill: Mutex<Option<Box<dyn FnOnce() + Send>>>,

@@ -76,7 +76,7 @@ impl<S: tracing::Subscriber> Layer<S> for NoReplay {
     }
 }
 
-/// A mount is delayed after so many `polls`. Meanwhile its peer is evicted, resumes under a new name and commits.
+/// A mount is delayed after `polls` polls. Meanwhile its peer is evicted, resumes as a new incarnation and commits.
 #[must_use]
 pub fn resume_during_a_mount(mut polls: u64) -> Option<String> {
     let world = two_machines();

@@ -1,4 +1,4 @@
-//! The streams of one incarnation: the shipped [`Link`] for each peer, over simulated connections without encryption.
+//! The streams of one incarnation: the real [`Link`] for each peer, over simulated connections without encryption.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

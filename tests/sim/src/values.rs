@@ -1,5 +1,5 @@
-//! Locks that the host takes directly, as it does for file locks. Each carries a lock value block (LVB), which no clean
-//! unmount may lose while another node has a lock on its resource.
+//! Checks lock value blocks (LVBs) with locks that bypass the filesystem, as file locks do. No clean unmount may lose
+//! an LVB while another node has a lock on its resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ pub(super) const RESOURCES: usize = 4;
 /// Not used by the filesystem.
 const CLASS: Class = Class(99);
 
-/// What the cluster must remember of one resource.
+/// The expected state of one resource.
 #[derive(Default, Clone, Copy)]
 pub(super) struct Expected {
     /// The number of nodes that have a null lock on it.
@@ -57,7 +57,7 @@ impl Values {
         (id, granted.await.unwrap())
     }
 
-    /// Keeps the resources in existence until [`Values::release`].
+    /// Keeps the resources in existence until `LvbLocks::release`.
     pub(super) async fn anchor(&self) {
         for resource in 0..RESOURCES {
             let (lock, _) = self.lock(resource, Mode::Null).await;
@@ -78,7 +78,7 @@ impl Values {
         }
     }
 
-    /// Checks the value of a resource and replaces it.
+    /// Checks the LVB of a resource and replaces it.
     pub(super) async fn exchange(&self, resource: usize, stamp: u32) {
         let (lock, value) = self.lock(resource, Mode::Exclusive).await;
         let found = value.filter(|value| value.valid).and_then(|value| value.bytes.first_chunk().copied());

@@ -484,7 +484,7 @@ impl Mount {
         }
     }
 
-    /// Creates, moves or removes a directory. Only the final check of the volume judges the result.
+    /// Creates, moves or removes a directory. Only the final check of the volume verifies the result.
     async fn cycle_subdirectory(&self, directory: usize) -> Result<(), FsError> {
         let (parent, other) = (self.directories[directory], self.directories[1 - directory]);
         let result = match self.pick(3) {

@@ -135,7 +135,7 @@ pub(super) struct World {
     pub(super) counts: Mutex<Counts>,
     /// Makes all clients issue several operations.
     pub(super) burst: Notify,
-    /// Rung when a journal gets a recoverer.
+    /// Notified when a journal gets a recoverer.
     pub(super) recovery: Notify,
     /// No daemon is started any more.
     pub(super) is_ending: AtomicBool,

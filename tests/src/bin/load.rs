@@ -1,6 +1,6 @@
-//! The mixed load of the kill test on any mounted directory: `load DIR SEED OPERATIONS`. What `tests/kernel` leaves dirty
-//! volumes with. Ends quietly when the filesystem is taken away under it, after its first operations.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A tool for developers: what goes wrong ends it.
+//! Runs the mixed load of the kill test on any mounted directory: `load DIR SEED OPERATIONS`. `tests/kernel` uses it to
+//! leave volumes dirty. After the first OPERATIONS operations, it exits without an error if the filesystem disappears.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // A tool for developers: an error ends it.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ fn main() {
     let histories = skeleton(&dir, 4);
     let load = Load::start(histories, seed.parse().expect("a number"), &dir, u64::MAX);
     load.wait_for(operations.parse().expect("a number"));
-    // Whoever waits for this line kills the daemon; from here on errors are expected.
+    // The caller kills the daemon when it reads this line, so errors are expected from here on.
     load.expect_crash_soon();
     println!("{} operations", load.counts().0);
     let _ = load.join();

@@ -30,12 +30,12 @@ pub enum SizeUser {
 }
 
 impl SizeUser {
-    /// All of them.
+    /// All calls.
     pub const ALL: [Self; 6] =
         [Self::SeekEnd, Self::Sendfile, Self::Splice, Self::CopyFileRange, Self::Aio, Self::Fault];
 
-    /// Where `file` ends for this call, which reads from the page boundary `from` on. `scratch` is a writable file on
-    /// the same mount. Makes no call that refreshes the attributes of `file` first.
+    /// Returns where `file` ends for this call, which reads from the page boundary `from` on. `scratch` is a writable
+    /// file on the same mount. Makes no call that refreshes the attributes of `file` first.
     ///
     /// # Errors
     /// Those of the call.

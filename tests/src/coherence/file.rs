@@ -1,4 +1,5 @@
-//! A file that all nodes have open: its content, size, times and attributes are registers that anybody may set.
+//! Operations on a file that all nodes have open. Its content, size, mtime and attributes are registers that any worker
+//! may read or set.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,29 +14,29 @@ use crate::mapping::Mapping;
 use crate::need;
 use crate::rng::Rng;
 
-/// Where a record begins, and its length: in the inode, in one block, over several.
+/// Offset and length of each record: stuffed, within one block, or across several.
 const RECORDS: [(u64, usize); 4] = [(0, 24), (100, 3000), (4096, 4096), (3000, 50_000)];
 
-/// One of the things that a file has.
+/// The property of a file that serves as a register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
-    /// Its bytes from some place on, written and read in one go. The index says which.
+    /// A byte range that one call writes or reads whole. The value is an index into `RECORDS`.
     Record(usize),
-    /// How long it is.
+    /// The size.
     Size,
-    /// When it was changed.
+    /// The mtime.
     Time,
     /// An extended attribute.
     Attribute,
-    /// Its length, by who only appends.
+    /// The number of appends, as the size shows it.
     Appended,
-    /// A number at some place, which is read and written, or looked at and changed in memory.
+    /// A number at a fixed offset, accessed by read(2) and write(2) or through a mapping.
     Mapped,
-    /// Its length in pages, which is set and measured under a file lock.
+    /// The size in pages, which is set and measured under a file lock.
     LockedEnd,
 }
 
-/// All of them; each is a file of its own.
+/// All registers. Each has a file of its own.
 pub(super) const PARTS: [Part; 10] = [
     Part::Record(0),
     Part::Record(1),
@@ -49,16 +50,16 @@ pub(super) const PARTS: [Part; 10] = [
     Part::LockedEnd,
 ];
 
-/// What was done, and what was seen.
+/// An operation on a register, with its result.
 #[derive(Debug, Clone, Copy)]
 pub enum FileOp {
-    /// It was set.
+    /// The register was set to this value.
     Set(u64),
-    /// It was so.
+    /// A read returned this value.
     Seen(u64),
-    /// It is one more.
+    /// An append added one.
     Added,
-    /// It was a value with this remainder modulo [`LENGTHS`]. The search needs each value to be set only once.
+    /// A read found a value with this remainder modulo [`LENGTHS`]. The search needs each value to be set only once.
     SeenRemainder(u64),
 }
 
@@ -79,13 +80,13 @@ impl Operation for FileOp {
 }
 
 const ATTRIBUTE: &str = "user.register";
-/// Length of what is appended, in bytes.
+/// The length of each append, in bytes.
 const APPENDED_BYTES: usize = 700;
 
-/// How much is mapped, in bytes, and where the number is.
+/// The length of the mapping and the offset of the number, in bytes.
 const MAPPED: (usize, usize) = (10_000, 4104);
 
-/// Makes it, with value 0 everywhere.
+/// Creates the file of a register, with the value 0.
 pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
     let file = File::create_new(path)?;
     match part {
@@ -102,7 +103,7 @@ pub(super) fn make(part: Part, path: &Path) -> io::Result<()> {
     }
 }
 
-/// A file as one worker has it open.
+/// One worker's open file.
 #[derive(Debug)]
 pub(super) struct Open {
     file: File,
@@ -123,7 +124,7 @@ impl Open {
         Ok(Self { file, mapping, path: path.to_owned() })
     }
 
-    /// Sets it to `id`, which is new, or looks. `scratch` is the worker's own file.
+    /// Either sets the register to the unique value `id` or reads it. `scratch` is the worker's own file.
     pub(super) fn act(
         &self,
         part: Part,
@@ -136,7 +137,7 @@ impl Open {
         if part == Part::LockedEnd {
             return self.act_locked((may_write && rng.chance(40)).then_some(id), call, scratch);
         }
-        // Through its mapping, if it has one, or past it.
+        // Use the mapping, if there is one, or else system calls.
         let mapping = self.mapping.as_ref().filter(|_| rng.chance(60));
         match (may_write && rng.chance(40), mapping) {
             (true, Some(mapping)) => {
@@ -235,7 +236,7 @@ impl Open {
     }
 }
 
-/// `id` over and over.
+/// `len` bytes that repeat `id`.
 fn bytes(id: u64, len: usize) -> Vec<u8> {
     id.to_le_bytes().into_iter().cycle().take(len).collect()
 }

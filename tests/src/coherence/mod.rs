@@ -1,5 +1,6 @@
-//! What several nodes see of one filesystem, checked as a history: there has to be one order of all operations, in which none stands
-//! before another that had ended when it began, and in which each answer is right. A stale name, size or byte has no place in it.
+//! Checks that the operations of several nodes on one filesystem are linearizable. There must be one order of all
+//! operations that explains every result, and in which no operation precedes one that had ended before it began. No
+//! such order explains a stale name, size or byte.
 
 use std::path::Path;
 use std::time::Instant;
@@ -17,7 +18,7 @@ pub use names::NamesOp;
 pub use order::{Event, Operation, check};
 pub use player::{Play, play};
 
-/// Nanoseconds since some moment: one clock for all nodes of a machine.
+/// Nanoseconds since the start of a run: one clock for all nodes, which share a machine.
 #[derive(Debug, Clone, Copy)]
 struct Clock(Instant);
 
@@ -27,5 +28,5 @@ impl Clock {
     }
 }
 
-/// Where a node has the volume.
+/// The index and the mount point of a node.
 type Node<'a> = (usize, &'a Path);

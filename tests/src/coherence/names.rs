@@ -1,4 +1,5 @@
-//! Names in a directory that all nodes use: symbolic links, because such a name comes into being with what it stands for.
+//! Operations on the entries of a directory that all nodes use. The entries are symbolic links, because symlink(2)
+//! creates a name and its value (the target) atomically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,31 +10,34 @@ use rustix::io::Errno;
 use super::order::Operation;
 use crate::rng::Rng;
 
-/// How many names there are.
+/// The number of shared names.
 const NAMES: usize = 4;
 
-/// What each name stands for; 0: it is not there.
+/// The value of each name; 0 if it does not exist.
 type State = [u64; NAMES];
 
-/// What was done with them, and what came of it. A link that was taken is in the hand of who took it, under a name that nobody else uses:
-/// so nobody renames a link to itself, which Linux answers before it has asked the filesystem.
+/// An operation on a shared name, with its result. The first field is the index of the name.
+///
+/// A worker moves links between the shared names and a private name that no other worker uses. So no rename has the
+/// same link as source and target, a case that Linux completes without calling the filesystem.
 #[derive(Debug, Clone)]
 pub enum NamesOp {
-    /// A new link of that identity; false: there was something.
+    /// Creates a link with this value; false if the name existed.
     Make(usize, u64, bool),
-    /// A name was removed; false: there was none.
+    /// Removes the name; false if it did not exist.
     Remove(usize, bool),
-    /// A link was moved away. What it stands for; 0: there was none.
+    /// Moves the link to the private name, and finds this value; 0 if the name did not exist.
     Take(usize, u64),
-    /// One from a hand, whatever was there.
+    /// Moves the private link with this value to the name, replacing any link there.
     Put(usize, u64),
-    /// The same, but only to where nothing was; false: there was something.
+    /// The same with `RENAME_NOREPLACE`; false if the name existed.
     PutNew(usize, u64, bool),
-    /// One from a hand, for what was there; 0: nothing was, and nothing has changed.
+    /// Exchanges the private link (first value) with the name's (second value). If that is 0, the name did not exist
+    /// and nothing has changed.
     Swap(usize, u64, u64),
-    /// What a name stands for.
+    /// Reads the value of the name.
     Look(usize, u64),
-    /// Whether a listing had the name.
+    /// Whether readdir returned the name.
     Listed(usize, bool),
 }
 
@@ -69,11 +73,11 @@ impl Operation for NamesOp {
     }
 }
 
-/// A worker in a directory.
+/// One worker's state in one directory.
 #[derive(Debug)]
 pub(super) struct Hand {
     dir: PathBuf,
-    /// Its own name, and what stands under it.
+    /// Its private name; `held` is the value of the link there.
     name: PathBuf,
     has: Option<u64>,
 }
@@ -83,7 +87,7 @@ impl Hand {
         Self { name: dir.join(format!("hand{worker}")), dir, has: None }
     }
 
-    /// Does something. `id` is new.
+    /// Runs a random operation. `id` is a unique value.
     pub(super) fn act(&mut self, rng: &mut Rng, id: u64) -> io::Result<Vec<NamesOp>> {
         let name = rng.below(NAMES as u64) as usize;
         let path = self.dir.join(format!("name{name}"));
@@ -129,7 +133,7 @@ impl Hand {
         })
     }
 
-    /// Each name by itself: that all of them were there at one moment, nobody promises.
+    /// Reports each name separately, because readdir is not atomic.
     fn list(&self) -> io::Result<Vec<NamesOp>> {
         let mut listed = [false; NAMES];
         for entry in std::fs::read_dir(&self.dir)? {
@@ -143,7 +147,7 @@ impl Hand {
     }
 }
 
-/// What a link stands for; 0 if there is none.
+/// The value of a link; 0 if it does not exist.
 fn target(path: &Path) -> io::Result<u64> {
     match std::fs::read_link(path) {
         Ok(target) => Ok(target.to_str().expect("a number").parse().expect("a number")),
@@ -152,7 +156,7 @@ fn target(path: &Path) -> io::Result<u64> {
     }
 }
 
-/// Whether it went; what else than `refused` came of it is a failure.
+/// Whether the call succeeded. Any error other than `refused` is returned.
 fn went(result: rustix::io::Result<()>, refused: Errno) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),

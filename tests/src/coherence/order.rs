@@ -1,45 +1,46 @@
-//! The search for an order of operations that explains what was seen ("just in time", after Lowe, Testing for linearizability).
+//! Searches for an order of operations that explains their results. This is just-in-time linearization, from Lowe,
+//! "Testing for linearizability".
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// Operations under way at one moment, at most.
+/// The maximum number of concurrent operations.
 const AT_ONCE_MAX: usize = 64;
-/// Events before the first that fits nowhere, in a report.
+/// The number of most recent events that the report of a failure shows.
 const SHOWN: usize = 12;
 
-/// What was done to something that has a state, together with what was seen of it.
+/// An operation on an object, together with its result.
 pub trait Operation: Debug + Clone {
-    /// What it was done to.
+    /// The state of the object.
     type State: Clone + Eq + Hash + Debug + Default;
 
-    /// The state afterwards, if in `state` it would have been seen to go as it went.
+    /// The state afterwards, or `None` if the result contradicts `state`.
     fn after(&self, state: &Self::State) -> Option<Self::State>;
 }
 
 /// An operation of one node.
 #[derive(Debug, Clone)]
 pub struct Event<Op> {
-    /// Which node.
+    /// The index of the node.
     pub node: usize,
-    /// When it was begun, in nanoseconds.
+    /// The time of the invocation, in nanoseconds.
     pub began: u64,
-    /// When it had ended.
+    /// The time of the return.
     pub ended: u64,
-    /// What it was.
+    /// The operation and its result.
     pub operation: Op,
 }
 
-/// One way in which it can have been so far: the state, and which of those under way have had their effect.
+/// One possible linearization so far: the state, and a bit for each operation in flight that has taken effect.
 type Way<State> = (State, u64);
 
 /// Searches for an order that begins with the default state.
 ///
 /// # Errors
-/// The first operation for which there is no place, and what came before it.
+/// The first operation that no order explains, and the events before it.
 pub fn check<Op: Operation>(events: &[Event<Op>]) -> Result<(), String> {
-    // At the same moment beginnings come first: those two operations may have crossed.
+    // At equal times invocations sort before returns, so the two operations count as concurrent.
     let mut moments: Vec<(u64, bool, usize)> = Vec::new();
     for (index, event) in events.iter().enumerate() {
         moments.extend([(event.began, false, index), (event.ended, true, index)]);
@@ -70,7 +71,8 @@ struct UnderWay<'a, Op> {
 }
 
 impl<Op: Operation> UnderWay<'_, Op> {
-    /// All ways to go on in which operation `wanted` has had its effect, with others before it where need be. It has ended then.
+    /// Extends the candidates until the operation with the bit `wanted` has taken effect, after other operations in
+    /// flight where necessary. That operation has returned, so its bit is cleared in the results.
     fn with_effect(&self, ways: &HashSet<Way<Op::State>>, wanted: u64) -> HashSet<Way<Op::State>> {
         let (mut seen, mut found) = (HashSet::new(), HashSet::new());
         let mut todo: Vec<_> = ways.iter().cloned().collect();
@@ -95,7 +97,8 @@ impl<Op: Operation> UnderWay<'_, Op> {
         found
     }
 
-    /// Who only looks has looked as soon as it can have been so: no later moment explains more.
+    /// Lets each operation take effect that leaves the state unchanged. Placing a read as early as possible excludes no
+    /// order.
     fn with_looks(&self, (state, mut done): Way<Op::State>) -> Way<Op::State> {
         for (slot, index) in &self.slots {
             if self.events[*index].operation.after(&state).as_ref() == Some(&state) {
@@ -167,7 +170,7 @@ mod tests {
         assert!(!is_fine(&[(0, 1, Write(1)), (2, 3, Read(0))]));
         assert!(!is_fine(&[(0, 1, Write(1)), (2, 3, Write(2)), (4, 5, Read(1))]));
         assert!(!is_fine(&[(0, 1, Read(1)), (2, 3, Write(1))]));
-        // One has seen the new value, and another one the old value after that.
+        // One read returns the new value, and a later read the old one.
         assert!(!is_fine(&[(0, 10, Write(1)), (2, 3, Read(1)), (4, 5, Read(0))]));
         assert!(!is_fine(&[(0, 10, Write(1)), (0, 10, Write(2)), (11, 12, Read(1)), (13, 14, Read(2))]));
     }

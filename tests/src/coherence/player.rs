@@ -1,4 +1,4 @@
-//! Workers on all nodes that do random things to the same names and files.
+//! Runs workers on all nodes that make random calls on the same names and files, and checks their history.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -13,21 +13,21 @@ use super::{Clock, Node};
 use crate::rng::{Rng, mix};
 use crate::watchdog;
 
-/// Directories with names.
+/// The number of directories with shared names.
 const DIRS: usize = 2;
 
-/// How much is done.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Play {
-    /// Repeats the choices, though not the order in which nodes come to them.
+    /// Fixes the choices of the workers, but not their interleaving.
     pub seed: u64,
     /// Threads on each node.
     pub workers: usize,
-    /// What each of them does.
+    /// Operations of each thread.
     pub operations: usize,
 }
 
-/// What a worker has done.
+/// The operations of one worker, for each directory and file.
 struct Seen {
     names: Vec<Vec<Event<NamesOp>>>,
     files: Vec<Vec<Event<FileOp>>>,
@@ -39,11 +39,11 @@ impl Seen {
     }
 }
 
-/// Lets workers on all nodes loose in `folder`, which is new, and looks for an order of what they saw. Returns how many operations
-/// that were.
+/// Runs the workers on all nodes in the new directory `folder`, and checks that their history is linearizable. Returns
+/// the number of operations.
 ///
 /// # Errors
-/// What no order explains.
+/// The operations that no order explains.
 pub fn play(nodes: &[&Path], folder: &str, play: Play) -> Result<usize, String> {
     let home = nodes[0].join(folder);
     std::fs::create_dir(&home).unwrap();
@@ -69,7 +69,7 @@ pub fn play(nodes: &[&Path], folder: &str, play: Play) -> Result<usize, String> 
     judge(&all)
 }
 
-/// Each directory and each file by itself: if all have an order, all together have one.
+/// Checks each directory and file separately: if each history is linearizable, so is their union.
 fn judge(all: &[Seen]) -> Result<usize, String> {
     let (mut count, mut wrong) = (0, String::new());
     for dir in 0..DIRS {
@@ -118,7 +118,7 @@ fn work(
         let part = PARTS[index];
         let check = |error: &std::io::Error| panic!("node {}: {part:?}: {error}", node.0);
         let _step = watchdog::step(&format!("node {}: {part:?} of a file", node.0));
-        // Some keep it open for long, some open it each time; and some can only read.
+        // A descriptor is reopened at random, so its age varies, and some are read-only.
         if open[index].is_none() || rng.chance(20) {
             let reads_only = rng.chance(30);
             let opened = Open::new(part, &home.join(format!("file{index}")), reads_only).inspect_err(check);

@@ -1,5 +1,5 @@
-//! Whether what a crash has left keeps the promises of a [`History`].
-#![allow(missing_docs)] // The fields of the variants name themselves.
+//! Checks the tree that a crash has left against the guarantees recorded in a [`History`].
+#![allow(missing_docs)] // The fields of the variants are self-explanatory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -12,12 +12,12 @@ use crate::data;
 /// How strict the check is.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// Bytes that were written but not yet synced may read as zero. The stand-in needs that (ext4 can make a longer
-    /// size durable before the data of a block that it had already); lunfs does not.
+    /// Bytes that were written but not yet synced may read as zero. ext4 needs this, because it can make a larger size
+    /// durable before the data of a block that was already allocated; lunfs does not.
     pub unsynced_may_be_zero: bool,
 }
 
-/// What stands at a path.
+/// The file that was found at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FoundEntry {
     /// A directory.
@@ -28,7 +28,7 @@ pub enum FoundEntry {
     Link(String),
 }
 
-/// What was found, by path relative to the root.
+/// The tree that was found, by path relative to the root.
 pub type Found = BTreeMap<String, FoundEntry>;
 
 /// Reads everything below `root`.
@@ -67,18 +67,18 @@ pub fn read_found(root: &Path) -> Found {
     found
 }
 
-/// The state that is in force after a crash: names, and the contents of files.
+/// The state after a crash: names, and the contents of files.
 pub(super) type State = (Names, BTreeMap<FileId, Vec<u8>>);
 
-/// Checks one thread's part of what was found. Gives the names that are in force now and the contents of their files.
+/// Checks one thread's part of the tree. Returns the names that have survived and the contents of their files.
 ///
 /// # Errors
-/// What breaks the promises, for the history that comes closest.
+/// The differences from the closest state that the history allows.
 pub(super) fn check(history: &History, found: &Found, rules: Rules) -> Result<State, Vec<String>> {
     let mine: BTreeMap<&str, &FoundEntry> =
         found.iter().filter(|(path, _)| history.owns(path)).map(|(path, entry)| (path.as_str(), entry)).collect();
     let mut names = history.synced.clone();
-    // Names that fit count more than contents that do.
+    // A state with matching names is closer than one without, whatever the contents.
     let mut closest = ((true, usize::MAX), 0, Vec::new());
     for applied in 0..=history.pending.len() {
         if applied > 0 {
@@ -183,14 +183,14 @@ fn contents(names: &Names, found: &BTreeMap<&str, &FoundEntry>) -> BTreeMap<File
     contents
 }
 
-/// Whether what is known of a file explains a content.
+/// Checks that the recorded state of a file explains `content`.
 ///
 /// # Errors
-/// What does not fit.
+/// The first size or byte that it does not explain.
 fn explain(state: &FileState, content: &[u8], rules: Rules) -> Result<(), String> {
     let mut size = state.base.len() as u64;
     let mut sizes = vec![size..=size];
-    // From where on a hole may have been made.
+    // The lowest offset at which an unsynced change may have made a hole.
     let mut zero_from = u64::MAX;
     for change in &state.changes {
         match *change {

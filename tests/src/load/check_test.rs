@@ -115,7 +115,8 @@ fn a_rename_is_atomic_and_in_order() {
     assert!(check(&history, &before, STRICT).is_ok());
     assert!(check(&history, &found(&[("t0/b", one.clone())]), STRICT).is_ok());
     assert!(check(&history, &found(&[("t0/b", one.clone()), ("t0/c", file(3, vec![]))]), STRICT).is_ok());
-    // Lost altogether, still the old one, in both places, and a later operation without the rename before it.
+    // Rejected: the source is lost while the target is still the old file, the target is lost, and a later operation
+    // has survived without the rename.
     assert!(check(&history, &found(&[("t0/b", two.clone())]), STRICT).is_err());
     assert!(check(&history, &found(&[("t0/a", one.clone())]), STRICT).is_err());
     let later = found(&[("t0/a", one), ("t0/b", two), ("t0/c", file(3, vec![]))]);

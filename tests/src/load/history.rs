@@ -1,15 +1,15 @@
-//! What one thread has done, and which of it is promised.
-#![allow(missing_docs)] // The fields of the variants name themselves.
+//! Records the operations of one thread, and which of them are guaranteed to be durable.
+#![allow(missing_docs)] // The fields of the variants are self-explanatory.
 
 use std::collections::BTreeMap;
 
 use super::names::{Event, Names, Node, parent};
 use crate::data;
 
-/// A file of the record; not its inode number.
+/// Identifies a file in the history; not its inode number.
 pub type FileId = u64;
 
-/// What can be made durable.
+/// An object that fsync can make durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     /// A file.
@@ -18,7 +18,7 @@ pub enum Key {
     Dir(u64),
 }
 
-/// The directory of a thread's own, as a [`Key::Dir`].
+/// The thread's own directory, as a [`Key::Dir`].
 pub(super) const OWN: u64 = 0;
 /// The directory in which all threads work.
 pub(super) const SHARED: u64 = 1;
@@ -32,14 +32,14 @@ pub enum Change {
     Truncate { to: u64 },
 }
 
-/// What is known of a file's content.
+/// The recorded content of a file.
 #[derive(Debug, Clone, Default)]
 pub struct FileState {
-    /// As it was at the last acknowledged fsync.
+    /// The content at the last acknowledged fsync.
     pub base: Vec<u8>,
-    /// As it is for somebody who reads it now.
+    /// The content that a read returns now.
     pub current: Vec<u8>,
-    /// What was done since that fsync, the operation under way included.
+    /// The changes since that fsync, including the one in flight.
     pub changes: Vec<Change>,
 }
 
@@ -59,39 +59,39 @@ impl FileState {
     }
 }
 
-/// An operation that was asked for and not yet answered.
+/// An operation that was issued and has not returned.
 #[derive(Debug, Clone)]
 struct UnderWay {
-    /// What it touches.
+    /// The objects that it changes.
     keys: Vec<Key>,
-    /// What it does to a file's content.
+    /// Its change of a file's content.
     change: Option<(FileId, Change)>,
 }
 
-/// The record of one thread.
+/// The history of one thread.
 #[derive(Debug, Clone)]
 pub struct History {
-    /// Which thread.
+    /// The index of the thread.
     pub thread: u64,
-    /// The names that are promised.
+    /// The names that are guaranteed to be durable.
     pub synced: Names,
-    /// What was done since, in order, with a number each; the operation under way included.
+    /// The later operations in order, each with its sequence number, including the one in flight.
     pub pending: Vec<(u64, Event)>,
     /// The names as the thread sees them.
     pub now: Names,
     /// The files.
     pub files: BTreeMap<FileId, FileState>,
-    /// The last change that touched each.
+    /// For each object, the sequence number of its last change.
     touched: BTreeMap<Key, u64>,
     under_way: Option<UnderWay>,
-    /// Everything that was done since the last crash, for whoever looks for the cause of a failure.
+    /// A line for each operation since the last crash, to diagnose a failure.
     log: Vec<String>,
     next_number: u64,
     next_id: u64,
 }
 
 impl History {
-    /// A thread that has done nothing yet.
+    /// The empty history of a thread.
     #[must_use]
     pub fn new(thread: u64) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl History {
         self.next_id
     }
 
-    /// The directory of the thread's own.
+    /// The thread's own directory.
     #[must_use]
     pub fn own(&self) -> String {
         format!("t{}", self.thread)
@@ -145,7 +145,7 @@ impl History {
         }
     }
 
-    /// What an operation touches: the inodes whose own fsync has to wait for it.
+    /// The inodes that an operation changes. An fsync of any of them makes it durable.
     fn touches(&self, event: &Event) -> Vec<Key> {
         let dir_of = |path: &str| self.dir_key(parent(path));
         let mut keys = match event {
@@ -176,7 +176,7 @@ impl History {
         keys
     }
 
-    /// An operation on names is about to be asked for.
+    /// Records an operation on names before it is issued.
     pub fn begin(&mut self, event: Event) {
         let keys = self.touches(&event);
         if let Event::Create { file, .. } = &event {
@@ -187,7 +187,7 @@ impl History {
         self.under_way = Some(UnderWay { keys, change: None });
     }
 
-    /// A change of content is about to be asked for.
+    /// Records a change of content before it is issued.
     pub fn begin_change(&mut self, file: FileId, change: Change) {
         let state = self.files.get_mut(&file).expect("only known files are changed");
         state.changes.push(change);
@@ -203,7 +203,7 @@ impl History {
         self.under_way = Some(UnderWay { keys, change: Some((file, change)) });
     }
 
-    /// What was begun has succeeded.
+    /// Records that the operation in flight has succeeded.
     pub fn done(&mut self) {
         let UnderWay { keys, change } = self.under_way.take().expect("something was begun");
         if let Some((file, change)) = change {
@@ -217,7 +217,7 @@ impl History {
         self.next_number += 1;
     }
 
-    /// The content and size of a file are promised from now on.
+    /// Records that the content and size of a file are durable.
     pub fn content_acknowledged(&mut self, file: FileId) {
         self.log.push(format!("   content of file {file} acknowledged"));
         let state = self.files.get_mut(&file).unwrap();
@@ -225,8 +225,8 @@ impl History {
         state.changes.clear();
     }
 
-    /// Everything that was done to a file's inode, or to a directory's entries, is promised from now on; and so is all
-    /// that went into the journal before.
+    /// Records that all changes of a file's inode, or of a directory's entries, are durable, and so is everything that
+    /// entered the journal before them.
     pub fn inode_acknowledged(&mut self, key: Key) {
         let upto = self.touched.get(&key).copied().unwrap_or(0);
         self.log.push(format!("   {key:?} acknowledged, and all up to {upto}"));
@@ -239,7 +239,7 @@ impl History {
         }
     }
 
-    /// Everything that was acknowledged is promised: who did it has not crashed.
+    /// Treats every operation that has returned as durable, for a thread whose node has not crashed.
     pub fn all_acknowledged(&mut self) {
         let answered = self.pending.len() - usize::from(self.under_way.is_some());
         for (_, event) in self.pending.drain(..answered) {
@@ -253,13 +253,13 @@ impl History {
         }
     }
 
-    /// What was done since the last crash, a line each.
+    /// A line for each operation since the last crash.
     #[must_use]
     pub fn log(&self) -> &[String] {
         &self.log
     }
 
-    /// What a crash has left is the truth from now on.
+    /// Continues from the state that a crash has left.
     pub fn restart(&mut self, names: Names, contents: BTreeMap<FileId, Vec<u8>>) {
         self.log.clear();
         self.pending.clear();

@@ -1,17 +1,17 @@
-//! A mixed load by several threads that remembers what it was promised, and the check of those promises after a crash.
+//! A mixed load of several threads that records which changes are durable, and the check of that record after a crash.
 //!
-//! The record is kept in this process, never on the volume under test: the daemon dies, the record does not.
+//! The record is kept in this process, never on the volume under test, so it survives the daemon.
 //!
-//! What is promised
-//! * **Names.** All changes of names go through one journal, in order. So after a crash the names of a thread (whose
-//!   operations follow each other) are exactly those after some number of its operations: nothing is half renamed,
-//!   nothing earlier is missing while something later is there. The number is at least that of the last operation that
-//!   touched an inode, or a directory's entries, before an acknowledged `fsync` of that inode or directory. An
-//!   operation that was under way at the crash may have happened.
-//! * **Content.** Every byte of a file that stood there at its last acknowledged `fsync`, and that no later operation
-//!   wrote or cut off, is unchanged. Other bytes are what some operation wrote there, or zero where a hole was made:
-//!   never anything else, because data is written before the metadata that refers to it. The size is one that the file
-//!   has had since that `fsync`, or has passed through while it was being written.
+//! The guarantees:
+//! * **Names.** All changes of names go through one journal, in order. A thread's operations are sequential, so after a
+//!   crash its names are exactly those after some prefix of its operations: no rename is half done, and no operation
+//!   survives without the earlier ones. The prefix includes at least the last operation that changed an inode, or a
+//!   directory's entries, before an acknowledged `fsync` of that inode or directory. An operation that was in flight at
+//!   the crash may have happened.
+//! * **Content.** Every byte that a file had at its last acknowledged `fsync`, and that no later operation wrote or
+//!   truncated, is unchanged. Any other byte has a value that some operation wrote there, or is zero where a hole was
+//!   made. Nothing else is allowed, because data is written before the metadata that refers to it. The size is one that
+//!   the file has had since that `fsync`, or has passed through during a write.
 
 mod check;
 mod history;

@@ -1,14 +1,14 @@
 //! The names of one thread, and the operations that change them.
-#![allow(missing_docs)] // The fields of the variants name themselves.
+#![allow(missing_docs)] // The fields of the variants are self-explanatory.
 
 use std::collections::BTreeMap;
 
 use super::history::FileId;
 
-/// What a name stands for.
+/// The file that a name refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Node {
-    /// A directory, with a number that renames leave alone.
+    /// A directory, with an ID that a rename does not change.
     Dir(u64),
     /// A regular file.
     File(FileId),
@@ -16,42 +16,42 @@ pub enum Node {
     Link(String),
 }
 
-/// A change of names, modes or sizes: what goes through the journal.
+/// A change that goes through the journal: of names, a mode or a size.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A file came to be.
+    /// A file was created.
     Create { path: String, file: FileId, mode: u32 },
-    /// A directory came to be.
+    /// A directory was created.
     Mkdir { path: String, dir: u64 },
-    /// A symbolic link came to be.
+    /// A symbolic link was created.
     Symlink { path: String, target: String },
-    /// A file got another name.
+    /// A file got a hard link.
     Link { from: String, to: String },
-    /// A name of a file or symbolic link went away.
+    /// A file or symbolic link was unlinked.
     Unlink { path: String },
-    /// An empty directory went away.
+    /// An empty directory was removed.
     Rmdir { path: String },
-    /// A name changed; what had the new name before lost it.
+    /// An entry was renamed, replacing any entry with the new name.
     Rename { from: String, to: String },
-    /// Two names changed places.
+    /// Two entries were exchanged.
     Exchange { a: String, b: String },
     /// Permissions changed.
     Chmod { file: FileId, mode: u32 },
-    /// The size of a file changed, which is in the journal but not among the names.
+    /// The content or size of a file changed. This has a position in the journal, but changes no name.
     Size,
 }
 
 /// Paths relative to the root, and the permissions of files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
-    /// What each path stands for.
+    /// The file at each path.
     pub paths: BTreeMap<String, Node>,
-    /// Permissions of each file, whether it has names or not.
+    /// Permissions of each file, including unlinked ones.
     pub modes: BTreeMap<FileId, u32>,
 }
 
 impl Names {
-    /// Makes a change that is known to be possible.
+    /// Applies a change that is known to be possible.
     pub fn apply(&mut self, event: &Event) {
         match event {
             Event::Create { path, file, mode } => {
@@ -80,7 +80,7 @@ impl Names {
         }
     }
 
-    /// Takes out a name and everything below it.
+    /// Removes and returns a path and everything below it.
     fn take(&mut self, path: &str) -> Vec<(String, Node)> {
         let below = format!("{path}/");
         let gone = |key: &String| key == path || key.starts_with(&below);
@@ -88,7 +88,7 @@ impl Names {
         keys.into_iter().map(|key| self.paths.remove_entry(&key).unwrap()).collect()
     }
 
-    /// Puts back what was taken from `from`, at `to`.
+    /// Inserts the entries that were taken from `from` at `to`.
     fn put(&mut self, from: &str, to: &str, taken: Vec<(String, Node)>) {
         for (key, node) in taken {
             self.paths.insert(format!("{to}{}", &key[from.len()..]), node);
@@ -102,7 +102,7 @@ impl Names {
         self.paths.range(below.clone()..).next().is_some_and(|(key, _)| key.starts_with(&below))
     }
 
-    /// How many names a file has.
+    /// The link count of a file.
     #[must_use]
     pub fn links(&self, file: FileId) -> u64 {
         self.paths.values().filter(|node| **node == Node::File(file)).count() as u64

@@ -1,4 +1,4 @@
-//! A load of several threads as one thing: start it, crash it, check what is left.
+//! Starts and stops the threads of a load, and checks the tree that a crash has left.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use super::history::History;
 use super::worker::{Shared, Worker};
 use crate::watchdog;
 
-/// A load at work.
+/// A running load.
 pub struct Load {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<History>>,
 }
 
-/// Makes the directories that the threads work in, durably. Once, on an empty volume.
+/// Creates and syncs the directories that the threads work in. Call it once, on an empty volume.
 #[track_caller]
 pub fn skeleton(root: &Path, threads: u64) -> Vec<History> {
     let make =
@@ -50,7 +50,7 @@ impl Load {
         (self.shared.operations.load(Ordering::Relaxed), self.shared.syncs.load(Ordering::Relaxed))
     }
 
-    /// Waits until so many operations are acknowledged, or a thread has ended.
+    /// Waits until `operations` operations are acknowledged, or a thread has ended.
     pub fn wait_for(&self, operations: u64) {
         let _step = watchdog::step(&format!("waiting for {operations} operations of the load"));
         while self.counts().0 < operations && !self.threads.iter().any(JoinHandle::is_finished) {
@@ -63,12 +63,12 @@ impl Load {
         self.shared.crashed.store(true, Ordering::SeqCst);
     }
 
-    /// From now on errors are expected, and the threads go on until one comes.
+    /// From now on errors are expected, and each thread continues until it gets one.
     pub fn expect_crash_soon(&self) {
         self.shared.tolerant.store(true, Ordering::SeqCst);
     }
 
-    /// Waits for the threads, and gives back what they have been promised.
+    /// Waits for the threads, and returns their histories.
     ///
     /// # Panics
     /// When one of them panicked, because an operation failed before the crash.
@@ -80,10 +80,10 @@ impl Load {
     }
 }
 
-/// Checks the promises made to all threads, and makes what was found the start of the next round.
+/// Checks `found` against the histories of all threads, and makes it the start of the next round.
 ///
 /// # Panics
-/// When a promise is broken, with all that is wrong.
+/// When a guarantee is violated, with all differences.
 #[track_caller]
 pub fn adopt(histories: &mut [History], found: &Found, rules: Rules) {
     let mut wrong = Vec::new();

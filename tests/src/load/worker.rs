@@ -13,14 +13,14 @@ use super::names::{Event, Node};
 use crate::data;
 use crate::rng::Rng;
 
-/// Beyond this many names, a thread rather removes than creates.
+/// Beyond this many names, a thread removes entries instead of creating them.
 const NAMES_MAX: usize = 120;
 /// Longest file of the load, in bytes.
 const SIZE_MAX: u64 = 400 << 10;
 /// Files kept open between operations.
 const OPEN_MAX: usize = 6;
 
-/// What the threads of a load share.
+/// The state that the threads of a load share.
 #[derive(Debug, Default)]
 pub struct Shared {
     /// The crash has begun: errors are expected from now on.
@@ -45,7 +45,7 @@ pub struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    /// Goes on where `history` ends.
+    /// A worker that continues `history`.
     #[must_use]
     pub fn new(history: History, seed: u64, root: &'a Path, shared: &'a Shared) -> Self {
         let rng = Rng::new(seed ^ (history.thread << 40));
@@ -104,7 +104,7 @@ impl<'a> Worker<'a> {
         self.at = format!("{what} {path}");
     }
 
-    /// Asks for a change of names, and records it before and after.
+    /// Runs a change of names, and records it before and after.
     fn change_names(&mut self, event: Event, act: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         self.at = format!("{event:?}");
         self.history.begin(event);
@@ -113,7 +113,7 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// A directory to put something into; the shared one half the time.
+    /// A random directory for a new entry; the shared one in 40% of the cases.
     fn a_dir(&mut self) -> String {
         let dirs = self.paths(|node| matches!(node, Node::Dir(_)));
         if self.rng.chance(40) {
@@ -123,7 +123,7 @@ impl<'a> Worker<'a> {
         if self.rng.chance(50) { own } else { self.rng.pick(&dirs).cloned().unwrap_or(own) }
     }
 
-    /// A name that is free.
+    /// An unused path.
     fn new_path(&mut self) -> String {
         let dir = self.a_dir();
         let id = self.history.new_id() & 0xFFFF_FFFF;
@@ -149,7 +149,7 @@ impl<'a> Worker<'a> {
         self.history.files[&file].current.len() as u64
     }
 
-    /// A length as files have them: mostly small, often at a boundary of blocks.
+    /// A realistic length: mostly small, often at a block boundary.
     fn a_length(&mut self) -> u64 {
         match self.rng.below(10) {
             0..=3 => self.rng.within(1..3000),
@@ -225,7 +225,7 @@ impl<'a> Worker<'a> {
             return self.truncate_to(&path, file, 0);
         }
         let handle = self.open(&path, file)?;
-        // A gap now and then, so that holes are made by writing, too.
+        // Leave a gap at times, so that writes make holes too.
         let gap = if self.rng.chance(10) { self.a_length() } else { 0 };
         let len = self.a_length();
         self.write_data(&handle, file, size + gap, len)?;
@@ -275,7 +275,7 @@ impl<'a> Worker<'a> {
             let last = self.history.now.links(file) == 1;
             let handle = self.open(&path, file)?;
             if last && self.rng.chance(30) {
-                // Stays open without a name: an orphan for the crash to find.
+                // Keep the unlinked file open, so that the crash leaves an orphan.
                 self.orphans.push(handle);
                 if self.orphans.len() > 3 {
                     self.orphans.remove(0);
@@ -293,7 +293,7 @@ impl<'a> Worker<'a> {
         let Some(from) = self.rng.pick(&all).cloned() else { return self.create() };
         let is_dir = matches!(self.history.now.paths[&from], Node::Dir(_));
         let files = self.paths(|node| !matches!(node, Node::Dir(_)));
-        // Directories keep to free names below the thread's own directory, files may also replace others.
+        // A directory moves only to an unused name in the thread's own directory. A file may also replace another.
         let to = if is_dir {
             format!("{}/d{}", self.history.own(), self.history.new_id() & 0xFFFF_FFFF)
         } else if self.rng.chance(40) {
@@ -360,7 +360,7 @@ impl<'a> Worker<'a> {
         })
     }
 
-    /// What editors do: write a new file, sync it, rename it over the old one, sync the directory.
+    /// Saves a file as editors do: writes a new file, syncs it, renames it over the old one, and syncs the directory.
     fn replace(&mut self) -> io::Result<()> {
         let Some((old, _)) = self.a_file() else { return self.create() };
         let new = self.new_path();
@@ -375,7 +375,7 @@ impl<'a> Worker<'a> {
         self.sync_dir(&dir)
     }
 
-    /// A write with O_SYNC to a file of which everything else is promised already: then all of it is promised.
+    /// Writes with `O_SYNC` to a file whose other content is durable already, so that all of it is durable afterwards.
     fn write_synchronously(&mut self) -> io::Result<()> {
         let Some((path, file)) = self.a_file() else { return self.create() };
         if !self.history.files[&file].changes.is_empty() {
@@ -415,7 +415,7 @@ impl<'a> Worker<'a> {
         let handle = self.open(&path, file)?;
         self.saying("fdatasync", &path);
         handle.sync_data()?;
-        // Content and size, but nothing about names.
+        // fdatasync guarantees content and size, but nothing about names.
         self.history.content_acknowledged(file);
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);
         self.keep(file, handle);

@@ -313,7 +313,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Checks what a crash of this worker's node has left of the data files, and makes that the model.
+    /// Checks the data files after a crash of this worker's node, and updates the model to their state.
     pub(super) fn adopt_files(&mut self) -> Step {
         for (file, spec) in FILES.iter().enumerate() {
             self.subject = Some(file);

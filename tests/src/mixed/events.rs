@@ -32,7 +32,7 @@ pub enum Event {
     Reclaim,
     /// The daemon is stopped, sometimes for longer than its lease.
     Pause,
-    /// So is the node's disk.
+    /// The node's disk is stalled, sometimes for longer than the lease.
     DiskStall,
     /// The daemon is killed after a sync, while the peers work. No program may get an error.
     KillSynced,
@@ -41,7 +41,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// Each as frequent as a run draws it.
+    /// The events to draw from. A repeated one is drawn more often.
     pub(super) const ALL: [Self; 13] = [
         Self::Restart,
         Self::Restart,
@@ -59,7 +59,8 @@ impl Event {
     ];
 }
 
-/// No crash is in progress when the main thread uses a worker, and no other worker conflicts with it.
+/// Asserts that a step of the main thread was not skipped: no crash is in progress when that thread uses a worker, and
+/// no other worker conflicts with it.
 pub(super) fn done(step: Step) {
     assert!(step.is_ok());
 }

@@ -83,7 +83,7 @@ pub(super) struct DataFile {
     claims: Vec<Claim>,
     unsynced: Vec<Unsynced>,
     resizes: u64,
-    /// For each node, the resizes that its kernel has been told of.
+    /// For each node, the number of resizes that its kernel has seen.
     known_resizes: [u64; NODES_MAX],
     /// The last calls, for the report of a failure.
     history: VecDeque<String>,
@@ -229,7 +229,7 @@ impl DataFile {
         self.attributes[index] == found || self.unsynced_of(node).any(is_old)
     }
 
-    /// Continues with what a crash of `node` has left.
+    /// Continues from the content that a crash of `node` has left.
     pub(super) fn adopt(&mut self, node: usize, bytes: Vec<u8>) {
         self.bytes = bytes;
         self.unsynced.retain(|change| change.claim.node != node);

@@ -155,7 +155,7 @@ fn create_files(worker: &Worker) -> Step {
     worker.call(&Call::JournalData(data_steps::descriptor(JOURNALED, libc::O_RDONLY)), &[]).map(drop)
 }
 
-/// What a run does.
+/// The phases of a run.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Plan<'a> {
@@ -186,7 +186,7 @@ fn run_phases(operator: &mut Operator, model: &Model, plan: Plan) {
     }
 }
 
-/// One node verifies what is on the disk, and works with `-o single`.
+/// One node mounts with `-o single`, verifies the volume against the model, and runs a phase.
 fn run_single(operator: &mut Operator, model: &Model) {
     *model.profile.lock() = Arc::new(Profile::everything());
     let mut single = Options::draw(&mut operator.rng);

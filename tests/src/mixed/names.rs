@@ -121,7 +121,7 @@ impl Worker {
         step
     }
 
-    /// Claims those of `slots` that no worker is changing, while `look` runs.
+    /// Claims for reading each of `slots` that no worker is changing, while `read` runs.
     fn look<T>(&self, slots: &[usize], look: impl FnOnce(&[(usize, Option<Arc<Inode>>)]) -> T) -> T {
         let mut names = self.model.names.lock();
         let mut claimed = Vec::new();
@@ -226,7 +226,7 @@ impl Worker {
         self.look(&slots, |claimed| self.check_entries(claimed))
     }
 
-    /// An open file keeps its content, whatever becomes of its name.
+    /// Checks that an open file keeps its content, even if it is renamed or unlinked.
     pub(super) fn hold_open(&mut self) -> Step {
         let slots = [(); 6].map(|()| self.rng.index(NAMES));
         let (file, inode) = self.look(&slots, |claimed| {
@@ -281,7 +281,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Removes whatever a crash of `node` has left under the names that it had changed and not synced.
+    /// Removes the names that `node` had changed and not synced before its crash.
     pub(super) fn remove_unsynced_names(&mut self, node: usize) -> Step {
         self.subject = None;
         for slot in 0..NAMES {

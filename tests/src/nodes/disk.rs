@@ -1,10 +1,10 @@
-//! The way of one node to the shared disk, with its faults.
+//! One node's path to the shared disk, with fault injection.
 //!
-//! * What was answered is what all nodes read from then on: there is no cache anywhere.
-//! * A request that waits is in nobody's way, not even in that of the node's other ones.
-//! * When a call that changes something here returns, no request is left that is treated in the old way.
+//! * There is no cache: once a write has completed, all nodes read its data.
+//! * A waiting request blocks no other request, not even one of the same node.
+//! * When a call that changes the faults returns, no request is left that the old setting applies to.
 //!
-//! A request is done whole: nobody reads half of it. Flushes succeed without doing anything, since the power stays on.
+//! Each request is atomic. Flushes succeed without doing anything, since the power stays on.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -17,27 +17,27 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use super::story::Story;
 
-/// What becomes of the requests of a node.
+/// How the disk treats the requests of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Io {
-    /// They are done.
+    /// They complete at once.
     Works,
-    /// They are done after this time.
+    /// They complete after this time.
     Slow(Duration),
     /// They wait in one queue with those of all other throttled nodes, which is served at this rate.
     Throttled {
         /// The bandwidth of the whole disk.
         bytes_per_second: u32,
     },
-    /// They are neither done nor answered, until something else is set: then that happens to them.
+    /// They wait until another mode is set, which then applies to them.
     Held,
-    /// They are not done, and answered with EIO.
+    /// They fail with EIO, without any effect.
     Fails,
 }
 
-/// What all nodes share.
+/// The content of the disk, which all nodes share.
 pub(super) struct Image {
-    /// Locked, since the kernel lets a reader of a file see half of a write, and a disk never half a sector.
+    /// Locked, because a read of a file can see half of a write, whereas a disk never returns half a sector.
     file: RwLock<File>,
     size_bytes: u64,
     /// When the queue of throttled requests is empty.
@@ -48,7 +48,7 @@ impl Image {
     pub(super) fn open(path: &Path) -> Self {
         let file = File::options().read(true).write(true).open(path);
         let file = file.unwrap_or_else(|error| panic!("cannot open {}: {error}", path.display()));
-        // Of a block device, the end is the only place that tells the size.
+        // A block device reports its size only through a seek to the end.
         let size_bytes = rustix::fs::seek(&file, rustix::fs::SeekFrom::End(0)).unwrap();
         Self { file: RwLock::new(file), size_bytes, busy_until: Mutex::new(Instant::now()) }
     }
@@ -81,7 +81,7 @@ impl Image {
     }
 }
 
-/// Something that a node asks of its disk.
+/// A request of a node to its disk.
 pub(super) enum Request {
     Read { offset_bytes: u64, len_bytes: u32, reply: ReplyData },
     Write { offset_bytes: u64, data: Vec<u8>, reply: ReplyWrite },
@@ -129,9 +129,9 @@ impl Request {
 }
 
 struct Waiting {
-    /// None: until something else is set.
+    /// `None`: the request is held until another mode is set.
     due: Option<Instant>,
-    /// The thread that asked.
+    /// The thread that has issued the request.
     pid: u32,
     request: Request,
 }
@@ -150,7 +150,7 @@ struct State {
     ended: bool,
 }
 
-/// The shared disk as one node has it: a file to be opened, with O_DIRECT or without, or put under a loop device
+/// One node's view of the shared disk: a file to open, with or without `O_DIRECT`, or to put under a loop device
 /// (`LoopDevice::attach(disk.path(), &["--direct-io=on"])`).
 pub struct Disk {
     who: String,
@@ -189,7 +189,7 @@ impl Disk {
         self.image.size_bytes
     }
 
-    /// What happens to all requests from now on, and to those that wait.
+    /// Sets the mode of all new and waiting requests.
     pub fn set(&self, io: Io) {
         self.change(Some(io), Some(io));
     }
@@ -240,20 +240,20 @@ impl Disk {
         }
     }
 
-    /// How many reads wait.
+    /// The number of waiting reads.
     #[must_use]
     pub fn waiting_reads(&self) -> usize {
         self.state.lock().waiting.iter().filter(|one| one.request.is_read()).count()
     }
 
-    /// How many writes and flushes wait.
+    /// The number of waiting writes and flushes.
     #[must_use]
     pub fn waiting_writes(&self) -> usize {
         self.state.lock().waiting.iter().filter(|one| !one.request.is_read()).count()
     }
 
-    /// Lets the writes arrive that were held when their process was killed, whatever the node's requests meet now; until
-    /// then, and without this for ever, they are lost. Returns how many there were.
+    /// Applies the writes that were held when their process was killed, regardless of the current mode. Without this
+    /// call they never reach the disk. Returns their number.
     pub fn land_late_writes(&self) -> usize {
         let mut state = self.state.lock();
         let late = std::mem::take(&mut state.late);
@@ -264,7 +264,7 @@ impl Disk {
         late.len()
     }
 
-    /// Something new from thread `pid` of the node.
+    /// Accepts a request from thread `pid` of the node.
     pub(super) fn take(&self, pid: u32, request: Request) {
         self.treat(&mut self.state.lock(), pid, request);
     }
@@ -295,7 +295,8 @@ impl Disk {
         }
     }
 
-    /// Answers what is held of a process group that was killed and cannot end before. The writes stay on their way.
+    /// Fails the held requests of a killed process group, which cannot exit before they complete. Its writes are kept
+    /// for `Disk::apply_late_writes`.
     pub(super) fn forsake(&self, group: u32) {
         let mut state = self.state.lock();
         let is_forsaken = |one: &mut Waiting| one.due.is_none() && !is_of_others(one.pid, group);
@@ -308,7 +309,7 @@ impl Disk {
         }
     }
 
-    /// Nothing is done any more.
+    /// Fails all waiting and future requests.
     pub(super) fn end(&self) {
         let mut state = self.state.lock();
         state.ended = true;
@@ -319,10 +320,11 @@ impl Disk {
     }
 }
 
-/// Whether a thread is there and of another process group. Threads of the kernel have none: they work for a loop device.
+/// Whether the thread exists and belongs to another process group. Kernel threads have no group: they work for a loop
+/// device.
 fn is_of_others(pid: u32, group: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // After the name, which may have anything in it: state, parent, group.
+    // The name may contain any character. After it come the state, the parent and the group.
     let of = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(2)?.parse::<u32>().ok());
     of.is_some_and(|of| of != 0 && of != group)
 }

@@ -1,5 +1,5 @@
-//! What runs that were killed have left: processes, loop devices, mounts, folders. All of it bears a mark with the number
-//! of the test process, so that only what belongs to nobody any more is cleared. (Networks end by themselves.)
+//! Clears the processes, loop devices, mounts and directories that killed test runs have left. Each has a mark with the
+//! PID of its test process, so that only those of dead processes are cleared. Network namespaces end automatically.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +28,7 @@ fn is_orphaned(text: &str) -> bool {
     pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
 
-/// Kills the processes whose mark is as `is_meant` says: those too that others of them have started.
+/// Kills the processes whose mark `selects` accepts. Their descendants have inherited the mark.
 pub(super) fn kill_processes(is_meant: impl Fn(&str) -> bool) {
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
@@ -41,9 +41,9 @@ pub(super) fn kill_processes(is_meant: impl Fn(&str) -> bool) {
     }
 }
 
-/// Clears what killed runs have left.
+/// Clears the leftovers of killed runs.
 pub(super) fn clear() {
-    // What a run in another mount namespace has left is not this one's to clear.
+    // Leave the leftovers of a run in another mount namespace alone.
     if !mountinfo().iter().any(|line| is_orphaned(&line.source)) {
         return;
     }

@@ -1,5 +1,5 @@
-//! Several nodes on this one machine: each has an address of its own, its own way to one shared disk, and processes. Any
-//! of the three can be taken from it.
+//! Simulates several nodes on this machine. Each has its own address, its own path to one shared disk, and its own
+//! processes, and a test can make any of the three fail.
 //!
 //! ```no_run
 //! use std::process::Command;
@@ -14,19 +14,19 @@
 //! let mut processes: Vec<_> = (0..5).map(start).collect();
 //! processes[0].wait_for("five members");
 //!
-//! nodes.cut(Cut::Node(2));                // from all others; Cut::OneWay(1, 3): only what 1 sends to 3
+//! nodes.cut(Cut::Node(2));                // from all peers; Cut::OneWay(1, 3): only packets from 1 to 3
 //! nodes.heal(Cut::Node(2));
 //! nodes[3].disk().set(Io::Fails);         // or Held, Slow(…); Works again
 //! processes[4].pause();                   // SIGSTOP
 //! processes[4].resume();
 //!
-//! nodes[1].disk().set_writes(Io::Held);   // a write is on its way …
+//! nodes[1].disk().set_writes(Io::Held);   // a write is in flight …
 //! processes[1].kill();                    // … when its node dies …
-//! nodes[1].disk().land_late_writes();     // … and arrives when the others have taken over.
+//! nodes[1].disk().apply_late_writes();    // … and reaches the disk after the peers have taken over.
 //! ```
 //!
-//! When the test fails, all that happened is printed in one order. Nothing outlives the test; what a killed one has left is
-//! cleared by the next one.
+//! When the test fails, the timeline of all nodes is printed. Nothing outlives the test; the next test clears the
+//! leftovers of one that was killed.
 
 use std::net::Ipv4Addr;
 use std::ops::Deref;
@@ -53,19 +53,19 @@ use network::{Network, address};
 use server::{Server, file_name};
 use story::Story;
 
-/// Some nodes, numbered from 0: `nodes[3]`, `nodes.iter()`, `nodes.len()`.
+/// A set of nodes, numbered from 0: `nodes[3]`, `nodes.iter()`, `nodes.len()`.
 pub struct Nodes {
     nodes: Vec<Node>,
     network: Arc<Network>,
     story: Arc<Story>,
-    /// In the environment of all their processes.
+    /// Identifies their processes, which have it in their environment.
     mark: String,
-    // The last ones to go, in this order.
+    // These are dropped last, in this order.
     _server: Server,
     scratch: Scratch,
 }
 
-/// One of them.
+/// One node.
 pub struct Node {
     index: usize,
     mark: String,
@@ -75,8 +75,8 @@ pub struct Node {
 }
 
 impl Nodes {
-    /// Makes `count` nodes that share the disk `image`: a file, or a block device. What the test itself reads and writes
-    /// there, the nodes see at once.
+    /// Creates `count` nodes that share the disk `image`, a file or a block device. The nodes see the test's own writes
+    /// to it at once.
     #[must_use]
     pub fn new(count: usize, image: &Path) -> Self {
         need::root_and_fuse();
@@ -97,19 +97,19 @@ impl Nodes {
         Self { nodes, network, story, mark, _server: server, scratch }
     }
 
-    /// Cuts connections: from now on nothing arrives, without an error for anybody.
+    /// Drops the packets that `cut` selects from now on, without an error for the sender.
     pub fn cut(&self, cut: Cut) {
         self.network.cut(cut);
         self.story.tell("network", &format!("cut: {cut:?}"));
     }
 
-    /// Takes back what [`Nodes::cut`] did with the same value. Other cuts stay.
+    /// Undoes [`Nodes::cut`] with the same value. Other cuts stay.
     pub fn heal(&self, cut: Cut) {
         self.network.heal(cut);
         self.story.tell("network", &format!("healed: {cut:?}"));
     }
 
-    /// Takes back all cuts, and lets all disks work.
+    /// Undoes all cuts, and sets all disks to `Io::Works`.
     pub fn heal_all(&self) {
         for cut in self.network.cuts() {
             self.heal(cut);
@@ -119,7 +119,7 @@ impl Nodes {
         }
     }
 
-    /// Adds a line of the test to what is printed when it fails.
+    /// Adds a line to the timeline that is printed if the test fails.
     pub fn note(&self, what: &str) {
         self.story.tell("test", what);
     }
@@ -143,19 +143,20 @@ impl Drop for Nodes {
 }
 
 impl Node {
-    /// By which the others reach it. It may listen on any port: hosts do not share them.
+    /// The address at which its peers reach it. It may listen on any port, because each node has its own network
+    /// namespace.
     #[must_use]
     pub fn address(&self) -> Ipv4Addr {
         address(self.index)
     }
 
-    /// Its way to the shared disk.
+    /// Its path to the shared disk.
     #[must_use]
     pub fn disk(&self) -> &Disk {
         &self.disk
     }
 
-    /// Starts a process on it. What it says goes to [`Process::lines`]; its standard input is empty.
+    /// Starts a process on the node. Its output goes to [`Process::lines`]; its standard input is empty.
     #[track_caller]
     #[must_use]
     pub fn run(&self, command: Command) -> Process {
@@ -163,7 +164,8 @@ impl Node {
         Process::start(command, &self.mark, who(self.index), network, self.disk.clone(), self.story.clone())
     }
 
-    /// Runs a part of the test on this node's network: a socket that is made there stays there, wherever it is used.
+    /// Runs `work` in this node's network namespace. A socket created there stays in that namespace, wherever it is
+    /// used.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         self.network.host(self.index).inside(work)
     }

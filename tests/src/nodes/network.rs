@@ -1,8 +1,9 @@
-//! Hosts of their own on this machine: network namespaces, joined by one more that forwards between them.
+//! The network of the nodes: a network namespace for each, and one more that routes between them.
 //!
-//! Nothing of it has a name or touches the machine's own network, so several can be there at once, and the kernel takes
-//! all of it away with the test process, however that ends. What is cut is dropped silently in the middle, as a broken
-//! switch does it: the hosts see no error and no link that is down, connections that exist stall, new ones get no answer.
+//! The namespaces are anonymous and do not touch the machine's own network, so several networks can exist at once, and
+//! the kernel removes them with the test process, however that ends. The router drops the packets of a cut silently, as
+//! a broken switch does: the hosts see no error and no link down, existing connections stall, and new ones get no
+//! reply.
 #![allow(unsafe_code)] // unshare(2) has no safe form.
 
 use std::collections::BTreeMap;
@@ -15,19 +16,19 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 
 use crate::command::bash;
 
-/// What is cut off from what.
+/// A network partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cut {
     /// A node from all others.
     Node(usize),
     /// Two nodes from each other.
     Link(usize, usize),
-    /// What the first one sends does not reach the second one; the other direction works.
+    /// Packets from the first node do not reach the second; the other direction works.
     OneWay(usize, usize),
 }
 
 impl Cut {
-    /// Rules of the kernel that drop it.
+    /// The routing rules that drop the packets.
     fn rules(self) -> Vec<String> {
         let one_way = |from, to| format!("from {} to {} blackhole", address(from), address(to));
         match self {
@@ -42,28 +43,29 @@ impl Cut {
     }
 }
 
-/// Where a node is reached by the others.
+/// The address at which its peers reach a node.
 pub(super) fn address(node: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, 100 + u8::try_from(node).expect("fewer nodes"))
 }
 
-/// The address of the middle on each link.
+/// The address of the router on each link.
 const MIDDLE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 
-/// A network of its own; it exists as long as this, or a process in it.
+/// A network namespace. It exists as long as this value or a process in it does.
 pub(super) struct Namespace(File);
 
 impl Namespace {
     fn new() -> Self {
         let make = || {
-            // SAFETY: only the network of this thread changes, which ends here; no file descriptor depends on it.
+            // SAFETY: only the network namespace of this thread changes, and the thread ends here; no file descriptor
+            // depends on it.
             unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("root can make a network namespace");
             File::open("/proc/thread-self/ns/net").unwrap()
         };
         Self(std::thread::spawn(make).join().unwrap())
     }
 
-    /// Runs `work` on a thread in this network. Sockets and processes that it makes stay there.
+    /// Runs `work` on a thread in this namespace. Sockets and processes that it creates stay there.
     pub(super) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let enter = || {
             move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
@@ -73,17 +75,17 @@ impl Namespace {
         done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Runs lines of ip(8) in it.
+    /// Runs commands of ip(8) in this namespace.
     fn ip(&self, lines: &[String]) {
         self.inside(|| drop(bash("ip -batch - <<<\"$1\"", [lines.join("\n")]).ok()));
     }
 }
 
-/// Hosts that reach each other by way of a common middle.
+/// Hosts that reach each other through a common router.
 pub(super) struct Network {
     hosts: Vec<Namespace>,
     middle: Namespace,
-    /// By the priority of their rules in the middle.
+    /// By the priority of their rules in the router.
     cuts: Mutex<BTreeMap<usize, Cut>>,
 }
 
@@ -91,13 +93,13 @@ impl Network {
     pub(super) fn new(hosts: usize) -> Self {
         let middle = Namespace::new();
         middle.inside(|| {
-            // A cut in one direction must not look like a forged address in the other one.
+            // Reverse path filtering would make a cut in one direction drop the packets of the other too.
             for (name, value) in [("ip_forward", "1"), ("conf/all/rp_filter", "0"), ("conf/default/rp_filter", "0")] {
                 std::fs::write(format!("/proc/sys/net/ipv4/{name}"), value).unwrap();
             }
         });
         let hosts: Vec<Namespace> = (0..hosts).map(|_| Namespace::new()).collect();
-        // Hardware addresses are told, not asked for: a cut must not be noticed by questions that stay without an answer.
+        // Neighbour entries are static, so that a host cannot notice a cut by unanswered ARP requests.
         let (near, far) = (|node| format!("02:00:00:00:01:{node:02x}"), |node| format!("02:00:00:00:02:{node:02x}"));
         let mut lines = Vec::new();
         for (node, host) in hosts.iter().enumerate() {
@@ -129,7 +131,7 @@ impl Network {
         &self.hosts[node]
     }
 
-    /// Cuts; nothing happens if just this is cut already.
+    /// Adds a cut, unless the same cut exists.
     pub(super) fn cut(&self, cut: Cut) {
         let mut cuts = self.cuts.lock();
         if cuts.values().any(|one| *one == cut) {
@@ -142,7 +144,7 @@ impl Network {
         cuts.insert(priority, cut);
     }
 
-    /// Takes a cut back; nothing happens if there is none.
+    /// Removes a cut, if it exists.
     pub(super) fn heal(&self, cut: Cut) {
         let mut cuts = self.cuts.lock();
         let Some(priority) = cuts.iter().find_map(|(priority, one)| (*one == cut).then_some(*priority)) else { return };
@@ -152,7 +154,7 @@ impl Network {
         cuts.remove(&priority);
     }
 
-    /// What is cut now.
+    /// The current cuts.
     pub(super) fn cuts(&self) -> Vec<Cut> {
         self.cuts.lock().values().copied().collect()
     }

@@ -1,4 +1,4 @@
-//! Processes of a node: started, killed, stopped, listened to.
+//! Starts, kills and pauses the processes of a node, and collects their output.
 
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -18,12 +18,12 @@ use crate::command::{tail, until};
 use crate::scratch::{Leftover, forget, remember};
 use crate::watchdog;
 
-/// Longest time that anything awaited may take on a busy machine.
+/// The longest wait for a condition on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A process on a node. Dropping it kills it. Signals go to its process group, so also to what it has started.
+/// A process on a node. Dropping it kills it. Signals go to its process group, so also to its children.
 pub struct Process {
-    /// For messages: node, program, process number.
+    /// For messages: node, program and PID.
     name: String,
     child: Child,
     status: Option<i32>,
@@ -48,7 +48,7 @@ impl Process {
         command.stdin(Stdio::null()).stdout(says.try_clone().unwrap()).stderr(says);
         command.env(leftovers::VARIABLE, mark).process_group(0);
         let child = network.inside(|| command.spawn());
-        // Which holds the other end of the pipe.
+        // The command holds the write end of the pipe.
         drop(command);
         let child = child.unwrap_or_else(|error| panic!("{who}: cannot run {program}: {error}"));
         remember(Leftover::Daemon(child.id()));
@@ -62,19 +62,19 @@ impl Process {
         Self { name, child, status: None, lines, reader, who, disk, story }
     }
 
-    /// Its process number.
+    /// Its PID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// All complete lines that it has said so far, on standard output and standard error.
+    /// All complete lines of its standard output and standard error so far.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.lines.lock().clone()
     }
 
-    /// Waits for a line that has `part` in it, whether it came before or comes now. Returns the first one.
+    /// Waits for a line that contains `part`, which may have come earlier. Returns the first such line.
     #[track_caller]
     pub fn wait_for(&self, part: &str) -> String {
         let mut found = None;
@@ -85,13 +85,13 @@ impl Process {
         found.unwrap()
     }
 
-    /// Waits until its lines fulfil a condition; `what` is for the message of a wait in vain.
+    /// Waits until its lines satisfy `condition`. `what` describes the condition in the message of a timeout.
     #[track_caller]
     pub fn wait_until(&self, what: &str, mut condition: impl FnMut(&[String]) -> bool) {
         let _step = watchdog::step(&format!("{}: waiting until {what}", self.name));
         let started = Instant::now();
         loop {
-            // Asked before the lines: after its end no more come.
+            // Check this before the lines, so that no line can arrive between the two checks.
             let ended = self.reader.is_finished();
             if condition(&self.lines.lock()) {
                 return;
@@ -107,7 +107,7 @@ impl Process {
         }
     }
 
-    /// Its exit status if it has ended; 128 + signal if a signal ended it, as shells say.
+    /// Its exit status if it has ended; 128 + signal if a signal ended it, as in a shell.
     pub fn status(&mut self) -> Option<i32> {
         if self.status.is_none()
             && let Some(status) = self.child.try_wait().unwrap()
@@ -128,8 +128,8 @@ impl Process {
         self.status.unwrap()
     }
 
-    /// SIGKILL; it is gone when this returns. What it has asked of a disk that holds its requests gets an answer that
-    /// nobody reads; the writes among them are still on their way: see [`Disk::land_late_writes`].
+    /// Sends SIGKILL, and waits until the process is gone. Its held disk requests fail, but the writes among them can
+    /// still reach the disk: see `Disk::apply_late_writes`.
     #[track_caller]
     pub fn kill(&mut self) {
         assert!(self.end(), "{} is still there {PATIENCE:?} after SIGKILL", self.name);
@@ -139,7 +139,7 @@ impl Process {
         let started = Instant::now();
         self.signal(Signal::KILL, "killed");
         while self.status().is_none() {
-            // Not even SIGKILL ends a process before its disk has answered.
+            // Not even SIGKILL ends a process before its disk requests have completed.
             self.disk.forsake(self.pid());
             if started.elapsed() > PATIENCE {
                 return false;
@@ -149,8 +149,8 @@ impl Process {
         true
     }
 
-    /// SIGSTOP; when this returns, it does nothing more until [`Process::resume`]. What it has asked of its disk before
-    /// may still be done.
+    /// Sends SIGSTOP. When this returns, the process does nothing more until [`Process::resume`], but its earlier disk
+    /// requests may still complete.
     #[track_caller]
     pub fn pause(&mut self) {
         self.signal(Signal::STOP, "paused");
@@ -164,7 +164,7 @@ impl Process {
     }
 
     fn signal(&mut self, signal: Signal, what: &str) {
-        // The number of a process that has ended may be that of another one.
+        // The PID of a process that has ended may have been reused.
         if self.status().is_none() {
             self.story.tell(&self.who, &format!("process {} is {what}", self.pid()));
             let group = Pid::from_child(&self.child);

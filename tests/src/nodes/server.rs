@@ -37,7 +37,7 @@ impl Server {
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName(leftovers::mark()), MountOption::Subtype("lunfs-nodes".into())];
         config.acl = SessionACL::All;
-        // More than one, so that nobody waits where the image is slow to take a write.
+        // Several threads, so that a slow write to the image does not delay other requests.
         config.n_threads = Some(4);
         let session = fuser::spawn_mount(Files { disks: disks.clone() }, dir, &config).expect("FUSE can be mounted");
         Self { mounted, session: Some(session), disks }
@@ -60,7 +60,7 @@ struct Files {
     disks: Vec<Arc<Disk>>,
 }
 
-/// How long the kernel may believe what it was told of names and attributes: they never change.
+/// The timeout of dentries and attributes, which never change.
 const FOR_EVER: Duration = Duration::from_secs(1 << 30);
 
 impl Files {
@@ -97,8 +97,8 @@ impl Files {
 
 impl Filesystem for Files {
     fn init(&mut self, _: &fuser::Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Without these, the kernel lets few asynchronous requests be under way, and the held ones of a node would be in
-        // the way of the others.
+        // Without these, the kernel allows few asynchronous requests in flight, and the held requests of one node would
+        // block those of the other nodes.
         let _ = config.set_max_background(u16::MAX);
         let _ = config.set_congestion_threshold(u16::MAX);
         let _ = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO);

@@ -1,4 +1,5 @@
-//! What happened to all nodes, in one order: what their processes said, cuts, faults, kills. Printed when a test fails.
+//! One chronological log of all nodes: the output of their processes, cuts, faults and kills. It is printed when a test
+//! fails.
 
 use std::path::Path;
 use std::time::Instant;
@@ -23,7 +24,7 @@ impl Story {
         lines.push(line);
     }
 
-    /// Prints the end of it, and writes all of it to a file.
+    /// Prints the last lines, and writes all lines to the file `whole`.
     pub(super) fn print(&self, whole: &Path) {
         const SHOWN: usize = 400;
         let lines = self.lines.lock();

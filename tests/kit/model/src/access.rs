@@ -1,5 +1,5 @@
-//! Who may do what: permission bits, access control lists, the sticky bit, owners (path_resolution(7), acl(5)). On a
-//! mounted filesystem the kernel decides this before it asks the filesystem.
+//! Permission checks: mode bits, ACLs, the sticky bit and ownership (path_resolution(7), acl(5)). On a mounted
+//! filesystem the kernel makes these checks before it calls the filesystem.
 
 use crate::errno::{EACCES, EPERM, Errno};
 use crate::op::{Kind, User};
@@ -12,7 +12,8 @@ pub const WRITE: u32 = 2;
 /// Search a directory.
 pub const SEARCH: u32 = 1;
 
-/// The nine bits, or the list, give `user` all of `wanted`. The superuser may read, write and search everything.
+/// Checks that the mode bits or the ACL grant `user` all of `wanted`. The superuser may read, write and search
+/// everything.
 ///
 /// # Errors
 /// EACCES.
@@ -25,14 +26,14 @@ pub fn check(user: &User, inode: &Inode, wanted: u32) -> Result<(), Errno> {
         inode.mode
     };
     let allowed = match &inode.access {
-        // Where the group's bits are all clear, Linux does not look at the list: who is named there counts as another.
+        // If the group bits are all clear, Linux ignores the ACL, so its named users and groups get no rights from it.
         Some(list) if inode.mode & 0o070 != 0 => list.allows(user, inode.uid, inode.gid, wanted),
         _ => bits & wanted == wanted,
     };
     if user.is_root() || allowed { Ok(()) } else { Err(EACCES) }
 }
 
-/// `user` owns the inode, or is the superuser.
+/// Checks that `user` owns the inode or is the superuser.
 ///
 /// # Errors
 /// EPERM.
@@ -40,7 +41,8 @@ pub const fn check_owner(user: &User, inode: &Inode) -> Result<(), Errno> {
     if user.is_root() || user.uid == inode.uid { Ok(()) } else { Err(EPERM) }
 }
 
-/// `user` may take the name of `victim` out of `dir`: whoever writes to the directory, but in a sticky one only the owners.
+/// Checks that `user` may remove the entry of `victim` from `dir`. That needs write permission on `dir`; in a sticky
+/// directory `user` must also own `dir` or `victim`.
 ///
 /// # Errors
 /// EACCES, EPERM.
@@ -51,7 +53,7 @@ pub fn check_removal(user: &User, dir: &Inode, victim: &Inode) -> Result<(), Err
     if sticky && !owns && !user.is_root() { Err(EPERM) } else { Ok(()) }
 }
 
-/// `user` may give `file` another name although they do not own it (proc(5), `protected_hardlinks`).
+/// Checks that `user` may create a hard link to `file` (proc(5), `protected_hardlinks`).
 ///
 /// # Errors
 /// EPERM.

@@ -1,29 +1,29 @@
-//! Access control lists (acl(5)), as the model has them: the owner, one named user, the group, one named group, a mask,
-//! others. Lists of programs have more entries; the rules are the same.
+//! Access control lists (acl(5)) with the entries owner, one named user, group, one named group, mask and other. Real
+//! ACLs can have more entries, but follow the same rules.
 
 use crate::op::User;
 
 const NO_ID: u32 = u32::MAX;
 
-/// A list with a mask.
+/// An ACL with a mask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Acl {
     /// Permissions of the file's owner.
     pub owner: u32,
-    /// A user and what they may.
+    /// A named user: UID and permissions.
     pub user: Option<(u32, u32)>,
     /// Permissions of the file's group.
     pub group: u32,
-    /// A group and what it may.
+    /// A named group: GID and permissions.
     pub named: Option<(u32, u32)>,
-    /// What named users and all groups may at most.
+    /// Upper limit for the permissions of the named user and of all groups.
     pub mask: u32,
-    /// Permissions of everybody else.
+    /// Permissions of all other users.
     pub other: u32,
 }
 
 impl Acl {
-    /// As the system interface passes it (`system.posix_acl_*`): a version, and entries of eight bytes.
+    /// The value of the attributes `system.posix_acl_*`: a version, and entries of eight bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = 2_u32.to_le_bytes().to_vec();
@@ -45,25 +45,25 @@ impl Acl {
         bytes
     }
 
-    /// The nine permission bits that say the same as far as they can.
+    /// The nine permission bits that correspond to this ACL.
     #[must_use]
     pub const fn mode(&self) -> u32 {
         self.owner << 6 | self.mask << 3 | self.other
     }
 
-    /// The same list after chmod.
+    /// The same ACL after chmod.
     #[must_use]
     pub const fn with_mode(self, mode: u32) -> Self {
         Self { owner: mode >> 6 & 7, mask: mode >> 3 & 7, other: mode & 7, ..self }
     }
 
-    /// The list of a new file that asks for `mode`, in a directory whose default list this is.
+    /// The ACL of a file that is created with `mode` in a directory with this default ACL.
     #[must_use]
     pub const fn inherited(self, mode: u32) -> Self {
         Self { owner: self.owner & (mode >> 6), mask: self.mask & (mode >> 3), other: self.other & mode, ..self }
     }
 
-    /// Whether `user`, of a file that belongs to `uid` and `gid`, has all of `wanted` (4 read, 2 write, 1 search).
+    /// Whether `user` has all of `wanted` (4 read, 2 write, 1 search) on a file that belongs to `uid` and `gid`.
     #[must_use]
     pub fn allows(&self, user: &User, uid: u32, gid: u32, wanted: u32) -> bool {
         let has = |permissions: u32| permissions & wanted == wanted;

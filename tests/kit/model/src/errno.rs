@@ -19,18 +19,18 @@ macro_rules! numbers {
 }
 
 numbers! {
-    EPERM 1 "Not the owner, or nobody may."
+    EPERM 1 "The caller is not the owner, or no user is permitted."
     ENOENT 2 "No such name."
     EIO 5 "The device, or the filesystem, has failed."
-    EBADF 9 "Nothing is open there."
+    EBADF 9 "The slot has no open file."
     EACCES 13 "Permission bits forbid it."
     EEXIST 17 "The name exists."
     ENOTDIR 20 "Not a directory."
     EISDIR 21 "A directory."
-    EINVAL 22 "Makes no sense for this file."
+    EINVAL 22 "Invalid for this file."
     ENOSPC 28 "No space left."
     ENOTEMPTY 39 "The directory has entries."
     ENODATA 61 "No such attribute."
     EOPNOTSUPP 95 "Not for this kind of file."
-    EDQUOT 122 "Beyond the limit of the owner."
+    EDQUOT 122 "The owner's quota is exceeded."
 }

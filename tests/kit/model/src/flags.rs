@@ -21,27 +21,27 @@ const LETTERS: [(Flags, char); 6] = [
 impl Flags {
     /// Each change is durable when it returns.
     pub const SYNC: Self = Self(0x8);
-    /// Nothing can be changed.
+    /// The inode cannot be changed.
     pub const IMMUTABLE: Self = Self(0x10);
     /// Content and entries can only be added.
     pub const APPEND_ONLY: Self = Self(0x20);
-    /// The time of last access stays.
+    /// The atime is not updated.
     pub const NO_ATIME: Self = Self(0x80);
-    /// Content goes through the journal; of a directory: that of what is made in it.
+    /// Data is journaled. New entries of a directory inherit the flag.
     pub const JOURNALED: Self = Self(0x4000);
-    /// Directories in it are spread over the volume.
+    /// Subdirectories are spread over the volume.
     pub const TOP_DIR: Self = Self(0x2_0000);
-    /// All that the model knows.
+    /// All flags that the model knows.
     pub const ALL: Self = Self(0x2_40b8);
-    /// Those that forbid something.
+    /// The flags that forbid changes: immutable and append-only.
     pub const HOLDING: Self = Self(0x30);
 
-    /// Each flag by itself.
+    /// Iterates over the single flags.
     pub fn each() -> impl Iterator<Item = Self> {
         LETTERS.into_iter().map(|(flag, _)| flag)
     }
 
-    /// One of `other` is in it.
+    /// Whether any flag of `other` is set.
     #[must_use]
     pub const fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
@@ -59,19 +59,20 @@ impl Flags {
         Self(self.0 ^ other.0)
     }
 
-    /// Without those of `other`.
+    /// These flags without the flags of `other`.
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// What new entries of a directory with these flags have. Filesystems of the kernel's own hand more of them down.
+    /// The flags that new entries inherit from a directory with these flags. In-kernel filesystems (`by_kernel`) pass
+    /// on more of them.
     #[must_use]
     pub const fn inherited(self, by_kernel: bool) -> Self {
         self.and(if by_kernel { Self(Self::SYNC.0 | Self::NO_ATIME.0 | Self::JOURNALED.0) } else { Self::JOURNALED })
     }
 
-    /// Something can be added.
+    /// Checks that content or entries may be added.
     ///
     /// # Errors
     /// EPERM.
@@ -79,7 +80,7 @@ impl Flags {
         if self.has(Self::IMMUTABLE) { Err(EPERM) } else { Ok(()) }
     }
 
-    /// Everything can be changed.
+    /// Checks that no flag forbids any change.
     ///
     /// # Errors
     /// EPERM.
@@ -87,7 +88,7 @@ impl Flags {
         if self.has(Self::HOLDING) { Err(EPERM) } else { Ok(()) }
     }
 
-    /// A file can be opened for writing; with `appends`, to append only.
+    /// Checks that a file may be opened for writing; with `appends`, for appending only.
     ///
     /// # Errors
     /// EPERM.

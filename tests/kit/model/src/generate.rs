@@ -1,4 +1,4 @@
-//! Random steps that mostly make sense: names that exist, sizes around the blocks of the volume.
+//! Generates random steps that are mostly valid, with existing paths and with sizes near the volume's block size.
 
 use crate::acl::Acl;
 use crate::flags::Flags;
@@ -6,35 +6,35 @@ use crate::op::{Allocation, GROUPS, Kind, Op, Path, Rename, SLOTS, Spot, Step, T
 use crate::rng::Rng;
 use crate::tree::{Id, Tree};
 
-/// A kind of step that can be wanted more often than it would come.
+/// A kind of step that a profile can make more frequent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Favourite {
-    /// Space is allocated, zeroed, punched out.
+    /// fallocate: allocates, zeroes or punches a range.
     Allocate,
-    /// Flags are set and taken away.
+    /// Sets or clears inode flags.
     SetFlags,
 }
 
-/// What steps shall be like.
+/// Parameters of the generated steps.
 #[derive(Debug, Clone)]
 pub struct Profile {
     /// Block size of the filesystem, in bytes.
     pub block_bytes: u64,
     /// Files do not grow beyond this, in bytes.
     pub file_bytes_max: u64,
-    /// One write takes this at most, in bytes.
+    /// Maximum length of one write, in bytes.
     pub write_bytes_max: u64,
-    /// Values of attributes have this at most, in bytes.
+    /// Maximum length of an extended attribute's value, in bytes.
     pub xattr_bytes_max: u64,
-    /// Others than the superuser ask as well.
+    /// Unprivileged users also issue steps.
     pub users: bool,
-    /// How many steps out of a hundred ask for durability.
+    /// Percentage of steps that are fsync or sync.
     pub syncs: u64,
-    /// Entries that all directories have together, about.
+    /// Approximate limit on the entries of all directories together.
     pub names_max: usize,
-    /// Writes and the like stay within one block: where space is short, they are done or not.
+    /// Writes, allocations and copies stay within one block, so that they cannot succeed in part on a full volume.
     pub single_blocks: bool,
-    /// Flags that are set and taken away.
+    /// The flags that steps set and clear.
     pub flags: Flags,
     /// Every fifth step is one of these, if there are any.
     pub favourites: &'static [Favourite],
@@ -46,24 +46,24 @@ pub struct Generator {
     profile: Profile,
     rng: Rng,
     tag: u64,
-    /// What was written to lately.
+    /// The most recently written files.
     written: Vec<Target>,
 }
 
-/// As many are remembered.
+/// Maximum length of `Generator::written`.
 const WRITTEN_MAX: usize = 4;
 
 impl Generator {
-    /// Steps after `profile`, from `rng`.
+    /// A generator that follows `profile` and draws from `rng`.
     #[must_use]
     pub fn new(profile: Profile, mut rng: Rng) -> Self {
         let tag = rng.next_u64() >> 16 << 16;
         Self { profile, rng, tag, written: Vec::new() }
     }
 
-    /// The next step, in a tree that is as far as `tree`.
+    /// The next step for the current state of `tree`.
     pub fn step(&mut self, tree: &Tree) -> Step {
-        // What can be changed by nobody would soon be all that is left.
+        // Clear restricting flags often; otherwise soon only immutable and append-only files would be left.
         let is_held = |(_, id): &(Path, Id)| tree.inode(*id).flags.has(Flags::HOLDING);
         if self.rng.chance(12)
             && let Some((path, id)) = tree.names().into_iter().find(is_held)
@@ -74,7 +74,7 @@ impl Generator {
         Step { user: user as usize, op: self.op(tree) }
     }
 
-    /// A whole sequence, which `tree` does on the way.
+    /// Generates `count` steps and applies each to `tree`.
     pub fn steps(&mut self, tree: &mut Tree, count: usize) -> Vec<Step> {
         let mut steps = Vec::with_capacity(count);
         for _ in 0..count {
@@ -101,7 +101,7 @@ impl Generator {
                 Favourite::SetFlags => self.flags(tree, &names),
             };
         }
-        // An empty tree answers most steps with ENOENT: it fills up first.
+        // Most steps fail with ENOENT in an empty tree, so fill it first.
         let sparse = names.len() < self.profile.names_max / 3 && self.rng.chance(40);
         let crowded = names.len() >= self.profile.names_max;
         let (from, to) = if sparse { (96, 112) } else { (0, if crowded { 96 } else { 112 }) };
@@ -167,7 +167,7 @@ impl Generator {
         }
     }
 
-    /// A name in some directory, which mostly is not there yet.
+    /// A path in a random directory that usually does not exist yet.
     fn new_name(&mut self, tree: &Tree, names: &[(Path, Id)]) -> Path {
         let mut path = self.directory(tree, names);
         if path.0.len() > 3 {
@@ -184,7 +184,7 @@ impl Generator {
         self.any(tree, names, |kind| kind == Kind::Directory)
     }
 
-    /// A name of a kind; now and then one of any kind, or one that leads nowhere.
+    /// A path of a kind that `fits` accepts; occasionally one of any kind, or one that does not exist.
     fn any(&mut self, tree: &Tree, names: &[(Path, Id)], fits: impl Fn(Kind) -> bool) -> Path {
         if self.rng.chance(3) {
             return Path(vec![self.name(), self.name()]);
@@ -246,13 +246,13 @@ impl Generator {
         }
     }
 
-    /// A place in a file of `size` bytes: anywhere, often where a block begins.
+    /// A random offset in a file of `size` bytes, often at a block boundary.
     fn place_in(&mut self, size: u64) -> u64 {
         let at = self.rng.below(size + 1);
         if self.rng.chance(50) { at / self.profile.block_bytes * self.profile.block_bytes } else { at }
     }
 
-    /// How much to do from `at` on.
+    /// A random length for a range that starts at `at`.
     fn length_from(&mut self, at: u64) -> u64 {
         let (block, limit) = (self.profile.block_bytes, self.profile.file_bytes_max);
         let most = *self.rng.pick(&[20, 3 * block, self.profile.write_bytes_max, limit]);
@@ -270,7 +270,7 @@ impl Generator {
         let target = self.file(tree, names);
         let how = if self.rng.chance(30) { Allocation::Hole } else { *self.rng.pick(&Allocation::ALL) };
         let size = self.size_of(tree, &target);
-        // Around its end, or in it.
+        // The range starts inside the file, or anywhere up to the maximum size.
         let range = if self.rng.chance(30) { self.profile.file_bytes_max - 1 } else { size };
         let at = self.place_in(range.min(self.profile.file_bytes_max - 1));
         let len = if self.rng.chance(2) { 0 } else { self.length_from(at) };
@@ -290,7 +290,7 @@ impl Generator {
     }
 
     fn flags(&mut self, tree: &Tree, names: &[(Path, Id)]) -> Op {
-        // All that is made afterwards is journaled.
+        // Sometimes toggle the journaled flag of the root, which its new entries inherit.
         let (whole, root) = (self.rng.chance(12), Path::default());
         let path =
             if whole { root } else { self.any(tree, names, |kind| matches!(kind, Kind::File | Kind::Directory)) };
@@ -299,7 +299,7 @@ impl Generator {
             id.map_or((Kind::File, Flags::default()), |id| (tree.inode(id).kind, tree.inode(id).flags));
         let known: Vec<Flags> = Flags::each().filter(|flag| self.profile.flags.has(*flag)).collect();
         let mut flag = *self.rng.pick(&known);
-        // Rarely one that only directories have.
+        // A file rarely gets the flag that only directories may have.
         if whole || self.rng.chance(40) || (kind == Kind::File && flag == Flags::TOP_DIR && self.rng.chance(80)) {
             flag = Flags::JOURNALED.and(self.profile.flags);
         }

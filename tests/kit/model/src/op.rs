@@ -1,4 +1,4 @@
-//! What users can ask for, and what they are answered.
+//! The operations of the model, their arguments and their results.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::acl::Acl;
 use crate::errno::Errno;
 use crate::flags::Flags;
 
-/// Who asks.
+/// The credentials of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct User {
     /// Effective user.
@@ -15,25 +15,25 @@ pub struct User {
     pub gid: u32,
     /// Supplementary groups.
     pub groups: &'static [u32],
-    /// Permission bits that new files shall not have.
+    /// Permission bits that are cleared in new files.
     pub umask: u32,
 }
 
 impl User {
-    /// A member of the group.
+    /// Whether the user is a member of the group.
     #[must_use]
     pub fn is_in(&self, gid: u32) -> bool {
         self.gid == gid || self.groups.contains(&gid)
     }
 
-    /// May do what permissions forbid.
+    /// Whether this is the superuser, who bypasses permission checks.
     #[must_use]
     pub const fn is_root(&self) -> bool {
         self.uid == 0
     }
 }
 
-/// Everybody: the superuser, two people who share a group, and one who is in none.
+/// All users: the superuser, two users with a common group, and one without supplementary groups.
 pub const USERS: [User; 4] = [
     User { uid: 0, gid: 0, groups: &[], umask: 0o022 },
     User { uid: 1001, gid: 1001, groups: &[2000, 2001], umask: 0o022 },
@@ -44,7 +44,7 @@ pub const USERS: [User; 4] = [
 /// Groups that files can have.
 pub const GROUPS: [u32; 6] = [0, 1001, 1002, 1003, 2000, 2001];
 
-/// A name: components below the directory that a sequence is run in. Empty is that directory.
+/// The components of a path below the directory in which a sequence runs. The empty path is that directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Path(pub Vec<String>);
 
@@ -58,10 +58,10 @@ impl fmt::Display for Path {
     }
 }
 
-/// What an operation is about.
+/// The file that an operation acts on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// What has this name.
+    /// The file at this path.
     Named(Path),
     /// The file that is open in this slot.
     Open(usize),
@@ -76,7 +76,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// Files that can be open at the same time.
+/// The number of files that can be open at the same time.
 pub const SLOTS: usize = 4;
 
 /// Types of files.
@@ -122,32 +122,32 @@ impl Kind {
     }
 }
 
-/// What rename does where the new name exists.
+/// The behaviour of rename if the new name exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rename {
-    /// It takes its place.
+    /// Replaces the existing entry.
     Replace,
-    /// It fails.
+    /// Fails.
     NoReplace,
-    /// The two change places.
+    /// Swaps the two entries.
     Exchange,
 }
 
-/// What setxattr does where the attribute exists, or does not.
+/// The flags of setxattr.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XattrMode {
-    /// Sets it.
+    /// Creates or replaces the attribute.
     Any,
-    /// Fails if it exists.
+    /// Fails if the attribute exists.
     Create,
-    /// Fails if it does not.
+    /// Fails if the attribute does not exist.
     Replace,
 }
 
-/// What fallocate does with a range.
+/// The mode of fallocate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allocation {
-    /// Gives it places on the disk.
+    /// Allocates disk blocks.
     Places {
         /// FALLOC_FL_KEEP_SIZE.
         keep_size: bool,
@@ -162,7 +162,7 @@ pub enum Allocation {
 }
 
 impl Allocation {
-    /// All of them.
+    /// All modes.
     pub const ALL: [Self; 5] = [
         Self::Places { keep_size: false },
         Self::Places { keep_size: true },
@@ -172,12 +172,12 @@ impl Allocation {
     ];
 }
 
-/// A place in a file.
+/// A position in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spot {
     /// The file.
     pub target: Target,
-    /// Where in it, in bytes.
+    /// The offset, in bytes.
     pub at: u64,
 }
 
@@ -219,7 +219,7 @@ pub enum Op {
     Chmod { path: Path, mode: u32 },
     /// lchown.
     Chown { path: Path, uid: Option<u32>, gid: Option<u32> },
-    /// utimensat with times of its own; in seconds.
+    /// utimensat with an explicit time, in seconds.
     Utimes { path: Path, mtime: i64 },
     /// setxattr of `user.NAME`; the value is [`crate::rng::bytes`] of `tag`.
     SetXattr { path: Path, name: String, len: usize, tag: u64, mode: XattrMode },
@@ -227,7 +227,7 @@ pub enum Op {
     RemoveXattr { path: Path, name: String },
     /// Sets an access control list, or removes it.
     SetAcl { path: Path, default: bool, acl: Option<Acl> },
-    /// FS_IOC_SETFLAGS: these, and no other that the model knows.
+    /// FS_IOC_SETFLAGS: sets these flags and clears the other flags that the model knows.
     SetFlags { path: Path, flags: Flags },
     /// lstat.
     Stat { path: Path },
@@ -283,17 +283,17 @@ impl fmt::Display for Op {
     }
 }
 
-/// An operation and who asks for it.
+/// An operation and the user that issues it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// Index into [`USERS`].
     pub user: usize,
-    /// What.
+    /// The operation.
     pub op: Op,
 }
 
 impl Step {
-    /// Who asks.
+    /// The credentials of the step's user.
     #[must_use]
     pub fn user(&self) -> &'static User {
         &USERS[self.user]
@@ -306,41 +306,41 @@ impl fmt::Display for Step {
     }
 }
 
-/// A list of steps, one in a line.
+/// Formats steps, one per line.
 #[must_use]
 pub fn listing(steps: &[Step]) -> String {
     steps.iter().map(|step| format!("    {step}\n")).collect()
 }
 
-/// What lstat says, as far as the model knows.
+/// The fields of lstat that the model tracks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
     /// Type.
     pub kind: Kind,
     /// Permission bits, with setuid, setgid and sticky.
     pub mode: u32,
-    /// Names; of a directory, 2 and one for each below it.
+    /// Link count; for a directory, 2 plus the number of subdirectories.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Bytes of a file or link; 0 of anything else.
+    /// Size of a file or symlink in bytes; otherwise 0.
     pub size: u64,
     /// Major and minor number of device nodes.
     pub rdev: (u32, u32),
-    /// Time of the last change of the content, in seconds, where utimes has set it and nothing has changed since.
+    /// The mtime in seconds, if utimes has set it and the content has not changed since.
     pub mtime: Option<i64>,
 }
 
-/// An answer that is not an error.
+/// The result of a successful operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// It is done.
+    /// Success without a value.
     Done,
-    /// So many bytes are written.
+    /// The number of bytes written.
     Wrote(usize),
-    /// Content, or the text of a link.
+    /// File content, or the target of a symlink.
     Bytes(Vec<u8>),
     /// Names of a directory, sorted, without `.` and `..`.
     Names(Vec<String>),
@@ -348,5 +348,5 @@ pub enum Answer {
     Stat(Stat),
 }
 
-/// What an operation is answered.
+/// The result of an operation.
 pub type Outcome = Result<Answer, Errno>;

@@ -1,7 +1,7 @@
-//! The shortest list that still fails.
+//! Shrinks a failing list to a shortest one that still fails.
 
-/// Takes parts out of `list` as long as `fails` says that the rest still fails, and asks it `tries_max` times at most:
-/// halves first, single ones last.
+/// Removes parts of `list` as long as `fails` reports that the rest still fails: halves first, single elements last.
+/// Calls `fails` at most `tries_max` times.
 pub fn shrink<T: Clone>(list: Vec<T>, tries_max: usize, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let (mut list, mut tries) = (list, 0);
     let mut size = list.len().div_ceil(2);

@@ -1,4 +1,4 @@
-//! The state of a tree of files, and what each operation makes of it.
+//! The state of a file tree, and the effect of each operation on it.
 
 mod attributes;
 mod flags;
@@ -18,19 +18,19 @@ use crate::rng::bytes;
 /// Number of an inode. The same sequence gives the same numbers; none is used twice.
 pub type Id = usize;
 
-/// The directory that a sequence is run in.
+/// The directory in which a sequence runs.
 pub const ROOT: Id = 0;
 
-/// Who is asked.
+/// The layer that receives the operations, which determines the checks that apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Surface {
-    /// The filesystem alone: what permissions forbid has been refused before.
+    /// The filesystem without the kernel, and thus without the kernel's permission checks.
     Filesystem,
     /// The kernel, with all its checks.
     Kernel {
         /// The sysctl `fs.protected_hardlinks`.
         protected_hardlinks: bool,
-        /// It knows what flags its inodes have: it is ext4, and not a filesystem behind FUSE.
+        /// The kernel knows the inode flags, as it does on ext4 but not on a FUSE filesystem.
         knows_flags: bool,
     },
 }
@@ -46,25 +46,25 @@ pub struct Inode {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Names; of directories, 2 and one for each directory below.
+    /// Link count; for a directory, 2 plus the number of subdirectories.
     pub nlink: u32,
-    /// Content of a file, text of a link.
+    /// Content of a file, or target of a symlink.
     pub content: Arc<Vec<u8>>,
     /// Major and minor number of device nodes.
     pub rdev: (u32, u32),
-    /// Of directories.
+    /// The entries of a directory.
     pub entries: BTreeMap<String, Id>,
-    /// Directory that this directory is in.
+    /// The parent of a directory.
     pub parent: Id,
     /// See [`Stat::mtime`].
     pub mtime: Option<i64>,
-    /// Attributes of `user.`.
+    /// Extended attributes in the `user.` namespace.
     pub xattrs: BTreeMap<String, Arc<Vec<u8>>>,
-    /// Access list.
+    /// Access ACL.
     pub access: Option<Acl>,
-    /// What new entries of a directory inherit.
+    /// Default ACL, which new entries of a directory inherit.
     pub default: Option<Acl>,
-    /// Of files and directories.
+    /// Inode flags of a file or directory.
     pub flags: Flags,
 }
 
@@ -88,7 +88,7 @@ impl Inode {
         }
     }
 
-    /// What lstat says.
+    /// The result of lstat.
     #[must_use]
     pub fn stat(&self) -> Stat {
         Stat {
@@ -103,7 +103,8 @@ impl Inode {
         }
     }
 
-    /// Setuid and setgid go when somebody else than the superuser changes the content, or anybody the owner.
+    /// Clears setuid and, if the group may execute, setgid. Applies after a write by an unprivileged user, and after
+    /// any chown.
     fn drop_privileges(&mut self) {
         self.mode &= !0o4000;
         if self.mode & 0o010 != 0 {
@@ -112,7 +113,7 @@ impl Inode {
     }
 }
 
-/// A tree.
+/// A file tree with its open files.
 #[derive(Debug, Clone)]
 pub struct Tree {
     inodes: BTreeMap<Id, Arc<Inode>>,
@@ -121,7 +122,7 @@ pub struct Tree {
     surface: Surface,
 }
 
-/// A name in a directory.
+/// A directory and a name in it, which need not exist.
 struct Place<'a> {
     dir: Id,
     name: &'a str,
@@ -147,18 +148,18 @@ impl Tree {
         self.inodes.get(&id).map(|inode| &**inode)
     }
 
-    /// Inodes, with and without names.
+    /// All inodes, including unlinked ones.
     pub fn inodes(&self) -> impl Iterator<Item = (Id, &Arc<Inode>)> {
         self.inodes.iter().map(|(id, inode)| (*id, inode))
     }
 
-    /// What is open in a slot.
+    /// The inode that is open in a slot.
     #[must_use]
     pub fn slot(&self, slot: usize) -> Option<Id> {
         self.slots[slot]
     }
 
-    /// All names, and what they name.
+    /// All paths, with their inodes.
     #[must_use]
     pub fn names(&self) -> Vec<(Path, Id)> {
         let mut names = Vec::new();
@@ -176,7 +177,7 @@ impl Tree {
         names
     }
 
-    /// The same tree with nothing open: inodes without names are gone.
+    /// The same tree after all files are closed, which frees the unlinked inodes.
     #[must_use]
     pub fn closed(mut self) -> Self {
         for slot in 0..SLOTS {
@@ -185,7 +186,7 @@ impl Tree {
         self
     }
 
-    /// The inode that a target means, whoever asks.
+    /// Resolves a target without permission checks.
     ///
     /// # Errors
     /// ENOENT, ENOTDIR, EBADF.
@@ -200,7 +201,7 @@ impl Tree {
         Self { surface, ..self.clone() }
     }
 
-    /// Replaces the content of a file, which was found to be another one.
+    /// Replaces the content of a file with the content that a test has observed.
     pub fn set_content(&mut self, id: Id, content: Vec<u8>) {
         self.edit(id).content = Arc::new(content);
     }
@@ -213,14 +214,14 @@ impl Tree {
         self.surface != Surface::Filesystem
     }
 
-    /// Setuid and setgid would go with a change of the content by `user`, and what can only be added to keeps its mode.
+    /// Fails if a write by `user` would clear setuid or setgid of an append-only file, whose mode cannot change.
     fn check_privileges(&self, user: &User, id: Id) -> Result<(), Errno> {
         let inode = self.inode(id);
         let changes = self.clone().changed(user, id).mode != inode.mode;
         if changes && inode.flags.has(Flags::APPEND_ONLY) { Err(EPERM) } else { Ok(()) }
     }
 
-    /// The content of `id` is about to be changed by `user`.
+    /// Applies the side effects of a content change by `user` to the mtime and mode of `id`, and returns the inode.
     fn changed(&mut self, user: &User, id: Id) -> &mut Inode {
         let knows_groups = self.kernel();
         let inode = self.edit(id);
@@ -288,7 +289,8 @@ impl Tree {
         Ok(Place { dir, name })
     }
 
-    /// The file that a target means, if it is a regular one that may be opened so; with `appends`, to append only.
+    /// Resolves a target to a regular file, and checks that it may be opened for `wanted`; with `appends`, for
+    /// appending only.
     fn regular(&self, user: &User, target: &Target, wanted: u32, appends: bool) -> Result<Id, Errno> {
         let id = match target {
             Target::Named(path) => self.resolve(user, path)?,
@@ -306,10 +308,10 @@ impl Tree {
         Ok(id)
     }
 
-    /// Does what `step` asks for. An error changes nothing.
+    /// Executes `step`. A step that fails changes nothing.
     ///
     /// # Errors
-    /// What the caller is told.
+    /// The errno of the system call.
     pub fn apply(&mut self, step: &Step) -> Outcome {
         let user = step.user();
         match &step.op {
@@ -415,7 +417,7 @@ impl Tree {
         self.check_privileges(user, id)?;
         let size = self.inode(id).content.len();
         let at = at.map_or(size, |at| at as usize);
-        // Who had it open before it became append-only goes on writing where the kernel sees to the flag: at opening.
+        // A kernel that knows the flag checks it only at open, so a descriptor opened earlier can still overwrite.
         if self.inode(id).flags.has(Flags::APPEND_ONLY) && at < size && !self.knows_flags() {
             return Err(EPERM);
         }

@@ -51,7 +51,7 @@ impl ForkDisk {
         fork
     }
 
-    /// A fork that takes no write.
+    /// A read-only fork.
     pub fn write_protected(&self) -> Self {
         let mut fork = self.fork();
         fork.geometry.read_only = true;
@@ -112,7 +112,7 @@ impl ForkDisk {
         self.size_bytes() / size.into() as u64
     }
 
-    /// Parts that are not the same as in `other`, of which this is a fork: where, and what `other` has there.
+    /// The chunks that differ from `other`, of which this is a fork: the offset, and the content in `other`.
     pub fn differing(&self, other: &Self) -> Vec<(u64, Vec<u8>)> {
         let (own, others) = (self.chunks.lock(), other.chunks.lock());
         let address = |chunk: &Option<Arc<[u8]>>| chunk.as_ref().map(|chunk| chunk.as_ptr());
@@ -161,7 +161,7 @@ impl BlockDevice for ForkDisk {
         Box::pin(async { Ok(()) })
     }
 
-    /// What is discarded has any content afterwards.
+    /// Fills the range with garbage, because its content is undefined after a discard.
     fn discard(&self, offset_bytes: u64, len_bytes: u64) -> IoFuture<'_, ()> {
         Box::pin(async move {
             self.geometry.check(Operation::Discard, offset_bytes, len_bytes)?;

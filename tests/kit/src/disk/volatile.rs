@@ -1,4 +1,4 @@
-//! A disk with a cache that forgets: what was not flushed is gone when the power goes, or part of it.
+//! A disk with a volatile write cache: a power cut loses some or all of the unflushed writes.
 
 use block::device::{BlockDevice, Durability, Geometry, IoBuf, IoFuture};
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ pub struct VolatileDisk {
     now: ForkDisk,
     /// As of the last flush.
     flushed: ForkDisk,
-    /// What came since, oldest first.
+    /// The writes since the last flush, oldest first.
     since: Mutex<Vec<Write>>,
 }
 
@@ -27,17 +27,17 @@ impl VolatileDisk {
         Self { now: disk.fork(), flushed: disk.fork(), since: Mutex::default() }
     }
 
-    /// What is there when everything is lost that may be lost.
+    /// The content after a power cut that loses every write that is not durable.
     pub fn after_power_cut(&self) -> ForkDisk {
         self.after(|| false)
     }
 
-    /// What is there when each write that may be lost is lost or not, as `rng` has it.
+    /// The content after a power cut that loses a random half of the writes that are not durable.
     pub fn after_some_power_cut(&self, rng: &mut Rng) -> ForkDisk {
         self.after(|| rng.one_in(2))
     }
 
-    /// What is there when the power goes right after the last flush: without what was written durably since.
+    /// The content after a power cut right after the last flush, so without later durable writes.
     pub fn at_last_flush(&self) -> ForkDisk {
         self.flushed.fork()
     }

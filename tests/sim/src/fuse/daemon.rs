@@ -1,4 +1,4 @@
-//! One daemon of a mount. It carries out the actions of the real life cycle.
+//! One daemon of a mount. It carries out the actions of the real `Lifecycle` state machine.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +19,7 @@ use super::{Cluster, programs};
 use crate::daemon;
 use crate::process::Process;
 
-/// Returns when the guardian no longer reads the connection.
+/// Completes when the guardian has stopped reading the connection.
 type Go = BoxFuture<'static, io::Result<()>>;
 
 pub(super) struct Daemon {

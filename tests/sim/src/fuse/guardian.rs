@@ -19,13 +19,13 @@ use crate::process::{Caches, Process};
 
 /// An invalidation of pages that takes longer is repeated, around the pages of new READs.
 const ROUND: Duration = Duration::from_millis(50);
-/// The real guardian would give up the mount.
+/// After this long without progress in discarding pages, the real guardian would give up the mount.
 const DISCARD_MAX: Micros = 5 * SECOND;
 /// Longer than all faults of a run together.
 const EXIT_MAX: Micros = 40 * SECOND;
 
 pub(super) type Link = mpsc::UnboundedSender<Event>;
-/// The life of the next daemon.
+/// Runs the next daemon from start to exit.
 type Successor = fn(
     Arc<Process>,
     Arc<Kernel>,
@@ -41,7 +41,7 @@ struct Driver {
     succeed: Successor,
     pending: Vec<NodeId>,
     standby: Option<Arc<Standby>>,
-    /// Its result counts until the daemon ends.
+    /// The page invalidation in progress. Its result counts only until the daemon ends.
     invalidation: Option<BoxFuture<'static, ()>>,
     successor: Option<(Arc<Process>, Arc<Notify>)>,
 }

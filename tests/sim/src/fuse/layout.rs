@@ -1,7 +1,7 @@
 //! The files that the programs use, and their content.
 //!
-//! A node stops caching what it contends for. So the programs move from one *site* to the next, and return to a site
-//! only when the nodes have forgotten the contention.
+//! A node stops caching the objects that it contends for. So the programs move from one *site* (a set of files and
+//! directories) to the next, and return to a site only when the nodes no longer treat it as contended.
 
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -20,9 +20,9 @@ pub(super) const DIRECTORIES: usize = 2 * SITES;
 pub(super) const FILES: usize = 2 * SITES;
 /// The names that each directory starts with, and their stamps.
 pub(super) const INITIAL_ENTRIES: [(usize, u32); 2] = [(2, 1 << 29), (3, (1 << 29) + 1)];
-/// Has the second links of the files.
+/// The directory with the second links of the files.
 pub(super) const LINKS: &[u8] = b"links";
-/// Takes and returns the last blocks of a full volume.
+/// A file that takes and frees the last blocks of a full volume.
 pub(super) const BALLAST: &[u8] = b"ballast";
 /// A file that never changes. Each cell has its own stamp.
 pub(super) const SOURCE: &[u8] = b"source";
@@ -40,7 +40,7 @@ pub(super) const SIZE_MIN: u64 = 2 * PAGE_BYTES + CELL_BYTES;
 /// The sizes that truncations set.
 pub(super) const SIZES: [u64; 6] =
     [SIZE_MIN, SIZE_MIN, SIZE_MIN + 512, 3 * PAGE_BYTES, 3 * PAGE_BYTES + 512, 4 * PAGE_BYTES];
-/// What a program that restores a directory's mtime sets.
+/// The change with which a program restores a directory's mtime.
 pub(super) const OLD_MTIME: SetAttr = SetAttr { mtime: Some(NewTime::At(Timestamp { sec: 1, nsec: 0 })), ..UNCHANGED };
 pub(super) const UNCHANGED: SetAttr = SetAttr {
     permissions: None,
@@ -112,7 +112,7 @@ pub(super) fn volume(has_small_blocks: bool, is_full: bool) -> &'static ForkDisk
         .get_or_init(|| pollster::block_on(volume::format(has_small_blocks, prepare)))
 }
 
-/// The writeback of a hole needs the disk and a resource group's glock.
+/// Turns most files into holes, whose writeback needs the disk and a resource group's glock.
 async fn punch(fs: &Fs) {
     for file in (0..FILES).filter(|file| file % 6 != 0) {
         let ino = fs.lookup(fs.root(), &file_name(file)).await.unwrap().ino;

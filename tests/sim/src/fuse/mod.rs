@@ -76,7 +76,7 @@ pub struct Setup {
     pub focus: Focus,
     /// The kernel of each machine.
     pub generations: Vec<Generation>,
-    /// What all those kernels have in addition.
+    /// The backports that all these kernels have.
     pub backports: Backports,
     /// `-o rdwr=cached`.
     pub caches_read_write: bool,
@@ -136,7 +136,7 @@ pub fn setup(seed: u64) -> Setup {
     draw(seed).1
 }
 
-/// What the mounts of a run share.
+/// The state that the mounts of a run share.
 struct Cluster {
     setup: Setup,
     /// The kinds of call in `LUNFS_FUSE_OMIT`, which narrows down a failure.
@@ -209,7 +209,8 @@ async fn check_early(world: Arc<World>) {
     }
 }
 
-/// Only a fault of the node excuses EIO, ESTALE and EINTR, and nothing excuses another error.
+/// Fails the run unless a fault explains `errno`. Only a fault of the node explains EIO, ESTALE and EINTR, and nothing
+/// explains another error.
 fn judge(process: &Process, call: impl std::fmt::Debug, errno: Errno) {
     let text = format!("{call:?} failed with errno {} in process {}", errno.0, process.pid);
     tracing::debug!("{text}");

@@ -1,5 +1,5 @@
-//! Records what programs see. After each operation it also reads whatever any kernel would answer from its caches at
-//! that instant, which finds a stale cache without a program that happens to look in time.
+//! Records the values that programs read. After each operation it also reads the values that each kernel would serve
+//! from its caches at that instant, so it finds a stale cache even if no program reads it in time.
 
 use std::sync::Arc;
 

@@ -45,9 +45,9 @@ pub enum Script {
     Listing,
     /// A write survives a crash after a peer's fsync(2).
     Fsync,
-    /// A page can be written back while the write that has filled it is on its way.
+    /// A page can be written back while the write that has filled it is in flight.
     EarlyWriteback,
-    /// A mapping shows a write whose page was invalidated and read again while the write was on its way.
+    /// A mapping shows a write whose page was invalidated and read again while the write was in flight.
     Refill,
     /// touch(1) works on an append-only file.
     Touch,
@@ -91,7 +91,7 @@ pub enum Script {
     Replace,
     /// One node wins a rename although the other's daemon is replaced between its lookups.
     RenameAcrossDaemons,
-    /// No daemon goes on after a rollback of the disk that falls just before the write of a heartbeat.
+    /// No daemon continues after a rollback of the disk that falls just before the write of a heartbeat.
     Rollback,
 }
 

@@ -1,4 +1,4 @@
-//! Permissions, owners, extended attributes and lists.
+//! Operations on permissions, owners, extended attributes and ACLs.
 
 use super::{Id, Tree};
 use crate::access::WRITE;
@@ -42,7 +42,7 @@ impl Tree {
         Ok(Answer::Done)
     }
 
-    /// An inode whose attributes of `user.` are to be changed (xattr(7)).
+    /// Resolves `path`, and checks that `user` may change its `user.` attributes (xattr(7)).
     pub(super) fn xattr_target(&self, user: &User, path: &Path) -> Result<Id, Errno> {
         let id = self.resolve(user, path)?;
         let inode = self.inode(id);

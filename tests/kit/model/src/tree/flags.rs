@@ -1,8 +1,8 @@
-//! Flags: who may set which, and when they are looked at.
+//! Inode flags: the permission to set them, and the order in which they are checked.
 //!
-//! A filesystem of the kernel's own shows it its flags: it looks at them before permissions. Behind FUSE the kernel knows
-//! none, so the filesystem refuses what they forbid, after all the kernel's own checks. Where nothing is checked before, that is
-//! the only difference.
+//! An in-kernel filesystem exposes its flags to the VFS, which checks them before the permissions. With FUSE the kernel
+//! knows no flags, so the filesystem enforces them after all of the kernel's own checks. Where no other check comes
+//! first, that order is the only difference.
 
 use super::{Id, Surface, Tree};
 use crate::access::{self, READ};
@@ -38,7 +38,7 @@ impl Tree {
         if inode.kind == Kind::File && flags.has(Flags::TOP_DIR) {
             return Err(if self.knows_flags() { EOPNOTSUPP } else { EINVAL });
         }
-        // What is immutable and stays so does not change in anything else.
+        // No other flag of an inode may change while it stays immutable.
         if inode.flags.and(flags).has(Flags::IMMUTABLE) && changed != Flags::default() {
             return Err(EPERM);
         }

@@ -1,4 +1,4 @@
-//! Names: making, moving and taking them away, and the end of inodes without any.
+//! Operations that create, rename and remove directory entries, and the freeing of unlinked inodes.
 
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ impl Tree {
         dir.mtime = None;
     }
 
-    /// A name of `id` is gone; it goes itself with its last name, unless it is open.
+    /// Drops a link of `id`. The inode is freed with its last link, unless it is open.
     fn unlinked(&mut self, id: Id) {
         let inode = self.edit(id);
         inode.nlink = if inode.kind == Kind::Directory { 0 } else { inode.nlink - 1 };
@@ -130,7 +130,7 @@ impl Tree {
         }
     }
 
-    /// `id` is `below`, or one of the directories that it is in.
+    /// Whether `id` is `below` or one of its ancestors.
     fn is_above(&self, id: Id, below: Id) -> bool {
         let mut at = below;
         loop {

@@ -1,4 +1,4 @@
-//! Ranges of files: allocated, zeroed, punched, copied.
+//! Operations on ranges of files: fallocate and copy_file_range.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ impl Tree {
         if len == 0 {
             return Err(EINVAL);
         }
-        // What is only given a place keeps its content.
+        // Plain allocation does not change the content, so an append-only file allows it.
         if matches!(how, Allocation::Places { .. }) {
             self.check_not_immutable(id)?;
         } else {
@@ -34,7 +34,7 @@ impl Tree {
         Ok(Answer::Done)
     }
 
-    /// How much of a copy there is to do, and what is refused, in the order in which it is asked.
+    /// Makes the checks of a copy in the order of the real implementation, and returns the number of bytes to copy.
     fn check_copy(&self, user: &User, from: &Spot, to: &Spot, len: u64) -> Result<u64, Errno> {
         let source = self.regular(user, &from.target, READ, false)?;
         let target = self.regular(user, &to.target, WRITE, false)?;

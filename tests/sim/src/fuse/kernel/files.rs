@@ -74,7 +74,7 @@ impl Drop for File {
 }
 
 impl Kernel {
-    /// What a program can get without a request: by read(2), or through a mapping if `may_load`.
+    /// The data that a program can get without a request: by read(2), or through a mapping if `may_load`.
     pub(in super::super) fn cached_data(&self, inode: &Inode, bytes: &Range<u64>, may_load: bool) -> Option<Vec<u8>> {
         let page = inode.page(bytes.start / PAGE_BYTES).filter(|_| bytes.end <= inode.size())?;
         let has_mapping = inode.state.lock().cache.mapped_files.iter().any(|file| file.strong_count() > 0);

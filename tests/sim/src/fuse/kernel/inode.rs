@@ -98,7 +98,7 @@ impl Kernel {
         inode
     }
 
-    /// Applies a reply that names an inode. See [`Kernel::report`] for `issued`.
+    /// Applies a reply that names an inode. See `Kernel::apply_attributes` for `issued`.
     pub(super) async fn enter(self: &Arc<Self>, entry: &Entry, issued: Option<u64>) -> Arc<Inode> {
         let inode = self.inode(entry.node).unwrap_or_else(|| self.instantiate(entry.node, Some(entry)));
         if inode.generation != entry.generation {
@@ -147,7 +147,7 @@ impl Kernel {
         state.invalid & fields == 0 && !self.has_expired(state.expiry)
     }
 
-    /// What statx(2) returns without a request if it asks for owner, mode and size.
+    /// The result of statx(2) for owner, mode and size, if it needs no request.
     pub(in super::super) fn cached_attributes(&self, inode: &Inode) -> Option<Attr> {
         inode.attributes().filter(|_| self.is_valid(inode, fields::PERMISSIONS | fields::SIZE))
     }

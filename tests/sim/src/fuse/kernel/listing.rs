@@ -28,7 +28,8 @@ impl Listing {
         self.entries.last().map_or(0, |entry| entry.cookie)
     }
 
-    /// Any description that reads at the end of the listing extends it. No entries mean the end of the directory.
+    /// Any open file description that reads at the end of the listing extends it. Empty `entries` mean the end of the
+    /// directory.
     fn extend(&mut self, position: u64, entries: &[DirEntry]) {
         if !self.is_complete && position == self.end() && (entries.is_empty() || position == 0 || !self.has_lost_page) {
             self.has_lost_page &= position != 0;

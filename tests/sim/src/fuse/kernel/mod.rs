@@ -106,7 +106,7 @@ pub(super) struct Kernel {
     pub(super) generation: Generation,
     has: Backports,
     pub(super) ledger: State,
-    /// The latest one that has attached, which may be dead.
+    /// The latest daemon that has attached, which may be dead.
     daemon: Mutex<(Arc<Process>, Weak<Host>)>,
     program: AtomicU32,
     /// Each open file has a reference.
@@ -262,7 +262,7 @@ impl Kernel {
         self.process.clock.now() >= expiry
     }
 
-    /// The time until a runnable thread runs.
+    /// Sleeps for the scheduling delay of a runnable thread.
     pub(super) async fn schedule(&self) {
         let world = self.world();
         let most = match world.chance(self.late_percent) {
@@ -280,7 +280,7 @@ pub(super) struct Thread {
     pub(super) kernel: Arc<Kernel>,
     pub(super) id: u32,
     pub(super) caller: Caller,
-    /// It repeats a call that has failed with ESTALE, and trusts no dentry.
+    /// The thread repeats a call that has failed with ESTALE, and trusts no dentry.
     is_repeating: bool,
     is_renaming: bool,
     delays: (Micros, Micros),
@@ -296,7 +296,8 @@ impl Thread {
         Self { delays: (before, after), ..self.kernel.new_thread(self.caller) }
     }
 
-    /// Stands in for its state in /proc: until the result is dropped, it may have a reply that changes dentries.
+    /// Stands in for the thread's state in /proc: until the result is dropped, the thread may hold an unapplied reply
+    /// that changes dentries.
     fn applying(&self) -> Arc<()> {
         let applying = Arc::new(());
         self.kernel.appliers.lock().insert(self.id, Arc::downgrade(&applying));

@@ -19,7 +19,7 @@ pub(super) struct Dentry {
     /// `None`: a negative dentry.
     target: Option<Arc<Inode>>,
     expiry: AtomicU64,
-    /// A lookup that holds a reference may outlive the dentry's place in the cache, or a rename may move it.
+    /// The dentry has left the cache. A lookup may still hold a reference, and a rename may put it back.
     is_dropped: AtomicBool,
 }
 
@@ -328,7 +328,7 @@ impl Thread {
         let moved = self.look_up_locked((&source, old), false).await?;
         let inode = moved.target.as_ref().ok_or(Errno::NOENT)?;
         let replaced = self.look_up_locked((&target, new), true).await?;
-        // The kernel takes the names for two links of one file, and returns 0 without a request.
+        // The kernel treats the names as two links of one file, and returns 0 without a request.
         if replaced.target.as_ref().is_some_and(|other| other.node == inode.node) {
             tracing::debug!(thread = self.id, "both names lead to one file");
             return Ok(());

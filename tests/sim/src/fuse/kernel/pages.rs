@@ -83,12 +83,12 @@ struct Writeback {
 #[derive(Default)]
 pub(super) struct PageCache {
     pub(super) pages: BTreeMap<u64, Arc<Page>>,
-    /// The descriptions that were mapped. Writeback keeps a writable one open.
+    /// The open file descriptions that were mapped. Writeback keeps a writable one open.
     pub(super) mapped_files: Vec<Weak<File>>,
     /// The pages whose writeback has begun and not ended, and those among them whose WRITE is sent.
     writing: BTreeSet<u64>,
     sent: BTreeSet<u64>,
-    /// The others, which wait for the end of a truncation or an fsync(2).
+    /// The writebacks that are not sent yet, because they wait for the end of a truncation or an fsync(2).
     held: Vec<Writeback>,
     is_holding: bool,
     /// Counts failed writebacks.
@@ -160,7 +160,7 @@ impl Inode {
         self.wait_while(|cache| cache.sent.range(indices.clone()).next().is_some()).await;
     }
 
-    /// Holds back new writeback, and waits for what was sent. The caller holds the inode lock.
+    /// Holds back new writeback, and waits for the WRITEs already sent. The caller holds the inode lock.
     pub(super) async fn hold_writeback(&self) {
         self.state.lock().cache.is_holding = true;
         self.await_sent_writeback(ALL_PAGES).await;
@@ -286,7 +286,7 @@ impl Kernel {
         Some(lock)
     }
 
-    /// Writes back and removes pages, in one pass. A page that is added behind it stays.
+    /// Writes back and removes pages, in one pass. A page that is added at an index that the pass has left stays.
     pub(super) async fn invalidate_pages(self: &Arc<Self>, inode: &Arc<Inode>, mut indices: Range<u64>) {
         inode.pages(indices.clone()).iter().for_each(|page| page.state.lock().is_mapped = false);
         while let pages @ [.., last] = inode.pages(indices.clone()).as_slice() {

@@ -1,4 +1,4 @@
-//! What `/proc` shows. A machine runs one program at a time, with several threads.
+//! A model of `/proc`. A machine runs one program at a time, with several threads.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

@@ -130,7 +130,7 @@ pub(super) struct Attributes {
     pub(super) valid: Duration,
 }
 
-/// A name does not exist if its node is 0.
+/// The reply for a directory entry. The name does not exist if `node` is 0.
 pub(super) struct Entry {
     pub(super) node: NodeId,
     pub(super) generation: u64,

@@ -1,4 +1,4 @@
-//! The system calls of one thread, and what each means to the oracle.
+//! The system calls of one thread, and their translation into actions for the oracle.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use crate::history::{Call, Object};
 use crate::linearize::{Action, NAMES};
 use crate::world::World;
 
-/// Owns no file.
+/// A user that owns no file.
 const OTHER_USER: u32 = 1 << 30;
 /// Writes of whole pages, and of a page and a part of the next.
 const LARGE_WRITES: [Range<u64>; 4] =
@@ -42,7 +42,7 @@ pub(super) enum Kind {
     Read,
     Write,
     Append,
-    /// Takes the last free blocks, or returns them.
+    /// Takes the last free blocks, or frees them.
     Fill,
     Truncate,
     /// Reads `i_size` after a call that guarantees a current one.
@@ -273,7 +273,7 @@ impl Program {
         Ok(())
     }
 
-    /// A listing is not atomic: each name is checked by itself.
+    /// A listing is not atomic, so each name is checked separately.
     async fn list(&self, directory: usize) -> Result<(), Errno> {
         let call = self.invoke(&[]);
         let names = self.thread.list(&[&directory_name(directory)]).await?;
