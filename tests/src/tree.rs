@@ -97,8 +97,8 @@ fn describe(path: &Path, meta: &std::fs::Metadata) -> Entry {
     }
 }
 
-/// A hash of a file's content. Zeroes count the same whether they lie in a hole or on the disk; holes are not read, because they can be
-/// larger than any disk.
+/// A hash of a file's content. Zeroes count the same whether they lie in a hole or on the disk; holes are not read,
+/// because they can be larger than any disk.
 #[track_caller]
 #[must_use]
 pub fn hash_file(path: &Path) -> String {

@@ -208,8 +208,8 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Runs one seed, and ends the process if that fails. `agent` is a program that changes to the directory in its argument
-/// and calls [`serve_agent`].
+/// Runs one seed, and ends the process if that fails. `agent` is a program that changes to the directory in its
+/// argument and calls [`serve_agent`].
 pub fn run(seed: u64, plan: Plan, agent: &Path) {
     let mut rng = Rng::new(seed);
     let cluster = Cluster::new(seed, &mut rng);

@@ -1,6 +1,7 @@
 //! The parser of `traces.txt`. The test on a real kernel includes this file too.
 
-/// The opcodes that a trace lists. The others are asynchronous, or concern ACLs and capabilities, which the model lacks.
+/// The opcodes that a trace lists. The others are asynchronous, or concern ACLs and capabilities, which the model
+/// lacks.
 pub(crate) const OPCODES: [&str; 14] = [
     "CREATE",
     "FLUSH",
